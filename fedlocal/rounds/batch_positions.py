@@ -16,14 +16,14 @@ _KEY = "batch positions"
 
 
 def read_positions(sim: Simulation, state: RunState, members: IntArray) -> IntArray | None:
-    """Return the members' positions, [S]; None with `batch_order=round`."""
+    """Return each member's position in its batch sequence, [S]; None with `batch_order=round`."""
     return None if sim.batch_order == "round" else _read_all_positions(sim, state)[members]
 
 
 def advance_positions(
     sim: Simulation, state: RunState, clients: IntArray | int, steps: IntArray | int
 ) -> RunState:
-    """Return the state after these clients have taken these steps."""
+    """Advance each client's position in its batch sequence by its number of local steps."""
     if sim.batch_order == "round":
         return state
     positions = _read_all_positions(sim, state).copy()
@@ -32,13 +32,14 @@ def advance_positions(
 
 
 def draw_from_positions(sim: Simulation, plan: RoundPlan, positions: IntArray) -> list[IntArray]:
-    """Return the next mini-batches of each member, [steps_i, b_i]."""
+    """Return the example indices of each member's next mini-batches, [steps_i, b_i]."""
     sequences = sim.once(_create_sequences)
     members = zip(plan.members.tolist(), positions.tolist(), plan.steps.tolist(), strict=True)
     return [sequences.draw(client, position, steps) for client, position, steps in members]
 
 
 def _read_all_positions(sim: Simulation, state: RunState) -> IntArray:
+    """Return every client's position in its batch sequence, [K]."""
     if _KEY in state.extensions:
         return state.extensions[_KEY]
     return np.zeros(len(sim.clients), np.int64)

@@ -1,4 +1,4 @@
-"""Metric columns that summarize the clients' scores, for both kinds of method."""
+"""Metric columns that summarize the clients' scores, for a `Strategy` or a `Method`."""
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import product
@@ -17,7 +17,8 @@ from fedlocal.rounds.simulation import Simulation
 Columns = dict[str, float | None]
 Statistics = dict[str, Callable[[Any], Any]]
 
-# Statistics over the clients.
+# Statistics over the clients: for every metric, and for metrics whose direction is unknown,
+# larger-is-better and smaller-is-better.
 OF_ALL: Statistics = {"n": len, "mean": np.mean, "std": np.std}
 OF_OTHERS = OF_ALL | {"min": np.min, "p10": lambda values: np.percentile(values, 10)}
 OF_GAINS = OF_OTHERS | {
@@ -35,9 +36,8 @@ def summarize_clients(metrics: OwnMetrics, scores: Sequence[ClientScore]) -> Col
         # The deviation of infinite losses is NaN, without a warning for every round.
         with np.errstate(invalid="ignore"):
             for statistic, compute in _select_statistics(metrics, name).items():
-                columns[format_client_column(name, statistic)] = (
-                    float(compute(defined)) if defined else None
-                )
+                column = format_client_column(name, statistic)
+                columns[column] = float(compute(defined)) if defined else None
         if _is_pooled(metrics, name):
             columns[format_client_column(name, "pooled")] = _pool(metrics, name, scores)
     return columns
@@ -49,14 +49,16 @@ def list_score_names(scores: Iterable[ClientScore]) -> list[str]:
 
 
 def list_client_columns(metrics: OwnMetrics, name: str) -> dict[str, bool | None]:
-    """Return one metric's columns of `summarize_clients`, with their declared directions."""
+    """Map each summary column of a client metric to whether larger is better; None if unknown."""
     is_larger = _get_direction(metrics, name)
-    names = [*_select_statistics(metrics, name), *["pooled"] * _is_pooled(metrics, name)]
+    names = list(_select_statistics(metrics, name))
+    if _is_pooled(metrics, name):
+        names.append("pooled")
     return {format_client_column(name, one): OF_STATISTICS.get(one, is_larger) for one in names}
 
 
 def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> float | None:
-    """Return a metric on the test examples of all clients, from the sum of its states.
+    """Compute a metric on the test examples of all clients, from their summed metric states.
 
     None if a client with examples has no state.
     """
@@ -69,11 +71,9 @@ def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> floa
             return None
         elif not is_accuracy and one.values.get("loss") is not None:
             return None
-    return (
-        pool_accuracy(states)
-        if is_accuracy
-        else metrics.of_states(_strip_metric_prefix(name), states)
-    )
+    if is_accuracy:
+        return pool_accuracy(states)
+    return metrics.of_states(_strip_metric_prefix(name), states)
 
 
 def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
@@ -83,9 +83,10 @@ def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
 
 
 def list_metric_directions(sim: Simulation, is_measured: bool = True) -> dict[str, bool | None]:
-    """Return the names of all metrics, with whether larger values are better.
+    """Map the name of each metric to whether larger values are better; None if unknown.
 
-    A set that the run lacks is not `is_measured`, and has no columns for r2 and perplexity.
+    Pass `is_measured=False` for an evaluation set that the run lacks, which omits r2 and
+    perplexity.
     """
     targets = sim.objective.sample_targets
     names = ["loss", "accuracy"]
@@ -98,7 +99,7 @@ def list_metric_directions(sim: Simulation, is_measured: bool = True) -> dict[st
 
 
 def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
-    """Return the names of some metrics for each model on which a client is evaluated."""
+    """Prefix metric names for each model that clients evaluate: personalized, global, tuned."""
     if sim.client_test is None:
         return []
     prefixes = [""]
@@ -110,7 +111,7 @@ def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
 
 
 def is_optional_score(sim: Simulation, name: str) -> bool:
-    """Return whether a client may report this metric, although the server cannot foresee it."""
+    """Return whether clients may report this metric without the server expecting its column."""
     plain = _strip_metric_prefix(name)
     is_known = plain in ("r2", "perplexity") or sim.metrics.is_of_model(plain)
     return is_known and plain.isidentifier() and name in list_client_metrics(sim, [plain])
@@ -127,14 +128,14 @@ def format_client_column(name: str, statistic: str) -> str:
 
 
 def _strip_metric_prefix(name: str) -> str:
-    """Return the name of a client metric without a prefix."""
+    """Remove the prefix for the fine-tuned or global model from a client metric's name."""
     return name.removeprefix(TUNED).removeprefix(GLOBAL)
 
 
 def _get_direction(metrics: OwnMetrics, name: str) -> bool | None:
-    return (BUILT_IN | get_declared_directions({**metrics.metrics, **metrics.of_model})).get(
-        _strip_metric_prefix(name)
-    )
+    """Return whether a metric declares that larger is better; None if it declares nothing."""
+    directions = BUILT_IN | get_declared_directions({**metrics.metrics, **metrics.of_model})
+    return directions.get(_strip_metric_prefix(name))
 
 
 def _select_statistics(metrics: OwnMetrics, name: str) -> Statistics:

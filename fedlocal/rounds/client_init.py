@@ -37,6 +37,7 @@ def init_client(
 
 
 def _init_companion(companion: Companion | None, x: Tensor, parts: LocalParts) -> Tree:
+    """Return the initial state of the client's personalized model; () without such a model."""
     if companion is None:
         return ()
     takes_steps = type(companion).step is not Companion.step

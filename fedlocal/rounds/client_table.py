@@ -31,10 +31,13 @@ LARGE_STATE = 1 << 20
 
 
 class Block(NamedTuple):
-    """Rows stored by one call of `put`.
+    """The client states that one call of `ClientTable.put` stored.
 
-    states: Every tensor [size, ...]. spilled: Whether they are mapped from a file, and therefore on
-    the CPU for any device of the run.
+    Attributes:
+        states: The stacked states, every tensor [size, ...].
+        size: Number of rows.
+        spilled: Whether the states are memory-mapped from files, and therefore on the CPU
+            regardless of the run's device.
     """
 
     states: Tree
@@ -44,7 +47,9 @@ class Block(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class ClientTable:
-    """Newest state of each of K clients; also what an aggregation rule remembers of each.
+    """An immutable table with the latest state of each of K clients.
+
+    Aggregation rules also use it for their per-client state.
 
     Attributes:
         fresh: Initial state of a client, every tensor [...]; all states are returned on its device.
@@ -60,9 +65,9 @@ class ClientTable:
 
     @classmethod
     def of(cls, fresh: Tree, num_clients: int) -> "ClientTable":
-        """Return the table of a population before its first round."""
+        """Create a table in which every client has the initial state `fresh`."""
         zeros = np.zeros(num_clients, dtype=np.int64)
-        return cls(fresh, (), zeros - 1, zeros)
+        return cls(fresh, blocks=(), block=zeros - 1, row=zeros)
 
     def __len__(self) -> int:
         """Return K, the number of clients."""
@@ -126,7 +131,10 @@ class ClientTable:
         new = len(self.blocks)
         block = self.block.copy()
         row = self.row.copy()
-        block[ids], row[ids] = new, np.arange(len(ids))
+        block[ids] = new
+        row[ids] = np.arange(len(ids))
+
+        # Compact the table: the live rows of dropped blocks move to the new block.
         sizes = np.array([*(old.size for old in self.blocks), len(ids)])
         # The last bin counts clients without a block.
         live = np.bincount(block % (new + 2), minlength=new + 2)[: new + 1]
@@ -135,33 +143,39 @@ class ClientTable:
         moved = np.flatnonzero(given_up[block])
         parts: Iterable[Tree] = [states]
         if len(moved):
-            block[moved], row[moved] = new, len(ids) + np.arange(len(moved))
+            block[moved] = new
+            row[moved] = len(ids) + np.arange(len(moved))
             # A few at a time: offloaded rows are copied from file to file.
             some = split_row_indices(len(moved), self.state_nbytes // 4)
             parts = chain(parts, (self.take(moved[rows]) for rows in some))
         blocks = (*self.blocks, _create_block(parts, len(ids) + len(moved), spill))
+
+        # Renumber the remaining blocks.
         kept = np.flatnonzero(~given_up[:-1])
         place = np.full(new + 2, -1)
         place[kept] = np.arange(len(kept))
-        return replace(self, blocks=tuple(blocks[i] for i in kept), block=place[block], row=row)
+        kept_blocks = tuple(blocks[i] for i in kept)
+        return replace(self, blocks=kept_blocks, block=place[block], row=row)
 
     def put_blocks(
         self, blocks: Sequence[tuple[IntArray, Tree]], spill: str | None = None
     ) -> "ClientTable":
-        """See `put`; each pair of ids and states becomes a block of its own."""
+        """Return a table with new states, with one block for each pair of ids and states."""
         if not blocks or self.is_empty:
             return self
-        *first, last = blocks
+        *first, (last_ids, last_states) = blocks
         block = self.block.copy()
         row = self.row.copy()
         for number, (ids, _) in enumerate(first, len(self.blocks)):
-            block[ids], row[ids] = number, np.arange(len(ids))
+            block[ids] = number
+            row[ids] = np.arange(len(ids))
         stored = (_create_block([states], len(ids), spill) for ids, states in first)
-        return replace(self, blocks=(*self.blocks, *stored), block=block, row=row).put(*last, spill)
+        table = replace(self, blocks=(*self.blocks, *stored), block=block, row=row)
+        return table.put(last_ids, last_states, spill)
 
     @contextmanager
     def expendable(self) -> Iterator[None]:
-        """Allow `released` to make this table unreadable, while the context lasts."""
+        """Let `released` invalidate this table in the context, to free old states early."""
         vars(self)["is_expendable"] = True
         try:
             yield
@@ -169,7 +183,7 @@ class ClientTable:
             del vars(self)["is_expendable"]
 
     def released(self) -> "ClientTable":
-        """Return an equal table, and make this one unreadable if it is `expendable`.
+        """Move the states to a new table, and invalidate this table if it is `expendable`.
 
         A state is then freed as soon as `put` has replaced it, although callers still refer to this
         table. Reading it raises AttributeError, and never gives the states of half a round.
@@ -180,7 +194,7 @@ class ClientTable:
         return heir
 
     def only(self, part: Callable[[Tree], Tree]) -> "ClientTable":
-        """Return a table with `part` applied to each state, without copying tensors."""
+        """Return a table of the part of each state that `part` selects, without copying tensors."""
         blocks = tuple(block._replace(states=part(block.states)) for block in self.blocks)
         return replace(self, fresh=part(self.fresh), blocks=blocks)
 
@@ -220,10 +234,15 @@ def _is_whole(sources: list[Block], row: IntArray) -> bool:
 
 
 def _given_up(sizes: IntArray, live: IntArray, most: int) -> NDArray[np.bool_]:
-    """Return which blocks to drop, [B], after their live rows move to the last one.
+    """Return a mask of the blocks to drop, [B], after their live rows move to the last block.
 
     Dropped are blocks without a live row, the emptiest ones while more than half of all rows are
     dead, and the smaller half of the blocks when there are `most`.
+
+    Args:
+        sizes: Number of rows in each block, [B].
+        live: Number of rows in each block that hold a client's latest state, [B].
+        most: Limit on the number of blocks.
     """
     gone = live == 0
     emptiest = np.argsort(live / sizes, kind="stable")
@@ -238,7 +257,7 @@ def _given_up(sizes: IntArray, live: IntArray, most: int) -> NDArray[np.bool_]:
 
 
 def _create_block(parts: Iterable[Tree], size: int, spill: str | None) -> Block:
-    """Return the block of `size` rows, which are given in consecutive parts."""
+    """Concatenate `parts` into a block of `size` rows, on disk if `spill` names a folder."""
     if spill is not None:
         return Block(spill_rows(iter(parts), size, Path(spill)), size, spilled=True)
     first, *others = parts

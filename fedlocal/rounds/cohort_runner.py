@@ -26,6 +26,16 @@ if TYPE_CHECKING:
 
 def build_runner(sim: "Simulation") -> Runner:
     """Return the runner of the run's cohorts, and tune the allocator for their tensors."""
+    _tune_allocator(sim)
+    gradients = _build_gradients(sim)
+    run_size = _estimate_run_size(sim)
+    runner = sim.runtime.runner(_build_client(sim, gradients), run_size)
+    attach_status(runner, sim.tracing)
+    return runner
+
+
+def _tune_allocator(sim: "Simulation") -> None:
+    """Make malloc keep freed memory for reuse in later rounds."""
     keep_freed()
     if sim.start.is_cpu:
         reuse_large_blocks(
@@ -33,44 +43,52 @@ def build_runner(sim: "Simulation") -> Runner:
             ceil(sim.participation * len(sim.clients)),
             lambda: len(sim.clients) * sum(one.nbytes for one in leaves(sim.fresh_client())),
         )
+
+
+def _build_gradients(sim: "Simulation") -> Gradients:
+    """Build the gradient functions that the clients' local steps call."""
     objective = _select_client_objective(sim)
     # A trace would merge repeated computations, and so keep their results in memory.
     saves_memory = describe_memory_options(objective.model)
+    sequential_reason = (
+        objective.alone
+        or objective.too_long_to_trace
+        or saves_memory
+        or get_writes(objective.model).reason
+    )
     gradients = Gradients(
         objective.step,
         objective.gradient,
         objective.precision,
         pads=lambda: sim.pads,
-        alone=objective.alone
-        or objective.too_long_to_trace
-        or saves_memory
-        or get_writes(objective.model).reason,
+        alone=sequential_reason,
         in_context=objective.in_context is not None,
         targets=objective.counted_targets,
     )
-    gradients = bind_fixed_length(gradients, objective.trimming, objective.y)
+    return bind_fixed_length(gradients, objective.trimming, objective.y)
+
+
+def _estimate_run_size(sim: "Simulation") -> RunSize:
+    """Estimate the run's local steps, cohort size and batch size from its configuration."""
     period = sim.strategy.period
     steps = ceil(period.steps(period.init(), 0, sim.epochs).mean())
     members = ceil(sim.participation * len(sim.clients))
     # A process may hold no client.
     batch = int(sim.widths[sim.clients.present].max(initial=1))
-    ahead = RunSize(sim.rounds * steps, members, steps, batch)
-    runner = sim.runtime.runner(_build_client(sim, gradients), ahead)
-    attach_status(runner, sim.tracing)
-    return runner
+    return RunSize(steps=sim.rounds * steps, clients=members, round_steps=steps, batch=batch)
 
 
 def _build_client(sim: "Simulation", gradients: Gradients) -> Client:
-    parts = sim.strategy, gradients, sim.personal, sim.personal_steps
+    """Build the `Client`, which watches custom components for state on `self` if there are any."""
     if not needs_watch(sim.strategy):
-        return Client(*parts)
+        return Client(sim.strategy, gradients, sim.personal, sim.personal_steps)
     # The formats come from a trial of a client's round, which shows state on `self`.
     _ = sim.messages
-    return WatchedClient(*parts, watch=sim.watch)
+    return WatchedClient(sim.strategy, gradients, sim.personal, sim.personal_steps, watch=sim.watch)
 
 
 def _select_client_objective(sim: "Simulation") -> Objective:
-    """Return the objective of local steps; gradients that are sent are clipped as their mean.
+    """Return the clients' objective, without clipping if the server clips the mean gradient.
 
     Raises:
         ValueError: Clients also train personal parameters or personalized models, whose
@@ -110,7 +128,7 @@ def can_pad_batches(sim: "Simulation") -> bool:
 
 
 def _list_batch_sizes(sim: "Simulation") -> list[int]:
-    """Return the numbers of examples in batches and in parts of full gradients."""
+    """Return the distinct sizes of the run's mini-batches and full-batch gradient chunks."""
     widths = sim.widths[sim.clients.present]
     strategy = sim.strategy
     exchanged = strategy.correction.needs_gradient_exchange

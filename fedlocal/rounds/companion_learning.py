@@ -23,14 +23,16 @@ from fedlocal.vectors.trees import Tree, stack, take
 def train_companions(
     sim: Simulation, plan: RoundPlan, states: ClientState, received: Tensor, parts: LocalParts
 ) -> ClientState:
-    """Return the members' states after `LearnsOnReceipt.learn`; unchanged for other methods.
+    """Train the personalized models of a `LearnsOnReceipt` strategy; return the client states.
+
+    With any other strategy the states are unchanged.
 
     Args:
         sim: The run.
         plan: Plan with the members.
         states: Their states, every tensor [S, ...].
         received: Shared parameters that each member has received, [S, P].
-        parts: Other parts of their models, every tensor [S, ...].
+        parts: Personal parameters and buffers of their models, every tensor [S, ...].
     """
     companion = sim.strategy.companion
     if not isinstance(companion, LearnsOnReceipt) or len(plan.members) == 0:
@@ -41,7 +43,8 @@ def train_companions(
         alone = select_members(plan, np.array([row]))
         context = ()
         if sim.objective.in_context is not None:
-            context = ClientContext(model, state.previous, own, take(count_labels(sim, alone), 0))
+            label_counts = take(count_labels(sim, alone), 0)
+            context = ClientContext(model, state.previous, own, label_counts)
         draw = partial(_draw_batches, sim, alone, own, context)
         return companion.learn(state.companion.state, model, draw)
 
@@ -53,7 +56,11 @@ def train_companions(
 def _draw_batches(
     sim: Simulation, plan: RoundPlan, parts: LocalParts, context: Tree, share: float
 ) -> list[BatchGradient]:
-    """Return the full mini-batches, at least one, of a random share of one member's examples."""
+    """Return a gradient function for each mini-batch of a random sample of a client's examples.
+
+    `plan` has one member, and `share` is the sampled fraction. Only complete mini-batches are
+    drawn, and at least one.
+    """
     client = int(plan.members[0])
     (examples,) = list_training_examples(sim, plan)
     rng = generator(sim.seed, Purpose.COMPANION, client, plan.round_index)

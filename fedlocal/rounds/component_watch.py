@@ -30,19 +30,20 @@ _CLIENT_HOOKS_OF_MIXING = ("begin", "transmitted_model", "end")
 
 
 class _Watched(NamedTuple):
-    """A watched object in a slot; `on_clients` is True if a client's round calls it."""
+    """A custom object in a strategy's slot; `on_clients` is True if a client's round calls it."""
 
     slot: str
     value: Any
     on_clients: bool
 
     def record(self, largest: int, is_deep: bool = True) -> Snapshot:
+        """Snapshot the object's attributes, copying arrays of up to `largest` elements."""
         own = [kind for kind in type(self.value).__mro__ if not is_builtin(kind)]
         return Snapshot(self.value, largest, own, is_deep)
 
 
 class ComponentWatch:
-    """Watches the components of a run that are defined outside of the package `fedlocal`.
+    """Detects custom components that modify their attributes during a run.
 
     Attributes:
         reason: Why clients must train eagerly and one at a time; "" if they need not.
@@ -56,7 +57,7 @@ class ComponentWatch:
 
     @contextmanager
     def observe(self) -> Iterator[None]:
-        """Report the components that change in the block, which is a round."""
+        """Warn about components whose attributes change during the enclosed round."""
         self._rounds += 1
         before = self._record_in_round()
         yield
@@ -64,16 +65,17 @@ class ComponentWatch:
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
-        """Like `observe`, but undo the changes if they give a `reason`, for a second attempt."""
+        """Warn about changes in the block, and undo them if it must be repeated sequentially."""
         before = self._record_in_round()
         yield
         self._report(before)
-        for _, snapshot in before if self.reason else ():
-            snapshot.restore()
+        if self.reason:
+            for _, snapshot in before:
+                snapshot.restore()
 
     @contextmanager
     def trial(self, reports: bool = True) -> Iterator[None]:
-        """Undo what components change in a block whose calls are no part of the training.
+        """Restore the components' attributes after the enclosed dry run.
 
         Args:
             reports: Whether the changes are reported.
@@ -88,11 +90,13 @@ class ComponentWatch:
                 snapshot.restore()
 
     def _record_in_round(self) -> list[tuple[_Watched, Snapshot]]:
+        """Snapshot the components without a reported change; deeply in rounds 1, 2, 4, 8, ..."""
         # A deep record of a component that holds a network can take longer than a round.
         is_deep = self._rounds.bit_count() <= 1
         return [(part, part.record(_COPIED_OFTEN, is_deep)) for part in self._unreported]
 
     def _report(self, before: list[tuple[_Watched, Snapshot]]) -> None:
+        """Warn once about each component that differs from its snapshot."""
         for part, snapshot in before:
             others = [other for other in self._unreported if other is not part]
             if len(others) == len(self._unreported) or not (path := snapshot.find_change()):
@@ -106,20 +110,21 @@ class ComponentWatch:
 
 @dataclass(frozen=True, eq=False)
 class WatchedClient(Client):
-    """A client whose runner must train eagerly and one at a time once `watch` has a reason."""
+    """A client with custom components; it trains eagerly and sequentially once one mutates."""
 
     watch: ComponentWatch = field(kw_only=True)
 
 
 def get_component_watch(client: object) -> ComponentWatch | None:
-    """Return the watch of a client's components; None if all of them are fedlocal's."""
+    """Return the client's `ComponentWatch`; None if it has no custom components."""
     return client.watch if isinstance(client, WatchedClient) else None
 
 
 def unit_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
-    """Return ones as the gradient of a trial; zeros would leave a sum on `self` unchanged."""
-    ones = torch.ones_like(x), tree_map(torch.ones_like, parts.personal)
-    return StepGradient(*ones, x.new_ones(()), parts.buffers)
+    """Return a gradient of ones for a dry run; zeros would hide a sum that is kept on `self`."""
+    shared = torch.ones_like(x)
+    personal = tree_map(torch.ones_like, parts.personal)
+    return StepGradient(shared, personal, x.new_ones(()), parts.buffers)
 
 
 def needs_watch(strategy: Strategy) -> bool:
@@ -148,6 +153,7 @@ def _is_foreign(value: Any) -> bool:
 
 
 def _has_client_hooks(component: Component) -> bool:
+    """Return whether a component is an aggregation rule with hooks that run on the clients."""
     if not isinstance(component, Mixing):
         return False
     kind = type(component)
@@ -156,6 +162,7 @@ def _has_client_hooks(component: Component) -> bool:
 
 
 def _warn(change: str, on_clients: bool) -> None:
+    """Warn that a component changes its attributes, and explain the consequences."""
     effect = (
         "so clients train eagerly and one at a time, which is slower. All clients of a process"
         " share this value, and checkpoints do not store it"

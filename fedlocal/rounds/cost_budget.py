@@ -17,7 +17,7 @@ _ROUNDING = 1e-9
 
 
 class CostBudget(NamedTuple):
-    """A column of `COST_FIELDS`, and the value after which no further round begins."""
+    """A limit on a cumulative cost column (`COST_FIELDS`); no round begins once it is reached."""
 
     column: str
     limit: float

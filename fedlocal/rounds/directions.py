@@ -69,13 +69,24 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
     if column.removeprefix("personal_") == TRAIN_OBJECTIVE and column not in declared:
         return False
     if found := _OF_CLIENTS.fullmatch(column):
-        if found[2] in OF_STATISTICS:
-            return OF_STATISTICS[found[2]]
-        column = found[1]
+        metric, statistic = found.groups()
+        if statistic in OF_STATISTICS:
+            return OF_STATISTICS[statistic]
+        column = metric
     within = [name for name in declared if f"_{name}_" in f"_{column}_"]
     own = max((name for name in within if column.endswith(name)), key=len, default="")
     if declared.get(own) is not None:
         return declared[own]
+    longest_name = max(within, key=len, default="")
+    return _infer_direction_from_words(column, declared.get(longest_name))
+
+
+def _infer_direction_from_words(column: str, metric_direction: bool | None) -> bool | None:
+    """Return whether the words of a column's name mean that larger is better; None if unknown.
+
+    `metric_direction` is the declared direction of a metric whose name occurs in the column's name.
+    Only unambiguous words, such as loss and accuracy, take precedence over it.
+    """
     words = re.sub("(?<=[a-z])(?=[A-Z][a-z0-9])", "_", column).lower()
     if _find_last_match(_REVERSED, words):
         return None
@@ -90,8 +101,8 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
         smaller = _find_last_match(_SMALLER, part)
         if larger or smaller:
             return larger > smaller
-        if (of_metric := declared.get(max(within, key=len, default=""))) is not None:
-            return of_metric
+        if metric_direction is not None:
+            return metric_direction
         larger = _find_last_match(_OFTEN_LARGER, part)
         smaller = _find_last_match(f"{_OFTEN_SMALLER}|{_COSTS}", part)
         if larger or smaller:
@@ -102,7 +113,7 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
 
 
 def find_metric_direction(column: str, metrics: Mapping[str, object]) -> bool | None:
-    """Return `infer_direction` in a run with these metrics.
+    """Return whether larger is better for a column, given the run's metrics; None if unknown.
 
     A key of a `ModelMetric`'s dict precedes the metric's name: test_f1_wer is a word error rate.
     """

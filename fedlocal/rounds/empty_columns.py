@@ -28,7 +28,7 @@ def check_columns_measured(sim: Simulation, away: bool) -> None:
 
 
 def list_empty_columns(sim: Simulation, away: bool) -> tuple[str, ...]:
-    """Return the columns that cannot be measured; `away` as in `check_columns_measured`."""
+    """Return the columns that cannot be measured; `away` if clients are on other machines."""
     if sim.has_personal and away:
         return tuple(name for name in columns_of(sim) if not name.startswith("client_"))
     if sim.train is not None:

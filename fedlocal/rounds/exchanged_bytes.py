@@ -18,7 +18,12 @@ class CountsEvaluations(ABC):
 
     @abstractmethod
     def count_evaluation(self, done: int, every: int) -> AbstractContextManager[None]:
-        """Return the context of the evaluation after `done` rounds; `every` is its interval."""
+        """Return a context that attributes the exchanged bytes to an evaluation.
+
+        Args:
+            done: Number of finished rounds.
+            every: Number of rounds between evaluations.
+        """
 
 
 def count_evaluation(sim: Simulation, state: RunState) -> AbstractContextManager[None]:
@@ -29,7 +34,7 @@ def count_evaluation(sim: Simulation, state: RunState) -> AbstractContextManager
 
 
 def add_exchanged_bytes(state: RunState, nbytes: int) -> RunState:
-    """Return the state after a round with further bytes, which its checkpoint then stores."""
+    """Add `nbytes` to the total of exchanged bytes in the state, which checkpoints store."""
     extensions = dict(state.extensions)
     total, first_round = extensions.get(_KEY, (0, state.round_index))
     extensions[_KEY] = (total + nbytes, first_round)
@@ -42,14 +47,14 @@ def has_exchanged_bytes(state: RunState) -> bool:
 
 
 def summarize_exchanged_bytes(state: RunState) -> dict[str, int]:
-    """Return the entries of a run's summary; none for a run in one process."""
+    """Return the run summary's entries for exchanged bytes; {} for a run in one process."""
     if not has_exchanged_bytes(state):
         return {}
     return summarize_byte_count(*state.extensions[_KEY])
 
 
 def summarize_byte_count(total: int, first_round: int) -> dict[str, int]:
-    """Return the entries of a run's summary for the bytes since the start of a round."""
+    """Return the run summary's entries for `total` bytes, counted from `first_round` on."""
     entries = {EXCHANGED_BYTES: total}
     if first_round > 1:
         # The run began in one process, or with a version that did not count.

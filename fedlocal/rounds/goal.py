@@ -18,12 +18,12 @@ Rows = Sequence[Mapping[str, Any]]
 
 
 def is_larger_better(metric: str, mode: str = "auto") -> bool:
-    """Return the direction of a metric, by its name if the mode leaves it open."""
+    """Return whether larger values are better; mode "auto" infers it from the metric's name."""
     return bool(infer_direction(metric)) if mode == "auto" else mode == "max"
 
 
 def choose_mode(key: str, column: str, mode: Mode, is_larger: bool | None) -> Mode:
-    """Return "max" or "min" for the column that the option `key` names.
+    """Resolve `mode` to "max" or "min" for `column`; `key` names the option in errors.
 
     Raises:
         ValueError: The mode is "auto", and the column's direction `is_larger` is unknown.
@@ -34,11 +34,13 @@ def choose_mode(key: str, column: str, mode: Mode, is_larger: bool | None) -> Mo
             f"{key}={column}: the name does not say whether larger values are better; give"
             f" {group}.mode=max or {group}.mode=min"
         )
-    return mode if mode != "auto" else "max" if is_larger else "min"
+    if mode != "auto":
+        return mode
+    return "max" if is_larger else "min"
 
 
 def check_mode(key: str, mode: str) -> None:
-    """Raise ValueError unless the mode is one of `Mode`."""
+    """Raise ValueError unless `mode`, the value of the option `key`, is auto, max or min."""
     if mode not in get_args(Mode):
         raise ValueError(f"{key} must be auto, max or min, got {mode!r}")
 
@@ -108,7 +110,7 @@ class Goal:
         return self.patience is not None or (self.target is not None and self.stop)
 
     def met(self, rows: Rows) -> bool:
-        """Return whether a run with these rows should end."""
+        """Return whether the target or early stopping ends a run with this history of metrics."""
         if not rows or rows[-1][self.column] is None:
             return False
         return (self.stop and self.reached(rows[-1])) or self._given_up(rows)
@@ -138,8 +140,11 @@ class Goal:
         for row in rows:
             if (value := row[self.column]) is None:
                 continue
-            better = isfinite(value) and self._signed(value) > best + self.min_change
-            best, waited = (self._signed(value), 0) if better else (best, waited + 1)
+            if isfinite(value) and self._signed(value) > best + self.min_change:
+                best = self._signed(value)
+                waited = 0
+            else:
+                waited += 1
         return waited >= self.patience
 
     def _signed(self, value: float) -> float:
@@ -148,7 +153,7 @@ class Goal:
 
 
 def find_budget(goal: Goal) -> CostBudget | None:
-    """Return the budget of a goal that ends its run at a cost."""
+    """Return the goal's limit on time, bytes or steps; None if the goal is not a budget."""
     if goal.column not in COST_FIELDS or goal.target is None or not goal.stop:
         return None
     return CostBudget(goal.column, float(goal.target))
@@ -167,6 +172,7 @@ def summarize_budget(goal: Goal) -> dict[str, Any]:
 
 
 def _check_budget(goal: Goal) -> None:
+    """Raise ValueError unless a budget has a positive target, no patience and no mode "min"."""
     if goal.patience is not None or goal.mode == "min":
         raise ValueError(
             f"goal.metric={goal.column} only grows, so its goal is a budget; give goal.target"
@@ -176,5 +182,6 @@ def _check_budget(goal: Goal) -> None:
 
 
 def _read_costs(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a metrics row's rounds, bytes and simulated seconds, keyed by `TO_TARGET`."""
     moved = row["uplink_bytes"] + row["downlink_bytes"]
     return dict(zip(TO_TARGET, (row["round"], moved, row["sim_seconds"]), strict=True))

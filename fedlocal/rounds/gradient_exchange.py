@@ -27,7 +27,7 @@ from fedlocal.vectors.stacking import summed
 def exchange_gradients(
     sim: Simulation, state: RunState, plan: RoundPlan
 ) -> tuple[RunState, RoundPlan]:
-    """Ask the members for their gradients.
+    """Collect the members' full-batch gradients and update the correction's server state.
 
     Returns:
         The state with the new control, and the plan restricted to the members that answered. Those
@@ -62,25 +62,25 @@ def exchange_gradients(
 
 
 def _gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntArray, Rows]:
-    """Return the members that answer and their gradients; only the sum where that is enough."""
+    """Return the ids of the members that reply, and their gradients, summed if that suffices."""
     if isinstance(sim.population, SpansRanks) and not sim.once(single_update_readers):
         return plan.members, _sum_over_ranks(sim, state, plan, sim.population.ranks)
     is_here = type(sim.population) is InProcess and get_guard(sim).mode not in LEAVES_OUT
     if not (is_here and _can_sum_gradients(sim, len(plan.members))):
         return sim.population.gradients(sim, state, plan)
     parts = ((rows, some.gradients()) for rows, some in in_parts(sim, state, plan))
-    return plan.members, summed(parts, build_round_info(sim, state, plan, plan.members).weights)
+    weights = build_round_info(sim, state, plan, plan.members).weights
+    return plan.members, summed(parts, weights)
 
 
 def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ranks) -> RunningSums:
-    """Return the sum of the members' gradients, of which each rank computes its own."""
+    """Sum the members' weighted gradients over all ranks; each rank computes those of its share."""
     places = ranks.divide(plan.members)[ranks.rank]
     own = select_members(plan, places)
     parts = ((places[rows], some.gradients()) for rows, some in in_parts(sim, state, own))
     nothing = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(places) == 0 else None
-    sums = summed(
-        nothing or parts, build_round_info(sim, state, plan, plan.members, lazy=True).weights
-    )
+    weights = build_round_info(sim, state, plan, plan.members, lazy=True).weights
+    sums = summed(nothing or parts, weights)
     # The norms of the other ranks' rows are zero here.
     sums.join(ranks.add_up(sums.lengths), ranks.add_up)
     return sums

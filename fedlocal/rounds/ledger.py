@@ -26,9 +26,12 @@ REGION_BYTES = ("region_uplink_bytes", "region_downlink_bytes")
 
 
 class RegionRecord(NamedTuple):
-    """Bytes of one round between each region and the global server, [G].
+    """Bytes of one round between each region and the global server.
 
-    of_clients: Region of each client of the run, [K].
+    Attributes:
+        of_clients: Region of each client of the run, [K].
+        uplink_bytes: Bytes that each region sent, [G].
+        downlink_bytes: Bytes that each region received, [G].
     """
 
     of_clients: IntArray
@@ -39,11 +42,19 @@ class RegionRecord(NamedTuple):
 class RoundRecord(NamedTuple):
     """Bytes and local steps of one round's cohort; every array is [S].
 
-    steps and uplink_bytes are 0 for a client that did not answer. In decentralized methods bytes
-    are those of all links of a client. overlapped: Whether messages travel while clients compute.
-    duration_bounds: Shortest and longest duration of the round in seconds: the wait for late
-        members, and the deadline. delay: Last local steps of each client, during which its
-    messages travel. regions: Their links; None in a run without regions.
+    In decentralized strategies the bytes are those of all links of a client.
+
+    Attributes:
+        round_index: Index of the round, from 0.
+        clients: Client ids.
+        steps: Local steps of each client; 0 for a client that did not reply.
+        uplink_bytes: Bytes that each client sent; 0 for a client that did not reply.
+        downlink_bytes: Bytes that each client received.
+        overlapped: Whether messages travel while clients compute.
+        duration_bounds: Shortest and longest duration of the round in seconds: the wait for late
+            members, and the deadline.
+        delay: Number of each client's last local steps during which its messages travel.
+        regions: Bytes between the regions and the global server; None in a run without regions.
     """
 
     round_index: int
@@ -135,7 +146,7 @@ def load_ledger(path: Path) -> Ledger:
 
 
 def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
-    """Return records as a few arrays, in which arrays that rounds share occur once.
+    """Pack records into a few arrays, storing an array that consecutive rounds share only once.
 
     So a checkpoint of a long run is small, and takes little time.
     """
@@ -149,7 +160,7 @@ def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
 
 
 def unpack_records(columns: Mapping[str, Array]) -> list[RoundRecord]:
-    """Return the records of `pack_records`."""
+    """Restore the records from the arrays that `pack_records` returned."""
     members = []
     for key in BY_MEMBER:
         new = columns[f"new_{key}"]
@@ -197,5 +208,6 @@ def _concatenate_arrays(parts: list[IntArray]) -> IntArray:
 
 
 def _split(joined: IntArray, lengths: IntArray) -> list[IntArray]:
+    """Split a concatenated array into consecutive parts of the given lengths."""
     ends = zip(lengths.tolist(), lengths.cumsum().tolist(), strict=True)
     return [joined[end - length : end] for length, end in ends]

@@ -25,7 +25,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree, is_absent, is_present, selec
 
 @dataclass(frozen=True, eq=False)
 class LocalStep:
-    """The local steps of a `Client`, whose attributes it shares."""
+    """Takes one local optimization step for a `Client`, whose attributes it shares."""
 
     strategy: Strategy
     hooks: Hooks
@@ -35,13 +35,16 @@ class LocalStep:
     def take(
         self, local: LocalState, at_start: RoundStart, batch: Batch, control: Tree, lr: Tensor
     ) -> LocalState:
-        """See `Client.step`."""
+        """Take one step on `batch`; `control` is the server's broadcast for the correction."""
         drawn = batch if is_absent(at_start.known) else batch._replace(known=at_start.known)
         batch = drawn.half(0) if self._pairs else drawn
         grad = self.gradients.step(local.x, local.own.parts, batch)
         before = local
         if isinstance(grad, RewrittenGradient):
-            local = local._replace(x=grad.point[0], own=local.own._replace(personal=grad.point[1]))
+            shared_params, personal_params = grad.point
+            local = local._replace(
+                x=shared_params, own=local.own._replace(personal=personal_params)
+            )
 
         direction = grad.shared
         correction = local.correction
@@ -59,9 +62,16 @@ class LocalStep:
         if self.hooks.delay:
             sent = _advance_sent_model(local.sent, x)
         personal = self._step_own(local.own, grad, lr)
-        loss_sum = local.loss_sum + loss
-        step_sum = local.step_sum + lr
-        after = LocalState(x, buffers, loss_sum, step_sum, personal, correction, companion, sent)
+        after = LocalState(
+            x=x,
+            inner=buffers,
+            loss_sum=local.loss_sum + loss,
+            step_sum=local.step_sum + lr,
+            own=personal,
+            correction=correction,
+            companion=companion,
+            sent=sent,
+        )
         if is_present(batch.shared):
             after = _select_shared_or_personal(batch.shared, local, after)
         # The state of a client that has finished its steps stays the same.
@@ -70,7 +80,11 @@ class LocalStep:
     def _step_shared(
         self, local: LocalState, grad: StepGradient, direction: Tensor, batch: Batch, lr: Tensor
     ) -> tuple[Tensor, Tree, Tree, Tensor]:
-        """Return the shared parameters, the optimizer's state, `LocalState.sent` and the loss."""
+        """Step the shared parameters along `direction`, or accumulate the gradient to be sent.
+
+        Returns:
+            The shared parameters, the optimizer's state, the next `LocalState.sent`, and the loss.
+        """
         x = local.x
         buffers = local.inner
         sent = local.sent
@@ -88,7 +102,7 @@ class LocalStep:
         return x, buffers, sent, loss
 
     def _step_own(self, before: PersonalState, grad: StepGradient, lr: Tensor) -> PersonalState:
-        """Take the same step for personal parameters, without a correction; keep new buffers."""
+        """Step the personal parameters, without a correction, and store the updated buffers."""
         if self.personal is None:
             return before if is_absent(grad.buffers) else before._replace(buffers=grad.buffers)
         inner: InnerOptimiser = self.strategy.inner.bind(self.personal)
@@ -99,7 +113,7 @@ class LocalStep:
     def _correct(
         self, grad: Tensor, local: LocalState, at_start: RoundStart, view: View
     ) -> tuple[Tensor, Tree]:
-        """Return the direction of a step, and the next state of a correction that updates it."""
+        """Return the corrected gradient and the correction's next state; () if that is constant."""
         correction = self.strategy.correction
         updates = self.hooks.updates_state
         state = local.correction if updates else at_start.correction
@@ -122,7 +136,13 @@ class LocalStep:
             # The same augmentation and dropout masks at every point.
             return self.gradients.step(point, local.own.parts, batch).shared
 
-        view = View(at_start.start, control, gradient, lr, self.hooks.decay_of_loss)
+        view = View(
+            start=at_start.start,
+            control=control,
+            gradient=gradient,
+            lr=lr,
+            weight_decay=self.hooks.decay_of_loss,
+        )
         if not self._pairs:
             return view
         return view._replace(second_gradient=partial(gradient, batch=drawn.half(1)))
@@ -139,7 +159,8 @@ class LocalStep:
 
         def gradient(point: Tensor) -> Tensor:
             # The buffers come from the last model that the personalization component evaluates.
-            step = self.gradients.step(point, local.own.parts._replace(buffers=seen[0]), batch)
+            parts = local.own.parts._replace(buffers=before.buffers)
+            step = self.gradients.step(point, parts, batch)
             seen.append(step.buffers)
             return step.shared
 
@@ -149,7 +170,7 @@ class LocalStep:
         return CompanionState(state, seen[-1]), shared
 
     def _of_correction(self, view: View) -> View:
-        """Return the view without other gradients if personalization replaces the gradient."""
+        """Disable `view.gradient` for the correction if personalization replaces the gradient."""
         companion = self.strategy.companion
         if companion is None or type(companion).shared_gradient is Companion.shared_gradient:
             return view
@@ -198,15 +219,13 @@ def _accumulate_gradient(before: MeanGradient, gradient: Tensor, targets: Tensor
 
 
 def _advance_sent_model(before: SentModel, x: Tensor) -> SentModel:
-    """Count one step, and record its model x [P] unless the client has already sent."""
+    """Count down to an early upload, and record the model x [P] unless it was already sent."""
     return SentModel(torch.where(before.left > 0, x, before.x), before.left - 1)
 
 
 def _select_shared_or_personal(shared: Tensor, before: LocalState, after: LocalState) -> LocalState:
     """Keep the step of the shared parameters if `shared` [], else that of the personal ones."""
-    still = before.own._replace(buffers=after.own.buffers)
-    return select(
-        shared,
-        after._replace(own=still),
-        before._replace(loss_sum=after.loss_sum, own=after.own),
-    )
+    unchanged_personal = before.own._replace(buffers=after.own.buffers)
+    after_shared_step = after._replace(own=unchanged_personal)
+    after_personal_step = before._replace(loss_sum=after.loss_sum, own=after.own)
+    return select(shared, after_shared_step, after_personal_step)

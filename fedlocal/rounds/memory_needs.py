@@ -65,6 +65,7 @@ def can_store_region_rows(sim: Simulation) -> bool:
 
 
 def _is_update_reader(extension: Extension) -> bool:
+    """Return whether an extension may read individual client updates, and not only their sum."""
     if type(extension) is WithinDeadline:
         return extension.options.late == "next_round"
     if type(extension) is Diagnostics:

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 
 def derive_single_process(sim: "Simulation") -> "Simulation":
-    """Return the run with the runtime of one process, which never waits for other processes."""
+    """Return a copy of the run with a single-process runtime, which waits for no other rank."""
     return replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
 
 
 def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
-    """Return the run with only its client optimizer and weight decay, and with this period."""
+    """Return a copy of the run whose strategy is only its optimizer, weight decay and `period`."""
     # Weight decay may be implemented as a correction, but is part of the loss.
     decay = with_decay(decay_of(sim.strategy.correction), NoCorrection())
     strategy = Strategy(inner=sim.strategy.inner, period=period, correction=decay)
@@ -47,7 +47,7 @@ def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
 
 
 def derive_adaptation(sim: "Simulation") -> "Simulation | None":
-    """Return the run that fine-tunes personalized models; None if the method has no such steps."""
+    """Return the run that fine-tunes personalized models; None if the strategy does not."""
     companion = sim.strategy.companion
     if companion is None or companion.tuning_steps == 0:
         return None

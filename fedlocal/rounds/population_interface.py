@@ -22,11 +22,11 @@ class Population(Protocol[Run]):
         ...
 
     def train(self, sim: Run, state: RunState, plan: RoundPlan) -> tuple[Tree, Answers]:
-        """Send the plan and the server's broadcast to the cohort, and return what it answers."""
+        """Train the cohort from the broadcast; return the population's state and the replies."""
         ...
 
     def revert(self, clients: Tree, before: Tree, ids: IntArray) -> Tree:
-        """Return the state after a round in which these clients did not take part.
+        """Undo a round for the clients `ids`, and return the population's state.
 
         Args:
             clients: State after the round.
@@ -36,7 +36,7 @@ class Population(Protocol[Run]):
         ...
 
     def gradients(self, sim: Run, state: RunState, plan: RoundPlan) -> tuple[IntArray, Tensor]:
-        """Return who replies, [S], and their full gradients at the global model, [S, P]."""
+        """Return the replying clients' ids, [S], and full gradients at the global model, [S, P]."""
         ...
 
     def losses(self, sim: Run, state: RunState, ids: IntArray) -> FloatArray:

@@ -22,9 +22,13 @@ class Best(NamedTuple):
 class Progress(NamedTuple):
     """Progress of a run; its lists grow with every round.
 
-    state: Current state. history: A row of metrics per round. records: A ledger record per round.
-    best: The best round so far, where the run keeps it. executor: `Runner.about` after the last
-        round; a process that resumes a run at its end trains no cohort.
+    Attributes:
+        state: Current state.
+        history: A row of metrics per round.
+        records: A ledger record per round.
+        best: The best round so far, if the run keeps it.
+        executor: `Runner.about` after the last round. It is stored because a process that resumes a
+            finished run trains no cohort.
     """
 
     state: RunState
@@ -49,11 +53,11 @@ class RunLength(Protocol):
 
 def initial_progress(sim: Simulation) -> Progress:
     """Return the progress before the first round."""
-    return Progress(init_run_state(sim), [], [])
+    return Progress(init_run_state(sim), history=[], records=[])
 
 
 def add_new_columns(sim: Simulation, progress: Progress) -> Progress:
-    """Return the progress of a checkpoint, with empty cells for new columns."""
+    """Add empty cells to a resumed history for the metric columns that its checkpoint lacks."""
     columns = columns_of(sim)
     return progress._replace(
         history=[row | dict.fromkeys(columns.keys() - row.keys()) for row in progress.history]
@@ -66,14 +70,14 @@ def is_finished(length: RunLength, progress: Progress) -> bool:
 
 
 def has_all_rounds(length: RunLength, history: list[Row]) -> bool:
-    """Return whether a run with these rows has no further round."""
+    """Return whether a history has reached the run's last round, `max_steps` or goal."""
     if history and length.max_steps and history[-1]["local_steps"] >= length.max_steps:
         return True
     return len(history) >= length.rounds or length.goal.met(history)
 
 
 def expand_shared_rows(progress: Progress) -> Progress:
-    """Return the progress without `SharedRows`, which a checkpoint may hold."""
+    """Expand a checkpoint's per-region `SharedRows` to tensors with one row per client."""
     state, best = unshared((progress.state, progress.best or ()))
     return progress._replace(state=state, best=best or None)
 

@@ -39,15 +39,18 @@ _EVENTS = "applied events"
 
 
 class EventSource(ABC):
-    """A population whose sites decide the order. Its `train` returns an update that has arrived."""
+    """A population whose live sites determine the order of an asynchronous run's events.
+
+    Its `train` returns an update that has already arrived.
+    """
 
     @abstractmethod
     def await_event(self, sim: Simulation, state: RunState) -> Event:
-        """Return the event that follows this state, once it is stored."""
+        """Wait for the next event, and return it once it is stored."""
 
 
 def run_real_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
-    """Follow the events up to the K-th arrival; see `run_exchanges`."""
+    """Apply real events until K updates arrive; return the state, metrics and ledger record."""
     if state.round_index == 0:
         _warn_of_size_mismatch(sim)
         state = state._replace(in_flight=create_in_flight(sim, state))
@@ -70,7 +73,7 @@ def choose_steps(sim: Simulation, state: RunState, client: int) -> int:
 
 
 def open_request(sim: Simulation, state: RunState, event: Event) -> RunState:
-    """Return the state after a dispatch."""
+    """Apply a dispatch event: record that its client received the model and began to train."""
     in_flight = record_dispatch(sim, state, event.client, event.steps, arrival=event.seconds)
     is_client = np.arange(len(sim.clients)) == event.client
     in_flight = in_flight._replace(
@@ -81,7 +84,7 @@ def open_request(sim: Simulation, state: RunState, event: Event) -> RunState:
 
 
 def build_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
-    """Return the state with the model of a client's open request, and the request's plan."""
+    """Return the run state as of a client's dispatch, and the plan of its open training request."""
     members = np.array([client])
     plan = plan_exchange(state.in_flight, members)
     server = state.server._replace(anchor=state.in_flight.models.take(members))
@@ -89,6 +92,7 @@ def build_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
 
 
 def _warn_of_size_mismatch(sim: Simulation) -> None:
+    """Warn if a client's number of examples differs from that in the replayed run."""
     stored = sim.clock.sizes if isinstance(sim.clock, StoredClock) else ()
     for client, (before, now) in enumerate(zip(stored, sim.clients.counts, strict=False)):
         if before is not None and abs(before - now) > 0.5:
@@ -103,6 +107,7 @@ def _warn_of_size_mismatch(sim: Simulation) -> None:
 
 
 def _follow_to_arrival(sim: Simulation, state: RunState) -> tuple[RunState, Exchange]:
+    """Apply events through the next update's arrival; return the state and that exchange."""
     began = perf_counter()
     while True:
         event = _take_event(sim, state)
@@ -120,6 +125,7 @@ def _follow_to_arrival(sim: Simulation, state: RunState) -> tuple[RunState, Exch
 
 
 def _take_event(sim: Simulation, state: RunState) -> Event:
+    """Return the next event, from the stored events or by waiting for the live sites."""
     if not isinstance(sim.clock, StoredClock):
         assert isinstance(sim.population, EventSource)
         return sim.population.await_event(sim, state)
@@ -140,12 +146,14 @@ def _warn_of_other_steps(sim: Simulation) -> None:
 
 
 def _take_update(sim: Simulation, state: RunState, client: int) -> tuple[RunState, Upload, Tensor]:
+    """Complete a client's request; return the state, the upload and its encoding noise."""
     clients, answers = sim.population.train(sim, *build_request(state, client))
     assert answers.uploads is not None
     return state._replace(clients=clients), answers.uploads, answers.noise
 
 
 def _abandon_request(sim: Simulation, state: RunState, event: Event) -> RunState:
+    """Cancel a client's open request; a reset event also restores the client's initial state."""
     in_flight: InFlight = state.in_flight
     arrives = in_flight.arrives.copy()
     arrives[event.client] = np.inf

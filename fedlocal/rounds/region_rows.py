@@ -23,7 +23,7 @@ from fedlocal.vectors.trees import Tree, expand, take, tree_map
 
 
 def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
-    """Return whether the server's rows are large, and stay equal within each region."""
+    """Return whether per-client global models of `size` are large and equal within each region."""
     known = type(strategy.outer) is OuterSGD and type(strategy.downlink) is Identity
     return known and MixesRegions in type(strategy.mixing).__bases__ and is_large(num_clients, size)
 
@@ -31,14 +31,19 @@ def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
 def init_compact_server(
     strategy: Strategy, x: Tensor, num_clients: int, buffers: Tree
 ) -> ServerState:
-    """Return the state of `init_server`; rows that can be shared are views of a single row."""
+    """Return the initial server state; rows that can be shared are views of a single row."""
     if not can_share_rows(strategy, num_clients, len(x)):
         return init_server(strategy, x, num_clients, buffers)
     anchor, outer = expand((x, take(strategy.outer.init(x[None]), 0)), num_clients)
-    inner = strategy.inner.control(x)
-    correction = strategy.correction.control(x)
-    mixing = strategy.mixing.init(x, num_clients)
-    return ServerState(anchor, inner, correction, mixing, outer, (), buffers)
+    return ServerState(
+        anchor=anchor,
+        inner=strategy.inner.control(x),
+        correction=strategy.correction.control(x),
+        mixing=strategy.mixing.init(x, num_clients),
+        outer=outer,
+        downlink=(),
+        buffers=buffers,
+    )
 
 
 def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
@@ -50,12 +55,13 @@ def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
     index = torch.as_tensor(regions, device=anchor.device)
     first = (index == index.unique()[:, None]).int().argmax(1)
     anchor, outer, broadcast = take((anchor, state.server.outer, state.broadcast), first)
-    server, broadcast = shared(state.server._replace(anchor=anchor, outer=outer), broadcast, index)
+    server = state.server._replace(anchor=anchor, outer=outer)
+    server, broadcast = shared(server, broadcast, index)
     return state._replace(server=server, broadcast=broadcast)
 
 
 def shared(server: ServerState, broadcast: Tree, index: Tensor) -> tuple[ServerState, Tree]:
-    """Return a state and a broadcast with a row for each client, from a row for each region.
+    """Wrap the per-region rows of a server state and a broadcast as per-client `SharedRows`.
 
     `index` is the region of each client, [K].
     """

@@ -1,7 +1,7 @@
-"""Optimizer buffers that every round resets to zero, which training therefore need not store.
+"""Optimizer state that every round resets to zero, which training therefore need not store.
 
-A simulation stores them for its result, unless it is large. Large simulations, Flower nodes and
-the checkpoints of version 0.5 have () in their place. A state keeps its form from round to round.
+A simulation stores it for its result, unless it is large. Large simulations, Flower nodes and
+the checkpoints of version 0.5 have () in its place. A state keeps its form from round to round.
 """
 
 import torch
@@ -35,12 +35,13 @@ def lacks_optimizer_state(state: ClientState) -> bool:
 def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
     """Add initial optimizer state to one client's state; x [P] gives shape and dtype."""
     own = state.own
-    own = own if is_absent(own.personal) else own._replace(inner=inner.init(own.personal))
+    if not is_absent(own.personal):
+        own = own._replace(inner=inner.init(own.personal))
     return state._replace(inner=inner.init(x), own=own)
 
 
 def add_small_buffers(state: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
-    """Add optimizer state to a client's initial state, unless `count` models are large."""
+    """Add optimizer state to a client's initial state, unless `count` copies are large."""
     size = len(x) + sum(tensor.numel() for tensor in leaves(state.own.personal))
     is_wanted = is_optimizer_state_reset(strategy) and not is_large(count, size)
     return add_optimizer_state(state, strategy.inner, x) if is_wanted else state

@@ -53,7 +53,7 @@ class LateUpdates(NamedTuple):
 
 
 class _LazyRound(Round):
-    """A round whose `read` is stacked only if a component asks for it."""
+    """A `Round` that stacks the clients' start models (`read`) only when they are accessed."""
 
     __slots__ = ()
 
@@ -85,21 +85,18 @@ def build_round_info(
     effective = compute_step_lengths(
         sim.strategy.inner, sim.strategy.correction, torch.tensor(rates)
     )
-    counts = torch.as_tensor(sim.weight_counts[members])
-    weights = sim.strategy.mixing.weigh(counts, steps)
-    scale = 1.0
-    if len(plan.factors):
-        factors = torch.as_tensor(plan.factors[np.isin(plan.invited, members)])
-        weights = factors / factors.sum()
-        scale = float(plan.factors.sum())
+    weights, scale = _compute_aggregation_weights(sim, plan, members, steps)
 
     def placed(value: Any) -> Tensor:
         # With a dtype: a Python number would be rounded to float32 first.
         return torch.as_tensor(value, dtype=like.dtype).to(like.device)
 
     rows = torch.as_tensor(members, device=like.device) if is_absent(choice) else choice
-    read = build_start_models(sim, state.server.anchor, rows, members, plan.round_index, lazy)
-    return (_LazyRound if isinstance(read, LazyRows) else Round)(
+    read = build_start_models(
+        sim, state.server.anchor, rows, members, round_index=plan.round_index, lazy=lazy
+    )
+    round_class = _LazyRound if isinstance(read, LazyRows) else Round
+    return round_class(
         round_index=plan.round_index,
         read=read,
         weights=placed(weights),
@@ -114,8 +111,20 @@ def build_round_info(
     )
 
 
+def _compute_aggregation_weights(
+    sim: Simulation, plan: RoundPlan, members: IntArray, steps: Tensor
+) -> tuple[Tensor, float]:
+    """Return the members' weights [S], and the factor that scales the aggregated update."""
+    counts = torch.as_tensor(sim.weight_counts[members])
+    weights = sim.strategy.mixing.weigh(counts, steps)
+    if len(plan.factors) == 0:
+        return weights, 1.0
+    factors = torch.as_tensor(plan.factors[np.isin(plan.invited, members)])
+    return factors / factors.sum(), float(plan.factors.sum())
+
+
 def _compute_cohort_fraction(sim: Simulation, members: IntArray) -> float:
-    """Return `Round.fraction` of a cohort."""
+    """Return the cohort's fraction of all clients, or of all examples if the correction asks."""
     if is_example_weighted(sim.strategy.correction):
         return float(sim.weight_counts[members].sum() / sim.weight_counts.sum())
     return len(members) / len(sim.clients)
@@ -131,7 +140,13 @@ def build_received_updates(
     is_summed = isinstance(answers.uploads.message, SummedMessages)
     info = build_round_info(sim, state, plan, members, answers.uploads.choice, lazy=is_summed)
     info = weigh_by_targets(sim, info, answers.uploads)
-    return ReceivedUpdates(members, answers.uploads, answers.noise, info, np.zeros_like(members))
+    return ReceivedUpdates(
+        members=members,
+        uploads=answers.uploads,
+        noise=answers.noise,
+        info=info,
+        ages=np.zeros_like(members),
+    )
 
 
 def weigh_by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
@@ -207,22 +222,25 @@ def apply_updates(
 ) -> tuple[ServerState, Tree]:
     """Aggregate the updates, take the outer step, and encode the change of the global models.
 
-    Arguments and results are those of `server_round`.
+    The arguments are those of `server_round`, with the uploads already decoded.
+
+    Returns:
+        The server's next state and the broadcast message, as in `server_round`.
     """
-    if not isinstance(anchor := cast(Tree, state.anchor), SharedRows):
+    anchor = cast(Tree, state.anchor)
+    if not isinstance(anchor, SharedRows):
         return _step(strategy, strategy.mixing.mix, state, updates, clients, downlink_noise, info)
-    mix = cast(MixesRegions, strategy.mixing).mix_regions
-    noise = downlink_noise
-    after = _step(
+    # The clients of a region share one stored row, and the step updates only these rows.
+    next_state, message = _step(
         strategy,
-        mix,
-        get_distinct_rows(state),
-        updates,
-        clients,
-        noise[: len(anchor.distinct)],
-        info,
+        mix=cast(MixesRegions, strategy.mixing).mix_regions,
+        state=get_distinct_rows(state),
+        updates=updates,
+        clients=clients,
+        downlink_noise=downlink_noise[: len(anchor.distinct)],
+        info=info,
     )
-    return shared(*after, anchor.index)
+    return shared(next_state, message, anchor.index)
 
 
 def _step(
@@ -234,7 +252,11 @@ def _step(
     downlink_noise: Tensor,
     info: Round,
 ) -> tuple[ServerState, Tree]:
-    """Screen and aggregate the updates with `mix`, take the outer step, and encode it."""
+    """Screen the updates, aggregate them with `mix`, and take the outer step.
+
+    Returns:
+        The server's next state and the broadcast message, as in `server_round`.
+    """
     hooks = Hooks(strategy)
     updates, mixing = hooks.screen(state.mixing, updates, info)
     info = hooks.screen_info(info)
@@ -248,28 +270,32 @@ def _step(
     move = -(move if info.scale == 1 else info.scale * move)
     move, outer = strategy.outer.step(move, state.outer, info)
     message, downlink, change = _broadcast(
-        strategy.downlink, state.downlink, move, downlink_noise, (received, clients, info)
+        strategy.downlink,
+        state.downlink,
+        move,
+        noise=downlink_noise,
+        updates=received,
+        clients=clients,
+        info=info,
     )
     correction = strategy.correction.combine(state.correction, updates.correction, received, info)
     if isinstance(strategy.mixing, RunsOnClients):
         correction = strategy.mixing.compute_controls(mixing, state.anchor, info.round_index + 1)
-    return (
-        ServerState(
-            # Decoded, not `move`: after a lossy broadcast both ends must hold the same model.
-            anchor=state.anchor + change,
-            inner=strategy.inner.combine(state.inner, updates.inner, info),
-            correction=correction,
-            mixing=mixing,
-            outer=outer,
-            downlink=downlink,
-            buffers=_average_buffers(updates.buffers, info.weights),
-        ),
-        message,
+    next_state = ServerState(
+        # Decoded, not `move`: after a lossy broadcast both ends must hold the same model.
+        anchor=state.anchor + change,
+        inner=strategy.inner.combine(state.inner, updates.inner, info),
+        correction=correction,
+        mixing=mixing,
+        outer=outer,
+        downlink=downlink,
+        buffers=_average_buffers(updates.buffers, info.weights),
     )
+    return next_state, message
 
 
 def _average_buffers(rows: Tree, weights: Tensor) -> Tree:
-    """Return the mean of the buffers [S, B]; weights of 16 bits do not sum to 1 exactly."""
+    """Average the clients' buffers [S, B], renormalizing float16 weights to sum to 1."""
     if weights.dtype != torch.float16 or not isinstance(rows, Tensor):
         return weighted_mean(rows, weights)
     return weighted_mean(rows.float(), weights.float() / weights.float().sum()).half()
@@ -291,19 +317,29 @@ def _check_aggregation_result(
 
 
 def _broadcast(
-    link: Compressor, state: Tree, move: Tensor, noise: Tensor, cohort: tuple[Tensor, Tensor, Round]
+    link: Compressor,
+    state: Tree,
+    server_step: Tensor,
+    noise: Tensor,
+    updates: Tensor,
+    clients: Tensor,
+    info: Round,
 ) -> tuple[Tree, Tree, Tensor]:
-    """Encode the server's step [A, P]; return the message, next state and decoded change.
+    """Encode the server's step [A, P] with the downlink compressor `link`.
 
-    `cohort` has the updates, the ids of their clients, and the round. The message is () if clients
-    must receive the whole model.
+    `updates` and `clients` are the cohort's decoded updates and ids, which some links forward.
+
+    Returns:
+        The message, the compressor's next state, and the decoded change of the global models. The
+        message is () if clients must receive the whole model.
     """
     if isinstance(link, TracksDirection):
-        info = cohort[2]
-        state = link.with_step_sum(state, (info.lr * info.steps.mean()).expand(len(move)))
-        message, after = map_rows(link.encode)(move, state, noise)
-        return () if link.sends_model(state) else message, after, link.model_change(after)
-    message, after = map_rows(link.encode)(move, state, noise)
+        lr_sum = info.lr * info.steps.mean()
+        state = link.with_step_sum(state, lr_sum.expand(len(server_step)))
+        message, next_state = map_rows(link.encode)(server_step, state, noise)
+        sent_message = () if link.sends_model(state) else message
+        return sent_message, next_state, link.model_change(next_state)
+    message, next_state = map_rows(link.encode)(server_step, state, noise)
     if isinstance(link, ForwardsUpdates):
-        message = link.filled(message, *cohort)
-    return message, after, link.decode_rows(message, noise, move.shape[1])
+        message = link.filled(message, updates, clients, info)
+    return message, next_state, link.decode_rows(message, noise, server_step.shape[1])

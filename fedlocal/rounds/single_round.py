@@ -31,7 +31,10 @@ ROUNDS = {
 def advance_progress(
     sim: Simulation, progress: Progress, release: bool
 ) -> tuple[RunState, Row, RoundRecord]:
-    """Run the next round; with `release`, a large cohort frees its previous client states."""
+    """Run the next round; return the next state, its row of metrics, and its ledger record.
+
+    With `release`, a large cohort frees its previous client states.
+    """
     with explain_memory_errors(sim), _allow_state_release(progress) if release else nullcontext():
         return advance(sim, progress.state)
 

@@ -16,11 +16,11 @@ from fedlocal.vectors.trees import Tree, tree_map
 
 
 def spill_rows(parts: Iterator[Tree], size: int, folder: Path) -> Tree:
-    """Return the rows of all parts, each tensor mapped from a file that lives as long as it does.
+    """Concatenate `parts`, `size` rows in all, into tensors mapped from temporary files.
 
-    The files are unlinked before this returns, so a killed process leaves nothing behind. They are
-    filled by write() and not through the mapping, so that a full disk raises OSError and not a
-    bus error.
+    A file lives as long as its tensor. The files are unlinked before this returns, so a killed
+    process leaves nothing behind. They are filled by write() and not through the mapping, so that a
+    full disk raises OSError and not a bus error.
     """
 
     def mapped(t: Tensor, file: IO[bytes]) -> Tensor:

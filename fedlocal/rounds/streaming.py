@@ -1,7 +1,7 @@
 """Train a large cohort in this process, consuming its results group by group.
 
 Each group's uploads go into running sums (`upload_sums.py`) and its states into the table, so
-memory follows the state of the method and not the size of the cohort. `memory_needs.py` tells which
+memory follows the state of the strategy, not the size of the cohort. `memory_needs.py` tells which
 parts of a run need more. The ranks of `runtime=distributed` train their shares of any cohort this
 way (`ranks/training.py`).
 """
@@ -37,21 +37,21 @@ from fedlocal.vectors.trees import is_present, tree_map
 
 
 def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
-    """Return whether the members of a plan train by `train_streamed`."""
+    """Return whether a cohort is large and trains group by group, with `train_streamed`."""
     return is_large(len(plan.members), len(sim.start)) and find_group_runner(sim) is not None
 
 
 def train_streamed(
     sim: Simulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
-    """See `Population.train`."""
+    """Train a large cohort group by group; return the updated client table and the replies."""
     members = plan.members
     cohort = prepare_broadcast(sim, state, plan)
     is_summed = not sim.once(single_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
     stack = Stack(len(members))
     work = build_cohort_work(sim, plan, lazy=True, positions=read_positions(sim, state, members))
-    table = train_groups(cohort, state.clients, work, (sums or stack).put)
+    table = train_groups(cohort, state.clients, work, put_uploads=(sums or stack).put)
     uploads, noise = stack.rows if sums is None else sums.result()
     return table, Answers(members, plan.invited, uploads, noise)
 
@@ -109,7 +109,7 @@ def train_groups(
 def sum_stacked_updates(
     sim: Simulation, now: Outcome, received: ReceivedUpdates
 ) -> tuple[ReceivedUpdates, float | None]:
-    """Return a large stack of updates added up as in `train_streamed`, where the method reads sums.
+    """Sum a large stack of updates as `train_streamed` would, if the strategy reads only sums.
 
     Returns:
         The updates, and the norm to which the server still has to clip them.
@@ -121,7 +121,9 @@ def sum_stacked_updates(
     # The weights of late updates do not follow from the plan.
     if is_present(now.before.late) or len(now.plan.late) or list_stack_readers(sim.strategy):
         return received, now.longest
-    sums = UploadSums(sim, now.before, now.plan, members, uploads.choice, now.longest)
+    sums = UploadSums(
+        sim, now.before, now.plan, members, choice=uploads.choice, max_norm=now.longest
+    )
     sums.put(np.arange(len(members)), (uploads, received.noise))
     uploads, noise = sums.result()
     return received._replace(uploads=uploads, noise=noise), None

@@ -1,4 +1,4 @@
-"""Find the components that read single updates, and the weights of the other components' sums."""
+"""Find the components that need individual client updates, and those that need only sums."""
 
 from collections.abc import Iterator
 from typing import cast
@@ -17,10 +17,9 @@ from fedlocal.vectors.trees import Tree, is_absent
 
 
 def list_stack_readers(strategy: Strategy) -> list[str]:
-    """Return the components that read single updates, each as `slot=Class`."""
-    screens = any(
-        map(Hooks(strategy).mixing_overrides, ("screen", "screen_info", "screen_reports"))
-    )
+    """Return the components that need individual client updates, each as `slot=Class`."""
+    screening_hooks = ("screen", "screen_info", "screen_reports")
+    screens = any(map(Hooks(strategy).mixing_overrides, screening_hooks))
     readers = [
         (slot, part)
         for slot, part, hook in _list_upload_readers(strategy)
@@ -40,7 +39,10 @@ def list_stack_readers(strategy: Strategy) -> list[str]:
 def sum_weights(
     strategy: Strategy, server: ServerState, clients: Tensor, info: Round
 ) -> list[Tensor]:
-    """Return the weights [S] of each sum, for a strategy that reads no single update."""
+    """Return the client weights [S] of each weighted sum of uploads that the strategy reads.
+
+    The strategy must not read individual updates.
+    """
     if _is_sum_clipped(strategy):
         # All other components read the aggregation rule's result in place of the updates.
         return [torch.ones_like(info.weights)]
@@ -48,26 +50,25 @@ def sum_weights(
     weights = [] if is_absent(server.buffers) else [info.weights]
     for slot, part, hook in _list_upload_readers(strategy):
         assert hook is not None
-        weights += hook.sum_weights(part, server.mixing if slot == "mixing" else (), clients, info)
+        state = server.mixing if slot == "mixing" else ()
+        weights += hook.sum_weights(part, state, clients, info)
     return weights
 
 
 def clipping_norm(strategy: Strategy, server: ServerState) -> float | None:
     """Return the norm to which the aggregation rule clips updates before adding them, if any."""
-    mixing = strategy.mixing
-    return (
-        cast(ReadsClippedSum, mixing).clipping_norm(server.mixing)
-        if _is_sum_clipped(strategy)
-        else None
-    )
+    if not _is_sum_clipped(strategy):
+        return None
+    return cast(ReadsClippedSum, strategy.mixing).clipping_norm(server.mixing)
 
 
 def _is_sum_clipped(strategy: Strategy) -> bool:
+    """Return whether the aggregation rule reads only the sum of the clipped updates."""
     return ReadsClippedSum in type(strategy.mixing).__bases__
 
 
 def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[ReadsSums] | None]]:
-    """Yield each component that reads the uploads, with its slot and its hook."""
+    """Yield the slot, component and `ReadsSums` class (or None) of each reader of the uploads."""
     if _is_sum_clipped(strategy):
         return
     yield "mixing", strategy.mixing, opted_in(strategy.mixing, "mix", ReadsSums)
@@ -77,7 +78,7 @@ def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[R
 
 
 def _find_overriding_components(component: Component, method: str) -> Iterator[Component]:
-    """Yield the corrections or optimizers in a component that define a method of the server."""
+    """Yield the corrections or optimizers in a component that override the named method."""
     defined = getattr(type(component), method)
     if (wrapper := opted_in(component, method, Delegates)) is not None:
         for part in wrapper.delegates(cast(Delegates, component)):

@@ -31,7 +31,8 @@ class TableWriter:
     def put(self, ids: IntArray, states: Tree) -> None:
         """Store the new states of these clients, every tensor [n, ...]."""
         if self.uses_pool:
-            for row in (slice(place, place + 1) for place in range(len(ids))):
+            for index in range(len(ids)):
+                row = slice(index, index + 1)
                 self._waiting.append((ids[row], tree_map(self._pool.keep, take(states, row))))
         elif not self._table.is_empty:
             self._waiting.append((ids, states))
@@ -40,7 +41,8 @@ class TableWriter:
             self.flush()
 
     def flush(self) -> ClientTable:
-        """Return the table with all states that were put."""
+        """Write the pending states, and return the updated table."""
         self._table = self._table.put_blocks(self._waiting, self._spill)
-        self._waiting, self._count = [], 0
+        self._waiting = []
+        self._count = 0
         return self._table

@@ -25,7 +25,7 @@ _DENSE_LAYERS = (nn.Sequential, nn.Flatten, nn.Linear, nn.ReLU, FlatLinear)
 
 
 class TraceStatus:
-    """The present round of a run, and why it has stopped tracing. All its runners share it.
+    """Whether a run's local steps may be traced, and when to check traces; shared by its runners.
 
     Attributes:
         layout: Names of the tensors in the run's flat vectors.
@@ -51,25 +51,32 @@ class TraceStatus:
         self.begin_round(1, is_last=False)
 
     def begin_round(self, number: int, is_last: bool, reason: str = "") -> None:
-        """Start a round, with the reason that the rounds before it have stored."""
-        self.number, self.is_last, self.reason = number, is_last, self.reason or reason
+        """Start round `number`; `reason` is why an earlier round stopped tracing, if one did."""
+        self.number = number
+        self.is_last = is_last
+        self.reason = self.reason or reason
         self.due = number if is_last else find_checked_round(number)
 
     def stop(self, reason: str, affected: range = range(0)) -> None:
-        """Stop tracing and warn. A further reason counts only if it reaches further back."""
+        """Stop tracing and warn; `affected` are the rounds that may have used a wrong trace.
+
+        A later reason replaces an earlier one only if it affects more rounds.
+        """
         if reason and (not self.reason or len(affected) > len(self.affected)):
-            self.reason, self.affected = reason, affected
+            self.reason = reason
+            self.affected = affected
             effect = "and earlier results may be wrong" if affected else "which is slower"
             log.warning("local steps run without tracing, %s, because %s", effect, reason)
 
     def store(self, state: RunState) -> RunState:
-        """Return the state with the reason, so that a resumed run takes eager steps too."""
+        """Store in the state why tracing stopped, so that a resumed run takes eager steps too."""
         if not self.reason:
             return state
         return state._replace(extensions={**dict(state.extensions), _KEY: self.reason})
 
 
 def _is_dense(objective: Objective) -> bool:
+    """Return whether the model has only `_DENSE_LAYERS`, without custom code or augmentation."""
     model = objective.model
     is_known = objective.augment == NoAugment() and has_only_known_code(model)
     return is_known and all(isinstance(layer, _DENSE_LAYERS) for layer in model.modules())
@@ -80,7 +87,7 @@ class TracingRunner(ABC):
 
     @abstractmethod
     def follow(self, status: TraceStatus) -> None:
-        """Use the status of the run; this is called before the first cohort."""
+        """Adopt the run's shared `TraceStatus`; called before the first cohort trains."""
 
 
 def attach_status(runner: object, status: TraceStatus) -> None:
@@ -90,21 +97,23 @@ def attach_status(runner: object, status: TraceStatus) -> None:
 
 
 def get_eager_reason(state: RunState) -> str:
-    """Return the reason that `TraceStatus.store` has put into a state; "" if there is none."""
+    """Return why the run has stopped tracing its local steps; "" if it has not."""
     return dict(state.extensions).get(_KEY, "")
 
 
 def find_checked_round(number: int) -> int:
-    """Return the latest round with scheduled checks, up to this one.
+    """Return the latest round, up to `number`, in which traces are scheduled to be checked.
 
     >>> [find_checked_round(number) for number in (1, 3, 16, 31, 100)]
     [1, 2, 16, 16, 96]
     """
-    return number - number % _INTERVAL or 1 << (max(number, 1).bit_length() - 1)
+    last_multiple = number - number % _INTERVAL
+    last_power_of_two = 1 << (max(number, 1).bit_length() - 1)
+    return last_multiple or last_power_of_two
 
 
 def describe_affected(rounds: range) -> str:
-    """Return the end of a reason, which names these rounds; "" if there are none."""
+    """Return a warning's suffix about rounds that may have used a wrong trace; "" for none."""
     if not rounds:
         return ""
     named = f"rounds {rounds[0]} to {rounds[-1]}" if len(rounds) > 1 else f"round {rounds[0]}"

@@ -26,7 +26,7 @@ from fedlocal.vectors.trees import Tree, is_absent, take, tree_map
 
 
 class UploadSums:
-    """Adds up the uploads of a round whose strategy reads no single update."""
+    """Running weighted sums of a round's uploads, for strategies that need no individual update."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class UploadSums:
         places: IntArray | None = None,
         separates_messages: bool = False,
     ) -> None:
-        """Begin without any upload.
+        """Create empty sums.
 
         Args:
             sim: The run.
@@ -54,9 +54,8 @@ class UploadSums:
         self._sim = sim
         self._server = state.server
         self._max_norm = max_norm
-        self._info = build_round_info(sim, state, plan, members, choice, lazy=True)._replace(
-            choices=choice
-        )
+        info = build_round_info(sim, state, plan, members, choice, lazy=True)
+        self._info = info._replace(choices=choice)
         self._clip = clipping_norm(sim.strategy, state.server)
         self._clients = torch.as_tensor(members, device=sim.start.device)
         self._nbytes = np.zeros(len(members), dtype=np.int64)
@@ -74,7 +73,7 @@ class UploadSums:
         self._numbers: Tree = ()
 
     def put(self, places: IntArray, rows: tuple[Upload, Tensor]) -> None:
-        """Receive the uploads and the noise [n, ...] at these indices of `places`, [n]."""
+        """Add the uploads and noise [n, ...] at these indices [n] among this process's members."""
         for block, (uploads, noise) in self._blocks.completed_by(places, rows):
             self._add(self._places[block], uploads, noise)
 
@@ -89,13 +88,16 @@ class UploadSums:
         self._changes.add(torch.from_numpy(places).to(self._clients.device), terms, norms)
 
     def send_changes(self, ranks: Ranks, shares: list[IntArray]) -> None:
-        """Start to add up the messages of all ranks; `join` waits for the result."""
+        """Start to sum the decoded messages over all ranks; `join` waits for the result.
+
+        `shares` holds the member indices of each rank.
+        """
         if len(shares[ranks.rank]) == 0:
             self._changes.clear()
         self._changes.start_join(ranks.start_sum)
 
     def join(self, ranks: Ranks, shares: list[IntArray]) -> None:
-        """Include the uploads that the other ranks have added; `shares` are their `places`."""
+        """Merge the sums of all ranks; `shares` holds the member indices of each rank."""
         if len(shares[ranks.rank]) == 0:
             tree_map(RunningSums.clear, self._reports if self._separates_messages else self._sums)
         lengths = tree_map(lambda sums: sums.lengths, self._sums)
@@ -109,7 +111,7 @@ class UploadSums:
         tree_map(lambda sums, norms: sums.join(norms, ranks.add_up), self._sums, lengths)
 
     def result(self) -> tuple[Upload, Tensor]:
-        """Return the summed replacements for all members' uploads and for their noise."""
+        """Return an `Upload` that holds the sums, and an empty tensor [S, 0] as its noise."""
         inner, correction, buffers = self._reports
         message = SummedMessages(self._changes, self._nbytes, self._finite)
         uploads = self._numbers._replace(
@@ -122,6 +124,7 @@ class UploadSums:
         return self._changes, self._reports
 
     def _add(self, places: IntArray, uploads: Upload, noise: Tensor) -> None:
+        """Add a block of uploads to the sums, and record their sizes and scalar values."""
         ids = torch.from_numpy(places).to(self._clients.device)
         count = len(self._clients)
         self._nbytes[places] = self._sim.messages.upload_nbytes(uploads)
@@ -155,6 +158,7 @@ class UploadSums:
         return sum_weights(self._sim.strategy, self._server, self._clients, info)
 
     def _decode(self, message: Tree, noise: Tensor) -> Tensor:
+        """Decode messages to updates [n, P], clipped to the maximum norm if there is one."""
         if not isinstance(message, Dense):
             # A decoder may compute products, whose rounding may depend on where a view begins.
             message = tree_map(torch.clone, message)

@@ -21,6 +21,7 @@ from fedlocal.vectors.trees import Tree, leaves, like, take, tree_map
 
 VERSION = 1
 MAGIC = b"fl"
+# The code of each dtype in a header, and its little-endian NumPy dtype.
 DTYPES = {
     torch.float32: (1, np.dtype("<f4")),
     torch.float64: (2, np.dtype("<f8")),
@@ -28,6 +29,7 @@ DTYPES = {
 }
 HEADER = struct.Struct("<2sBBIIIId")
 CHECKSUM = struct.Struct("<I")
+# Bytes that every message has in addition to its body.
 OVERHEAD = HEADER.size + CHECKSUM.size
 # Bytes to which torch aligns new tensors; the rounding of a product may depend on the alignment.
 ALIGNMENT = 64
@@ -36,8 +38,12 @@ ALIGNMENT = 64
 class Header(NamedTuple):
     """Header of a message.
 
-    client: Sender of an upload, receiver of a broadcast. round_index: Round, from 0. examples:
-    Number of the client's examples. steps: Local steps taken. loss: Mean local loss.
+    Attributes:
+        client: Sender of an upload, or receiver of a broadcast.
+        round_index: Index of the round, from 0.
+        examples: Number of the client's examples.
+        steps: Number of local steps taken.
+        loss: Mean local loss.
     """
 
     client: int
@@ -75,7 +81,7 @@ def count_bytes_per_message(
 
 
 def pack(header: Header, tree: Tree, layout: Tree, dtype: torch.dtype) -> bytes:
-    """Pack one message.
+    """Serialize one message to bytes: header, checksum and fields.
 
     Args:
         header: Its header.
@@ -84,7 +90,8 @@ def pack(header: Header, tree: Tree, layout: Tree, dtype: torch.dtype) -> bytes:
         dtype: Dtype of the floating-point fields.
     """
     fields = list(_pack_tree(tree, layout, dtype))
-    head = HEADER.pack(MAGIC, VERSION, DTYPES[dtype][0], *header)
+    dtype_code, _ = DTYPES[dtype]
+    head = HEADER.pack(MAGIC, VERSION, dtype_code, *header)
     return b"".join([head, _compute_checksum(head, fields), *fields])
 
 
@@ -106,8 +113,9 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
     body = memoryview(data)[OVERHEAD:]  # slices of bytes are copies
     if (magic, version) != (MAGIC, VERSION):
         raise ValueError(f"not a version {VERSION} message: it begins with {data[:3]!r}")
-    if code != DTYPES[dtype][0]:
-        raise ValueError(f"the message's dtype code is {code}, {DTYPES[dtype][0]} ({dtype}) wanted")
+    expected_code, _ = DTYPES[dtype]
+    if code != expected_code:
+        raise ValueError(f"the message's dtype code is {code}, {expected_code} ({dtype}) wanted")
     if checksum != _compute_checksum(head, [body]):
         raise ValueError("the message's checksum is wrong: it was damaged in transit")
     tree, beyond = _unpack_tree(body, layout, dtype)
@@ -158,6 +166,7 @@ def _repeat_field(field: Field, count: int) -> Field:
 
 
 def _insert_zero_rows(rows: Tensor, is_given: Tensor) -> Tensor:
+    """Place `rows` where the mask `is_given` is True, with rows of zeros elsewhere."""
     return rows.new_zeros(len(is_given), *rows.shape[1:]).index_put_((is_given,), rows)
 
 
@@ -189,6 +198,7 @@ def _count_omitted_bytes(
 
 
 def _pack_tree(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[memoryview]:
+    """Yield the bytes of each field, omitting optional parts whose flag is 0."""
     if isinstance(layout, Field):
         yield _pack_field(tree, layout, dtype)
     elif isinstance(layout, OptionalField) and not tree.flag.any():
@@ -214,11 +224,16 @@ def _unpack_tree(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tr
             continue
         tree, body = _unpack_tree(body, part, dtype)
         parts.append(tree)
-    return (type(layout)(*parts) if hasattr(layout, "_fields") else tuple(parts)), body
+    if hasattr(layout, "_fields"):
+        return type(layout)(*parts), body
+    return tuple(parts), body
 
 
 def _build_zero_tree(layout: Tree, dtype: torch.dtype) -> Tree:
-    return _unpack_tree(memoryview(bytes(_count_body_bytes(layout, dtype))), layout, dtype)[0]
+    """Return zeros for every field of a layout, in place of an omitted optional part."""
+    zero_bytes = memoryview(bytes(_count_body_bytes(layout, dtype)))
+    tree, _ = _unpack_tree(zero_bytes, layout, dtype)
+    return tree
 
 
 def _count_field_bytes(field: Field, dtype: torch.dtype) -> int:
@@ -247,6 +262,7 @@ def _unpack_field(data: memoryview, field: Field, dtype: torch.dtype) -> Tensor:
 
 
 def _copy_aligned(data: memoryview) -> NDArray[np.uint8]:
+    """Copy bytes to a writable array whose address is a multiple of `ALIGNMENT`."""
     # NumPy allocates large arrays in huge pages, which are cheaper than torch's.
     padded = np.empty(len(data) + ALIGNMENT, np.uint8)
     copy = padded[-padded.ctypes.data % ALIGNMENT :][: len(data)]

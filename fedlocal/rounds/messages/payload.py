@@ -22,7 +22,7 @@ from fedlocal.vectors.trees import Tree, is_present, take, tree_map
 
 
 def check_flower_messages(sim: Simulation) -> None:
-    """Raise ValueError if a round of the strategy needs other messages than broadcast and upload.
+    """Raise ValueError if the strategy needs messages that the Flower runtime does not support.
 
     The exchange of gradients (`Correction.needs_gradient_exchange`) exists on Flower.
     """
@@ -114,7 +114,8 @@ def unpack_model(form: Format, data: bytes, client: int, round_index: int, like:
     Raises:
         ValueError: Another format, client or round.
     """
-    return open_message(form, data, client, round_index, like)[1]
+    _, model = open_message(form, data, client, round_index, like)
+    return model
 
 
 def open_message(
@@ -131,8 +132,8 @@ def open_message(
             f"a message of {sender} in round {round_index} was expected, got one of"
             f" {header.client} in round {header.round_index}"
         )
-    return header, tree_map(
-        lambda t, sample: t.reshape(sample.shape).to(sample.dtype).to(like.device),
-        tree,
-        form.sample,
-    )
+
+    def match_sample(values: Tensor, sample: Tensor) -> Tensor:
+        return values.reshape(sample.shape).to(sample.dtype).to(like.device)
+
+    return header, tree_map(match_sample, tree, form.sample)

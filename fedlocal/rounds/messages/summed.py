@@ -15,12 +15,14 @@ from fedlocal.vectors.trees import leaves
 
 @dataclass(frozen=True, eq=False)
 class SummedMessages:
-    """Replaces the messages of a cohort in its `Upload`, whose reports are running sums too.
+    """The running sums that replace a large cohort's stacked messages in its `Upload`.
+
+    The other vectors of such an `Upload` are running sums too.
 
     Attributes:
-        changes: The decoded messages.
-        nbytes: Length of each upload, [S].
-        finite: See `has_finite_reports`.
+        changes: Sums of the decoded messages.
+        nbytes: Length of each upload in bytes, [S].
+        finite: Whether all values that each client reports with its message are finite, [S].
     """
 
     changes: RunningSums

@@ -17,15 +17,20 @@ from fedlocal.vectors.trees import Tree
 
 # Key in `RunState.extensions` of a run that counts bytes as versions before 0.6 did.
 LEGACY_COUNT = "legacy byte count"
+# Position of the correction's part in an upload's reports and in a broadcast's controls.
+_CORRECTION_INDEX = 1
 # The bytes that some clients send, and those that they receive.
 Traffic = tuple[IntArray, IntArray]
 
 
 class ServerBytes(NamedTuple):
-    """Bytes of server traffic, without headers, in a run whose models bypass the server.
+    """Bytes between a client and the server, without headers, if models bypass the server.
 
-    reports: A client's reports with all optional parts. optional: These optional parts. controls:
-    The broadcast. exchanges: Whether there is a gradient exchange.
+    Attributes:
+        reports: Bytes that a client uploads in addition to its model, with all optional parts.
+        optional: Bytes of these optional parts.
+        controls: Bytes that the server broadcasts, such as control variates.
+        exchanges: Whether clients exchange gradients with the server before the local steps.
     """
 
     reports: int = 0
@@ -47,14 +52,7 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
     count = len(sim.clients)
     links = strategy.mixing.links(plan.round_index, count)
     if links is None:
-        unsent = count_unsent_bytes(strategy, formats, plan.round_index)
-        if isinstance(strategy.downlink, TracksDirection) and plan.round_index == 0:
-            # The first direction is zero.
-            unsent += count_optional_bytes(formats.whole.layout[0], formats.model.sample.dtype)
-        up = _count_encoded_bytes(sim, uploads)
-        down = formats.broadcast_nbytes(plan.current) - unsent
-        exchanges = strategy.correction.needs_gradient_exchange
-        return _add_gradient_traffic(sim, plan, up, down) if exchanges else (up, down)
+        return _count_centralized_traffic(sim, plan, uploads)
     # Clients send their models to their neighbors in the cohort, and their reports to a server.
     served = sim.once(measure_server_bytes)
     shortest = formats.upload.shortest - (served.reports - served.optional)
@@ -64,13 +62,32 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
     if strategy.correction.needs_gradient_exchange and not served.exchanges:
         # The legacy count sends the gradients to the neighbors.
         each, _ = _add_gradient_traffic(sim, plan, each, each)
-    return _add_server_traffic(sim, plan, reports, among_them.sum(1) * each, each @ among_them)
+    return _add_server_traffic(
+        sim, plan, reports, up=among_them.sum(1) * each, down=each @ among_them
+    )
+
+
+def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
+    """Return the bytes sent and received by clients that exchange models only with the server."""
+    strategy = sim.strategy
+    formats = sim.messages
+    unsent = count_unsent_bytes(strategy, formats, plan.round_index)
+    if isinstance(strategy.downlink, TracksDirection) and plan.round_index == 0:
+        # The first direction is zero.
+        model_layout, _ = formats.whole.layout
+        unsent += count_optional_bytes(model_layout, formats.model.sample.dtype)
+    up = _count_encoded_bytes(sim, uploads)
+    down = formats.broadcast_nbytes(plan.current) - unsent
+    exchanges = strategy.correction.needs_gradient_exchange
+    return _add_gradient_traffic(sim, plan, up, down) if exchanges else (up, down)
 
 
 def count_polled_traffic(
     sim: Simulation, plan: RoundPlan, record: RoundRecord, before: Tree, after: Tree
 ) -> Traffic | None:
-    """Return the bytes of the record's clients if the aggregation rule decides who sends.
+    """Return each client's sent and received bytes if the aggregation rule decides who sends.
+
+    The result is None for any other rule.
 
     Args:
         sim: The run.
@@ -92,15 +109,18 @@ def count_polled_traffic(
 
 
 def measure_server_bytes(sim: Simulation) -> ServerBytes:
-    """Measure the server's traffic in a run whose aggregation rule counts the models itself."""
+    """Measure a client's traffic with the server in a round, excluding models and headers."""
     formats = sim.messages
     dtype = sim.start.dtype
+    _, reports_layout = formats.upload.layout
+    _, controls_layout = formats.whole.layout
     # The last part, the number of targets, belongs to the update.
-    reports = [*formats.upload.layout[1][:-1]]
-    controls = [*formats.whole.layout[1]]
-    if has_per_client_part(controls[1]) and has_neighbors(sim):
+    reports = list(reports_layout[:-1])
+    controls = list(controls_layout)
+    if has_per_client_part(controls[_CORRECTION_INDEX]) and has_neighbors(sim):
         # Each client computes its own control variate from the reports of its neighbors.
-        reports[1] = controls[1] = ()
+        reports[_CORRECTION_INDEX] = ()
+        controls[_CORRECTION_INDEX] = ()
     return ServerBytes(
         reports=nbytes(tuple(reports), dtype) - OVERHEAD,
         optional=count_optional_bytes(tuple(reports), dtype),
@@ -135,7 +155,7 @@ def has_neighbors(sim: Simulation) -> bool:
 
 
 def _count_encoded_bytes(sim: Simulation, uploads: IntArray) -> IntArray:
-    """Return the lengths of uploads as they travel, if the aggregation rule encodes them."""
+    """Adjust upload sizes for an aggregation rule that encodes the messages itself."""
     mixing = sim.strategy.mixing
     x = sim.start
     if not isinstance(mixing, EncodesMessages):
@@ -148,7 +168,7 @@ def _count_encoded_bytes(sim: Simulation, uploads: IntArray) -> IntArray:
 def _add_server_traffic(
     sim: Simulation, plan: RoundPlan, reports: IntArray, up: IntArray, down: IntArray
 ) -> Traffic:
-    """Add the messages with reports of these lengths [I], the broadcast and a gradient exchange."""
+    """Add server traffic to the clients' bytes: reports, broadcast and gradient exchange."""
     served = sim.once(measure_server_bytes)
     if served.reports:
         up = up + reports + OVERHEAD * (reports > 0)
