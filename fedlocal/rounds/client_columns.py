@@ -32,7 +32,7 @@ def summarize_clients(metrics: OwnMetrics, scores: Sequence[ClientScore]) -> Col
     """Return statistics of each metric over the clients for whom it is defined."""
     columns: Columns = {}
     for name in list_score_names(scores):
-        defined = [value for one in scores if (value := one.values.get(name)) is not None]
+        defined = [value for score in scores if (value := score.values.get(name)) is not None]
         # The deviation of infinite losses is NaN, without a warning for every round.
         with np.errstate(invalid="ignore"):
             for statistic, compute in _select_statistics(metrics, name).items():
@@ -45,16 +45,19 @@ def summarize_clients(metrics: OwnMetrics, scores: Sequence[ClientScore]) -> Col
 
 def list_score_names(scores: Iterable[ClientScore]) -> list[str]:
     """Return the names of the metrics that any client has."""
-    return [*dict.fromkeys(name for one in scores for name in one.values)]
+    return [*dict.fromkeys(name for score in scores for name in score.values)]
 
 
 def list_client_columns(metrics: OwnMetrics, name: str) -> dict[str, bool | None]:
     """Map each summary column of a client metric to whether larger is better; None if unknown."""
     is_larger = _get_direction(metrics, name)
-    names = list(_select_statistics(metrics, name))
+    statistics = list(_select_statistics(metrics, name))
     if _is_pooled(metrics, name):
-        names.append("pooled")
-    return {format_client_column(name, one): OF_STATISTICS.get(one, is_larger) for one in names}
+        statistics.append("pooled")
+    return {
+        format_client_column(name, statistic): OF_STATISTICS.get(statistic, is_larger)
+        for statistic in statistics
+    }
 
 
 def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> float | None:
@@ -64,12 +67,12 @@ def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> floa
     """
     is_accuracy = _strip_metric_prefix(name) == "accuracy"
     states = []
-    for one in scores:
-        if name in one.states:
-            states.append(one.states[name])
-        elif one.values.get(name) is not None:
+    for score in scores:
+        if name in score.states:
+            states.append(score.states[name])
+        elif score.values.get(name) is not None:
             return None
-        elif not is_accuracy and one.values.get("loss") is not None:
+        elif not is_accuracy and score.values.get("loss") is not None:
             return None
     if is_accuracy:
         return pool_accuracy(states)
@@ -112,9 +115,9 @@ def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
 
 def is_optional_score(sim: Simulation, name: str) -> bool:
     """Return whether clients may report this metric without the server expecting its column."""
-    plain = _strip_metric_prefix(name)
-    is_known = plain in ("r2", "perplexity") or sim.metrics.is_of_model(plain)
-    return is_known and plain.isidentifier() and name in list_client_metrics(sim, [plain])
+    base_name = _strip_metric_prefix(name)
+    is_known = base_name in ("r2", "perplexity") or sim.metrics.is_of_model(base_name)
+    return is_known and base_name.isidentifier() and name in list_client_metrics(sim, [base_name])
 
 
 def format_client_column(name: str, statistic: str) -> str:

@@ -13,8 +13,8 @@ def init_client(
     strategy: Strategy,
     x: Tensor,
     parts: LocalParts = NO_PARTS,
-    kept: bool = False,
-    remembers: bool = False,
+    keeps_buffers: bool = False,
+    keeps_previous_model: bool = False,
 ) -> ClientState:
     """Return the initial state of a client.
 
@@ -22,17 +22,17 @@ def init_client(
         strategy: Its slots define what a client keeps.
         x: Initial shared parameters, [P].
         parts: Initial personal parameters and buffers.
-        kept: Whether the buffers stay with the client.
-        remembers: Whether the loss reads the client's previous model.
+        keeps_buffers: Whether the buffers stay with the client.
+        keeps_previous_model: Whether the loss reads the client's previous model.
     """
     return ClientState(
         inner=() if strategy.sends_gradients else strategy.inner.init(x),
         correction=strategy.correction.init(x),
         uplink=strategy.uplink.init(x),
         mixing=strategy.mixing.memory(x),
-        own=_init_personal_state(strategy, parts, kept),
+        own=_init_personal_state(strategy, parts, keeps_buffers),
         companion=_init_companion(strategy.companion, x, parts),
-        previous=x if remembers else (),
+        previous=x if keeps_previous_model else (),
     )
 
 
@@ -44,6 +44,8 @@ def _init_companion(companion: Companion | None, x: Tensor, parts: LocalParts) -
     return CompanionState(companion.init(x), parts.buffers if takes_steps else ())
 
 
-def _init_personal_state(strategy: Strategy, parts: LocalParts, kept: bool) -> PersonalState:
-    inner = () if is_absent(parts.personal) else strategy.inner.init(parts.personal)
-    return PersonalState(parts.personal, inner, parts.buffers if kept else ())
+def _init_personal_state(
+    strategy: Strategy, parts: LocalParts, keeps_buffers: bool
+) -> PersonalState:
+    optimizer_state = () if is_absent(parts.personal) else strategy.inner.init(parts.personal)
+    return PersonalState(parts.personal, optimizer_state, parts.buffers if keeps_buffers else ())

@@ -100,18 +100,18 @@ class ClientTable:
             return self.fresh
         block = self.block[ids]
         row = self.row[ids]
-        used, which = np.unique(block, return_inverse=True)
-        sources = [self._source(number) for number in used]
+        used_blocks, source_indices = np.unique(block, return_inverse=True)
+        sources = [self._source(number) for number in used_blocks]
         if _is_whole(sources, row):
             return self._handed_out(sources[0].states)
-        picked = list(zip(which.tolist(), row.tolist(), strict=True))
+        locations = list(zip(source_indices.tolist(), row.tolist(), strict=True))
         spilled = any(source.spilled for source in sources)
 
-        def gathered(*parts: Tensor) -> Tensor:
-            rows = [parts[number][at] for number, at in picked]
+        def gather_rows(*parts: Tensor) -> Tensor:
+            rows = [parts[number][index] for number, index in locations]
             return torch.stack([one.cpu() for one in rows] if spilled else rows)
 
-        states = tree_map(gathered, *[source.states for source in sources])
+        states = tree_map(gather_rows, *[source.states for source in sources])
         return self._handed_out(states)
 
     def everyone(self) -> Tree:
@@ -128,34 +128,34 @@ class ClientTable:
         """
         if len(ids) == 0 or self.is_empty:
             return self
-        new = len(self.blocks)
+        new_block = len(self.blocks)
         block = self.block.copy()
         row = self.row.copy()
-        block[ids] = new
+        block[ids] = new_block
         row[ids] = np.arange(len(ids))
 
         # Compact the table: the live rows of dropped blocks move to the new block.
         sizes = np.array([*(old.size for old in self.blocks), len(ids)])
         # The last bin counts clients without a block.
-        live = np.bincount(block % (new + 2), minlength=new + 2)[: new + 1]
-        most = len(self) + 1 if self.has_large_states and spill is None else MAX_BLOCKS
-        given_up = np.append(_given_up(sizes, live, most), False)
-        moved = np.flatnonzero(given_up[block])
+        live_rows = np.bincount(block % (new_block + 2), minlength=new_block + 2)[: new_block + 1]
+        max_blocks = len(self) + 1 if self.has_large_states and spill is None else MAX_BLOCKS
+        is_dropped = np.append(_given_up(sizes, live_rows, max_blocks), False)
+        moved_ids = np.flatnonzero(is_dropped[block])
         parts: Iterable[Tree] = [states]
-        if len(moved):
-            block[moved] = new
-            row[moved] = len(ids) + np.arange(len(moved))
+        if len(moved_ids):
+            block[moved_ids] = new_block
+            row[moved_ids] = len(ids) + np.arange(len(moved_ids))
             # A few at a time: offloaded rows are copied from file to file.
-            some = split_row_indices(len(moved), self.state_nbytes // 4)
-            parts = chain(parts, (self.take(moved[rows]) for rows in some))
-        blocks = (*self.blocks, _create_block(parts, len(ids) + len(moved), spill))
+            chunks = split_row_indices(len(moved_ids), self.state_nbytes // 4)
+            parts = chain(parts, (self.take(moved_ids[rows]) for rows in chunks))
+        blocks = (*self.blocks, _create_block(parts, len(ids) + len(moved_ids), spill))
 
         # Renumber the remaining blocks.
-        kept = np.flatnonzero(~given_up[:-1])
-        place = np.full(new + 2, -1)
-        place[kept] = np.arange(len(kept))
+        kept = np.flatnonzero(~is_dropped[:-1])
+        new_index = np.full(new_block + 2, -1)
+        new_index[kept] = np.arange(len(kept))
         kept_blocks = tuple(blocks[i] for i in kept)
-        return replace(self, blocks=kept_blocks, block=place[block], row=row)
+        return replace(self, blocks=kept_blocks, block=new_index[block], row=row)
 
     def put_blocks(
         self, blocks: Sequence[tuple[IntArray, Tree]], spill: str | None = None
@@ -163,14 +163,14 @@ class ClientTable:
         """Return a table with new states, with one block for each pair of ids and states."""
         if not blocks or self.is_empty:
             return self
-        *first, (last_ids, last_states) = blocks
+        *leading, (last_ids, last_states) = blocks
         block = self.block.copy()
         row = self.row.copy()
-        for number, (ids, _) in enumerate(first, len(self.blocks)):
+        for number, (ids, _) in enumerate(leading, len(self.blocks)):
             block[ids] = number
             row[ids] = np.arange(len(ids))
-        stored = (_create_block([states], len(ids), spill) for ids, states in first)
-        table = replace(self, blocks=(*self.blocks, *stored), block=block, row=row)
+        new_blocks = (_create_block([states], len(ids), spill) for ids, states in leading)
+        table = replace(self, blocks=(*self.blocks, *new_blocks), block=block, row=row)
         return table.put(last_ids, last_states, spill)
 
     @contextmanager
@@ -188,10 +188,10 @@ class ClientTable:
         A state is then freed as soon as `put` has replaced it, although callers still refer to this
         table. Reading it raises AttributeError, and never gives the states of half a round.
         """
-        heir = replace(self)
+        successor = replace(self)
         if "is_expendable" in vars(self):
             del vars(self)["blocks"]
-        return heir
+        return successor
 
     def only(self, part: Callable[[Tree], Tree]) -> "ClientTable":
         """Return a table of the part of each state that `part` selects, without copying tensors."""
@@ -203,8 +203,8 @@ class ClientTable:
 
         def copy(t: Tensor) -> Tensor:
             # Outside the heap, which would keep the memory of the states that are replaced.
-            stays = t.is_cpu and torch.device(device).type == "cpu"
-            return BufferPool().copy(t) if stays else t.to(device, copy=True)
+            stays_on_cpu = t.is_cpu and torch.device(device).type == "cpu"
+            return BufferPool().copy(t) if stays_on_cpu else t.to(device, copy=True)
 
         blocks = tuple(
             block if block.spilled else block._replace(states=tree_map(copy, block.states))
@@ -233,27 +233,29 @@ def _is_whole(sources: list[Block], row: IntArray) -> bool:
     return len(sources) == 1 and np.array_equal(row, np.arange(sources[0].size))
 
 
-def _given_up(sizes: IntArray, live: IntArray, most: int) -> NDArray[np.bool_]:
+def _given_up(sizes: IntArray, live_rows: IntArray, max_blocks: int) -> NDArray[np.bool_]:
     """Return a mask of the blocks to drop, [B], after their live rows move to the last block.
 
     Dropped are blocks without a live row, the emptiest ones while more than half of all rows are
-    dead, and the smaller half of the blocks when there are `most`.
+    dead, and the smaller half of the blocks when there are `max_blocks`.
 
     Args:
         sizes: Number of rows in each block, [B].
-        live: Number of rows in each block that hold a client's latest state, [B].
-        most: Limit on the number of blocks.
+        live_rows: Number of rows in each block that hold a client's latest state, [B].
+        max_blocks: Limit on the number of blocks.
     """
-    gone = live == 0
-    emptiest = np.argsort(live / sizes, kind="stable")
+    is_dropped = live_rows == 0
+    emptiest = np.argsort(live_rows / sizes, kind="stable")
     # Rows stored after dropping the first, the first two, ... of them.
-    stored = sizes.sum() - np.cumsum((sizes - live)[emptiest])
-    if sizes.sum() > 2 * live.sum():
-        gone[emptiest[: 1 + np.count_nonzero(stored > 2 * live.sum())]] = True
-    rest = np.flatnonzero(~gone)[:-1]
-    if len(rest) >= most:
-        gone[rest[np.argsort(live[rest], kind="stable")[: len(rest) // 2]]] = True
-    return gone
+    stored_rows = sizes.sum() - np.cumsum((sizes - live_rows)[emptiest])
+    if sizes.sum() > 2 * live_rows.sum():
+        is_dropped[emptiest[: 1 + np.count_nonzero(stored_rows > 2 * live_rows.sum())]] = True
+    remaining = np.flatnonzero(~is_dropped)[:-1]
+    if len(remaining) >= max_blocks:
+        is_dropped[
+            remaining[np.argsort(live_rows[remaining], kind="stable")[: len(remaining) // 2]]
+        ] = True
+    return is_dropped
 
 
 def _create_block(parts: Iterable[Tree], size: int, spill: str | None) -> Block:

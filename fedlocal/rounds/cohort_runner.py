@@ -106,18 +106,22 @@ def _select_client_objective(sim: "Simulation") -> Objective:
     return replace(sim.objective, clip_norm=None)
 
 
-def reuse_large_blocks(model: int, members: int, count_states: Callable[[], int]) -> None:
+def reuse_large_blocks(
+    model_bytes: int, cohort_size: int, count_state_bytes: Callable[[], int]
+) -> None:
     """Let malloc reuse large blocks, which is faster, if twice `estimate_round_bytes` is free."""
     # Kept blocks fragment the heap, and save little time where fresh pages are huge.
-    helps = model > LARGEST_BLOCK and not are_huge_pages_requested()
-    if helps and free_memory() > 2 * estimate_round_bytes(model, members, count_states()):
+    helps = model_bytes > LARGEST_BLOCK and not are_huge_pages_requested()
+    if helps and free_memory() > 2 * estimate_round_bytes(
+        model_bytes, cohort_size, count_state_bytes()
+    ):
         keep_large_blocks()
 
 
-def estimate_round_bytes(model: int, members: int, states: int) -> int:
+def estimate_round_bytes(model_bytes: int, cohort_size: int, state_bytes: int) -> int:
     """Return the peak bytes of a round, given those of the model and of all client states."""
     # The server and one client, a stack of the updates with its copies, old and new states.
-    return (30 + 3 * members) * model + 2 * states
+    return (30 + 3 * cohort_size) * model_bytes + 2 * state_bytes
 
 
 def can_pad_batches(sim: "Simulation") -> bool:
@@ -129,11 +133,11 @@ def can_pad_batches(sim: "Simulation") -> bool:
 
 def _list_batch_sizes(sim: "Simulation") -> list[int]:
     """Return the distinct sizes of the run's mini-batches and full-batch gradient chunks."""
-    widths = sim.widths[sim.clients.present]
+    sizes = sim.widths[sim.clients.present]
     strategy = sim.strategy
-    exchanged = strategy.correction.needs_gradient_exchange
-    measured = any(each.takes_full_gradients for each in sim.extensions)
-    if strategy.reads_all_data or exchanged or measured:
-        parts = np.minimum(sim.clients.sizes[sim.clients.present], EXAMPLES_AT_ONCE)
-        widths = np.concatenate([widths, parts])
-    return np.unique(widths).tolist()
+    exchanges_gradients = strategy.correction.needs_gradient_exchange
+    measures_gradients = any(each.takes_full_gradients for each in sim.extensions)
+    if strategy.reads_all_data or exchanges_gradients or measures_gradients:
+        chunk_sizes = np.minimum(sim.clients.sizes[sim.clients.present], EXAMPLES_AT_ONCE)
+        sizes = np.concatenate([sizes, chunk_sizes])
+    return np.unique(sizes).tolist()

@@ -39,13 +39,13 @@ def train_companions(
         return states
 
     def train_member(row: int) -> Tree:
-        state, model, own = take((states, received, parts), row)
-        alone = select_members(plan, np.array([row]))
+        state, model, member_parts = take((states, received, parts), row)
+        member_plan = select_members(plan, np.array([row]))
         context = ()
         if sim.objective.in_context is not None:
-            label_counts = take(count_labels(sim, alone), 0)
-            context = ClientContext(model, state.previous, own, label_counts)
-        draw = partial(_draw_batches, sim, alone, own, context)
+            label_counts = take(count_labels(sim, member_plan), 0)
+            context = ClientContext(model, state.previous, member_parts, label_counts)
+        draw = partial(_draw_batches, sim, member_plan, member_parts, context)
         return companion.learn(state.companion.state, model, draw)
 
     with products_in(sim.objective.precision):
@@ -54,24 +54,26 @@ def train_companions(
 
 
 def _draw_batches(
-    sim: Simulation, plan: RoundPlan, parts: LocalParts, context: Tree, share: float
+    sim: Simulation, plan: RoundPlan, parts: LocalParts, context: Tree, fraction: float
 ) -> list[BatchGradient]:
     """Return a gradient function for each mini-batch of a random sample of a client's examples.
 
-    `plan` has one member, and `share` is the sampled fraction. Only complete mini-batches are
+    `plan` has one member, and `fraction` is the sampled fraction. Only complete mini-batches are
     drawn, and at least one.
     """
     client = int(plan.members[0])
     (examples,) = list_training_examples(sim, plan)
     rng = generator(sim.seed, Purpose.COMPANION, client, plan.round_index)
-    width = min(int(sim.widths[client]), len(examples))
-    count = max(int(share * len(examples)) // width, 1)
-    rows = np.sort(rng.permutation(examples)[: count * width].reshape(count, width))
-    place = partial(torch.as_tensor, device=sim.start.device)
+    batch_size = min(int(sim.widths[client]), len(examples))
+    num_batches = max(int(fraction * len(examples)) // batch_size, 1)
+    rows = np.sort(
+        rng.permutation(examples)[: num_batches * batch_size].reshape(num_batches, batch_size)
+    )
+    to_device = partial(torch.as_tensor, device=sim.start.device)
 
     def compute_gradient(indices: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
-        key = place(rng.integers(2**62)) if sim.objective.random[0] else ()
+        key = to_device(rng.integers(2**62)) if sim.objective.random[0] else ()
         grad = sim.objective.gradient(x, parts, Batch(indices, key=key, known=context))
         return grad.shared, grad.loss
 
-    return [partial(compute_gradient, indices) for indices in place(rows)]
+    return [partial(compute_gradient, indices) for indices in to_device(rows)]

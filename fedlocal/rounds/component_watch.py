@@ -38,8 +38,8 @@ class _Watched(NamedTuple):
 
     def record(self, largest: int, is_deep: bool = True) -> Snapshot:
         """Snapshot the object's attributes, copying arrays of up to `largest` elements."""
-        own = [kind for kind in type(self.value).__mro__ if not is_builtin(kind)]
-        return Snapshot(self.value, largest, own, is_deep)
+        custom_classes = [kind for kind in type(self.value).__mro__ if not is_builtin(kind)]
+        return Snapshot(self.value, largest, custom_classes, is_deep)
 
 
 class ComponentWatch:
@@ -80,13 +80,13 @@ class ComponentWatch:
         Args:
             reports: Whether the changes are reported.
         """
-        largest = _COPIED_OFTEN if self._rounds and not self.reason else _COPIED_ONCE
-        before = [(part, part.record(largest)) for part in self._parts]
+        max_elements = _COPIED_OFTEN if self._rounds and not self.reason else _COPIED_ONCE
+        snapshots = [(part, part.record(max_elements)) for part in self._parts]
         try:
             yield
-            self._report(before if reports else [])
+            self._report(snapshots if reports else [])
         finally:
-            for _, snapshot in before:
+            for _, snapshot in snapshots:
                 snapshot.restore()
 
     def _record_in_round(self) -> list[tuple[_Watched, Snapshot]]:
@@ -95,17 +95,17 @@ class ComponentWatch:
         is_deep = self._rounds.bit_count() <= 1
         return [(part, part.record(_COPIED_OFTEN, is_deep)) for part in self._unreported]
 
-    def _report(self, before: list[tuple[_Watched, Snapshot]]) -> None:
+    def _report(self, snapshots: list[tuple[_Watched, Snapshot]]) -> None:
         """Warn once about each component that differs from its snapshot."""
-        for part, snapshot in before:
-            others = [other for other in self._unreported if other is not part]
+        for component, snapshot in snapshots:
+            others = [other for other in self._unreported if other is not component]
             if len(others) == len(self._unreported) or not (path := snapshot.find_change()):
                 continue
             self._unreported = others
-            change = f"{part.slot}={type(part.value).__name__} changes {path}"
-            if part.on_clients:
+            change = f"{component.slot}={type(component.value).__name__} changes {path}"
+            if component.on_clients:
                 self.reason = self.reason or change
-            _warn(change, part.on_clients)
+            _warn(change, component.on_clients)
 
 
 @dataclass(frozen=True, eq=False)
@@ -134,15 +134,15 @@ def needs_watch(strategy: Strategy) -> bool:
 
 def _find_watched_components(strategy: Strategy) -> list[_Watched]:
     """Return the outermost objects in each slot whose classes are not in `fedlocal`."""
-    parts: list[_Watched] = []
+    watched: list[_Watched] = []
     for slot, component in strategy.components():
         on_clients = slot in _CLIENT_SLOTS or _has_client_hooks(component)
         nested = set[int]()
         for value in walk_fields(component):
             if id(value) not in nested and _is_foreign(value):
-                parts.append(_Watched(slot, value, on_clients))
+                watched.append(_Watched(slot, value, on_clients))
                 nested |= set(map(id, walk_fields(value)))
-    return parts
+    return watched
 
 
 def _is_foreign(value: Any) -> bool:
@@ -157,8 +157,10 @@ def _has_client_hooks(component: Component) -> bool:
     if not isinstance(component, Mixing):
         return False
     kind = type(component)
-    own = (getattr(kind, name) is not getattr(Mixing, name) for name in _CLIENT_HOOKS_OF_MIXING)
-    return isinstance(component, KeepsLocalModel) or any(own)
+    overrides = (
+        getattr(kind, name) is not getattr(Mixing, name) for name in _CLIENT_HOOKS_OF_MIXING
+    )
+    return isinstance(component, KeepsLocalModel) or any(overrides)
 
 
 def _warn(change: str, on_clients: bool) -> None:

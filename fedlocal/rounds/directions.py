@@ -68,16 +68,18 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
     """
     if column.removeprefix("personal_") == TRAIN_OBJECTIVE and column not in declared:
         return False
-    if found := _OF_CLIENTS.fullmatch(column):
-        metric, statistic = found.groups()
+    if match := _OF_CLIENTS.fullmatch(column):
+        metric, statistic = match.groups()
         if statistic in OF_STATISTICS:
             return OF_STATISTICS[statistic]
         column = metric
-    within = [name for name in declared if f"_{name}_" in f"_{column}_"]
-    own = max((name for name in within if column.endswith(name)), key=len, default="")
-    if declared.get(own) is not None:
-        return declared[own]
-    longest_name = max(within, key=len, default="")
+    contained_names = [name for name in declared if f"_{name}_" in f"_{column}_"]
+    suffix_name = max(
+        (name for name in contained_names if column.endswith(name)), key=len, default=""
+    )
+    if declared.get(suffix_name) is not None:
+        return declared[suffix_name]
+    longest_name = max(contained_names, key=len, default="")
     return _infer_direction_from_words(column, declared.get(longest_name))
 
 
@@ -120,9 +122,9 @@ def find_metric_direction(column: str, metrics: Mapping[str, object]) -> bool | 
     declared = get_declared_directions(metrics)
     name = max((one for one in metrics if f"_{one}_" in f"_{column}_"), key=len, default="")
     if isinstance(metrics.get(name), ModelMetric) and declared[name] is None:
-        of_key = infer_direction(f"_{column}".replace(f"_{name}_", "_", 1)[1:])
-        if of_key is not None:
-            return of_key
+        key_direction = infer_direction(f"_{column}".replace(f"_{name}_", "_", 1)[1:])
+        if key_direction is not None:
+            return key_direction
     return infer_direction(column, declared)
 
 

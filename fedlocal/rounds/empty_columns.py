@@ -14,17 +14,17 @@ def check_columns_measured(sim: Simulation, away: bool) -> None:
         away: Whether the clients run on other machines.
     """
     period = sim.strategy.period
-    absent = list_empty_columns(sim, away)
+    empty_columns = list_empty_columns(sim, away)
     parts = "the personal parts of the model" if sim.has_personal else "the training examples"
-    why = f"is empty in every row, as {parts} stay on their machines"
-    if sim.goal.is_set and sim.goal.metric in absent:
+    reason = f"is empty in every row, as {parts} stay on their machines"
+    if sim.goal.is_set and sim.goal.metric in empty_columns:
         raise ValueError(
-            f"goal.metric={sim.goal.metric} {why}; use goal.metric=local_loss, the loss while"
+            f"goal.metric={sim.goal.metric} {reason}; use goal.metric=local_loss, the loss while"
             " clients train"
         )
-    if period.column in absent:
+    if period.column in empty_columns:
         name = type(period).__name__
-        raise ValueError(f"{name} with loss={period.column} {why}; use loss=local_loss")
+        raise ValueError(f"{name} with loss={period.column} {reason}; use loss=local_loss")
 
 
 def list_empty_columns(sim: Simulation, away: bool) -> tuple[str, ...]:

@@ -15,10 +15,10 @@ def compute_full_gradient(
 ) -> Tree:
     """Compute the gradient at x over all of a client's examples, [P]; () where none are given."""
 
-    def of(batch: Batch) -> Tensor:
+    def compute_batch_gradient(batch: Batch) -> Tensor:
         return gradients.plain(x, parts, batch._replace(known=context)).shared
 
-    return _average_over_examples(of, full_batch, x.dtype)
+    return _average_over_examples(compute_batch_gradient, full_batch, x.dtype)
 
 
 def compute_full_loss(
@@ -26,32 +26,34 @@ def compute_full_loss(
 ) -> Tree:
     """Compute the loss at x over all of a client's examples, []; () where none are given."""
 
-    def of(batch: Batch) -> Tensor:
+    def compute_batch_loss(batch: Batch) -> Tensor:
         return gradients.plain(x, parts, batch._replace(known=context)).loss
 
-    return _average_over_examples(of, full_batch, x.dtype)
+    return _average_over_examples(compute_batch_loss, full_batch, x.dtype)
 
 
 def _average_over_examples(
-    value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.dtype
+    compute_value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.dtype
 ) -> Tree:
     """Return the mean of a value over all of a client's examples; () where none are given."""
     if is_absent(full_batch):
         return ()
-    indices, real, key = full_batch
+    indices, masks, key = full_batch
 
-    def at(part: int) -> Tensor:
-        keyed = key if is_absent(key) else key + part
-        mask = real if is_absent(real) else real[part]
-        return widen_to_float32(value(Batch(indices[part], mask, key=keyed)))
+    def evaluate_part(part: int) -> Tensor:
+        part_key = key if is_absent(key) else key + part
+        mask = masks if is_absent(masks) else masks[part]
+        return widen_to_float32(compute_value(Batch(indices[part], mask, key=part_key)))
 
-    if is_absent(real):
+    if is_absent(masks):
         # One part, or parts of equal length: their mean.
-        return (sum(map(at, range(1, len(indices))), at(0)) / len(indices)).to(dtype)
+        return (
+            sum(map(evaluate_part, range(1, len(indices))), evaluate_part(0)) / len(indices)
+        ).to(dtype)
     # The sum converts the whole mask to its own type.
-    counts = real.sum(1, dtype=torch.int32).to(torch.promote_types(dtype, torch.float32))
+    counts = masks.sum(1, dtype=torch.int32).to(torch.promote_types(dtype, torch.float32))
     total = 0.0
     for part in range(len(counts)):
         # A part that consists of padding has no mean.
-        total = total + torch.where(counts[part] > 0, counts[part] * at(part), 0.0)
+        total = total + torch.where(counts[part] > 0, counts[part] * evaluate_part(part), 0.0)
     return (total / counts.sum()).to(dtype)

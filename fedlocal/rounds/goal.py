@@ -136,16 +136,16 @@ class Goal:
         if self.patience is None:
             return False
         best = float("-inf")
-        waited = 0
+        evaluations_since_best = 0
         for row in rows:
             if (value := row[self.column]) is None:
                 continue
             if isfinite(value) and self._signed(value) > best + self.min_change:
                 best = self._signed(value)
-                waited = 0
+                evaluations_since_best = 0
             else:
-                waited += 1
-        return waited >= self.patience
+                evaluations_since_best += 1
+        return evaluations_since_best >= self.patience
 
     def _signed(self, value: float) -> float:
         """Return the value with the sign for which larger is better."""
@@ -183,5 +183,5 @@ def _check_budget(goal: Goal) -> None:
 
 def _read_costs(row: Mapping[str, Any]) -> dict[str, Any]:
     """Return a metrics row's rounds, bytes and simulated seconds, keyed by `TO_TARGET`."""
-    moved = row["uplink_bytes"] + row["downlink_bytes"]
-    return dict(zip(TO_TARGET, (row["round"], moved, row["sim_seconds"]), strict=True))
+    total_bytes = row["uplink_bytes"] + row["downlink_bytes"]
+    return dict(zip(TO_TARGET, (row["round"], total_bytes, row["sim_seconds"]), strict=True))

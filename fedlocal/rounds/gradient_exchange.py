@@ -41,14 +41,14 @@ def exchange_gradients(
     if len(members) == 0:
         return state, plan
     mode = get_guard(sim).mode
-    bad = ~length(gradients).isfinite().cpu().numpy() & (mode != "off")
-    if bad.any() and mode not in LEAVES_OUT:
-        state = state._replace(divergence=reason(sim, members, bad, "gradient"))
-    elif bad.any():
+    is_invalid = ~length(gradients).isfinite().cpu().numpy() & (mode != "off")
+    if is_invalid.any() and mode not in LEAVES_OUT:
+        state = state._replace(divergence=reason(sim, members, is_invalid, "gradient"))
+    elif is_invalid.any():
         assert isinstance(gradients, Tensor), "a guard that leaves updates out reads the stack"
-        good = torch.as_tensor(~bad, device=gradients.device)
-        members = members[~bad]
-        gradients = gradients[good]
+        is_valid = torch.as_tensor(~is_invalid, device=gradients.device)
+        members = members[~is_invalid]
+        gradients = gradients[is_valid]
     if len(members) == 0:
         return state, plan
     info = build_round_info(sim, state, plan, members)
@@ -65,22 +65,22 @@ def _gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntAr
     """Return the ids of the members that reply, and their gradients, summed if that suffices."""
     if isinstance(sim.population, SpansRanks) and not sim.once(single_update_readers):
         return plan.members, _sum_over_ranks(sim, state, plan, sim.population.ranks)
-    is_here = type(sim.population) is InProcess and get_guard(sim).mode not in LEAVES_OUT
-    if not (is_here and _can_sum_gradients(sim, len(plan.members))):
+    can_stream = type(sim.population) is InProcess and get_guard(sim).mode not in LEAVES_OUT
+    if not (can_stream and _can_sum_gradients(sim, len(plan.members))):
         return sim.population.gradients(sim, state, plan)
-    parts = ((rows, some.gradients()) for rows, some in in_parts(sim, state, plan))
+    parts = ((rows, group.gradients()) for rows, group in in_parts(sim, state, plan))
     weights = build_round_info(sim, state, plan, plan.members).weights
     return plan.members, summed(parts, weights)
 
 
 def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ranks) -> RunningSums:
     """Sum the members' weighted gradients over all ranks; each rank computes those of its share."""
-    places = ranks.divide(plan.members)[ranks.rank]
-    own = select_members(plan, places)
-    parts = ((places[rows], some.gradients()) for rows, some in in_parts(sim, state, own))
-    nothing = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(places) == 0 else None
+    indices = ranks.divide(plan.members)[ranks.rank]
+    rank_plan = select_members(plan, indices)
+    parts = ((indices[rows], group.gradients()) for rows, group in in_parts(sim, state, rank_plan))
+    zero_part = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(indices) == 0 else None
     weights = build_round_info(sim, state, plan, plan.members, lazy=True).weights
-    sums = summed(nothing or parts, weights)
+    sums = summed(zero_part or parts, weights)
     # The norms of the other ranks' rows are zero here.
     sums.join(ranks.add_up(sums.lengths), ranks.add_up)
     return sums

@@ -153,9 +153,9 @@ def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
     columns = by_round(records)
     for key in BY_MEMBER:
         arrays = [getattr(one, key) for one in records]
-        new = [index == 0 or one is not arrays[index - 1] for index, one in enumerate(arrays)]
-        columns[f"new_{key}"] = np.array(new, dtype=np.bool_)
-        columns[key] = _concatenate_arrays(list(compress(arrays, new)))
+        is_new = [index == 0 or one is not arrays[index - 1] for index, one in enumerate(arrays)]
+        columns[f"new_{key}"] = np.array(is_new, dtype=np.bool_)
+        columns[key] = _concatenate_arrays(list(compress(arrays, is_new)))
     return columns
 
 
@@ -163,25 +163,25 @@ def unpack_records(columns: Mapping[str, Array]) -> list[RoundRecord]:
     """Restore the records from the arrays that `pack_records` returned."""
     members = []
     for key in BY_MEMBER:
-        new = columns[f"new_{key}"]
-        arrays = _split(columns[key], columns["members"][new])
-        members.append([arrays[index] for index in new.cumsum() - 1])
+        is_new = columns[f"new_{key}"]
+        arrays = _split(columns[key], columns["members"][is_new])
+        members.append([arrays[index] for index in is_new.cumsum() - 1])
     return list(_records(columns, members))
 
 
 def by_round(records: Sequence[RoundRecord]) -> dict[str, Any]:
     """Return the columns of a ledger with one row per round."""
-    bounds = np.array([one.duration_bounds for one in records], dtype=np.float64)
-    delays = np.array([one.delay for one in records], dtype=np.int64)
+    bounds = np.array([record.duration_bounds for record in records], dtype=np.float64)
+    delays = np.array([record.delay for record in records], dtype=np.int64)
     optional: dict[str, Any] = {"delay": delays} if delays.any() else {}
-    if links := [one.regions for one in records if one.regions is not None]:
-        of_clients, *moved = zip(*links, strict=True)
-        optional["regions"] = of_clients[0]
-        optional |= dict(zip(REGION_BYTES, map(np.stack, moved), strict=True))
+    if links := [record.regions for record in records if record.regions is not None]:
+        client_regions, *region_bytes = zip(*links, strict=True)
+        optional["regions"] = client_regions[0]
+        optional |= dict(zip(REGION_BYTES, map(np.stack, region_bytes), strict=True))
     return optional | {
-        "round_index": np.array([one.round_index for one in records], dtype=np.int64),
-        "members": np.array([len(one.clients) for one in records], dtype=np.int64),
-        "overlapped": np.array([one.overlapped for one in records], dtype=np.bool_),
+        "round_index": np.array([record.round_index for record in records], dtype=np.int64),
+        "members": np.array([len(record.clients) for record in records], dtype=np.int64),
+        "overlapped": np.array([record.overlapped for record in records], dtype=np.bool_),
         "lasts": bounds.reshape(-1, 2),
     }
 
@@ -194,8 +194,8 @@ def _records(
     delays = columns.get("delay", np.zeros_like(columns["round_index"])).tolist()
     links: list[RegionRecord | None] = [None] * len(delays)
     if "regions" in columns:
-        moved = zip(*(columns[key] for key in REGION_BYTES), strict=True)
-        links = [RegionRecord(columns["regions"], up, down) for up, down in moved]
+        region_bytes = zip(*(columns[key] for key in REGION_BYTES), strict=True)
+        links = [RegionRecord(columns["regions"], up, down) for up, down in region_bytes]
     rows = zip(*rounds, delays, links, *members, strict=True)
     for index, overlapped, bounds, delay, regions, *arrays in rows:
         yield RoundRecord(index, *arrays)._replace(

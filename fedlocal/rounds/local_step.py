@@ -36,8 +36,8 @@ class LocalStep:
         self, local: LocalState, at_start: RoundStart, batch: Batch, control: Tree, lr: Tensor
     ) -> LocalState:
         """Take one step on `batch`; `control` is the server's broadcast for the correction."""
-        drawn = batch if is_absent(at_start.known) else batch._replace(known=at_start.known)
-        batch = drawn.half(0) if self._pairs else drawn
+        whole_batch = batch if is_absent(at_start.known) else batch._replace(known=at_start.known)
+        batch = whole_batch.half(0) if self._pairs else whole_batch
         grad = self.gradients.step(local.x, local.own.parts, batch)
         before = local
         if isinstance(grad, RewrittenGradient):
@@ -50,12 +50,12 @@ class LocalStep:
         correction = local.correction
         companion = local.companion
         if not self._is_plain:
-            view = self._view(local, at_start, drawn, control, lr)
+            view = self._view(local, at_start, whole_batch, control, lr)
             companion, direction = self._step_companion(direction, local, view, batch)
             view = self._of_correction(view)
             direction, correction = self._correct(direction, local, at_start, view)
 
-        x, buffers, sent, loss = self._step_shared(local, grad, direction, batch, lr)
+        x, optimizer_state, sent, loss = self._step_shared(local, grad, direction, batch, lr)
         if self._shifts:
             state = correction if self.hooks.updates_state else at_start.correction
             x = shift_model(self.strategy.correction, x, state, control, lr)
@@ -64,7 +64,7 @@ class LocalStep:
         personal = self._step_own(local.own, grad, lr)
         after = LocalState(
             x=x,
-            inner=buffers,
+            inner=optimizer_state,
             loss_sum=local.loss_sum + loss,
             step_sum=local.step_sum + lr,
             own=personal,
@@ -86,7 +86,7 @@ class LocalStep:
             The shared parameters, the optimizer's state, the next `LocalState.sent`, and the loss.
         """
         x = local.x
-        buffers = local.inner
+        optimizer_state = local.inner
         sent = local.sent
         loss = grad.loss
         if self._sends_gradients:
@@ -95,42 +95,42 @@ class LocalStep:
             sent = _accumulate_gradient(sent, direction, targets)
             loss = torch.where(targets > 0, loss, 0.0)
         else:
-            x, buffers = self.strategy.inner.step(x, direction, buffers, lr)
+            x, optimizer_state = self.strategy.inner.step(x, direction, optimizer_state, lr)
         if self._adds_up:
             # Sums of features, which neither the learning rate nor a correction may scale.
             x = local.x - grad.shared
-        return x, buffers, sent, loss
+        return x, optimizer_state, sent, loss
 
     def _step_own(self, before: PersonalState, grad: StepGradient, lr: Tensor) -> PersonalState:
         """Step the personal parameters, without a correction, and store the updated buffers."""
         if self.personal is None:
             return before if is_absent(grad.buffers) else before._replace(buffers=grad.buffers)
-        inner: InnerOptimiser = self.strategy.inner.bind(self.personal)
+        optimizer: InnerOptimiser = self.strategy.inner.bind(self.personal)
         direction = self.hooks.personal_direction(grad.personal, before.personal)
-        personal, state = inner.step(before.personal, direction, before.inner, lr)
-        return PersonalState(personal, state, grad.buffers)
+        params, optimizer_state = optimizer.step(before.personal, direction, before.inner, lr)
+        return PersonalState(params, optimizer_state, grad.buffers)
 
     def _correct(
         self, grad: Tensor, local: LocalState, at_start: RoundStart, view: View
     ) -> tuple[Tensor, Tree]:
         """Return the corrected gradient and the correction's next state; () if that is constant."""
         correction = self.strategy.correction
-        updates = self.hooks.updates_state
-        state = local.correction if updates else at_start.correction
+        updates_state = self.hooks.updates_state
+        state = local.correction if updates_state else at_start.correction
         corrected = correction.correct(grad, local.x, state, view)
-        if isinstance(corrected, tuple) != updates:
-            what = "a direction alone" if updates else "a direction and a state"
+        if isinstance(corrected, tuple) != updates_state:
+            returned = "a direction alone" if updates_state else "a direction and a state"
             raise ValueError(
-                f"{type(correction).__name__}.correct returned {what}, and its updates_state is"
-                f" {updates}; change one of the two"
+                f"{type(correction).__name__}.correct returned {returned}, and its updates_state is"
+                f" {updates_state}; change one of the two"
             )
         return corrected if isinstance(corrected, tuple) else (corrected, ())
 
     def _view(
-        self, local: LocalState, at_start: RoundStart, drawn: Batch, control: Tree, lr: Tensor
+        self, local: LocalState, at_start: RoundStart, whole_batch: Batch, control: Tree, lr: Tensor
     ) -> View:
         """Return what the correction and the personalization component may read in a step."""
-        batch = drawn.half(0) if self._pairs else drawn
+        batch = whole_batch.half(0) if self._pairs else whole_batch
 
         def gradient(point: Tensor, batch: Batch = batch) -> Tensor:
             # The same augmentation and dropout masks at every point.
@@ -145,7 +145,7 @@ class LocalStep:
         )
         if not self._pairs:
             return view
-        return view._replace(second_gradient=partial(gradient, batch=drawn.half(1)))
+        return view._replace(second_gradient=partial(gradient, batch=whole_batch.half(1)))
 
     def _step_companion(
         self, grad: Tensor, local: LocalState, view: View, batch: Batch
@@ -155,19 +155,19 @@ class LocalStep:
         before = local.companion
         if companion is None:
             return (), grad
-        seen = [before.buffers]
+        buffer_history = [before.buffers]
 
         def gradient(point: Tensor) -> Tensor:
             # The buffers come from the last model that the personalization component evaluates.
             parts = local.own.parts._replace(buffers=before.buffers)
             step = self.gradients.step(point, parts, batch)
-            seen.append(step.buffers)
+            buffer_history.append(step.buffers)
             return step.shared
 
-        own_view = view if is_absent(before.buffers) else view._replace(gradient=gradient)
-        state = companion.step(grad, local.x, before.state, own_view)
+        companion_view = view if is_absent(before.buffers) else view._replace(gradient=gradient)
+        state = companion.step(grad, local.x, before.state, companion_view)
         shared = companion.shared_gradient(grad, local.x, state, view)
-        return CompanionState(state, seen[-1]), shared
+        return CompanionState(state, buffer_history[-1]), shared
 
     def _of_correction(self, view: View) -> View:
         """Disable `view.gradient` for the correction if personalization replaces the gradient."""
@@ -223,9 +223,11 @@ def _advance_sent_model(before: SentModel, x: Tensor) -> SentModel:
     return SentModel(torch.where(before.left > 0, x, before.x), before.left - 1)
 
 
-def _select_shared_or_personal(shared: Tensor, before: LocalState, after: LocalState) -> LocalState:
-    """Keep the step of the shared parameters if `shared` [], else that of the personal ones."""
+def _select_shared_or_personal(
+    is_shared: Tensor, before: LocalState, after: LocalState
+) -> LocalState:
+    """Keep the step of the shared parameters if `is_shared` [], else that of the personal ones."""
     unchanged_personal = before.own._replace(buffers=after.own.buffers)
     after_shared_step = after._replace(own=unchanged_personal)
     after_personal_step = before._replace(loss_sum=after.loss_sum, own=after.own)
-    return select(shared, after_shared_step, after_personal_step)
+    return select(is_shared, after_shared_step, after_personal_step)

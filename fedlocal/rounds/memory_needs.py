@@ -34,8 +34,8 @@ READ_UPDATES = (Diagnostics, ByzantineAttack, WithinDeadline)
 
 def find_group_runner(sim: Simulation) -> type[TrainsInGroups] | None:
     """Return the runner's class if it delivers results group by group in this process."""
-    is_here = type(sim.population) in (InProcess, OnRanks) and has_cohorts(sim)
-    return opted_in(sim.cohort, "run", TrainsInGroups) if is_here else None
+    is_in_process = type(sim.population) in (InProcess, OnRanks) and has_cohorts(sim)
+    return opted_in(sim.cohort, "run", TrainsInGroups) if is_in_process else None
 
 
 def single_update_readers(sim: Simulation) -> list[str]:

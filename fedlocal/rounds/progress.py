@@ -93,6 +93,6 @@ def map_tables(progress: Progress, function: Callable[[ClientTable], ClientTable
     clients = function(state.clients)
     if best is not None:
         is_last = best.state.round_index == state.round_index
-        kept = clients if is_last else function(best.state.clients)
-        best = best._replace(state=best.state._replace(clients=kept))
+        best_clients = clients if is_last else function(best.state.clients)
+        best = best._replace(state=best.state._replace(clients=best_clients))
     return progress._replace(state=state._replace(clients=clients), best=best)

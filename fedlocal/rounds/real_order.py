@@ -93,15 +93,15 @@ def build_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
 
 def _warn_of_size_mismatch(sim: Simulation) -> None:
     """Warn if a client's number of examples differs from that in the replayed run."""
-    stored = sim.clock.sizes if isinstance(sim.clock, StoredClock) else ()
-    for client, (before, now) in enumerate(zip(stored, sim.clients.counts, strict=False)):
-        if before is not None and abs(before - now) > 0.5:
+    stored_sizes = sim.clock.sizes if isinstance(sim.clock, StoredClock) else ()
+    for client, (stored, current) in enumerate(zip(stored_sizes, sim.clients.counts, strict=False)):
+        if stored is not None and abs(stored - current) > 0.5:
             log.warning(
                 "client %d trains on %d examples, but had %d in the run whose order this run"
                 " follows; check the order of the clients, their data and evaluate.clients",
                 client,
-                round(now),
-                round(before),
+                round(current),
+                round(stored),
             )
             return
 

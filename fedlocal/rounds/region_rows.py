@@ -24,8 +24,10 @@ from fedlocal.vectors.trees import Tree, expand, take, tree_map
 
 def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
     """Return whether per-client global models of `size` are large and equal within each region."""
-    known = type(strategy.outer) is OuterSGD and type(strategy.downlink) is Identity
-    return known and MixesRegions in type(strategy.mixing).__bases__ and is_large(num_clients, size)
+    is_plain = type(strategy.outer) is OuterSGD and type(strategy.downlink) is Identity
+    return (
+        is_plain and MixesRegions in type(strategy.mixing).__bases__ and is_large(num_clients, size)
+    )
 
 
 def init_compact_server(
@@ -53,8 +55,8 @@ def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
         return state
     regions = cast(InRegions, strategy.mixing).of_clients(len(anchor))
     index = torch.as_tensor(regions, device=anchor.device)
-    first = (index == index.unique()[:, None]).int().argmax(1)
-    anchor, outer, broadcast = take((anchor, state.server.outer, state.broadcast), first)
+    first_clients = (index == index.unique()[:, None]).int().argmax(1)
+    anchor, outer, broadcast = take((anchor, state.server.outer, state.broadcast), first_clients)
     server = state.server._replace(anchor=anchor, outer=outer)
     server, broadcast = shared(server, broadcast, index)
     return state._replace(server=server, broadcast=broadcast)

@@ -34,10 +34,10 @@ def lacks_optimizer_state(state: ClientState) -> bool:
 
 def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
     """Add initial optimizer state to one client's state; x [P] gives shape and dtype."""
-    own = state.own
-    if not is_absent(own.personal):
-        own = own._replace(inner=inner.init(own.personal))
-    return state._replace(inner=inner.init(x), own=own)
+    personal = state.own
+    if not is_absent(personal.personal):
+        personal = personal._replace(inner=inner.init(personal.personal))
+    return state._replace(inner=inner.init(x), own=personal)
 
 
 def add_small_buffers(state: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
@@ -53,6 +53,6 @@ def fill_optimizer_states(
     """Fill missing optimizer state in client states [count, ...] with views of zeros."""
     if not (is_optimizer_state_reset(strategy) and lacks_optimizer_state(states)):
         return states
-    one = add_optimizer_state(take(states, 0), strategy.inner, x)
-    shared, personal = expand(tree_map(torch.zeros_like, (one.inner, one.own.inner)), count)
+    sample = add_optimizer_state(take(states, 0), strategy.inner, x)
+    shared, personal = expand(tree_map(torch.zeros_like, (sample.inner, sample.own.inner)), count)
     return states._replace(inner=shared, own=states.own._replace(inner=personal))

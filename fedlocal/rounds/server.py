@@ -78,36 +78,36 @@ def build_round_info(
     """
     like = sim.start
     # Only steps of the shared parameters count.
-    first = sim.personal_steps
-    answered = plan.steps_of(members) - first
-    steps = torch.from_numpy(answered.astype(np.float64))
-    rates = sim.step_sizes(plan)[first:]
-    effective = compute_step_lengths(
-        sim.strategy.inner, sim.strategy.correction, torch.tensor(rates)
+    personal_steps = sim.personal_steps
+    shared_steps = plan.steps_of(members) - personal_steps
+    steps = torch.from_numpy(shared_steps.astype(np.float64))
+    lrs = sim.step_sizes(plan)[personal_steps:]
+    effective_lrs = compute_step_lengths(
+        sim.strategy.inner, sim.strategy.correction, torch.tensor(lrs)
     )
     weights, scale = _compute_aggregation_weights(sim, plan, members, steps)
 
-    def placed(value: Any) -> Tensor:
+    def to_run_tensor(value: Any) -> Tensor:
         # With a dtype: a Python number would be rounded to float32 first.
         return torch.as_tensor(value, dtype=like.dtype).to(like.device)
 
     rows = torch.as_tensor(members, device=like.device) if is_absent(choice) else choice
-    read = build_start_models(
+    start_models = build_start_models(
         sim, state.server.anchor, rows, members, round_index=plan.round_index, lazy=lazy
     )
-    round_class = _LazyRound if isinstance(read, LazyRows) else Round
+    round_class = _LazyRound if isinstance(start_models, LazyRows) else Round
     return round_class(
         round_index=plan.round_index,
-        read=read,
-        weights=placed(weights),
+        read=start_models,
+        weights=to_run_tensor(weights),
         fraction=_compute_cohort_fraction(sim, members),
-        lr=placed(average_learning_rates(rates)),
-        steps=placed(steps),
-        step_sums=placed(torch.cumsum(effective, 0)[torch.from_numpy(answered - 1)]),
+        lr=to_run_tensor(average_learning_rates(lrs)),
+        steps=to_run_tensor(steps),
+        step_sums=to_run_tensor(torch.cumsum(effective_lrs, 0)[torch.from_numpy(shared_steps - 1)]),
         seed=sim.seed,
         scale=scale,
         staleness=like.new_full((len(members),), staleness(sim)),
-        batch_sizes=placed(sim.widths[members]),
+        batch_sizes=to_run_tensor(sim.widths[members]),
     )
 
 
@@ -258,21 +258,21 @@ def _step(
         The server's next state and the broadcast message, as in `server_round`.
     """
     hooks = Hooks(strategy)
-    updates, mixing = hooks.screen(state.mixing, updates, info)
+    updates, mixing_state = hooks.screen(state.mixing, updates, info)
     info = hooks.screen_info(info)
     received = updates.changes
-    move, mixing = _check_aggregation_result(
-        mix(mixing, state.anchor, received, clients, info), strategy, info
+    delta, mixing_state = _check_aggregation_result(
+        mix(mixing_state, state.anchor, received, clients, info), strategy, info
     )
-    if move is None:
-        return state._replace(mixing=mixing), ()
+    if delta is None:
+        return state._replace(mixing=mixing_state), ()
     # The pseudo-gradient replaces the update, so that only one of them is in memory.
-    move = -(move if info.scale == 1 else info.scale * move)
-    move, outer = strategy.outer.step(move, state.outer, info)
-    message, downlink, change = _broadcast(
+    delta = -(delta if info.scale == 1 else info.scale * delta)
+    delta, outer_state = strategy.outer.step(delta, state.outer, info)
+    message, downlink_state, change = _broadcast(
         strategy.downlink,
         state.downlink,
-        move,
+        delta,
         noise=downlink_noise,
         updates=received,
         clients=clients,
@@ -280,15 +280,17 @@ def _step(
     )
     correction = strategy.correction.combine(state.correction, updates.correction, received, info)
     if isinstance(strategy.mixing, RunsOnClients):
-        correction = strategy.mixing.compute_controls(mixing, state.anchor, info.round_index + 1)
+        correction = strategy.mixing.compute_controls(
+            mixing_state, state.anchor, info.round_index + 1
+        )
     next_state = ServerState(
-        # Decoded, not `move`: after a lossy broadcast both ends must hold the same model.
+        # Decoded, not `delta`: after a lossy broadcast both ends must hold the same model.
         anchor=state.anchor + change,
         inner=strategy.inner.combine(state.inner, updates.inner, info),
         correction=correction,
-        mixing=mixing,
-        outer=outer,
-        downlink=downlink,
+        mixing=mixing_state,
+        outer=outer_state,
+        downlink=downlink_state,
         buffers=_average_buffers(updates.buffers, info.weights),
     )
     return next_state, message
@@ -302,15 +304,15 @@ def _average_buffers(rows: Tree, weights: Tensor) -> Tree:
 
 
 def _check_aggregation_result(
-    mixed: Any, strategy: Strategy, info: Round
+    result: Any, strategy: Strategy, info: Round
 ) -> tuple[Tensor | None, Tree]:
     """Return the update and the state that `mix` returned; raise HookError for anything else."""
-    is_sequence = isinstance(mixed, tuple | list)
-    if is_sequence and len(mixed) == 2:
-        return mixed[0], mixed[1]
-    found = f"a {type(mixed).__name__}" + (f" of length {len(mixed)}" if is_sequence else "")
+    is_sequence = isinstance(result, tuple | list)
+    if is_sequence and len(result) == 2:
+        return result[0], result[1]
+    found = f"a {type(result).__name__}" + (f" of length {len(result)}" if is_sequence else "")
     raise HookError(
-        f"{type(strategy.mixing).__name__}.mix returned {'None' if mixed is None else found} in"
+        f"{type(strategy.mixing).__name__}.mix returned {'None' if result is None else found} in"
         f" round {info.round_index + 1}, but must return the change of the global model and the"
         " next state; write `return update, state`, also if the rule keeps no state"
     )

@@ -79,8 +79,10 @@ def describe_memory_use(sim: Simulation) -> str:
     clients = len(sim.clients)
     members = ceil(sim.participation * clients)
     batch = sim.clients.widths(sim.batch_size).max()
-    state = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
-    states = f", and a state of {decimal(state)} for each of {clients:,} (spill=FOLDER: on disk)"
+    state_bytes = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
+    states = (
+        f", and a state of {decimal(state_bytes)} for each of {clients:,} (spill=FOLDER: on disk)"
+    )
     model = f"a model of {decimal(sim.start.nbytes)}"
     models = f"{model} for each of {members:,} clients (runtime=loop: trained one at a time)"
     if is_large(members, len(sim.start)) and find_group_runner(sim):
@@ -90,5 +92,5 @@ def describe_memory_use(sim: Simulation) -> str:
     return (
         f"a round takes {models}, batches of {batch:,} examples (batch_size),"
         f" evaluations of {sim.evaluate.batch_size:,} (evaluate.batch_size)"
-        f"{states if state else ''}"
+        f"{states if state_bytes else ''}"
     )

@@ -23,7 +23,7 @@ def spill_rows(parts: Iterator[Tree], size: int, folder: Path) -> Tree:
     full disk raises OSError and not a bus error.
     """
 
-    def mapped(t: Tensor, file: IO[bytes]) -> Tensor:
+    def map_file(t: Tensor, file: IO[bytes]) -> Tensor:
         shape = size, *t.shape[1:]
         if t.numel() == 0:
             return torch.empty(shape, dtype=t.dtype)
@@ -36,4 +36,4 @@ def spill_rows(parts: Iterator[Tree], size: int, folder: Path) -> Tree:
         files = tree_map(lambda _: stack.enter_context(new_file()), first)
         for part in chain([first], parts):
             tree_map(lambda t, file: t.detach().cpu().numpy().tofile(file), part, files)
-        return tree_map(mapped, first, files)
+        return tree_map(map_file, first, files)

@@ -25,9 +25,9 @@ def build_start_models(
         lazy: Whether models that differ between members are `LazyRows`.
     """
 
-    def make(places: IntArray | slice) -> Tensor:
+    def build_rows(places: IntArray | slice) -> Tensor:
         return sim.starts(broadcast_rows(anchor, rows[places]), members[places], round_index)
 
     if lazy and len(anchor) > 1:
-        return cast(Tensor, LazyRows(np.arange(len(members)), make))
-    return make(slice(None))
+        return cast(Tensor, LazyRows(np.arange(len(members)), build_rows))
+    return build_rows(slice(None))

@@ -79,35 +79,35 @@ def train_groups(
     assert runner is not None and isinstance(sim.population, InProcess)
     broadcast = expand_broadcast(cohort.starts(lazy=True))
     # From here on only the writer holds the states that were released.
-    table = TableWriter(
+    writer = TableWriter(
         before if sim.once(old_state_readers) else before.released(), sim.population.spill, pool
     )
     # A state that travels between ranks loses its memory layout, on which rounding depends.
-    store = Tensor.contiguous if isinstance(sim.population, OnRanks) else lambda t: t
+    normalize_layout = Tensor.contiguous if isinstance(sim.population, OnRanks) else lambda t: t
 
-    def take_states(places: IntArray) -> ClientState:
-        states = cohort.prepare_states(table.take(members[places]), broadcast.model, places)
-        return states if early is None else states._replace(uplink=early.take(places))
+    def take_states(indices: IntArray) -> ClientState:
+        states = cohort.prepare_states(writer.take(members[indices]), broadcast.model, indices)
+        return states if early is None else states._replace(uplink=early.take(indices))
 
     states = LazyRows(np.arange(len(members)), take_states)
     with (
         # A state that is computed in a buffer of the pool is stored without a copy.
-        pool.activate() if table.uses_pool else nullcontext(),
+        pool.activate() if writer.uses_pool else nullcontext(),
         closing(runner.trained_groups(sim.cohort, states, broadcast, work)) as groups,  # type: ignore[arg-type]
     ):
         for group in groups:
-            table.put(members[group.rows], tree_map(store, group.states))
+            writer.put(members[group.rows], tree_map(normalize_layout, group.states))
             put_uploads(group.rows, (cohort.with_choice(group.uploads, group.rows), group.noise))
-            trained = len(group.rows) * sim.start.nbytes
+            trained_bytes = len(group.rows) * sim.start.nbytes
             # Free it before the next group trains.
             del group
             if not sim.once(single_update_readers):
-                pool.trim_heap(trained)
-    return table.flush()
+                pool.trim_heap(trained_bytes)
+    return writer.flush()
 
 
 def sum_stacked_updates(
-    sim: Simulation, now: Outcome, received: ReceivedUpdates
+    sim: Simulation, outcome: Outcome, received: ReceivedUpdates
 ) -> tuple[ReceivedUpdates, float | None]:
     """Sum a large stack of updates as `train_streamed` would, if the strategy reads only sums.
 
@@ -117,12 +117,16 @@ def sum_stacked_updates(
     members = received.members
     uploads = received.uploads
     if isinstance(uploads.message, SummedMessages) or not is_large(len(members), len(sim.start)):
-        return received, now.longest
+        return received, outcome.longest
     # The weights of late updates do not follow from the plan.
-    if is_present(now.before.late) or len(now.plan.late) or list_stack_readers(sim.strategy):
-        return received, now.longest
+    if (
+        is_present(outcome.before.late)
+        or len(outcome.plan.late)
+        or list_stack_readers(sim.strategy)
+    ):
+        return received, outcome.longest
     sums = UploadSums(
-        sim, now.before, now.plan, members, choice=uploads.choice, max_norm=now.longest
+        sim, outcome.before, outcome.plan, members, choice=uploads.choice, max_norm=outcome.longest
     )
     sums.put(np.arange(len(members)), (uploads, received.noise))
     uploads, noise = sums.result()

@@ -21,19 +21,19 @@ def list_stack_readers(strategy: Strategy) -> list[str]:
     screening_hooks = ("screen", "screen_info", "screen_reports")
     screens = any(map(Hooks(strategy).mixing_overrides, screening_hooks))
     readers = [
-        (slot, part)
-        for slot, part, hook in _list_upload_readers(strategy)
-        if hook is None or hook.needs_stack(part) or (slot == "mixing" and screens)
+        (slot, component)
+        for slot, component, hook in _list_upload_readers(strategy)
+        if hook is None or hook.needs_stack(component) or (slot == "mixing" and screens)
     ]
-    exchanging = _find_overriding_components(strategy.correction, "combine_gradients")
+    gradient_readers = _find_overriding_components(strategy.correction, "combine_gradients")
     readers += [
-        ("correction", part)
-        for part in exchanging
-        if opted_in(part, "combine_gradients", ReadsSums) is None
+        ("correction", component)
+        for component in gradient_readers
+        if opted_in(component, "combine_gradients", ReadsSums) is None
     ]
     if isinstance(strategy.downlink, ForwardsUpdates):
         readers.append(("downlink", strategy.downlink))
-    return [*dict.fromkeys(f"{slot}={type(part).__name__}" for slot, part in readers)]
+    return [*dict.fromkeys(f"{slot}={type(component).__name__}" for slot, component in readers)]
 
 
 def sum_weights(
@@ -79,9 +79,11 @@ def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[R
 
 def _find_overriding_components(component: Component, method: str) -> Iterator[Component]:
     """Yield the corrections or optimizers in a component that override the named method."""
-    defined = getattr(type(component), method)
+    implementation = getattr(type(component), method)
     if (wrapper := opted_in(component, method, Delegates)) is not None:
         for part in wrapper.delegates(cast(Delegates, component)):
             yield from _find_overriding_components(part, method)
-    elif defined not in (getattr(base, method, None) for base in (Correction, InnerOptimiser)):
+    elif implementation not in (
+        getattr(base, method, None) for base in (Correction, InnerOptimiser)
+    ):
         yield component

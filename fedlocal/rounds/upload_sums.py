@@ -101,9 +101,9 @@ class UploadSums:
         if len(shares[ranks.rank]) == 0:
             tree_map(RunningSums.clear, self._reports if self._separates_messages else self._sums)
         lengths = tree_map(lambda sums: sums.lengths, self._sums)
-        known = self._numbers, torch.from_numpy(self._nbytes), self._finite, lengths
-        own = take(known, torch.from_numpy(self._places))
-        self._numbers, nbytes, self._finite, lengths = ranks.gather_rows(own, shares)
+        member_values = self._numbers, torch.from_numpy(self._nbytes), self._finite, lengths
+        rank_values = take(member_values, torch.from_numpy(self._places))
+        self._numbers, nbytes, self._finite, lengths = ranks.gather_rows(rank_values, shares)
         self._nbytes = nbytes.numpy()
         if _has_weighting_reports(self._numbers):
             # Each rank has scaled its sums by the reports that it knew.
@@ -123,26 +123,26 @@ class UploadSums:
     def _sums(self) -> Tree:
         return self._changes, self._reports
 
-    def _add(self, places: IntArray, uploads: Upload, noise: Tensor) -> None:
+    def _add(self, indices: IntArray, uploads: Upload, noise: Tensor) -> None:
         """Add a block of uploads to the sums, and record their sizes and scalar values."""
-        ids = torch.from_numpy(places).to(self._clients.device)
+        ids = torch.from_numpy(indices).to(self._clients.device)
         count = len(self._clients)
-        self._nbytes[places] = self._sim.messages.upload_nbytes(uploads)
+        self._nbytes[indices] = self._sim.messages.upload_nbytes(uploads)
         reports = uploads.inner, uploads.correction, uploads.buffers
-        numbers = uploads._replace(message=(), inner=(), correction=(), buffers=())
+        scalars = uploads._replace(message=(), inner=(), correction=(), buffers=())
         # The first member's numbers stand in for those that have not arrived.
-        self._numbers = self._numbers or tree_map(lambda t: t[0].repeat(count), numbers)
-        tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._numbers, numbers)
-        is_reported = _has_weighting_reports(numbers)
-        if is_reported or reports != ((), (), ()):
+        self._numbers = self._numbers or tree_map(lambda t: t[0].repeat(count), scalars)
+        tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._numbers, scalars)
+        changes_weights = _has_weighting_reports(scalars)
+        if changes_weights or reports != ((), (), ()):
             self._finite.index_copy_(0, ids, has_finite_reports(uploads))
-        if is_reported:
+        if changes_weights:
             self._reweigh()
         if is_absent(self._reports):
             self._reports = tree_map(lambda _: self._create_sums(), reports)
         tree_map(lambda sums, rows: add_rows(sums, ids, rows), self._reports, reports)
         if not self._separates_messages:
-            self.add_messages(places, uploads.message, noise)
+            self.add_messages(indices, uploads.message, noise)
 
     def _create_sums(self) -> RunningSums:
         self._weights = self._weights or distinct(self._compute_weights(self._info))
@@ -166,6 +166,6 @@ class UploadSums:
         return changes if self._max_norm is None else changes.renorm(2, 0, self._max_norm)
 
 
-def _has_weighting_reports(numbers: Upload) -> bool:
+def _has_weighting_reports(uploads: Upload) -> bool:
     """Return whether uploads carry target counts or losses, on which weights may depend."""
-    return (numbers.targets, numbers.start_loss) != ((), ())
+    return (uploads.targets, uploads.start_loss) != ((), ())

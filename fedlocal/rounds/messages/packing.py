@@ -105,9 +105,9 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
     longest = nbytes(layout, dtype)
     shortest = longest - count_optional_bytes(layout, dtype)
     if not shortest <= len(data) <= longest:
-        wanted = str(longest) if shortest == longest else f"{shortest} to {longest}"
-        raise ValueError(f"a message of {wanted} bytes was expected, got {len(data)}")
-    magic, version, code, *rest = HEADER.unpack_from(data)
+        expected = str(longest) if shortest == longest else f"{shortest} to {longest}"
+        raise ValueError(f"a message of {expected} bytes was expected, got {len(data)}")
+    magic, version, code, *header_fields = HEADER.unpack_from(data)
     head = data[: HEADER.size]
     checksum = data[HEADER.size : OVERHEAD]
     body = memoryview(data)[OVERHEAD:]  # slices of bytes are copies
@@ -118,10 +118,10 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
         raise ValueError(f"the message's dtype code is {code}, {expected_code} ({dtype}) wanted")
     if checksum != _compute_checksum(head, [body]):
         raise ValueError("the message's checksum is wrong: it was damaged in transit")
-    tree, beyond = _unpack_tree(body, layout, dtype)
-    if beyond:
-        raise ValueError(f"the message is {len(beyond)} bytes longer than its flags declare")
-    return Header(*rest), tree
+    tree, extra_bytes = _unpack_tree(body, layout, dtype)
+    if extra_bytes:
+        raise ValueError(f"the message is {len(extra_bytes)} bytes longer than its flags declare")
+    return Header(*header_fields), tree
 
 
 def pack_rows(messages: Tree, layout: Tree, dtype: torch.dtype, count: int) -> bytes:
@@ -191,10 +191,10 @@ def _count_omitted_bytes(
         return 0
     if not isinstance(layout, OptionalField):
         pairs = zip(messages, layout, strict=True)
-        return sum((_count_omitted_bytes(part, wanted, dtype) for part, wanted in pairs), 0)
-    set_ = messages.flag.reshape(-1).cpu().numpy() != 0
-    inside = _count_omitted_bytes(messages.body, layout.body, dtype)
-    return np.where(set_, inside, _count_body_bytes(layout.body, dtype))
+        return sum((_count_omitted_bytes(part, fields, dtype) for part, fields in pairs), 0)
+    is_sent = messages.flag.reshape(-1).cpu().numpy() != 0
+    omitted_inside = _count_omitted_bytes(messages.body, layout.body, dtype)
+    return np.where(is_sent, omitted_inside, _count_body_bytes(layout.body, dtype))
 
 
 def _pack_tree(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[memoryview]:
@@ -204,8 +204,8 @@ def _pack_tree(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[memoryv
     elif isinstance(layout, OptionalField) and not tree.flag.any():
         yield _pack_field(tree.flag, layout.flag, dtype)
     else:
-        for part, wanted in zip(tree, layout, strict=True):
-            yield from _pack_tree(part, wanted, dtype)
+        for part, fields in zip(tree, layout, strict=True):
+            yield from _pack_tree(part, fields, dtype)
 
 
 def _unpack_tree(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tree, memoryview]:

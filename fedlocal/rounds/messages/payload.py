@@ -68,19 +68,19 @@ def unpack_upload(form: Format, data: bytes, client: int, plan: RoundPlan, like:
 def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> bytes:
     """Pack the broadcast of one global model: in full, or as its change since the last round."""
     server = state.server
-    form = sim.messages
+    formats = sim.messages
     controls = get_server_controls(server, row)
     header = Header(row, state.round_index)
     if whole:
         model = broadcast_rows(server.anchor, torch.tensor([row], device=sim.start.device))[0]
-        held = build_receiver_copy(sim.strategy.downlink, model, take(server.downlink, 0))
-        return pack(header, (held, controls), form.whole.layout, sim.start.dtype)
+        receiver_copy = build_receiver_copy(sim.strategy.downlink, model, take(server.downlink, 0))
+        return pack(header, (receiver_copy, controls), formats.whole.layout, sim.start.dtype)
     change = take(state.broadcast, row)
-    return pack(header, (change, controls), form.change.layout, sim.start.dtype)
+    return pack(header, (change, controls), formats.change.layout, sim.start.dtype)
 
 
 def unpack_broadcast(
-    sim: Simulation, data: bytes, row: int, round_index: int, held: Tree | None
+    sim: Simulation, data: bytes, row: int, round_index: int, previous: Tree | None
 ) -> Broadcast:
     """Unpack a broadcast; its model is the receiver's copy of the global model `row`, [P].
 
@@ -89,18 +89,18 @@ def unpack_broadcast(
         data: The result of `pack_broadcast`.
         row: Index of the global model.
         round_index: The round that begins.
-        held: The row as it was a round ago, [P], if the message is a change; None if it is whole.
+        previous: The row as it was a round ago, [P], if the message is a change; None if it is whole.
     """
     like = sim.start
-    form = sim.messages
-    if held is None:
-        _, (model, controls) = open_message(form.whole, data, row, round_index, like)
+    formats = sim.messages
+    if previous is None:
+        _, (model, controls) = open_message(formats.whole, data, row, round_index, like)
         return Broadcast(model, *controls)
-    _, (message, controls) = open_message(form.change, data, row, round_index, like)
+    _, (message, controls) = open_message(formats.change, data, row, round_index, like)
     downlink = sim.strategy.downlink
     rows = np.array([row])
     noise = draw_link_noise(downlink, Purpose.DOWNLINK, rows, round_index - 1, sim.seed, like)
-    return Broadcast(update_receiver_copy(downlink, held, message, noise[0]), *controls)
+    return Broadcast(update_receiver_copy(downlink, previous, message, noise[0]), *controls)
 
 
 def pack_model(form: Format, model: Tensor, client: int, round_index: int) -> bytes:

@@ -49,21 +49,25 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
     """
     strategy = sim.strategy
     formats = sim.messages
-    count = len(sim.clients)
-    links = strategy.mixing.links(plan.round_index, count)
+    num_clients = len(sim.clients)
+    links = strategy.mixing.links(plan.round_index, num_clients)
     if links is None:
         return _count_centralized_traffic(sim, plan, uploads)
     # Clients send their models to their neighbors in the cohort, and their reports to a server.
-    served = sim.once(measure_server_bytes)
-    shortest = formats.upload.shortest - (served.reports - served.optional)
-    reports = np.clip(uploads - shortest, 0, served.reports)
-    among_them = links if len(uploads) == count else links[plan.invited][:, plan.invited]
-    each = _count_encoded_bytes(sim, uploads - reports)
-    if strategy.correction.needs_gradient_exchange and not served.exchanges:
+    server_bytes = sim.once(measure_server_bytes)
+    shortest = formats.upload.shortest - (server_bytes.reports - server_bytes.optional)
+    report_bytes = np.clip(uploads - shortest, 0, server_bytes.reports)
+    cohort_links = links if len(uploads) == num_clients else links[plan.invited][:, plan.invited]
+    bytes_per_link = _count_encoded_bytes(sim, uploads - report_bytes)
+    if strategy.correction.needs_gradient_exchange and not server_bytes.exchanges:
         # The legacy count sends the gradients to the neighbors.
-        each, _ = _add_gradient_traffic(sim, plan, each, each)
+        bytes_per_link, _ = _add_gradient_traffic(sim, plan, bytes_per_link, bytes_per_link)
     return _add_server_traffic(
-        sim, plan, reports, up=among_them.sum(1) * each, down=each @ among_them
+        sim,
+        plan,
+        report_bytes,
+        up=cohort_links.sum(1) * bytes_per_link,
+        down=bytes_per_link @ cohort_links,
     )
 
 
@@ -99,13 +103,13 @@ def count_polled_traffic(
     counts = sim.strategy.mixing.message_counts(before, after)
     if counts is None:
         return None
-    flag = sim.messages.flag.nbytes
-    model = sim.messages.model.nbytes
-    up = counts.flags_up * flag + counts.models_up * model
-    down = counts.flags_down * flag + counts.models_down * model
+    flag_bytes = sim.messages.flag.nbytes
+    model_bytes = sim.messages.model.nbytes
+    up = counts.flags_up * flag_bytes + counts.models_up * model_bytes
+    down = counts.flags_down * flag_bytes + counts.models_down * model_bytes
     reports = sim.once(measure_server_bytes).reports * (record.steps > 0)
-    of_record = plan._replace(invited=record.clients)
-    return _add_server_traffic(sim, of_record, reports, up[record.clients], down[record.clients])
+    record_plan = plan._replace(invited=record.clients)
+    return _add_server_traffic(sim, record_plan, reports, up[record.clients], down[record.clients])
 
 
 def measure_server_bytes(sim: Simulation) -> ServerBytes:
@@ -134,8 +138,8 @@ def is_legacy_count_different(sim: Simulation) -> bool:
     mixing = sim.strategy.mixing
     if sim.strategy.timing is Timing.ASYNCHRONOUS or measure_server_bytes(sim) == ServerBytes():
         return False
-    first = mixing.init(sim.start, len(sim.clients))
-    if mixing.message_counts(first, first) is not None:
+    initial_state = mixing.init(sim.start, len(sim.clients))
+    if mixing.message_counts(initial_state, initial_state) is not None:
         return True
     return any(mixing.links(index, len(sim.clients)) is not None for index in range(sim.rounds))
 
@@ -154,32 +158,32 @@ def has_neighbors(sim: Simulation) -> bool:
     return hasattr(mixing, "graph") or (links is not None and bool(links.sum()))
 
 
-def _count_encoded_bytes(sim: Simulation, uploads: IntArray) -> IntArray:
+def _count_encoded_bytes(sim: Simulation, upload_bytes: IntArray) -> IntArray:
     """Adjust upload sizes for an aggregation rule that encodes the messages itself."""
     mixing = sim.strategy.mixing
     x = sim.start
     if not isinstance(mixing, EncodesMessages):
-        return uploads
-    own = mixing.layout(len(x))
-    exact = sim.strategy.uplink.layout(len(x))
-    return uploads + nbytes(own, x.dtype) - nbytes(exact, x.dtype)
+        return upload_bytes
+    mixing_layout = mixing.layout(len(x))
+    uplink_layout = sim.strategy.uplink.layout(len(x))
+    return upload_bytes + nbytes(mixing_layout, x.dtype) - nbytes(uplink_layout, x.dtype)
 
 
 def _add_server_traffic(
-    sim: Simulation, plan: RoundPlan, reports: IntArray, up: IntArray, down: IntArray
+    sim: Simulation, plan: RoundPlan, report_bytes: IntArray, up: IntArray, down: IntArray
 ) -> Traffic:
     """Add server traffic to the clients' bytes: reports, broadcast and gradient exchange."""
-    served = sim.once(measure_server_bytes)
-    if served.reports:
-        up = up + reports + OVERHEAD * (reports > 0)
-    if served.controls:
-        down = down + served.controls + OVERHEAD
-    return _add_gradient_traffic(sim, plan, up, down) if served.exchanges else (up, down)
+    server_bytes = sim.once(measure_server_bytes)
+    if server_bytes.reports:
+        up = up + report_bytes + OVERHEAD * (report_bytes > 0)
+    if server_bytes.controls:
+        down = down + server_bytes.controls + OVERHEAD
+    return _add_gradient_traffic(sim, plan, up, down) if server_bytes.exchanges else (up, down)
 
 
 def _add_gradient_traffic(
     sim: Simulation, plan: RoundPlan, up: IntArray, down: IntArray
 ) -> Traffic:
     """Add the gradient exchange: a model to all sampled clients, a gradient from each member."""
-    vector = sim.messages.model.nbytes
-    return up + vector * np.isin(plan.invited, plan.members), down + vector
+    vector_bytes = sim.messages.model.nbytes
+    return up + vector_bytes * np.isin(plan.invited, plan.members), down + vector_bytes
