@@ -252,9 +252,8 @@ def _given_up(sizes: IntArray, live_rows: IntArray, max_blocks: int) -> NDArray[
         is_dropped[emptiest[: 1 + np.count_nonzero(stored_rows > 2 * live_rows.sum())]] = True
     remaining = np.flatnonzero(~is_dropped)[:-1]
     if len(remaining) >= max_blocks:
-        is_dropped[
-            remaining[np.argsort(live_rows[remaining], kind="stable")[: len(remaining) // 2]]
-        ] = True
+        smallest_first = remaining[np.argsort(live_rows[remaining], kind="stable")]
+        is_dropped[smallest_first[: len(remaining) // 2]] = True
     return is_dropped
 
 

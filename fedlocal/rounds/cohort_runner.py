@@ -111,10 +111,9 @@ def reuse_large_blocks(
 ) -> None:
     """Let malloc reuse large blocks, which is faster, if twice `estimate_round_bytes` is free."""
     # Kept blocks fragment the heap, and save little time where fresh pages are huge.
-    helps = model_bytes > LARGEST_BLOCK and not are_huge_pages_requested()
-    if helps and free_memory() > 2 * estimate_round_bytes(
-        model_bytes, cohort_size, count_state_bytes()
-    ):
+    if model_bytes <= LARGEST_BLOCK or are_huge_pages_requested():
+        return
+    if free_memory() > 2 * estimate_round_bytes(model_bytes, cohort_size, count_state_bytes()):
         keep_large_blocks()
 
 

@@ -58,7 +58,7 @@ def _draw_batches(
 ) -> list[BatchGradient]:
     """Return a gradient function for each mini-batch of a random sample of a client's examples.
 
-    `plan` has one member, and `fraction` is the sampled fraction. Only complete mini-batches are
+    `plan` has one member, and `fraction` is the share to sample. Only complete mini-batches are
     drawn, and at least one.
     """
     client = int(plan.members[0])
@@ -66,13 +66,12 @@ def _draw_batches(
     rng = generator(sim.seed, Purpose.COMPANION, client, plan.round_index)
     batch_size = min(int(sim.widths[client]), len(examples))
     num_batches = max(int(fraction * len(examples)) // batch_size, 1)
-    rows = np.sort(
-        rng.permutation(examples)[: num_batches * batch_size].reshape(num_batches, batch_size)
-    )
+    sample = rng.permutation(examples)[: num_batches * batch_size]
+    rows = np.sort(sample.reshape(num_batches, batch_size))
     to_device = partial(torch.as_tensor, device=sim.start.device)
 
     def compute_gradient(indices: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
-        key = to_device(rng.integers(2**62)) if sim.objective.random[0] else ()
+        key = to_device(rng.integers(2**62)) if sim.objective.random.in_train else ()
         grad = sim.objective.gradient(x, parts, Batch(indices, key=key, known=context))
         return grad.shared, grad.loss
 

@@ -74,9 +74,8 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
             return OF_STATISTICS[statistic]
         column = metric
     contained_names = [name for name in declared if f"_{name}_" in f"_{column}_"]
-    suffix_name = max(
-        (name for name in contained_names if column.endswith(name)), key=len, default=""
-    )
+    suffixes = (name for name in contained_names if column.endswith(name))
+    suffix_name = max(suffixes, key=len, default="")
     if declared.get(suffix_name) is not None:
         return declared[suffix_name]
     longest_name = max(contained_names, key=len, default="")

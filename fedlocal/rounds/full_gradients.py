@@ -47,9 +47,8 @@ def _average_over_examples(
 
     if is_absent(masks):
         # One part, or parts of equal length: their mean.
-        return (
-            sum(map(evaluate_part, range(1, len(indices))), evaluate_part(0)) / len(indices)
-        ).to(dtype)
+        later_parts = map(evaluate_part, range(1, len(indices)))
+        return (sum(later_parts, evaluate_part(0)) / len(indices)).to(dtype)
     # The sum converts the whole mask to its own type.
     counts = masks.sum(1, dtype=torch.int32).to(torch.promote_types(dtype, torch.float32))
     total = 0.0

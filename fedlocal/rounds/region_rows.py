@@ -25,9 +25,8 @@ from fedlocal.vectors.trees import Tree, expand, take, tree_map
 def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
     """Return whether per-client global models of `size` are large and equal within each region."""
     is_plain = type(strategy.outer) is OuterSGD and type(strategy.downlink) is Identity
-    return (
-        is_plain and MixesRegions in type(strategy.mixing).__bases__ and is_large(num_clients, size)
-    )
+    mixes_regions = MixesRegions in type(strategy.mixing).__bases__
+    return is_plain and mixes_regions and is_large(num_clients, size)
 
 
 def init_compact_server(

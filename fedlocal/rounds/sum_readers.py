@@ -80,10 +80,9 @@ def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[R
 def _find_overriding_components(component: Component, method: str) -> Iterator[Component]:
     """Yield the corrections or optimizers in a component that override the named method."""
     implementation = getattr(type(component), method)
+    defaults = (getattr(base, method, None) for base in (Correction, InnerOptimiser))
     if (wrapper := opted_in(component, method, Delegates)) is not None:
         for part in wrapper.delegates(cast(Delegates, component)):
             yield from _find_overriding_components(part, method)
-    elif implementation not in (
-        getattr(base, method, None) for base in (Correction, InnerOptimiser)
-    ):
+    elif implementation not in defaults:
         yield component

@@ -89,7 +89,7 @@ def unpack_broadcast(
         data: The result of `pack_broadcast`.
         row: Index of the global model.
         round_index: The round that begins.
-        previous: The row as it was a round ago, [P], if the message is a change; None if it is whole.
+        previous: Last round's model, [P], if the message is a delta; None if it is a full model.
     """
     like = sim.start
     formats = sim.messages
