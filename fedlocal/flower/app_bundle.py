@@ -101,7 +101,7 @@ def write_app(
 
 
 def to_plain_config(values: Mapping[str, Value]) -> dict[str, Value]:
-    """Return values of Flower's configuration with plain types.
+    """Convert a Flower run or node configuration to the built-in str, int, float and bool.
 
     Raises:
         ValueError: A value is not a string, number or bool, or Flower cannot send it.
@@ -111,7 +111,10 @@ def to_plain_config(values: Mapping[str, Value]) -> dict[str, Value]:
 
 @contextmanager
 def announce_end() -> Iterator[None]:
-    """Print how the block ended, on a line of its own, if the marker variable is set."""
+    """Print whether the block completed or failed, if the environment variable `MARK` is set.
+
+    The line starts with that variable's value, by which `run_app` detects the end of the ServerApp.
+    """
     outcome = "completed"
     try:
         yield
@@ -127,6 +130,7 @@ def announce_end() -> Iterator[None]:
 
 
 def _parse_app_reference(given: str) -> dict[str, str]:
+    """Split "module:attribute" into a dict with the keys `module` and `attribute`."""
     found = re.fullmatch(r"(?P<module>[\w.]+):(?P<attribute>\w+)", given)
     if found is None:
         raise ValueError(f'an app is given as "module:attribute", got {given!r}')

@@ -23,23 +23,24 @@ ANSWER = "fedlocal.flower.client.handlers:answer"
 
 @app.query()
 def query(message: Message, context: Context) -> Message:
-    """Return which share of the clients this node holds."""
+    """Reply to the server's handshake with this node's partition and a summary of its data."""
     return _reply("query", message, context)
 
 
 @app.train()
 def train(message: Message, context: Context) -> Message:
-    """Run the round of this node's members."""
+    """Train this node's sampled clients for one round."""
     return _reply("train", message, context)
 
 
 @app.evaluate()
 def evaluate(message: Message, context: Context) -> Message:
-    """Return the models or scores of this node's members, or keep the trained model."""
+    """Return the models or scores of the requested clients, or save the trained model."""
     return _reply("evaluate", message, context)
 
 
 def _reply(kind: str, message: Message, context: Context) -> Message:
+    """Handle a message, in the node's worker process if any, and store the node's new state."""
     site = read_site_settings(context)
     folder = find_worker_folder(context)
     is_inline = restore_payloads(message.content)

@@ -17,7 +17,7 @@ def list_source_files(home: Path = HOME) -> list[str]:
 
 @cache  # a process keeps the code that it has imported
 def digest_code(home: Path = HOME) -> str:
-    """Return a digest that, unlike `identify_code`, ignores line endings and the files' dates."""
+    """Hash fedlocal's source files; unlike `identify_code`, ignore line endings and file dates."""
     digest = sha256()
     for name in list_source_files(home):
         source = (home / name).read_bytes().replace(b"\r\n", b"\n")

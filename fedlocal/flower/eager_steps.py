@@ -1,4 +1,4 @@
-"""Tell the server that a node has stopped tracing, and the nodes that the run has.
+"""Share a fallback from traced to eager training steps between the nodes and the server.
 
 The server stores this in its checkpoint and summary. Only a flag with the first affected round
 travels, since the text of an error may quote a site's data. In a private or masked run even the
@@ -14,26 +14,26 @@ _EAGER = "eager"
 
 
 def mark_eager(content: RecordDict, status: TraceStatus) -> None:
-    """Add the eager flag to a request or a reply, if its sender has stopped tracing."""
+    """Flag a request or reply if its sender has fallen back from traced to eager steps."""
     if status.reason:
         content[_EAGER] = ConfigRecord({"affected": status.affected[0] if status.affected else 0})
 
 
 def report_trace_status(node: Node, request: RecordDict, reply: RecordDict) -> None:
-    """Add the eager flag to a reply, unless the server has sent it or must not learn of it."""
+    """Flag a fallback to eager steps in a reply, unless the server knows or must not know of it."""
     is_private = node.sim.account is not None or node.sim.objective.private is not None
     if not (_EAGER in request or node.is_masked or is_private):
         mark_eager(reply, node.sim.tracing)
 
 
 def adopt_server_trace_status(node: Node, request: RecordDict, number: int) -> None:
-    """Begin round `number` on a node; stop tracing if the request has the eager flag."""
+    """Begin a round on a node, with eager steps if the request says that tracing has stopped."""
     of_server = "a node has stopped tracing" if _EAGER in request else ""
     node.sim.tracing.begin_round(number, number == node.sim.rounds, of_server)
 
 
 def adopt_node_trace_status(status: TraceStatus, reply: RecordDict, site: str) -> None:
-    """Stop tracing in the server's run, if this site's reply has the eager flag."""
+    """Switch the server's run to eager steps if a site's reply says that its tracing failed."""
     if (record := reply.config_records.get(_EAGER)) is not None:
         first = record.get("affected")
         number = status.number

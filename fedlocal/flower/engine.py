@@ -27,8 +27,9 @@ TAIL = 40
 # Attempts to find a free port.
 PORTS = 3
 
-# Error text of a SuperLink whose port is taken; its start timeout and poll interval in seconds.
+# Error text of a SuperLink whose port is taken.
 PORT_TAKEN = "address already in use"
+# Timeout and poll interval while the SuperLink starts, in seconds.
 PATIENCE = 120.0
 LOOK = 0.05
 
@@ -43,7 +44,7 @@ class EngineError(RuntimeError):
 
 
 class TooBusy(EngineError):
-    """Raised, with one line, if Ray has not started in time."""
+    """Ray did not start in time, probably on a busy machine; the message is one line."""
 
 
 class _PortTaken(EngineError):
@@ -97,7 +98,7 @@ class PlacedEngine(Engine):
     environment: Mapping[str, str] = field(default_factory=dict)
 
     def federation_config(self) -> str:
-        """See `Engine.federation_config`."""
+        """Return the value of `flwr run --federation-config`, including the number of GPUs."""
         cards = f" init-args-num-gpus={self.cards}" if self.cards else ""
         return _format_federation_config(self, self.actors) + cards
 
@@ -149,6 +150,7 @@ def run_app(app: Path, engine: Engine = Engine(), on_line: Callable[[str], None]
 
 
 def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
+    """Run the app, and retry on another port if some other program takes the chosen port."""
     for _ in range(PORTS):
         try:
             return _run(app, engine, on_line)
@@ -158,6 +160,7 @@ def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None])
 
 
 def _run(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
+    """Start a SuperLink and a SuperExec in a temporary home, and run the app on them once."""
     home = new_home()
     port = free_port()
     mark = secrets.token_hex(8)

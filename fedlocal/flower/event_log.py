@@ -20,12 +20,12 @@ _SITE_WARNINGS: dict[str, WarningLog] = {}
 
 
 def add_time(text: str) -> str:
-    """Return a text as one line that begins with the date and time."""
+    """Escape a text to one line, and prefix it with the current UTC time."""
     return f"{datetime.now(UTC).isoformat(timespec='seconds')}  {visible(text)}"
 
 
 def append_event(folder: Path | str | None, text: str) -> None:
-    """Add a line to the log of a folder, if one is given. An unwritable log stops no run."""
+    """Append a timestamped line to the folder's event log, if any; ignore write errors."""
     if folder:
         # A line may hold a private run's seed, or quote a site's data.
         path = Path(folder, EVENTS)
@@ -72,6 +72,8 @@ def record_site_warnings(folder: str, is_new_run: bool) -> Iterator[None]:
 
 
 class _WarningHandler(logging.Handler):
+    """Logging handler that appends warnings to a folder's event log."""
+
     def __init__(self, folder: Path | None) -> None:
         super().__init__(logging.WARNING)
         self._folder = folder

@@ -34,6 +34,7 @@ def server_identity(run_id: int) -> Iterator[None]:
 
 
 def _identity(name: str) -> int | None:
+    """Return an attribute of Flower's `TaskIdentity`; None if it was never set."""
     try:
         return getattr(TaskIdentity, name)
     except RuntimeError:
@@ -42,12 +43,13 @@ def _identity(name: str) -> int | None:
 
 
 def _set_identity(*identity: int | None) -> None:
+    """Set the run id, task id and node id of Flower's process-wide `TaskIdentity`."""
     for name, value in zip(_IDENTITY, identity, strict=True):
         setattr(TaskIdentity, name, value)
 
 
 def name_by_content(message: Message) -> Message:
-    """Set the message's id to the hash of its content, as a deployment does; returns it."""
+    """Set the message's id to its content hash, as a deployment does; return the message."""
     return set_message_id(message, message.object_id)
 
 

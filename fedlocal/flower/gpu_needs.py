@@ -31,7 +31,7 @@ class GpuNeeds(NamedTuple):
 
 
 def estimate_needs(sim: AnySimulation, nodes: int) -> GpuNeeds | None:
-    """Return the needs of a run on a number of nodes; None on the CPU and on MPS.
+    """Estimate the GPU memory that a run needs with this many nodes; None on CPU and MPS.
 
     Every process builds the job as this process did, and so holds the same data and models.
     """

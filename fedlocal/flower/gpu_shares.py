@@ -89,7 +89,7 @@ def _count_fitting_actors(total: int, needs: GpuNeeds) -> int:
 
 
 def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
-    """Return the number of actors on a GPU of `total` bytes, and warn if it is below `wanted`."""
+    """Limit the `wanted` actors to the number that fit on a GPU of `total` bytes; warn if fewer."""
     if needs is None or wanted <= (most := _count_fitting_actors(total, needs)):
         return wanted
     log.warning(
@@ -104,7 +104,10 @@ def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
 
 
 def _find_share_for_batches(actors: int, total: int, needs: GpuNeeds) -> float:
-    """Return the share of a GPU with which an actor's batch of clients fits next to its data."""
+    """Return the GPU memory fraction from which an actor sizes its groups of vectorized clients.
+
+    With this fraction, the groups of all `actors` fit next to their data in `total` bytes.
+    """
     spare = max((total - needs.others) / actors - needs.worker, 0)
     # A batch of clients takes `GPU_SHARE` of the share, and its CUDA graph as much again.
     return spare / (2 * GPU_SHARE * total)
@@ -122,7 +125,10 @@ def _compute_share(actors: int) -> float:
 
 
 def _check_without_gpus(gpus: float | None, setting: str, device: torch.device) -> None:
-    """Warn of a given `gpus` that contradicts the device; refuse it where the nodes would fail."""
+    """Check `runtime.gpus` against the run's device when the nodes will get no GPU.
+
+    A contradiction causes a warning, or a ConfigError if the nodes would fail.
+    """
     if gpus:
         log.warning(
             "runtime.gpus=%s has no effect: with device=%s the nodes train on %s",
@@ -143,6 +149,7 @@ def _check_without_gpus(gpus: float | None, setting: str, device: torch.device) 
 
 
 def _check_available(gpus: float, cards: int) -> None:
+    """Raise ConfigError unless `gpus` is a fraction of one GPU, or a count that the machine has."""
     if not 1 / UNITS < gpus <= cards or (gpus > 1 and gpus != int(gpus)):
         raise ConfigError(
             f"runtime.gpus must be a fraction of one GPU above {1 / UNITS}, or a whole number up to"
@@ -151,6 +158,7 @@ def _check_available(gpus: float, cards: int) -> None:
 
 
 def _limit_to_one_gpu(gpus: float, setting: str) -> float:
+    """Cap an actor's GPU share at 1, with a warning, since all actors use the same device."""
     if gpus > 1:
         log.warning("runtime.gpus=%s counts as 1: all nodes use device=%s", gpus, setting)
     return min(gpus, 1.0)

@@ -29,7 +29,16 @@ OTHER_CODE = (
 
 
 class Greeting(NamedTuple):
-    """Reply of a node that can take part; the fields are those of `fedlocal.flower.sites.Site`."""
+    """The handshake reply of a node that can take part in the run.
+
+    Attributes:
+        machine: The node's id, partition and data summary.
+        name: The site's name.
+        version: The site's version of fedlocal.
+        device: The device on which the site trains.
+        data_version: Version of the site's data; see `fedlocal.flower.node_data`.
+        keeps_models: Whether the site has a folder for trained models.
+    """
 
     machine: Machine
     name: str
@@ -40,10 +49,13 @@ class Greeting(NamedTuple):
 
 
 class Objection(NamedTuple):
-    """The reason why a node cannot take part in a run.
+    """The outcome of a handshake with a node that cannot take part in the run.
 
-    site: Name of its site; "" if it is unknown. version: Its version of fedlocal; "" if unknown.
-    is_lasting: Whether asking again is useless until somebody changes the node or the run.
+    Attributes:
+        reason: The explanation for the operator.
+        is_lasting: Whether retrying is useless until somebody changes the node or the run.
+        site: The site's name; "" if unknown.
+        version: The site's version of fedlocal; "" if unknown.
     """
 
     reason: str
@@ -60,18 +72,18 @@ def write_handshake(run_spec: RunSpec, run: str) -> RecordDict:
 
 
 def read_code_digest(content: RecordDict) -> str:
-    """Return the sender's `digest_code` in a handshake or a greeting; "" if it sent none."""
+    """Return the sender's source code digest from a handshake or its reply; "" if it has none."""
     return _line(content.config_records.get(_SOFTWARE, {}), "code")
 
 
 def explain_server_version(handshake: RecordDict) -> str:
-    """Return both versions if the server states another one than this node's; otherwise ""."""
+    """Describe a mismatch between the server's and this node's fedlocal versions; "" if none."""
     version = _line(handshake.config_records.get(_SOFTWARE, {}), "version")
     return "" if version in ("", __version__) else _describe_versions(__version__, version)
 
 
 def add_known_sites(handshake: RecordDict, partitions: list[int]) -> None:
-    """State in a handshake the sites whose data the run already uses."""
+    """Add to a handshake the partition ids of the sites whose data the run already uses."""
     handshake[_KNOWN_SITES] = ConfigRecord({"partitions": " ".join(map(str, partitions))})
 
 
@@ -82,7 +94,7 @@ def is_new_site(content: RecordDict, partition: int) -> bool:
 
 
 def read_token(content: RecordDict) -> str:
-    """Return the run's token in any message to a node.
+    """Return the run's unique id (its token), which every message to a node contains.
 
     Raises:
         KeyError, ValueError: The message has no valid token.
@@ -93,7 +105,7 @@ def read_token(content: RecordDict) -> str:
 def write_greeting(
     machine: Machine, device: str, data_version: int, keeps_models: bool
 ) -> RecordDict:
-    """Return the content of a node's reply; the node id of `machine` is not sent."""
+    """Encode a node's reply to the handshake; the node id of `machine` is not sent."""
     about: dict[str, ConfigRecordValues] = {
         "partition-id": machine.partition,
         "num-partitions": machine.num_partitions,
@@ -138,7 +150,7 @@ def _describe_versions(at_site: str, at_server: str) -> str:
 
 
 def _read_machine(node: int, about: Mapping[str, Any]) -> Machine:
-    """Read a node's share of the clients.
+    """Parse and validate the partition, example count and data summary in a handshake reply.
 
     Raises:
         KeyError: Something is missing.
@@ -156,5 +168,5 @@ def _read_machine(node: int, about: Mapping[str, Any]) -> Machine:
 
 
 def _line(record: Mapping[str, Any], key: str) -> str:
-    """Return a text of a node as one printable line of limited length."""
+    """Return `record[key]` as one printable line of limited length; "" if the key is missing."""
     return visible(" ".join(str(record.get(key, "")).split())[:LONGEST_TEXT])

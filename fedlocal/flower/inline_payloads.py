@@ -19,7 +19,7 @@ def bytes_array(data: bytes) -> Array:
 
 
 def inline_payloads(content: RecordDict) -> None:
-    """Replace the small arrays of payloads by plain records."""
+    """Replace small payload arrays in place by ConfigRecords, which Flower transfers faster."""
     for name, record in [*content.array_records.items()]:
         if [*record] == [PAYLOADS] and len(record[PAYLOADS].data) <= LARGEST_INLINE:
             # Flower warns if a record is overwritten with one of another type.
@@ -28,7 +28,7 @@ def inline_payloads(content: RecordDict) -> None:
 
 
 def restore_payloads(content: RecordDict) -> bool:
-    """Undo `inline_payloads`; return whether there was anything to undo."""
+    """Convert inlined payloads back to arrays in place; return whether there were any."""
     arrays = {
         name: ArrayRecord({PAYLOADS: bytes_array(data)})
         for name, record in content.config_records.items()

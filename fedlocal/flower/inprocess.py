@@ -86,7 +86,7 @@ def run_in_process(
 
 
 class InProcessGrid(Grid):
-    """Grid whose nodes answer within `push_messages`.
+    """Flower Grid whose simulated nodes reply synchronously, during `push_messages`.
 
     `carry` models the network. It receives every instruction and every reply (which has
     `metadata.reply_to_message_id`) and returns the messages that arrive at that moment: none to
@@ -103,7 +103,7 @@ class InProcessGrid(Grid):
         carry: Carry = faultless,
         seed: int = 0,
     ) -> None:
-        """See `run_in_process`."""
+        """Create the simulated nodes; `run_in_process` describes the arguments."""
         self._run = Run(next(_run_ids))
         self._carry = carry
         self._nodes = nodes(
@@ -116,7 +116,7 @@ class InProcessGrid(Grid):
         self._lock = RLock()
 
     def running(self) -> AbstractContextManager[None]:
-        """Return the context in which messages can be constructed: `with grid.running(): ...`."""
+        """Return a context manager that sets the run identity that Flower's `Message` needs."""
         return server_identity(self._run.run_id)
 
     def set_run(self, run: Any) -> None:
@@ -141,7 +141,7 @@ class InProcessGrid(Grid):
         return list(self._nodes)
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Answer all messages; return their ids, "" for one to an unknown node.
+        """Deliver the messages and run their nodes; return the ids, "" for an unknown node.
 
         Raises:
             ValueError: A message is malformed; none is sent then.
@@ -177,6 +177,7 @@ class InProcessGrid(Grid):
         return self.pull_messages(one for one in sent if one not in slow)
 
     def _push(self, message: Message) -> str:
+        """Deliver a message and store the reply; return the message id ("" for an unknown node)."""
         if message.metadata.dst_node_id not in self._nodes:
             known = ", ".join(map(str, self._nodes))
             log.error("No node %d: the nodes are %s", message.metadata.dst_node_id, known)

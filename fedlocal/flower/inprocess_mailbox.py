@@ -13,7 +13,7 @@ log = getLogger("flwr")
 
 
 class Mailbox:
-    """Pairs of instruction and reply; a pair is dropped once the reply has been pulled."""
+    """Store of the server's pending messages and their replies, until a reply is pulled."""
 
     def __init__(self, run_id: int) -> None:
         self._run_id = run_id
@@ -60,6 +60,7 @@ class Mailbox:
         return answer
 
     def _answer(self, message_id: str) -> Message | None:
+        """Return the stored reply, an error reply if unknown or expired, or None while pending."""
         sent = self._sent.get(message_id)
         reply = self._replies.get(message_id)
         if sent is None or _has_expired(sent):

@@ -74,6 +74,7 @@ class Node:
         return name_by_content(reply)
 
     def _run(self, instruction: Message, context: Context) -> Message:
+        """Call the ClientApp, check that it returned a Message, and assign that reply an id."""
         reply = self.client_app(instruction, context)
         if not isinstance(reply, Message):
             # A SuperNode would send nothing; the server would wait until the message expires.
@@ -94,7 +95,7 @@ def nodes(
     node_configs: Sequence[UserConfig] | None,
     seed: int,
 ) -> dict[int, Node]:
-    """Return the nodes of a run by id, in the order of partitions."""
+    """Create the simulated nodes of a run; return them by node id, in partition order."""
     if num_nodes < 1:
         raise ValueError(f"num_supernodes must be >= 1, got {num_nodes}")
     own = [{}] * num_nodes if node_configs is None else node_configs
@@ -111,7 +112,7 @@ def nodes(
 def create_context(
     run_id: int, node_id: int, node_config: UserConfig, run_config: UserConfig
 ) -> Context:
-    """Return a Context with an empty state, and configurations that Flower could carry."""
+    """Return a Context with an empty state; validate both configurations as Flower would."""
     return Context(
         run_id, node_id, to_plain_config(node_config), RecordDict(), to_plain_config(run_config)
     )
@@ -153,7 +154,7 @@ def _copy_record(record: AnyRecord) -> AnyRecord:
 
 @contextmanager
 def isolate_random_state(*key: int) -> Iterator[None]:
-    """Seed the global generators by the key, and restore them afterwards.
+    """Seed the global random number generators from `key` in a block, then restore them.
 
     These are the generators of Python, NumPy and PyTorch on the CPU. Otherwise a client that seeds
     or draws would change which clients a strategy samples next.

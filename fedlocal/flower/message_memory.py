@@ -34,6 +34,7 @@ def keep_freeing_messages(reuse: bool = False) -> None:
 
 
 def _collect_garbage(reuse_seconds: float) -> None:
+    """Collect garbage forever; return memory to the system at most once per `reuse_seconds`."""
     process = psutil.Process()
     lowest = 0
     due = 0.0

@@ -1,4 +1,4 @@
-"""The bytes of a `fedlocal.Method`'s messages, updates and scores on Flower, without pickle.
+"""Serialize a `fedlocal.Method`'s messages, updates and scores for Flower, without pickle.
 
 A payload has a checksum, the length of a header in JSON, that header, and tensors as safetensors.
 """
@@ -33,7 +33,7 @@ NOTHING = Packed("null", ())
 
 
 def write_payload(packed: Packed, **about: Any) -> bytes:
-    """Return the bytes of a packed value, with further entries of the header."""
+    """Serialize a packed value with a checksum; keyword arguments go into the JSON header."""
     header = json.dumps(about | {"structure": packed.structure}).encode()
     tensors = save(dict(_encode_tensor(at, one) for at, one in enumerate(packed.tensors)))
     body = b"".join([_WORD.pack(len(header)), header, tensors])
@@ -41,7 +41,7 @@ def write_payload(packed: Packed, **about: Any) -> bytes:
 
 
 def read_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
-    """Return the arguments of `write_payload`, with the tensors on the CPU.
+    """Deserialize a payload; return the packed value (on the CPU) and the extra header entries.
 
     Raises:
         ValueError: The payload is damaged.
@@ -60,13 +60,16 @@ def read_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
 
 
 def write_update(update: Update, number: int) -> bytes:
-    """Return the bytes of a client's reply in the round with this number, without its state."""
+    """Serialize a client's update in a round, without the client's stored state."""
     about = {"steps": update.steps, "logs": update.logs, "has_state": update.stored is not None}
     return write_payload(update.reply, client=update.client, round=number, **about)
 
 
 def read_update(data: bytes, client: int, number: int, constants: Mapping[str, Tensor]) -> Update:
-    """Read what `write_update` wrote; `stored` says whether the node keeps a state of the client.
+    """Deserialize and validate a client's update in a round.
+
+    The result's `stored` only says whether the node keeps a state of the client. `constants` are
+    the tensors that the payload may refer to by name.
 
     Raises:
         ValueError: The payload is damaged, or belongs to another client or round.
@@ -89,12 +92,12 @@ def read_update(data: bytes, client: int, number: int, constants: Mapping[str, T
 
 
 def write_set_scores(scores: SetScores) -> bytes:
-    """Return the bytes of one client's scores."""
+    """Serialize one client's scores on each evaluation set."""
     return write_payload(NOTHING, **scores)
 
 
 def read_set_scores(data: bytes) -> SetScores:
-    """Read what `write_set_scores` wrote; raise ValueError if the payload is damaged."""
+    """Deserialize one client's scores by evaluation set; raise ValueError if they are damaged."""
     _, sets = read_payload(data)
     try:
         return {name: _read_score(*sets[name]) for name in _SETS if name in sets}
@@ -105,17 +108,19 @@ def read_set_scores(data: bytes) -> SetScores:
 def _encode_tensor(position: int, tensor: Tensor) -> tuple[str, Tensor]:
     """Return the name and the stored form of a tensor; safetensors has no complex128."""
     copy = copy_tensor(tensor, torch.device("cpu"))
-    return (
-        (f"{position}j", torch.view_as_real(copy)) if copy.is_complex() else (str(position), copy)
-    )
+    if copy.is_complex():
+        return f"{position}j", torch.view_as_real(copy)
+    return str(position), copy
 
 
 def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
+    """Return the payload's tensor at a position; rebuild a complex tensor from its real pairs."""
     pairs = tensors.get(f"{position}j")
     return tensors[str(position)] if pairs is None else torch.view_as_complex(pairs)
 
 
 def _read_score(values: Any, states: Any) -> ClientScore:
+    """Validate metric values and metric states parsed from JSON, and combine them in a score."""
     for name, state in states.items():
         if name == "accuracy":
             states[name] = {

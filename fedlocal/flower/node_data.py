@@ -1,4 +1,4 @@
-"""Notice on a node that its data have changed during a run.
+"""Detect on a node that its local data have changed during a run.
 
 The node keeps the digests of the data that it has used in a run. Only the position of the present
 digest in that list, the data version, is sent to the server. Repaired data take the place of the
@@ -22,7 +22,7 @@ _STAMPS = "file stamps"
 
 
 def write_expected_data(examples: int, version: int) -> ConfigRecord:
-    """Return the record by which a request states the data that the run uses."""
+    """Encode the example count and the data version that the server expects of a site."""
     return ConfigRecord({"examples": examples, "version": version})
 
 
@@ -34,7 +34,7 @@ def describe_change(rows_before: int, rows: int) -> str:
 
 
 class DataHistory:
-    """The data that a node has used in a run."""
+    """The digests of all versions of its local data that a node has used in a run."""
 
     def __init__(self, run: str, state: str, kept: RecordDict, used: UsedFiles | None) -> None:
         """Load the history.
@@ -64,7 +64,10 @@ class DataHistory:
         return not self._data["digests"]
 
     def find_version(self, digest: str, rows: int, report: Callable[[str], None]) -> int:
-        """Return the version of the present data, and report if they have changed."""
+        """Record the current data's digest and return its version, 0 for the run's first data.
+
+        `rows` is the current row count. If the data have changed, `report` receives a message.
+        """
         data = self._data
         digests = self._data["digests"]
         if data["last"] != digest:
@@ -84,7 +87,10 @@ class DataHistory:
         return data["digests"].index(digest)
 
     def record_reply(self, version: int) -> None:
-        """Store the files that a reply has used; a reply from changed data rules out repairs."""
+        """Record which data files the node has read so far, and which must therefore not change.
+
+        After a reply from changed data (`version` > 0), no replaced file counts as a repair.
+        """
         for key, before in [*self._stamps.items()]:
             if version or self._used is None or self._used.digest != key:
                 self._stamps = {}
@@ -94,11 +100,13 @@ class DataHistory:
                 self._save()
 
     def _is_repair(self) -> bool:
+        """Return whether the data have changed only in files that the run has not used yet."""
         used = self._used
         stamps = self._stamps
         return used is not None and used.digest in stamps and used.have_stamps(stamps[used.digest])
 
     def _save(self) -> None:
+        """Write the history to its file, or to the node's records if there is no state folder."""
         stamps = ArrayRecord({key: Array(one) for key, one in self._stamps.items()})
         records = RecordDict({DATA: ConfigRecord(self._data), _STAMPS: stamps})
         if self._file is None:

@@ -12,8 +12,9 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, explain_parse_errors
 
-# Members of the archive besides arrays: the other records, and among them two entries of our own.
+# The archive's JSON member with the config records.
 CONFIGS = "configs"
+# Two extra keys in that JSON: the names of the array records, and the format version.
 ARRAYS = "arrays"
 NUMBER = "format"
 KEPT_SECONDS = 30 * 24 * 3600
@@ -24,7 +25,7 @@ class DamagedState(FileRefused):
 
 
 def save_records(records: RecordDict, path: Path) -> None:
-    """Replace the file atomically: a crash leaves either the old or the new file, complete."""
+    """Save records as an .npz file, atomically: a crash leaves the complete old or new file."""
     members: dict[str, Any] = {
         f"{name}/{key}": array.numpy()
         for name, record in records.array_records.items()

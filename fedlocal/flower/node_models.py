@@ -43,7 +43,7 @@ LONGEST_NAME = 60
 def write_closing_records(
     name: str, is_finished: bool, guarantee: Guarantee | None = None
 ) -> RecordDict:
-    """Return the records that make a request the closing message.
+    """Encode the records that tell a site that the run has ended, so that it saves the model.
 
     Args:
         name: Name of the run, for the folder at the sites.
@@ -57,7 +57,7 @@ def write_closing_records(
 def write_global_model(
     sim: Simulation, params: Tensor, buffers: Tree, round_index: int
 ) -> RecordDict:
-    """Return the closing message's record with the global model [P] and its averaged buffers."""
+    """Encode the final global model [P] and its averaged buffers for the run's closing message."""
     layout = _build_format(sim).layout
     data = pack(Header(0, round_index), (params, buffers), layout, params.dtype)
     return RecordDict({GLOBAL_MODEL: ArrayRecord({GLOBAL_MODEL: bytes_array(data)})})
@@ -66,7 +66,7 @@ def write_global_model(
 def keep_models(
     node: Node, state: NodeState, request: TrainRequest, content: RecordDict, site: str, home: Path
 ) -> None:
-    """Write the closing message's global model, or the members' personal models, into `home`.
+    """Save the final global model, or the clients' personal models, in the node's folder.
 
     Raises:
         KeyError, ValueError: The message is broken.
@@ -104,8 +104,9 @@ def write_models(
     """Write `models/RUN/` in a node's folder; several personalized models get a subfolder each.
 
     Args:
-        models: For each member, the arguments of `write_site_model` that describe its model.
-        is_personalized: Whether these are the members' own models.
+        models: For each requested client, the model, the names of its trained tensors, and the
+            merged weight deltas, as `write_site_model` takes them.
+        is_personalized: Whether these are the clients' personal models.
         node: The node, which knows the preprocessing of its data.
         request: The request of the closing message.
         content: All records of that message.
@@ -158,6 +159,7 @@ def _build_format(sim: Simulation) -> Format:
 def _read_global_model(
     sim: Simulation, content: RecordDict, round_index: int
 ) -> tuple[Tensor, LocalParts]:
+    """Decode the closing message's global model; return its parameters [P] and its buffers."""
     array = content.array_records[GLOBAL_MODEL][GLOBAL_MODEL]
     data = read_array_bytes(array, len(array.data))
     _, (params, buffers) = open_message(_build_format(sim), data, 0, round_index, sim.start)
@@ -167,7 +169,7 @@ def _read_global_model(
 def _compute_personal_models(
     node: Node, state: NodeState, request: TrainRequest
 ) -> list[tuple[Tensor, LocalParts]]:
-    """Return the shared parameters [P] and the other parts of each member's model."""
+    """Return each requested client's shared parameters [P] and local parts, such as buffers."""
     sim = node.sim
     plan = request.delivery.plan
     members = node.receivers(state, request.delivery)

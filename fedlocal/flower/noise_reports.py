@@ -1,4 +1,4 @@
-"""The noise that a site reports in the outline of its handshake, and that requests expect of it."""
+"""Encode the DP-SGD noise that a site reports at the handshake, and that the server expects."""
 
 import json
 from math import inf
@@ -16,12 +16,12 @@ MOST_RAISE = 2
 
 
 def add_noise_report(outline: str, site: SiteNoise, left: RemainingBudget | None) -> str:
-    """Return an outline with the site's noise, and with what its budget allows."""
+    """Add a site's DP-SGD noise and remaining privacy budget to its handshake's JSON `outline`."""
     return json.dumps(json.loads(outline or "{}") | {NOISE: site, BUDGET: left})
 
 
 def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget | None]:
-    """Return the values of `add_noise_report`; None for one that an outline lacks.
+    """Return a site's DP-SGD noise and remaining budget from its JSON `outline`; None if absent.
 
     Raises:
         TypeError, ValueError: A value is invalid.
@@ -37,11 +37,11 @@ def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget |
 
 
 def write_expected_noise(content: RecordDict, site: SiteNoise) -> None:
-    """Add to a request the noise for which the server accounts."""
+    """Add to a request the noise multiplier and sampling rate that the server accounts for."""
     content[NOISE] = ConfigRecord(site._asdict())
 
 
 def read_expected_noise(content: RecordDict) -> SiteNoise:
-    """Return the noise of `write_expected_noise`; raise KeyError if the request has none."""
+    """Return the noise that the server accounts for; raise KeyError if the request has none."""
     record: Any = content.config_records[NOISE]
     return SiteNoise(record["noise"], record["rate"])

@@ -16,7 +16,7 @@ _DOWNLOAD_SECONDS = 0.5
 
 
 class PendingReply:
-    """The reply to a message that has been sent.
+    """A handle to poll for a node's reply to one message.
 
     Flower's download of a reply lasts as long as the node's upload, which may stall. Each poll
     therefore has its own thread.
@@ -63,6 +63,7 @@ class PendingReply:
         return self.content is not None or bool(self.failure)
 
     def _start_download(self) -> Future[list[Message]]:
+        """Pull the reply in a daemon thread; the future's list is empty if none has arrived."""
         download = Future[list[Message]]()
 
         def pull() -> None:

@@ -54,7 +54,7 @@ def process_group(folder: Path) -> Iterator[Start]:
 
 
 def _kill_group(guard: Popen[bytes]) -> None:
-    """Kill the group through its guard, and wait until it has ended."""
+    """Tell the guard process to kill its process group, and wait until the group has ended."""
     assert guard.stdin and guard.stdout
     # Written and not only closed: a forked child of this process may hold the pipe open.
     with suppress(BrokenPipeError), guard.stdin as line:
@@ -67,7 +67,7 @@ def _kill_group(guard: Popen[bytes]) -> None:
 
 
 def _run_guard(folder: str) -> None:
-    """Wait for a signal or the end of the input, then kill this process' group."""
+    """Wait for a byte or the end of stdin, then kill this process group and delete `folder`."""
     sys.stdin.read(1)
     group = os.getpgrp()
     if os.fork():

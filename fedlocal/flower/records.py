@@ -32,10 +32,11 @@ MAX_SCORE_BYTES = 1 << 20
 
 
 class RunSpec(NamedTuple):
-    """Specification of a run.
+    """The description from which every machine builds the same run.
 
-    overrides: Overrides from which the server and the nodes build the run.
-    digest: Digest of the run, which must be equal on all machines.
+    Attributes:
+        overrides: The run's command-line overrides.
+        digest: Digest of the built run, which must be equal on all machines.
     """
 
     overrides: str
@@ -43,7 +44,13 @@ class RunSpec(NamedTuple):
 
 
 class TrainRequest(NamedTuple):
-    """Request to a node; the token `run` keeps the states of different runs apart."""
+    """The server's request that a node train or evaluate clients.
+
+    Attributes:
+        run: The run's unique id (its token), which keeps the states of different runs apart.
+        run_spec: The description from which the node builds the run.
+        delivery: The round plan and the global models.
+    """
 
     run: str
     run_spec: RunSpec
@@ -51,12 +58,12 @@ class TrainRequest(NamedTuple):
 
 
 def write_run_spec(run_spec: RunSpec) -> ConfigRecord:
-    """Return the record of the run specification, part of every message to a node."""
+    """Encode the run specification as the record that every message to a node contains."""
     return ConfigRecord({"version": VERSION, **run_spec._asdict()})
 
 
 def read_run_spec(content: RecordDict) -> RunSpec:
-    """Read a record written by `write_run_spec`.
+    """Decode the run specification in a message from the server.
 
     Raises:
         ValueError: The message has another format version.
@@ -73,7 +80,13 @@ def read_run_spec(content: RecordDict) -> RunSpec:
 def write_train_request(
     train_request: TrainRequest, restart_seed: int | None = None, positions: IntArray | None = None
 ) -> RecordDict:
-    """Return the content of a message to a node, with any restart seed and batch positions."""
+    """Encode a request as the content of a message to a node.
+
+    Args:
+        train_request: The request.
+        restart_seed: New seed for the batches and the noise of a restarted private run.
+        positions: Each client's position in its batch sequence; None with `batch_order=round`.
+    """
     plan = train_request.delivery.plan
     delivery = train_request.delivery
     head = ConfigRecord(
@@ -102,10 +115,10 @@ def write_train_request(
 
 
 def read_train_request(content: RecordDict) -> TrainRequest:
-    """Read content written by `write_train_request`.
+    """Decode the request in a message from the server, and verify its checksum.
 
     Raises:
-        ValueError: An array of another length, or numbers that have changed on their way.
+        ValueError: The payload array has the wrong length, or the header was changed in transit.
     """
     head = content.config_records["pact"]
     if head.get(CHECKSUM) != checksum(head):
@@ -123,7 +136,8 @@ def read_train_request(content: RecordDict) -> TrainRequest:
     )
     payloads = tuple(_split(content.array_records[BROADCAST], head["sizes"]))
     run = parse_run_token(head)
-    counted, rows = (np.array(head[key], dtype=np.int64) for key in ("counted", "rows"))
+    counted = np.array(head["counted"], dtype=np.int64)
+    rows = np.array(head["rows"], dtype=np.int64)
     delivery = Delivery(plan, counted, rows, bool(head["whole"]), payloads)
     return TrainRequest(run, read_run_spec(content), delivery)
 
@@ -141,7 +155,7 @@ def parse_run_token(head: Mapping[str, Any]) -> str:
 
 
 def read_restart_seed(content: RecordDict) -> int | None:
-    """Return the `restart_seed` of `write_train_request`.
+    """Return a request's new seed for a restarted private run; None if it has no such seed.
 
     Raises:
         ValueError: The value is not a valid seed.
@@ -153,7 +167,7 @@ def read_restart_seed(content: RecordDict) -> int | None:
 
 
 def read_request_positions(content: RecordDict, order: BatchOrder) -> IntArray | None:
-    """Return the `positions` of `write_train_request`, [S]; None with `batch_order=round`.
+    """Return each client's position in its batch sequence, [S]; None with `batch_order=round`.
 
     Raises:
         ValueError: A member has no valid position.
@@ -175,7 +189,7 @@ def checksum(*records: Mapping[str, Any]) -> str:
 
 
 def write_answer(payloads: Sequence[bytes]) -> RecordDict:
-    """Return the content of a node's reply: a payload for each member, in their order."""
+    """Encode a node's reply from one payload per requested client, in the request's order."""
     about = MetricRecord({"version": VERSION, "sizes": [len(payload) for payload in payloads]})
     return RecordDict({"uploads": _join_payloads(payloads), "about": about})
 
@@ -188,7 +202,7 @@ def write_score(score: ClientScore) -> bytes:
 def read_score(
     data: bytes, names: Iterable[str], is_optional: Callable[[str], bool]
 ) -> ClientScore:
-    """Read scores written by `write_score`: all of `names`, and any that are optional.
+    """Parse a client's scores, which must have the metrics `names`, apart from optional metrics.
 
     Raises:
         ValueError: Too many bytes, other names, or values that are not numbers.
@@ -213,7 +227,7 @@ def read_score(
 
 
 def read_answer(content: RecordDict, count: int) -> Iterator[bytes]:
-    """Return the payloads of `count` members from a reply written by `write_answer`.
+    """Split a node's reply into the payloads of its `count` requested clients.
 
     Raises:
         ValueError: Another version, another number of payloads, or an array of another length.
@@ -277,7 +291,7 @@ def write_state(run: str, state: NodeState) -> RecordDict:
 
 
 def read_state(records: RecordDict, run: str, like: NodeState) -> NodeState:
-    """Read a state written by `write_state`; return `like`, an initial state, if there is none."""
+    """Decode a node's stored state for a run; return the initial state `like` if there is none."""
     rounds = records.config_records.get("rounds")
     if rounds is None or rounds["run"] != run:
         return like

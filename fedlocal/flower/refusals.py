@@ -29,7 +29,7 @@ LONGEST_REASON = 500
 
 
 class Refused(Exception):
-    """The site declines a request; the message tells the server why."""
+    """The site refuses a request; the server receives the message and the code in `cause`."""
 
     cause = DIFFERENT
 
@@ -61,7 +61,7 @@ def mark_data_fault(refusal: RecordDict) -> None:
 
 
 def is_data_fault(content: RecordDict) -> bool:
-    """Return whether a reply has the mark of `mark_data_fault`."""
+    """Return whether a reply is a refusal because the site cannot read its data."""
     return bool(content.config_records.get("refused", {}).get("data-fault"))
 
 
@@ -71,12 +71,12 @@ def mark_transient(refusal: RecordDict) -> None:
 
 
 def is_transient(content: RecordDict) -> bool:
-    """Return whether a reply has the mark of `mark_transient`."""
+    """Return whether a reply is a refusal with a temporary cause, such as a storage outage."""
     return bool(content.config_records.get("refused", {}).get("transient"))
 
 
 def read_refusal(content: RecordDict) -> tuple[str, str] | None:
-    """Return cause and text if the reply is a refusal."""
+    """Return a refusal's cause code and its explanation; None for any other reply."""
     refused = content.config_records.get("refused")
     if refused is None:
         return None
@@ -97,6 +97,6 @@ def log_and_redact_error(error: Exception) -> str:
 
 
 def add_sender(content: RecordDict, site: str) -> RecordDict:
-    """Add the site's name and version to a greeting or a refusal; return the content."""
+    """Add the site's name and version to a handshake reply or a refusal; return the content."""
     content["sender"] = ConfigRecord({"site": site, "version": __version__})
     return content

@@ -92,8 +92,8 @@ def public_key(text: str) -> ec.EllipticCurvePublicKey:
 
 def format_public_key(key: ec.EllipticCurvePublicKey) -> str:
     """Return a public key in OpenSSH format."""
-    form = serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
-    return key.public_bytes(*form).decode()
+    encoded = key.public_bytes(serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH)
+    return encoded.decode()
 
 
 def load_private_key(folder: Path) -> ec.EllipticCurvePrivateKey:

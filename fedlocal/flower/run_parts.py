@@ -38,7 +38,7 @@ _NAMED = 3
 
 
 def digest_shared_run(sim: AnySimulation) -> str:
-    """Return the digest of all that the server and the nodes build from one configuration."""
+    """Hash the settings, initial model, data and version that the server and nodes must share."""
     parts = list_client_settings(sim) | list_model_state(sim) | {"the version": __version__}
     if examples := [*_list_examples(sim).values()]:
         parts["the data"] = digest_with_partition(examples, sim.clients, by_scans=True)
@@ -46,7 +46,10 @@ def digest_shared_run(sim: AnySimulation) -> str:
 
 
 def describe_parts(sim: AnySimulation) -> str:
-    """Return a digest and a sketch of each part that all machines build, as JSON."""
+    """Summarize each setting, model tensor and data tensor of a run as JSON, for comparison.
+
+    Each part has a digest. A floating-point tensor also has a sketch of random projections.
+    """
     return json.dumps({name: _describe_part(part) for name, part in _list_parts(sim).items()})
 
 
@@ -75,7 +78,7 @@ def explain_mismatch(
 
 
 def find_differences(sim: AnySimulation, described: str) -> list[str]:
-    """Return the parts in which a run differs from the `describe_parts` of another."""
+    """Name the settings and tensors that differ from another machine's `describe_parts` JSON."""
     own = _list_parts(sim)
     other = json.loads(described)
     shared = own.keys() & other.keys()
@@ -83,6 +86,7 @@ def find_differences(sim: AnySimulation, described: str) -> list[str]:
 
 
 def _list_parts(sim: AnySimulation) -> dict[str, Any]:
+    """Return the settings, model tensors and data that all machines must share, by name."""
     parts = list_client_settings(sim) | list_model_state(sim) | _list_examples(sim)
     if isinstance(account := sim.account, SiteAccount):
         # The node's objective has the noise that it has calibrated for itself.
@@ -101,6 +105,12 @@ def _list_examples(sim: AnySimulation) -> dict[str, Tensor]:
 
 
 def _describe_part(part: Any) -> tuple[str, list[list[float]]]:
+    """Summarize a setting or tensor for comparison between machines.
+
+    Returns:
+        A digest that must match exactly, and a sketch that must match up to rounding. For a
+        floating-point tensor the digest is the dtype and shape; other parts have an empty sketch.
+    """
     if not isinstance(part, Tensor):
         return digest_values({"part": part}), []
     # Subclasses stand for files, whose digests need no arithmetic.
@@ -113,7 +123,10 @@ def _describe_part(part: Any) -> tuple[str, list[list[float]]]:
 
 
 def _sketch_block(block: Tensor) -> list[float]:
-    """Return the norm and three random projections, which change by about a difference's norm."""
+    """Return a block's norm and three random projections of its values.
+
+    The projections of two blocks differ by about the norm of the blocks' difference.
+    """
     values = block.double().nan_to_num(1.0, 2.0, 3.0)
     return [float(values.norm()), *(_draw_directions()[:, : len(values)] @ values).tolist()]
 
@@ -126,9 +139,10 @@ def _draw_directions() -> Tensor:
 
 
 def _is_close(part: Any, digest: str, sketch: list[list[float]]) -> bool:
+    """Return whether a part matches another machine's digest and, up to rounding, its sketch."""
     own_digest, own = _describe_part(part)
     if own_digest != digest or not own:
         return own_digest == digest
-    return bool(
-        (abs(np.subtract(own, sketch)) <= _TOLERANCES[part.itemsize] * np.array(own)[:, :1]).all()
-    )
+    differences = abs(np.subtract(own, sketch))
+    block_norms = np.array(own)[:, :1]
+    return bool((differences <= _TOLERANCES[part.itemsize] * block_norms).all())

@@ -133,9 +133,8 @@ class FlowerEngine(Engine, PlansDevices):
                 raise ConfigError(str(error)) from error
             except EngineError as error:
                 # The server's traceback would only hide the line about the user's hook.
-                if isinstance(job.simulation, MethodSimulation) and (
-                    found := _ONE_LINE.match(str(error))
-                ):
+                found = _ONE_LINE.match(str(error))
+                if found and isinstance(job.simulation, MethodSimulation):
                     raise ConfigError(found[1]) from error
                 raise
         return read_rows(folder)
@@ -143,7 +142,10 @@ class FlowerEngine(Engine, PlansDevices):
 
 @contextmanager
 def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]:
-    """Yield a folder for the nodes' warnings; then add them and this process's to the server's."""
+    """Yield a temporary folder in which the simulated nodes write their warnings.
+
+    On exit, append the warnings of this process and of the nodes to the file in the run's `folder`.
+    """
     before = read_modification_time(folder / METRICS_CSV)
     with TemporaryDirectory() as parent:
         outboxes = [Path(parent, str(node)) for node in range(nodes)]
@@ -173,10 +175,13 @@ def is_masked(job: Job) -> bool:
 
 
 def _show(named: str, line: str) -> None:
-    """Print the log's rounds, shares, warnings and errors, and devices other than the `named`."""
+    """Print a line of Flower's log if it reports a round, site attendance, a warning or an error.
+
+    Also print a new list of devices, unless it equals `named`.
+    """
     if line.startswith(ROUND) or _SHARE.match(line) or "WARNING" in line or "ERROR" in line:
         print(line, flush=True)
-    elif (
-        (devices := WITH_NODES.search(line)) and devices[0] != named and NOTICES.is_new(devices[0])
-    ):
+        return
+    devices = WITH_NODES.search(line)
+    if devices and devices[0] != named and NOTICES.is_new(devices[0]):
         print(devices[0], flush=True)

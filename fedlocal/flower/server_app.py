@@ -45,6 +45,7 @@ def main(grid: Grid, context: Context) -> None:
 
 
 def _serve_lines(grid: Grid, config: UserConfig) -> None:
+    """Run one job per line of the `overrides` setting, each in its own folder."""
     lines = str(config.get("overrides", "")).splitlines() or [""]
     folder = _folder(str(config.get("folder", "")))
     sweep = str(config.get("sweep", "")) or None
@@ -84,11 +85,17 @@ def _show_warnings() -> None:
 
 
 def _in_one_line(record: logging.LogRecord) -> bool:
-    """Log one line instead of Flower's traceback for invalid settings and missing sites."""
+    """Shorten Flower's traceback to one line for invalid settings and missing sites.
+
+    This is a logging filter, and returns True to keep every record.
+    """
     if record.exc_info and isinstance(error := record.exc_info[1], NodesMissing | ConfigError):
-        record.msg, record.args, record.exc_info = str(error), (), None
+        record.msg = str(error)
+        record.args = ()
+        record.exc_info = None
     return True
 
 
 def _folder(given: str) -> Path:
+    """Return the absolute run folder; an empty path selects a timestamped folder in outputs/."""
     return Path(given or strftime("outputs/%Y-%m-%d/%H-%M-%S")).absolute()

@@ -1,4 +1,4 @@
-"""Agree on the scoring of a run whose sites each decide it from their own rows."""
+"""Reconcile the scoring settings, such as the task, that each site infers from its local data."""
 
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -15,7 +15,7 @@ log = get_logger(__name__)
 
 
 def describe_decision(sim: AnySimulation) -> dict[str, Any]:
-    """Return the entry `scoring` of a site's outline; {} if the site has not decided."""
+    """Return the scoring settings that a site has inferred, for its handshake; {} if undecided."""
     decision = get_decision(sim)
     if decision.is_open:
         return {}
@@ -23,7 +23,7 @@ def describe_decision(sim: AnySimulation) -> dict[str, Any]:
 
 
 def read_decision(outline: str) -> Decision | None:
-    """Return the scoring that a site has inferred; None if its outline has none.
+    """Return the inferred scoring settings in a site's handshake JSON; None if there are none.
 
     Raises:
         ValueError: The entry is invalid.
@@ -37,10 +37,15 @@ def read_decision(outline: str) -> Decision | None:
 
 
 def check_site_scoring(sim: AnySimulation, stated: Scoring, outlines: Mapping[str, str]) -> None:
-    """Warn if machines infer different scoring; `outlines` are keyed by site name.
+    """Warn if the machines infer different values for a scoring setting that the user left open.
+
+    Args:
+        sim: The server's run.
+        stated: The scoring settings in the configuration.
+        outlines: The JSON data summary from each site's handshake, by site name.
 
     Raises:
-        ConfigError: They do, and the run would average the sites' scores.
+        ConfigError: The values differ, and the run would average the sites' scores.
     """
     decisions = _list_decisions(sim, outlines)
     for key in (key for key, value in asdict(stated).items() if value is None):
@@ -61,18 +66,17 @@ def check_site_scoring(sim: AnySimulation, stated: Scoring, outlines: Mapping[st
 def adopt_site_scoring(
     sim: AnySimulation, stated: Scoring, outlines: Mapping[str, str]
 ) -> AnySimulation:
-    """Return the run with the sites' scoring, unless the server has examples of its own."""
+    """Return the run with the scoring that its sites infer, if the server has no evaluation set."""
     decisions = _list_decisions(sim, outlines).values()
     agreeing = [one for one in decisions if _has_stated_values(one.scoring, stated)]
     if _has_examples(sim) or not agreeing:
         return sim
-    return replace_decision(
-        sim, max(agreeing, key=lambda one: one.scoring.ignore_index is not None)
-    )
+    adopted = max(agreeing, key=lambda one: one.scoring.ignore_index is not None)
+    return replace_decision(sim, adopted)
 
 
 def _has_stated_values(scoring: Scoring, stated: Scoring) -> bool:
-    """Return whether a decision has the stated values; an absent site's may be out of date."""
+    """Return whether `scoring` has all configured values; an absent site's may be out of date."""
     return all(value in (None, getattr(scoring, key)) for key, value in asdict(stated).items())
 
 
@@ -81,6 +85,7 @@ def _has_examples(sim: AnySimulation) -> bool:
 
 
 def _list_decisions(sim: AnySimulation, outlines: Mapping[str, str]) -> dict[str, Decision]:
+    """Return the scoring settings inferred by each site and by the server, by display name."""
     found = {f"site {name}": read_decision(outline) for name, outline in outlines.items()}
     if _has_examples(sim) and not get_decision(sim).is_open:
         found["the server"] = get_decision(sim)

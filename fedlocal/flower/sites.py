@@ -70,9 +70,9 @@ class PayloadCount:
     Attributes:
         total: The bytes of all messages.
         first_round: The first round that the count includes.
-        training: The part of `total` that trained the clients.
-        evaluation: The part of `total` that filled the columns of evaluations.
-        is_reported: True once this command has said that `evaluation` is the larger; not stored.
+        training: The part of `total` that was sent for training.
+        evaluation: The part of `total` that was sent for evaluation.
+        is_reported: Whether the user was told that `evaluation` is the larger part; not stored.
     """
 
     total: int = 0
@@ -123,7 +123,7 @@ def load_sites(folder: Path) -> list[Site]:
 
 
 def load_payload_count(folder: Path, done: int) -> PayloadCount:
-    """Read the count of a run with `done` rounds; begin a new count if the folder has none.
+    """Load the byte counts of a run after `done` rounds; start at zero if none are stored.
 
     Raises:
         FileRefused: The file is damaged.

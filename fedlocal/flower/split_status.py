@@ -1,4 +1,4 @@
-"""The status of a site's record of held-out rows, in the outline of its handshake.
+"""The status of a site's stored train/test split, which the site reports at the handshake.
 
 The causes of `fedlocal.data.loaders.nodes.row_sides.UnknownSides` are further statuses.
 """
@@ -6,7 +6,7 @@ The causes of `fedlocal.data.loaders.nodes.row_sides.UnknownSides` are further s
 import json
 
 SPLIT = "split"
-# The rows have their recorded sides.
+# The rows are split into training and held-out rows as recorded.
 RECORDED = "recorded"
 # There is no record, but the handshake tells whether the data have changed.
 UNRECORDED = "unrecorded"
@@ -17,10 +17,13 @@ TOO_FEW = "too few rows"
 
 
 def add_split_status(outline: str, status: str) -> str:
-    """Return an outline with a status."""
+    """Add the status of a site's train/test split to its handshake's JSON `outline`."""
     return json.dumps(json.loads(outline or "{}") | {SPLIT: status})
 
 
 def read_split_status(outline: str) -> str:
-    """Return the status; "" in a run that scores no clients, and before version 0.8."""
+    """Return the status of a site's train/test split from its handshake's JSON `outline`.
+
+    The status is "" in a run that scores no clients, and in outlines from before version 0.8.
+    """
     return str(json.loads(outline or "{}").get(SPLIT, ""))

@@ -1,4 +1,4 @@
-"""Track which streamed files have entered a site's replies; the others may be replaced.
+"""Track which streamed files a site has used in its replies; unused files may be replaced.
 
 The digest of streamed data covers a stamp of each example: the size of its file, and its entry in
 `Stream.row_digests`, if any. A repair changes only the stamps of unused examples.
@@ -27,11 +27,11 @@ UNUSED = -1
 
 
 class UsedFiles:
-    """Observes the reads of some tensors, of which at least one is streamed.
+    """Tracker of the data files that a site has read through its streamed tensors.
 
     Attributes:
-        files: The file of each example of their streams, [n]; "" where a set lists none.
-        digest: A digest of the tensors that leaves out the stamps.
+        files: The file of each example of the streams, [n]; "" where a set lists none.
+        digest: A digest of the tensors that leaves out the stamps (per-example fingerprints).
     """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
@@ -49,16 +49,18 @@ class UsedFiles:
         self.digest = digest_values(ascii((values, samples, [*map(basename, self.files)])))
 
     def add_stamps(self, stamps: IntArray) -> IntArray:
-        """Return the stamps [n] together with those of the files that have been read since."""
-        stamps, is_new = stamps.copy(), np.concatenate(self._masks) & (stamps == UNUSED)
+        """Return a copy of the file fingerprints `stamps` [n], with newly read files filled in."""
+        stamps = stamps.copy()
+        is_new = np.concatenate(self._masks) & (stamps == UNUSED)
         stamps[is_new] = [*map(self._read_stamp, np.flatnonzero(is_new))]
         return stamps
 
     def have_stamps(self, stamps: IntArray) -> bool:
-        """Return whether the used files still have these stamps [n]."""
+        """Return whether all used files still match their recorded fingerprints `stamps` [n]."""
         return all(self._read_stamp(row) == stamps[row] for row in np.flatnonzero(stamps != UNUSED))
 
     def _read_stamp(self, row: int | np.integer) -> int:
+        """Return an example's fingerprint: its row digest XOR the size of its file, if any."""
         with suppress(OSError, ValueError):
             return self._row_digests[row] ^ getsize(self.files[row])
         return self._row_digests[row]
@@ -77,11 +79,13 @@ def track_files(sim: AnySimulation) -> UsedFiles | None:
 
 
 def _get_row_digests(stream: Stream) -> IntArray:
+    """Return the digest of each example in a stream; zeros if the stream has no digests."""
     known = stream.row_digests
     return np.zeros(len(stream.targets), np.int64) if known is None else known
 
 
 def _list_files(source: LazySet) -> Sequence[str]:
+    """Return the file path of each example; "" where it is unknown."""
     if isinstance(source.items, ImageFiles):
         return source.items.files
     return [find_file(source.items, row) or "" for row in range(len(source.items))]

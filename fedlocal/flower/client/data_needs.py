@@ -1,4 +1,4 @@
-"""Refuse runs that the server, which has none of a site's examples, would plan wrongly."""
+"""Refuse runs that the server would plan wrongly because it cannot see a site's data."""
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.loaders import LoaderClients
@@ -9,15 +9,21 @@ from fedlocal.rounds.simulation import Simulation
 
 
 def check_data_needs(sim: AnySimulation, client: int) -> None:
-    """Raise Refused if the changing buffers or the length of a round depend on the site's data."""
+    """Raise Refused if the site's data contradict what the server assumes without seeing them.
+
+    The server assumes which model buffers change in training, and how many steps an epoch has.
+    """
     if isinstance(sim, Simulation):
         _check_buffers(sim)
-        period, size = sim.strategy.period, sim.batch_size
+        period = sim.strategy.period
+        size = sim.batch_size
     else:
-        period, size = sim.period, sim.data.batch_size
+        period = sim.period
+        size = sim.data.batch_size
     if isinstance(clients := sim.clients, LoaderClients):
         plain = Clients(clients.x, clients.y, clients.chunks, clients.counts)
-        own, planned = (period.steps(period.init(), 0, x.epochs(size)) for x in (clients, plain))
+        own = period.steps(period.init(), 0, clients.epochs(size))
+        planned = period.steps(period.init(), 0, plain.epochs(size))
         if own[client] != planned[client]:
             raise Refused(
                 "drop_last or the sampler of its DataLoader changes the length of an epoch, which"
@@ -26,6 +32,7 @@ def check_data_needs(sim: AnySimulation, client: int) -> None:
 
 
 def _check_buffers(sim: Simulation) -> None:
+    """With structured inputs, raise Refused unless exactly the BatchNorm buffers are updated."""
     found = sim.objective.layout.buffers.names
     assumed = list_running_statistics(sim.objective.model)
     if sim.origin.is_structured and {*found} != {*assumed}:

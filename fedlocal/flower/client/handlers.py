@@ -78,7 +78,11 @@ _TRANSIENT = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError
 def answer(
     node_request: NodeRequest, site: OwnSite, limits: Limits = NO_LIMITS
 ) -> tuple[RecordDict, RecordDict]:
-    """Return the content of the reply, and the records to keep."""
+    """Handle one message from the server, and log any warnings in the site's folder.
+
+    Returns:
+        The content of the reply, and the records that the node stores until the next message.
+    """
     with record_site_warnings(site.folder, is_new_run=node_request.kind == "query"):
         return _build_and_answer(node_request, site, limits)
 
@@ -86,6 +90,7 @@ def answer(
 def _build_and_answer(
     node_request: NodeRequest, site: OwnSite, limits: Limits
 ) -> tuple[RecordDict, RecordDict]:
+    """Build the run's node and handle the message; return the reply and the records to store."""
     site = site._replace(name=site.name or str(node_request.partition))
     if limits.epsilon:
         # The server chooses a run's token, and could name a state that was computed without noise.
@@ -113,7 +118,19 @@ def answer_as(
     limits: Limits = NO_LIMITS,
     split: SiteSplit | None = None,
 ) -> tuple[RecordDict, RecordDict]:
-    """Return the reply of a given node; see `answer`."""
+    """Handle a message with an already built node, and convert errors to refusals.
+
+    Args:
+        node: The node that was built for the message's run.
+        digest: Digest of the node's run, which is compared with the server's.
+        node_request: The message, with the node's settings and stored records.
+        site: The site's name, folders and rules.
+        limits: The site's limits on what it releases.
+        split: The site's train/test split; None if it holds out no local rows.
+
+    Returns:
+        The content of the reply, and the records that the node stores until the next message.
+    """
     kept = RecordDict(dict(node_request.kept))
     try:
         digests = [digest, read_run_spec(node_request.content).digest]
@@ -131,9 +148,8 @@ def answer_as(
     except HookFailed as error:
         append_error(site.folder, error.__cause__ or error)
         # A site that cannot write its model does not make a finished run fail.
-        reply = write_refusal(
-            BROKEN if CLOSING in node_request.content else HOOK_FAILED, str(error)
-        )
+        cause = BROKEN if CLOSING in node_request.content else HOOK_FAILED
+        reply = write_refusal(cause, str(error))
     except Refused as error:
         _log(site, f"this site refuses the request: {error}")
         reply = write_refusal(error.cause, str(error))
@@ -142,7 +158,9 @@ def answer_as(
         reply = write_refusal(BROKEN, _explain_failure(node, error))
         if is_read_error(error):
             _mark_read_error(reply, error)
-    return add_sender(reply, site.name) if node_request.kind == "query" else reply, kept
+    if node_request.kind == "query":
+        reply = add_sender(reply, site.name)
+    return reply, kept
 
 
 def _log_refusal(site: OwnSite, node_request: NodeRequest, reason: str) -> None:
@@ -236,19 +254,21 @@ def _reply(
         kept.update(after)
     if after is not None and len(request.delivery.plan.members) and (site.folder or rows):
         _log(site, _describe_round(request, node.sim, losses))
-    for score in scores if rows else ():
-        append_event(site.folder, _describe_score(request, score))
+    if rows:
+        for score in scores:
+            append_event(site.folder, _describe_score(request, score))
     return reply
 
 
 def _describe_score(request: TrainRequest, score: ClientScore) -> str:
+    """Format a client's test scores as a line for the site's log."""
     values = ", ".join(f"{name} {one:.4g}" for name, one in score.values.items() if one is not None)
-    return (
-        f"run {request.run[:8]}  test set after round {request.delivery.plan.round_index}: {values}"
-    )
+    plan = request.delivery.plan
+    return f"run {request.run[:8]}  test set after round {plan.round_index}: {values}"
 
 
 def _describe_round(request: TrainRequest, sim: AnySimulation, losses: Sequence[float]) -> str:
+    """Format the round number and the mean local loss as a line for the site's log."""
     plan = request.delivery.plan
     index = find_schedule_round(sim, plan) if isinstance(sim, Simulation) else plan.round_index
     loss = f"  local loss {sum(losses) / len(losses):.4g}" if losses else ""
@@ -262,6 +282,7 @@ def _log(site: OwnSite, text: str) -> None:
 
 
 def _load_history(node: Node | MethodNode, node_request: NodeRequest) -> DataHistory:
+    """Load the history of the versions of local data that the node has used in this run."""
     # Masked and private runs refuse all changed data.
     used = None if node.is_masked or node.sim.account is not None else track_files(node.sim)
     run = read_token(node_request.content)

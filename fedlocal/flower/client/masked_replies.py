@@ -38,15 +38,15 @@ from fedlocal.rounds.run_state import Upload
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.vectors.trees import Tree
 
-# Record of the secret that the site has offered. It stays in the SuperNode's memory.
+# Name of the record with the site's one-time private key, which stays in the SuperNode's memory.
 SECRET = "mask-secret"
 
 
 def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite) -> Masker | None:
-    """Return the site's masker, or None in a run without masks.
+    """Load the site's secure aggregation keys; return None if the run does not mask updates.
 
     Raises:
-        Refused: The run breaks a rule of the site, or does not have its pinned sites.
+        Refused: The run breaks a rule of the site, or its sites differ from the pinned roster.
     """
     if not node.is_masked:
         if site.requires_masks:
@@ -72,7 +72,7 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
 
 
 def new_offer(masker: Masker, kept: RecordDict) -> bytes:
-    """Return a new offer, whose secret replaces the previous one in the node's records."""
+    """Generate a one-time key pair; store the private key and return the signed public key."""
     secret, offer = masker.new_offer()
     kept[SECRET] = ConfigRecord({"secret": secret, "offer": offer})
     return offer
@@ -80,7 +80,17 @@ def new_offer(masker: Masker, kept: RecordDict) -> bytes:
 
 @dataclass(frozen=True)
 class AgreedSum:
-    """A masked sum whose terms the site has checked, and for which it has consumed its secret."""
+    """A validated secure aggregation request, with the keys that mask the site's reply.
+
+    Attributes:
+        masker: The site's key exchange and masking.
+        terms: The key offers of all sites, and the aggregation weights of all clients.
+        own_weights: The columns of `terms.weights` for this site's n clients, [2, n].
+        pair_keys: The mask key shared with each other site, by partition id. The one-time private
+            key from which these were derived is already deleted.
+        node: The site's node.
+        kept: The node's stored records, which receive the private key for the next sum.
+    """
 
     masker: Masker
     terms: Terms
@@ -102,6 +112,7 @@ class AgreedSum:
         return self._reply(build_gradient_summands(self.node.sim), gradients)
 
     def _reply(self, summands: Summands, rows: Tree, targets: Tree = ()) -> RecordDict:
+        """Return a reply with the masked weighted sum of `rows`, or a refusal on overflow."""
         try:
             parts = summands.encode(rows, self.own_weights, targets)
         except OverflowError as error:
@@ -141,7 +152,7 @@ def accept_sum_request(
 
 
 def check_weights(agreed: AgreedSum, request: TrainRequest, limits: Limits) -> None:
-    """Raise Declined if the weights of a sum are known to expose single sites."""
+    """Raise Declined if a masked sum's aggregation weights are known to expose a site's update."""
     sim = agreed.node.sim
     delivery = request.delivery
     weights = agreed.terms.weights

@@ -1,4 +1,4 @@
-"""Answer the requests of a `fedlocal.Method`'s run on a node.
+"""Train and evaluate a node's clients in a run of a `fedlocal.Method`.
 
 As in `flower/node.py`, the node keeps each client's state before and after its last round, and a
 request names the round that the server has counted.
@@ -48,7 +48,10 @@ RUN = "method run"
 
 @dataclass(frozen=True, eq=False)
 class MethodNode(Responder):
-    """The clients of a node; the attributes are those of `fedlocal.flower.node.Node`."""
+    """Trains and evaluates one node's clients with a `fedlocal.Method`.
+
+    The attributes are the same as in `fedlocal.flower.node.Node`.
+    """
 
     sim: MethodSimulation
     clients: IntArray
@@ -72,6 +75,13 @@ class MethodNode(Responder):
     def _train(
         self, request: TrainRequest, records: RecordDict, positions: IntArray | None
     ) -> Response:
+        """Train the requested clients; return their updates, new states and losses.
+
+        Args:
+            request: The server's request.
+            records: The stored client states.
+            positions: Each client's position in its batch sequence; None with `batch_order=round`.
+        """
         plan = request.delivery.plan
         index = request.delivery.plan.round_index
         payloads = []
@@ -83,7 +93,8 @@ class MethodNode(Responder):
             with self._report_errors():
                 update = self._runner.train(client, steps, message, stored, position)
             payloads.append(write_update(update, index + 1))
-            losses += [update.logs[LOCAL_LOSS]] if LOCAL_LOSS in update.logs else []
+            if LOCAL_LOSS in update.logs:
+                losses.append(update.logs[LOCAL_LOSS])
             before = states.get(client, {})
             states[client] = {} if counted == FRESH else {counted: before[counted]}
             if update.stored is not None:
@@ -93,7 +104,7 @@ class MethodNode(Responder):
         return Response(write_answer(payloads), kept, losses)
 
     def _score(self, request: TrainRequest, records: RecordDict) -> Response:
-        """Evaluate the request's model on each member, or else the member's personal model."""
+        """Score each requested client with the received model, or else with its personal model."""
         number = request.delivery.plan.round_index
         payloads = []
         own = []
@@ -103,7 +114,8 @@ class MethodNode(Responder):
                     client, number, None if model == NOTHING else model, stored
                 )
             payloads.append(write_set_scores(scores))
-            own += [scores["client"]] if "client" in scores else []
+            if "client" in scores:
+                own.append(scores["client"])
         return Response(write_answer(payloads), scores=own)
 
     def keep_models(self, task: SiteTask) -> None:
@@ -127,7 +139,12 @@ class MethodNode(Responder):
     def _open(
         self, request: TrainRequest, states: dict[int, dict[int, Array]]
     ) -> Iterator[tuple[int, int, Packed, Packed | None]]:
-        """Yield each member with its counted round, the payload for it, and its stored state."""
+        """Decode the inputs of each requested client.
+
+        Yields:
+            The client's id, its last round that the server has counted, the server's payload for
+            the client, and the client's state after that round (None before its first round).
+        """
         delivery = request.delivery
         members = zip(delivery.plan.members.tolist(), delivery.counted.tolist(), strict=True)
         for (client, counted), row in zip(members, delivery.rows.tolist(), strict=True):

@@ -56,7 +56,14 @@ from fedlocal.utils.escaping import visible
 
 
 class BuiltNode(NamedTuple):
-    """A node with its run's digest and `deterministic` flag, and its train/test split, if any."""
+    """A node that was built for a run, with the facts needed to handle the run's messages.
+
+    Attributes:
+        node: The node.
+        digest: Digest of the run, which is compared with the server's.
+        deterministic: The run's `deterministic` setting, which selects the cuDNN mode.
+        split: The site's train/test split; None if it holds out no local rows.
+    """
 
     node: Node | MethodNode
     digest: str
@@ -70,7 +77,9 @@ def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
     Raises:
         Refused: The run cannot be built here.
     """
-    own = request.data, request.classes, limits.preparation or request.columns, limits
+    data = request.data
+    classes = request.classes
+    columns = limits.preparation or request.columns
     if reads_data := request.kind == "query" and request.data:
         # A run starts from the current data, not from data that an earlier run has cached.
         forget_nodes()
@@ -79,20 +88,31 @@ def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
         record = locate_record(request) if request.data else None
         if record is not None and reads_data and is_new_site(request.content, request.partition):
             record.unlink(missing_ok=True)
-        built = _node(overrides, request.partition, request.num_partitions, *own, record)
+        built = _node(
+            overrides,
+            request.partition,
+            request.num_partitions,
+            data,
+            classes,
+            columns,
+            limits,
+            record,
+        )
     except Refused:
         raise
     except Exception as error:
         if request.data:
-            reason = _explain_without_data(error, request, own[2])
+            reason = _explain_without_data(error, request, columns)
         elif isinstance(error, KeyError | ValueError | ConfigError):
             reason = f"{CANNOT_BUILD}{error}"
         else:
             raise
         raise Refused(reason) from error
-    if reads_data and (overview := _job(overrides, request.partition, *own, record)[0].overview):
-        for line in overview.lines():
-            print(visible(line), flush=True)
+    if reads_data:
+        job, _, _ = _job(overrides, request.partition, data, classes, columns, limits, record)
+        if overview := job.overview:
+            for line in overview.lines():
+                print(visible(line), flush=True)
     return built
 
 
@@ -112,7 +132,20 @@ def _job(
     limits: Limits,
     record: Path | None,
 ) -> tuple[Job, Dataset | None, SiteSplit | None]:
-    """Build the job; return it, the site's table (only under a privacy budget) and the split."""
+    """Build and cache a run's job, after checking its settings against the site's limits.
+
+    Args:
+        overrides: The run's command-line overrides.
+        partition: The site's partition id.
+        data: Path of the site's local data; "" for none.
+        classes: Path of the file with all class names; "" for none.
+        columns: Path of the table preprocessing file; "" for none.
+        limits: The site's limits.
+        record: File that stores the site's train/test split; None without local data.
+
+    Returns:
+        The job, the site's table (None without a privacy budget), and the train/test split, if any.
+    """
     composed = compose(overrides)
     cfg = composed.cfg
     if ("own" in cfg.dataset) != bool(data):
@@ -152,7 +185,7 @@ def _refuse_table_preprocessing(cfg: DictConfig, limits: Limits) -> None:
 
 
 def _build_on_placeholders(cfg: DictConfig, partition: int, table: Dataset, limits: Limits) -> Job:
-    """Build a job that knows only the size of the site's table, and its pinned classes."""
+    """Build a job on placeholder rows, using only the table's shape and number of classes."""
     rows, *shape = table.x_train.shape
     sizes = [rows if client == partition else 1 for client in range(cfg.dataset.num_clients)]
     job = _build_at_site(
@@ -225,7 +258,7 @@ def _node(
 
 
 def _outline_data(job: Job, client: int, data: str) -> str:
-    """Return the facts about the node's data that the server cannot derive from the settings."""
+    """Describe the local data as JSON, with the facts that the run's settings do not determine."""
     clients = job.simulation.clients
     tests = job.simulation.client_test
     is_random_share = clients.ties is None and clients.sizes.sum() < len(clients.x)
@@ -239,7 +272,7 @@ def _outline_data(job: Job, client: int, data: str) -> str:
 
 @lru_cache(maxsize=64)
 def restarted(node: Node, seed: int) -> Node:
-    """Return the node with the mini-batches and the noise of a restarted private run."""
+    """Return a copy of the node with the new batch and noise seed of a restarted private run."""
     return replace(node, sim=replace(node.sim, restart_seed=seed).with_runner_of(node.sim))
 
 

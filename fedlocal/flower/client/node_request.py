@@ -13,12 +13,18 @@ from fedlocal.flower.sites import CONTINUED
 
 
 class NodeRequest(NamedTuple):
-    """Message and the settings of the node that received it.
+    """A message from the server, with the settings and state of the node that received it.
 
-    kind: "train", "evaluate" or "query". kept: Records of the node between messages.
-    The other fields are settings of the SuperNode, "" for none: its partition, a path to its own
-    data, files with the names of all classes and with the preprocessing of all tables, and a folder
-    for its state instead of Context.state.
+    Attributes:
+        kind: "train", "evaluate" or "query".
+        content: The message's records.
+        kept: The records that the node stores between messages.
+        partition: The node's partition id.
+        num_partitions: Number of nodes in the run.
+        data: Path of the node's local data; "" for none.
+        classes: Path of the file with the names of all classes; "" for none.
+        columns: Path of the file with the preprocessing of all tables; "" for none.
+        state: Folder that stores the node's state instead of `Context.state`; "" for none.
     """
 
     kind: str
@@ -33,11 +39,14 @@ class NodeRequest(NamedTuple):
 
 
 class OwnSite(NamedTuple):
-    """The site-level settings of a node.
+    """The name, folders and rules of the site at which a node runs.
 
-    name: Its name; "" for the partition id. folder: Folder for its trained models; "" for none.
-    keys: Folder with its private key and its pinned roster; "" for none.
-    requires_masks, allows_scores: Its rules `allow.secure_aggregation` and `allow.scores`.
+    Attributes:
+        name: The site's name; "" to use the partition id.
+        folder: Folder for the site's trained models; "" for none.
+        keys: Folder with the site's private key and pinned roster; "" for none.
+        requires_masks: The site's rule `allow.secure_aggregation`.
+        allows_scores: The site's rule `allow.scores`.
     """
 
     name: str = ""
@@ -50,15 +59,21 @@ class OwnSite(NamedTuple):
 def read_site_settings(context: Context) -> OwnSite:
     """Read the site's name, folders and rules from the node's configuration."""
     own = context.node_config
-    name, folder = (str(own.get(key, "")) for key in ("site-name", "site-folder"))
+    name = str(own.get("site-name", ""))
+    folder = str(own.get("site-folder", ""))
     if not (folder or "data" in own) and (keys := _find_simulated_folder(context, "keys")):
         return OwnSite(name, keys=keys, allows_scores=True)
-    rules = (bool(own.get(key)) for key in ("requires-secure-aggregation", "allows-scores"))
-    return OwnSite(name, folder, folder, *rules)
+    return OwnSite(
+        name,
+        folder,
+        keys=folder,
+        requires_masks=bool(own.get("requires-secure-aggregation")),
+        allows_scores=bool(own.get("allows-scores")),
+    )
 
 
 def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
-    """Return the request of a message to this node; raise Refused if the run lacks its site."""
+    """Combine a message with the node's settings; raise Refused if the site is not in the run."""
     own = context.node_config
     partition, num_partitions = _resolve_partition(message, context)
     return NodeRequest(
@@ -75,7 +90,12 @@ def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
 
 
 def read_continuation(content: RecordDict) -> tuple[list[str], list[int]]:
-    """Return a run's original sites and lost partitions; both are empty if no site is lost."""
+    """Read which sites a secure aggregation run has lost.
+
+    Returns:
+        The names of the run's original sites, and the partition ids of the lost sites. Both lists
+        are empty if no site is lost.
+    """
     record: Any = content.config_records.get(CONTINUED, {})
     return [*record.get("sites", ())], [*record.get("lost", ())]
 
@@ -94,13 +114,13 @@ def _resolve_partition(message: Message, context: Context) -> tuple[int, int]:
 
 
 def _find_simulated_folder(context: Context, key: str) -> str:
-    """Return a simulated node's subfolder in a folder that the server names; "" for none."""
+    """Return a simulated node's subfolder of the folder `run_config[key]`; "" if that is unset."""
     parent = str(context.run_config.get(key, ""))
     return str(Path(parent) / str(context.node_config["partition-id"])) if parent else ""
 
 
 def find_warnings_folder(context: Context) -> Path | None:
-    """Return the folder for a simulated node's warnings; None at a site, which keeps its own."""
+    """Return the folder for a simulated node's warnings; None at a deployed site."""
     is_site = "site-folder" in context.node_config or "data" in context.node_config
     folder = "" if is_site else _find_simulated_folder(context, "fedlocal-warnings")
     return Path(folder) if folder else None

@@ -1,4 +1,4 @@
-"""Give a node its own DP-SGD, and charge its steps to the site's budget.
+"""Run DP-SGD with noise drawn at the site, and charge the steps to the site's privacy budget.
 
 Under a budget the run is built on placeholder rows, as on the server, and only `SiteGradients` gets
 the table. So no check, digest, score or error of the run can depend on the rows.
@@ -38,7 +38,7 @@ _RULE = "its budget allow.epsilon"
 
 
 def read_budget_table(data: str, limits: Limits) -> Dataset:
-    """Read the site's table with its pinned file, and without any setting of a run."""
+    """Load the table of a site with a privacy budget, using only its pinned preprocessing file."""
     try:
         return prepared(Path(data).expanduser(), read_pinned_preprocessing(limits))
     except Exception as error:
@@ -55,7 +55,10 @@ def check_budget_order(order: str) -> None:
 
 
 def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None:
-    """Raise Declined unless a run on placeholders needs nothing but DP-SGD steps on the table."""
+    """Raise Declined unless the site's privacy budget can account for everything the run sends.
+
+    `sim` is built on placeholder rows, and may use the real `table` only in DP-SGD steps.
+    """
     if not (isinstance(sim, Simulation) and isinstance(sim.account, SiteAccount)):
         raise Declined(f"{_RULE} admits only DP-SGD; give privacy=example")
     if sim.client_test is not None:
@@ -79,7 +82,10 @@ def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None
 
 
 def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limits) -> Node:
-    """Return the node with DP-SGD that is calibrated for its rows: the `table` under a budget."""
+    """Return a copy of the node that trains with DP-SGD, calibrated for the site's row count.
+
+    `table` holds the real rows if the site has a privacy budget, and is None otherwise.
+    """
     if node.clients.tolist() != [client]:
         raise Declined("each site is one client, so K must be the number of sites")
     sim = node.sim
@@ -125,13 +131,13 @@ def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node
 
 
 def get_site_gradients(node: Node | MethodNode) -> SiteGradients | None:
-    """Return the node's own DP-SGD, if it has one."""
+    """Return the node's DP-SGD gradient computation; None unless the site draws the noise."""
     private = node.sim.objective.private if isinstance(node, Node) else None
     return private if isinstance(private, SiteGradients) else None
 
 
 def has_site_noise(node: Node) -> bool:
-    """Return whether a node adds more than negligible noise that only it knows."""
+    """Return whether the node adds non-negligible DP-SGD noise that the server cannot know."""
     private = get_site_gradients(node)
     return private is not None and private.noise >= LEAST
 
@@ -156,7 +162,7 @@ def check_private_request(node: Node, request: TrainRequest, content: RecordDict
 def charge_steps(
     node: Node, state: NodeState, request: TrainRequest, limits: Limits
 ) -> AbstractContextManager[None]:
-    """Charge a request to the site's budget, if any; return the context in which it may train."""
+    """Charge a request's steps to the privacy budget, if any; return a context to train in."""
     private = get_site_gradients(node)
     steps = request.delivery.plan.steps
     if private is None or private.allowance is None or len(steps) == 0:

@@ -1,4 +1,4 @@
-"""The interface through which a node answers the requests of either kind of method."""
+"""The interface through which a node handles requests, for a `Strategy` or a `fedlocal.Method`."""
 
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
@@ -13,7 +13,16 @@ from fedlocal.rounds.evaluations.scoring import ClientScore
 
 
 class SiteTask(NamedTuple):
-    """A request with its context. records: The stored states of the node's clients."""
+    """A training or evaluation request, with everything that a site needs to handle it.
+
+    Attributes:
+        message: The raw message, with the node's settings.
+        request: The request decoded from that message.
+        records: The stored states of the node's clients.
+        masker: The site's secure aggregation keys; None without secure aggregation.
+        site: The site's name, folders and rules.
+        limits: The site's limits on what it releases.
+    """
 
     message: NodeRequest
     request: TrainRequest
@@ -24,9 +33,13 @@ class SiteTask(NamedTuple):
 
 
 class Response(NamedTuple):
-    """A reply. After training, also the records to store and the members' losses, if known.
+    """The result of handling a request on a node.
 
-    scores: After an evaluation, those of the members on their own test examples.
+    Attributes:
+        reply: The content of the reply to the server.
+        records: After training, the client states to store; otherwise None.
+        losses: After training, the clients' local losses, if known.
+        scores: After an evaluation, each client's scores on its local test examples.
     """
 
     reply: RecordDict
@@ -36,12 +49,12 @@ class Response(NamedTuple):
 
 
 class Responder(Protocol):
-    """The clients of a node."""
+    """Handler of the server's training, evaluation and closing requests to one node."""
 
     def respond(self, task: SiteTask) -> Response:
-        """Train or evaluate the request's members."""
+        """Train or evaluate the requested clients."""
         ...
 
     def keep_models(self, task: SiteTask) -> None:
-        """Save the closing message's model, or the members' personal models, at the site."""
+        """Save the final global model, or the clients' personal models, in the site's folder."""
         ...

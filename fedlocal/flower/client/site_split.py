@@ -41,10 +41,10 @@ class SiteSplit:
     """The split into training and held-out rows with which a node was built.
 
     Attributes:
-        file: The run's record at this site.
-        record: What the file must hold before the node uses its rows.
-        status: `RECORDED`, `UNRECORDED`, or why the rows cannot keep their sides.
-        news: A line for the site's log, if the split follows changed data.
+        file: The file that stores the run's split at this site.
+        record: Each row's assignment, which must be saved before the node uses the rows.
+        status: `RECORDED`, `UNRECORDED`, or why the stored split cannot be applied to the rows.
+        news: A line for the site's log, if the split was adapted to changed data.
     """
 
     file: Path
@@ -61,7 +61,14 @@ class SiteSplit:
     def greet(
         self, request: NodeRequest, digest: str, has_history: bool, report: Callable[[str], None]
     ) -> str:
-        """Return the status for a handshake; `has_history` if the node would notice a change."""
+        """Return the split's status for a handshake; save the split if the site is new to the run.
+
+        Args:
+            request: The server's handshake.
+            digest: Digest of the site's current data.
+            has_history: Whether the node has earlier digests, and so would notice changed data.
+            report: Writes a line to the site's log.
+        """
         if self.has_failed:
             report(f"this site's changed data cannot keep the run's split: {self.status}")
         if self.status != UNRECORDED:
@@ -86,7 +93,7 @@ class SiteSplit:
         return self.status == RECORDED or (self.status == UNRECORDED and greeted == digest)
 
     def save(self, request: NodeRequest, report: Callable[[str], None]) -> None:
-        """Store the record, unless this node has already stored it."""
+        """Write the split to `file` unless it is already saved; `report` writes to the log."""
         if self._is_saved and self.file.exists():
             return
         self._create_folders()
@@ -109,7 +116,7 @@ class SiteSplit:
 
 
 def locate_record(request: NodeRequest) -> Path:
-    """Return the file of a run's record. Flower's context would not keep it for a resume."""
+    """Return the path of the run's stored split; Flower's context would not survive a resume."""
     folder = Path(request.state) if request.state else find_cache_folder()
     return folder / "held-out" / f"{read_token(request.content)}-{request.partition}.npz"
 
@@ -117,7 +124,17 @@ def locate_record(request: NodeRequest) -> Path:
 def build_with_split(
     build: Callable[[], Job], client: int, file: Path, least_rows: int
 ) -> tuple[Job, SiteSplit | None]:
-    """Build a site's job with its recorded split; the split is None if no rows are scored."""
+    """Build a site's job so that its rows keep the train/test split stored for the run.
+
+    Args:
+        build: Builds the job; called again if its split differs from the stored split.
+        client: The site's client id.
+        file: The file that stores the split.
+        least_rows: Minimum number of held-out rows, from `allow.least_rows`.
+
+    Returns:
+        The job, and its split (None if no rows are scored).
+    """
     with cache_local_examples() as examples:
         job = build()
         clients = job.simulation.clients
@@ -159,7 +176,7 @@ def _has_test_set(job: Job) -> bool:
 
 
 def _load_record(file: Path) -> NDArray[Any] | None:
-    """Return the stored record; None if it is missing or damaged."""
+    """Load the rows' train/test assignments; return None if the file is missing or damaged."""
     try:
         with (
             explain_parse_errors(file, "a record of rows"),

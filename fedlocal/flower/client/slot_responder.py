@@ -1,4 +1,4 @@
-"""Answer the requests of a `Strategy`'s run on a node."""
+"""Train and evaluate a node's clients in a run of a `Strategy`."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -47,7 +47,7 @@ from fedlocal.vectors.trees import leaves, take
 
 @dataclass(frozen=True)
 class SlotResponder(Responder):
-    """The `Responder` of a `Node`."""
+    """Handler of the server's requests to a node whose clients train with a `Strategy`."""
 
     node: Node
 
@@ -72,11 +72,13 @@ class SlotResponder(Responder):
         keep_models(node, state, task.request, content, site.name, Path(site.folder))
 
     def _apply_restart(self, content: RecordDict) -> Node:
+        """Return the node, reseeded if the request belongs to a restarted private run."""
         seed = read_restart_seed(content)
         return self.node if seed is None else restarted(self.node, seed)
 
 
 def _compute_response(node: Node, task: SiteTask) -> Response:
+    """Enforce the site's rules, and compute the requested scores, models, gradients or updates."""
     node_request, request, records, masker, site, limits = task
     state = _read_stored_state(node, records, request.run)
     delivery = request.delivery
@@ -97,12 +99,9 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
         state = begin_masked_round(agreed, state, request, node_request.content, site.folder)
     if delivery.plan.gradients_only:
         gradients = node.gradients(state, delivery)
-        reply = (
-            agreed.mask_gradients(gradients)
-            if agreed
-            else _write_vector_reply(node, request, gradients)
-        )
-        return Response(reply)
+        if agreed:
+            return Response(agreed.mask_gradients(gradients))
+        return Response(_write_vector_reply(node, request, gradients))
     with charge_steps(node, state, request, limits):
         after, uploads = node.train(state, delivery, positions)
     reply = agreed.mask_uploads(uploads) if agreed else _uploads(node, request, uploads)
@@ -115,9 +114,8 @@ def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
     like = node.init()
     sim = node.sim
     stored = len(records.array_records.get("kept", ()))
-    if stored <= len([*leaves((like.states, like.anchor))]) or not is_optimizer_state_reset(
-        sim.strategy
-    ):
+    expected_count = len([*leaves((like.states, like.anchor))])
+    if stored <= expected_count or not is_optimizer_state_reset(sim.strategy):
         return read_state(records, run, like)
     states = fill_optimizer_states(like.states, sim.strategy, sim.start.cpu(), like.rounds.size)
     state = read_state(records, run, like._replace(states=states))
@@ -125,7 +123,7 @@ def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
 
 
 def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) -> RecordDict:
-    """Return the reply that contains each member's packed upload."""
+    """Return a reply with the packed upload of each requested client."""
     plan = train_request.delivery.plan
     dtype = node.sim.start.dtype
     payloads = []
@@ -137,6 +135,7 @@ def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) ->
 
 
 def _write_vector_reply(node: Node, train_request: TrainRequest, vectors: Tensor) -> RecordDict:
+    """Return a reply with one uncompressed model or gradient for each requested client."""
     plan = train_request.delivery.plan
     return write_answer(
         [

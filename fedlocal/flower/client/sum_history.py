@@ -1,4 +1,4 @@
-"""A site's record of its masked sums, by which it refuses a sum that is comparable with one."""
+"""Record a site's masked sums, and refuse a sum whose difference from an earlier one leaks data."""
 
 import json
 from collections.abc import Collection
@@ -28,7 +28,7 @@ MASKED_SUMS = "masked-sums"
 def record_round(
     home: str, node: Node, request: TrainRequest, roster: Roster, first: Collection[str], last: int
 ) -> int:
-    """Record that a site answers a round; return the last round that it answered with other sites.
+    """Record in the node's folder that the site contributes to a round's masked sum.
 
     Args:
         home: The node's folder.
@@ -38,8 +38,12 @@ def record_round(
         first: The sites with which the run began.
         last: Last round in the node's state, for a run that has no record.
 
+    Returns:
+        The last round in which the sum covered a different set of sites; `FRESH` for none.
+
     Raises:
-        Declined: The site has answered this round, or one like it, in a sum over other sites.
+        Declined: The site has answered this round, or an equivalent round, in a sum over a
+            different set of sites.
     """
     path = Path(home, MASKED_SUMS, f"run-{request.run}.json")
     index = request.delivery.plan.round_index
@@ -59,7 +63,7 @@ def record_round(
 
 
 def check_same_weights(home: str, roster: Roster, weights: FloatArray) -> None:
-    """Record the first weights of a roster; raise Declined for any others."""
+    """Raise Declined if the aggregation weights differ from the first recorded for this roster."""
     path = Path(home, MASKED_SUMS, f"weights-{roster.fingerprint}.json")
     if not path.exists():
         _save(path, {"weights": weights.tolist()})
@@ -73,6 +77,7 @@ def check_same_weights(home: str, roster: Roster, weights: FloatArray) -> None:
 
 
 def _check_first_round(folder: Path, start: str, roster: Roster) -> None:
+    """Raise Declined if an earlier run with the same start included a site that is now absent."""
     for earlier in map(_load, folder.glob("run-*.json")):
         if earlier["start"] == start and (lost := {*earlier["first"]} - {*roster.keys}):
             raise Declined(

@@ -29,7 +29,8 @@ from fedlocal.utils.huge_pages import build_huge_pages_env
 SOCKET = "socket"
 KEY = "key"
 LOG = "log"
-LONGEST = 103  # bytes that every system takes as the address of a socket in the file system
+# Longest path of a Unix socket that every system accepts, in bytes.
+LONGEST = 103
 GONE = (FileNotFoundError, ConnectionError, EOFError)
 PROC = Path("/proc")
 # Programs that a worker belongs to, the first one found in this order.
@@ -57,7 +58,7 @@ def is_process_alive(one: Process) -> bool:
 
 
 def node_process() -> Process:
-    """Return the SuperNode above this process; else its SuperExec, else its parent.
+    """Return the ancestor SuperNode process; else the SuperExec, else this process's parent.
 
     Under `--isolation process` the SuperExec does not descend from the SuperNode.
     """
@@ -92,14 +93,10 @@ def _words(pid: int) -> list[str]:
 def _read_proc_stat(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat after the name, which may hold anything."""
     try:
-        return (
-            (PROC / str(pid) / "stat")
-            .read_text(encoding="utf-8", errors="replace")
-            .rpartition(")")[2]
-            .split()
-        )
+        stat = (PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return []
+    return stat.rpartition(")")[2].split()
 
 
 class WorkerError(RuntimeError):
@@ -108,7 +105,13 @@ class WorkerError(RuntimeError):
 
 @dataclass(frozen=True)
 class Worker:
-    """Start parameters of a worker; a worker with other parameters is replaced."""
+    """Start parameters of a worker; a worker with other parameters is replaced.
+
+    Attributes:
+        node: The process that the worker must not outlive.
+        path: The worker's module search path.
+        idle_seconds: Seconds without a call after which the worker ends.
+    """
 
     node: Process
     path: tuple[str, ...]
@@ -116,7 +119,7 @@ class Worker:
 
     @property
     def ticket(self) -> bytes:
-        """Digest of the start parameters, equal for callers that may share a worker."""
+        """The start parameters as JSON, equal for callers that may share a worker."""
         return json.dumps([self.node, self.path, self.idle_seconds, _PROTOCOL]).encode()
 
 
@@ -131,8 +134,7 @@ def call(
 
     A worker is started when there is none, or when the present one belongs to another node or
     imports from other paths. It serves one call at a time and ends with its node. Arguments and
-    result are
-    pickled: with NumPy arrays and plain values the caller needs no torch.
+    result are pickled: with NumPy arrays and plain values the caller needs no torch.
 
     Args:
         folder: Folder of the worker's socket, key and log, accessible to this user only. None: run
@@ -180,7 +182,7 @@ def send_pickle(connection: Connection, parts: list[bytes]) -> None:
 
 
 def receive_pickle(connection: Connection) -> Any:
-    """Return the value of `send_pickle`; large `bytes` are read directly into their memory."""
+    """Receive a value sent by `send_pickle`, without an extra copy of large `bytes`."""
     with open(connection.fileno(), "rb", closefd=False) as file:
         try:
             return pickle.load(file)
@@ -221,8 +223,8 @@ def _private(folder: Path) -> Path:
 
 @contextmanager
 def _lock_worker(folder: Path) -> Iterator[None]:
-    """Hold the callers' lock, from the search for a worker to its answer."""
-    from fcntl import LOCK_EX, flock  # not on every system, where `call` never comes here
+    """Lock the worker's folder, so that one caller at a time finds, starts or uses the worker."""
+    from fcntl import LOCK_EX, flock  # only POSIX systems reach this function
 
     descriptor = os.open(folder, os.O_RDONLY)
     try:
@@ -248,6 +250,7 @@ def _connect_to_worker(folder: Path, worker: Worker) -> Connection | None:
 
 
 def _start_worker(folder: Path, worker: Worker) -> Connection:
+    """Start a worker with a new authentication key, and return a connection to it."""
     (folder / KEY).unlink(missing_ok=True)
     (folder / SOCKET).unlink(missing_ok=True)
     with open(os.open(folder / KEY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as key:
@@ -260,7 +263,7 @@ def _start_worker(folder: Path, worker: Worker) -> Connection:
 
 
 def _launch(folder: Path, worker: Worker) -> None:
-    """Start the process and wait until it listens or has ended."""
+    """Start the worker process, and wait until it listens or has exited."""
     module = "fedlocal.flower.client.worker_process"
     env = os.environ | build_huge_pages_env() | {"PYTHONPATH": os.pathsep.join(worker.path)}
     ready, tell = os.pipe()

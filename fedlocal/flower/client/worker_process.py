@@ -32,7 +32,13 @@ WATCH_SECONDS = 0.5
 
 
 def main(folder: Path, ticket: bytes, ready: int) -> None:
-    """Serve calls until the node ends, no caller remains, or another worker is wanted."""
+    """Serve calls until the node ends, the worker is idle, or a caller needs another worker.
+
+    Args:
+        folder: Folder of the worker's socket and authentication key.
+        ticket: The worker's start parameters as JSON, which a caller must match.
+        ready: File descriptor that receives one byte once the worker listens.
+    """
     faulthandler.enable()
     key = (folder / KEY).read_bytes()
     served = Event()
@@ -64,7 +70,7 @@ def _serve_next(listener: Listener, folder: Path, ticket: bytes) -> bool:
 
 @contextmanager
 def _collect_cycles() -> Iterator[None]:
-    """Free the reference cycles that the block leaves; those of Flower's records hold models."""
+    """Collect garbage after the block, since reference cycles in Flower's records hold models."""
     before = gc.get_stats()[1:]
     try:
         yield
@@ -97,7 +103,10 @@ def _make_picklable(error: Exception, note: str) -> Exception:
 
 
 def _watch(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
-    """End the process, also during a call, when its node has ended or it has been idle."""
+    """Exit this process once its node has ended (even during a call), or after the idle timeout.
+
+    `ticket` holds the node's process and the timeout. `served` is set after every call.
+    """
     node, _, idle_seconds, *_ = json.loads(ticket)
     since = monotonic()
     while is_process_alive(Process(*node)):
@@ -125,7 +134,7 @@ def _try_lock_worker(folder: Path) -> bool:
 
 
 def _remove_socket_and_key(folder: Path, key: bytes) -> None:
-    """Remove the socket and the key, unless a successor owns them."""
+    """Remove the socket and key files, unless a newer worker has replaced them."""
     with suppress(FileNotFoundError):
         if (folder / KEY).read_bytes() == key:
             (folder / SOCKET).unlink(missing_ok=True)

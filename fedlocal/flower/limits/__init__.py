@@ -1,1 +1,1 @@
-"""The limits that a site sets on what leaves it, and its privacy budget."""
+"""The limits that a site sets on the information that it releases, and its privacy budget."""

@@ -36,34 +36,40 @@ Record = dict[str, Any]
 
 
 class RemainingBudget(NamedTuple):
-    """The order of a site's filter, and the Rényi divergence that it still allows."""
+    """The unspent part of a site's privacy budget, in Rényi differential privacy.
+
+    Attributes:
+        order: The Rényi order at which the site accounts.
+        divergence: The Rényi divergence that the budget still allows.
+    """
 
     order: int
     divergence: float
 
     def count_steps(self, noise: float, rate: float) -> int:
-        """Return how many more steps the budget allows."""
+        """Return how many more DP-SGD steps fit, at this noise multiplier and sampling rate."""
         cost = _compute_divergence(self.order, noise, rate)
         return int(min(max(self.divergence, 0) / cost, _MOST_STEPS))
 
     def find_least_noise(self, rate: float, steps: int) -> float:
-        """Return the least noise multiplier, in hundredths, at which the steps fit; or infinity."""
+        """Return the smallest noise multiplier (to 0.01) at which the steps fit; inf if none."""
         place = bisect_left(_HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, rate))
         return _HUNDREDTHS[place] / 100 if place < len(_HUNDREDTHS) else inf
 
 
 def charge_budget(limits: Limits, run: str, noise: float, rate: float, steps: int) -> None:
-    """Add steps of DP-SGD to the record on disk.
+    """Charge DP-SGD steps at a noise multiplier and sampling rate to the site's budget file.
 
     Raises:
-        BudgetSpent: They would exceed the budget; nothing is charged.
+        BudgetSpent: The steps would exceed the budget; nothing is charged.
         Declined: The record cannot be read or written.
     """
     folder = Path(limits.folder)
     with _refuse_on_failure(), _lock(folder) as descriptor:
         record = _load_record(limits)
         cost = steps * _compute_divergence(record["order"], noise, rate)
-        spent, after = (_compute_epsilon(record, limits, one) for one in (0, cost))
+        spent = _compute_epsilon(record, limits, 0)
+        after = _compute_epsilon(record, limits, cost)
         if not (cost > 0 and after <= limits.epsilon):
             raise BudgetSpent(
                 f"its budget allow.epsilon={limits.epsilon:g} does not cover {steps} more steps,"
@@ -85,7 +91,7 @@ def read_budget(limits: Limits) -> RemainingBudget:
 
 
 def describe_budget(limits: Limits) -> str:
-    """Return what is spent, in one line; raise FileRefused if the record is unusable."""
+    """Summarize the spent privacy budget in one line; raise FileRefused if its file is unusable."""
     with _lock(Path(limits.folder)):
         record = _load_record(limits)
     charges = record["charges"]
@@ -122,6 +128,7 @@ def _compute_divergence(order: int, noise: float, rate: float) -> float:
 
 
 def _compute_epsilon(record: Record, limits: Limits, further: float = 0.0) -> float:
+    """Return the epsilon of all recorded charges plus the Rényi divergence `further`."""
     from dp_accounting import rdp
 
     total = fsum([further, *(one["divergence"] for one in record["charges"])])
@@ -129,6 +136,7 @@ def _compute_epsilon(record: Record, limits: Limits, further: float = 0.0) -> fl
 
 
 def _compute_remainder(record: Record, limits: Limits) -> float:
+    """Return the Rényi divergence that the budget still allows."""
     # Except near zero, epsilon is the divergence plus a constant of the order.
     return limits.epsilon - (_compute_epsilon(record, limits, 1.0) - 1.0)
 
@@ -144,7 +152,7 @@ def _add_charge(record: Record, kind: Record, steps: int, cost: float) -> None:
 
 
 def _load_record(limits: Limits) -> Record:
-    """Read the record, or return an empty one before its first use."""
+    """Load and verify the site's budget file; return an empty record before the first charge."""
     path = Path(limits.folder, RECORD)
     counter = Path(limits.folder, COUNTER)
     if not os.path.lexists(path):
@@ -168,7 +176,7 @@ def _compute_checksum(record: Record) -> str:
 
 @contextmanager
 def _lock(folder: Path) -> Iterator[int]:
-    """Wait for the folder's lock, and yield the folder's descriptor. Rules need a POSIX system."""
+    """Hold an exclusive lock on a folder, and yield its file descriptor; POSIX only."""
     import fcntl
 
     descriptor = os.open(folder, os.O_RDONLY)
@@ -181,6 +189,7 @@ def _lock(folder: Path) -> Iterator[int]:
 
 @contextmanager
 def _refuse_on_failure() -> Iterator[None]:
+    """Print an error in accessing the budget file, and raise Declined without the details."""
     try:
         yield
     except (FileRefused, OSError) as error:

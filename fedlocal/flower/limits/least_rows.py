@@ -1,4 +1,4 @@
-"""Refuse runs and requests that would send a score or a loss of fewer than `allow.least_rows`."""
+"""Refuse to send a score or a loss that is computed on fewer rows than `allow.least_rows`."""
 
 from typing import NoReturn
 
@@ -17,7 +17,10 @@ _LARGEST_RATIO = 100
 
 
 def check_loss_weights(loss: DictConfig, least: int) -> None:
-    """Refuse a loss that leaves classes out. Counting their rows would reveal the labels."""
+    """Raise Declined if the loss ignores or nearly ignores classes, and may cover too few rows.
+
+    The remaining rows are not counted against `least`, because that would reveal the labels.
+    """
     ignored = loss.get("ignore_index")
     weights = loss.get("class_weights")
     if isinstance(ignored, int) and ignored >= 0:
@@ -30,7 +33,7 @@ def check_loss_weights(loss: DictConfig, least: int) -> None:
 
 
 def check_scoring(sim: AnySimulation, stated: Scoring, least: int) -> None:
-    """Refuse scores that ignore a class or a target value; see `check_loss_weights`."""
+    """Raise Declined if scores ignore a class or target value, and so may cover too few rows."""
     if stated.ignore_index is None:
         return
     if stated.ignore_index >= 0 or not get_decision(sim).has_classes:
@@ -63,4 +66,5 @@ def check_trained_rows(
 
 
 def _refuse(least: int, subject: str, advice: str) -> NoReturn:
+    """Raise Declined for `allow.least_rows`; `subject` is a phrase such as "a batch has"."""
     raise Declined(f"its rule allow.least_rows needs {least} rows, and {subject} fewer; {advice}")

@@ -45,7 +45,10 @@ def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> 
 
 
 def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:
-    """Check the values of a training request, which other settings or the server may have set."""
+    """Raise Declined if a request's round, local steps or learning rates break `allow.require`.
+
+    Other settings or the server can make these values differ from `rounds`, `H` and `lr`.
+    """
     if not limits.require or len(plan.members) == 0:
         return
     if plan.round_index >= sim.rounds:
@@ -53,9 +56,8 @@ def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) 
     if isinstance(sim, Simulation):
         requested = {"H": plan.steps, "lr": sim.step_sizes(plan)}
     elif (rate := sim.protocol.rate) is not None:
-        requested = {
-            "lr": rate.at(plan.round_index, plan.first_step, int(plan.steps.max(initial=1)))
-        }
+        max_steps = int(plan.steps.max(initial=1))
+        requested = {"lr": rate.at(plan.round_index, plan.first_step, max_steps)}
     else:
         return
     for key, values in requested.items():
@@ -64,6 +66,7 @@ def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) 
 
 
 def _check_exchanges(count: int, limits: Limits) -> None:
+    """Check the updates that one site may send asynchronously against its limit on `rounds`."""
     try:
         check_value("rounds", count, limits)
     except Declined as error:
@@ -73,7 +76,7 @@ def _check_exchanges(count: int, limits: Limits) -> None:
 
 
 def check_value(key: str, value: Any, limits: Limits) -> None:
-    """Raise Declined if a key's value does not meet a requirement."""
+    """Raise Declined if a setting's value violates the site's rule `allow.require`."""
     for _, relation, wanted in (one for one in _parse_requirements(limits) if one[0] == key):
         if relation == "=":
             holds = value == OmegaConf.from_dotlist([f"value={wanted}"]).value or value == wanted
@@ -125,6 +128,7 @@ def read_pinned_preprocessing(limits: Limits) -> Public:
 
 
 def _is_off(key: str, value: object) -> bool:
+    """Return whether a dataset setting is `indicators=false`, which adds no preprocessing."""
     # For the other keys, false could name a class or a column.
     return key == "indicators" and value is False
 

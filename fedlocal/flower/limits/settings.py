@@ -17,13 +17,13 @@ REQUIREMENT = re.compile(rf"(\w+(?:\.\w+)*) *([<>]=(?= *{_NUMBER}$)|=(?![=<>])) 
 
 @dataclass(frozen=True)
 class Limits:
-    """A site's limits; `docs/site-rules.md` describes them.
+    """A site's limits on what runs may learn about its data; see `docs/site-rules.md`.
 
     Attributes:
         folder: The node's folder, which holds its records; "" if there are no limits.
         epsilon: Privacy budget over all runs; 0 for no budget.
         delta: The budget's delta.
-        least_rows: Fewest rows behind a score or a loss.
+        least_rows: Minimum number of rows on which a released score or loss is computed.
         require: Conditions on settings: KEY=VALUE, KEY>=NUMBER or KEY<=NUMBER.
         preparation: Path of the only preprocessing file that runs may use; "" for any.
         fixed_weights: Whether all masked sums of a roster must have the same weights.
@@ -42,7 +42,7 @@ class Limits:
         return [key for key in KEYS if getattr(self, key)]
 
     def to_json(self) -> str:
-        """Return the text that `read_limits` reads."""
+        """Serialize the limits for the node's configuration; `read_limits` parses the result."""
         return json.dumps(asdict(self))
 
 
@@ -78,6 +78,7 @@ def parse_limits(section: Mapping[str, Any], folder: Path) -> Limits:
 
 
 def _are_requirements(value: object) -> bool:
+    """Return whether the value is a list of "KEY=VALUE", "KEY>=NUMBER" or "KEY<=NUMBER"."""
     return isinstance(value, list) and all(
         isinstance(one, str) and REQUIREMENT.fullmatch(one) for one in value
     )

@@ -15,7 +15,9 @@ FRACTION_BITS = 40
 
 
 def largest(words: int) -> float:
-    """Return the bound on magnitudes; a spare bit keeps a rounded mean of such numbers in range.
+    """Return the bound on the magnitude of fixed-point numbers with this many 64-bit words.
+
+    A spare bit keeps a rounded mean of such numbers in range.
 
     >>> largest(1), largest(2)
     (4194304.0, 70368744177664.0)

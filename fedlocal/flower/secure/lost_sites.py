@@ -1,4 +1,4 @@
-"""The parts of continuing a masked run without a site that the server and the nodes share."""
+"""Helpers with which the server and the nodes continue secure aggregation after losing a site."""
 
 from collections.abc import Collection
 
@@ -32,7 +32,7 @@ def has_full_batch_client(sim: Simulation, clients: IntArray) -> bool:
 
 
 def explain_repeated_batches(order: str) -> str:
-    """Return the reason why masks refuse a `batch_order` other than "round"."""
+    """Return why secure aggregation refuses a `batch_order` other than "round"."""
     return (
         f"with batch_order={order}, two masked sums could repeat the same batches, and so reveal a"
         " lost site's update; leave batch_order out"

@@ -42,7 +42,7 @@ def check_maskable(sim: Simulation) -> None:
 
 
 def check_sites(sim: Simulation, count: int, min_nodes: int | None) -> None:
-    """Raise ConfigError unless every sum covers all `count` sites, and these are enough."""
+    """Raise ConfigError unless there are enough sites to mask, and all take part in every sum."""
     if count < FEWEST_SITES:
         raise refusal(
             f"it needs at least {FEWEST_SITES} sites, got {count}; on Flower's engine, give"
@@ -55,6 +55,7 @@ def check_sites(sim: Simulation, count: int, min_nodes: int | None) -> None:
 
 
 def _list_obstacles(sim: Simulation) -> Iterator[str]:
+    """Yield each reason why the run's settings rule out secure aggregation."""
     strategy = sim.strategy
     mixing = f"mixing={type(sim.strategy.mixing).__name__}"
     if strategy.timing is Timing.ASYNCHRONOUS:

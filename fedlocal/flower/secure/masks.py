@@ -38,9 +38,9 @@ class Masker:
     """One site's key exchange and masking for the secure aggregation of a run.
 
     Attributes:
-        roster: The sites that it has pinned.
-        key: Its private key.
-        partition: Its place in the roster.
+        roster: The names and public keys of all sites, as pinned by this site.
+        key: This site's long-term private signing key.
+        partition: This site's index in the roster.
         run: The run's token.
     """
 
@@ -50,7 +50,11 @@ class Masker:
     run: str
 
     def new_offer(self) -> tuple[bytes, bytes]:
-        """Return a secret from the operating system's randomness, and its public offer."""
+        """Generate a one-time X25519 key pair from the operating system's randomness.
+
+        Returns:
+            The private key, and the offer: the public key followed by this site's signature.
+        """
         secret = X25519PrivateKey.generate()
         public = secret.public_key().public_bytes_raw()
         signature = self.key.sign(self._statement(self.partition, public), _ECDSA)
@@ -58,11 +62,11 @@ class Masker:
         return secret.private_bytes_raw(), public + b"".join(numbers)
 
     def pair_keys(self, secret: bytes, offers: Sequence[bytes], context: bytes) -> dict[int, bytes]:
-        """Return the key that this site shares with each other site, by partition.
+        """Derive the mask key that this site shares with each other site, by partition id.
 
         Args:
-            secret: The secret of this site's offer.
-            offers: The offers of all sites in the roster.
+            secret: This site's one-time private key.
+            offers: The signed one-time public keys of all sites in the roster.
             context: Describes the sum; masks cancel only between sites with the same context.
 
         Raises:

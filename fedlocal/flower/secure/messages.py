@@ -24,33 +24,35 @@ Shapes = Sequence[tuple[int, int]]
 
 
 class Terms(NamedTuple):
-    """The terms of one attempt at a sum, which are the same for all sites.
+    """The keys and weights of one attempt at a masked sum, which are the same for all sites.
 
-    offers: The offer of each site, [W].
-    weights: The clients' weights for the method's vectors, and for losses and buffers, [2, K].
+    Attributes:
+        offers: The signed one-time public key of each site, [W].
+        weights: The clients' aggregation weights, [2, K]. Row 0 is for the strategy's vectors, and
+            row 1 for losses and buffers.
     """
 
     offers: Sequence[bytes]
     weights: FloatArray
 
     def to_bytes(self) -> bytes:
-        """Return the terms as they are sent."""
+        """Serialize the key offers, followed by the weights."""
         return b"".join([*self.offers, self.weights.astype(_WEIGHT).tobytes()])
 
 
 def count_terms_bytes(num_sites: int, num_clients: int) -> int:
-    """Return the length of a run's terms."""
+    """Return the serialized size of a masked sum's key offers and weights."""
     return num_sites * OFFER_BYTES + 2 * num_clients * _WEIGHT.itemsize
 
 
 def add_terms(content: RecordDict, terms: Terms) -> RecordDict:
-    """Add the terms to a request; return the request."""
+    """Add a masked sum's key offers and weights to a request; return the request."""
     content[TERMS] = ConfigRecord({TERMS: terms.to_bytes()})
     return content
 
 
 def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> Terms:
-    """Read the terms in a request; raise Refused unless they cover all sites and clients."""
+    """Decode a request's key offers and weights; raise Refused if they omit a site or client."""
     data = content.config_records.get(TERMS, {}).get(TERMS)
     end = num_sites * OFFER_BYTES
     if not isinstance(data, bytes) or len(data) != count_terms_bytes(num_sites, num_clients):
@@ -62,7 +64,7 @@ def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> Terms:
 
 
 def write_offer_request(run_spec: RunSpec, run: str) -> RecordDict:
-    """Return the request to which a site replies with `write_masked` of no numbers."""
+    """Encode a request for a site's new signed one-time public key, without any training."""
     return RecordDict({**write_handshake(run_spec, run), NEW_OFFER: ConfigRecord()})
 
 
@@ -72,7 +74,13 @@ def count_reply_bytes(shapes: Shapes) -> int:
 
 
 def write_masked(parts: Sequence[Words], offer: bytes, terms: bytes = b"") -> RecordDict:
-    """Return a reply with masked numbers, and with the site's offer for the next sum."""
+    """Encode a site's reply in secure aggregation.
+
+    Args:
+        parts: The masked fixed-point arrays.
+        offer: The site's signed one-time public key for the next sum.
+        terms: The request's serialized `Terms`, which enter only the checksum.
+    """
     pieces = [*(np.ascontiguousarray(part, WORD).reshape(-1).data for part in parts), offer]
     return write_answer([b"".join([*pieces, _compute_checksum(terms, *pieces)])])
 
@@ -80,7 +88,9 @@ def write_masked(parts: Sequence[Words], offer: bytes, terms: bytes = b"") -> Re
 def read_masked(
     content: RecordDict, shapes: Shapes = (), terms: bytes = b""
 ) -> tuple[list[Words], bytes]:
-    """Return the numbers and the offer of `write_masked`.
+    """Decode a masked reply; return its fixed-point arrays and the site's next key offer.
+
+    `shapes` are the expected shapes of the arrays, and `terms` the request's serialized `Terms`.
 
     Raises:
         ValueError: The reply has another length, is damaged, or answers other terms.

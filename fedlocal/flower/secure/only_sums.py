@@ -23,12 +23,12 @@ TWO_WEIGHTINGS = (
 
 
 def refusal(reason: str) -> ConfigError:
-    """Return the error of a run that cannot be masked."""
+    """Return the ConfigError that says why a run cannot use secure aggregation."""
     return ConfigError(f"runtime.secure_aggregation=true is refused: {reason}")
 
 
 class OnlySum(RunningSums):
-    """A stand-in for a stack [K, ...] of which only one weighted mean is known.
+    """A stand-in for the clients' stacked tensors [K, ...], when only one weighted mean is known.
 
     `square` is the mean of the rows' squared norms, if `ReadsMeanSquare` asks for it.
     """
@@ -72,9 +72,8 @@ def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> 
     of_method, *others = distinct([one for one in wanted if one.any()]) or [info.weights]
     # An update is about a gradient times the number of steps, which acts as a second weighting.
     _, (inner, correction, *_) = sim.messages.upload.sample
-    has_gradients = [
-        *leaves((inner, correction))
-    ] or sim.strategy.correction.needs_gradient_exchange
+    reported_tensors = [*leaves((inner, correction))]
+    has_gradients = reported_tensors or sim.strategy.correction.needs_gradient_exchange
     if others or (has_gradients and np.ptp(plan.steps)):
         raise refusal(TWO_WEIGHTINGS)
     weights = torch.stack([of_method, info.weights])
@@ -86,11 +85,17 @@ def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> 
 def build_summed_answers(
     sim: Simulation, members: IntArray, means: Tree, weights: Tensor, failed: NDArray[np.bool_]
 ) -> Answers:
-    """Return the answers of the members [S], given the means of `build_upload_summands`.
+    """Present the result of secure aggregation as the client replies that a server step reads.
 
-    `failed` [S] marks the clients of the sites that could not mask their numbers.
+    Args:
+        sim: The run.
+        members: Ids of the round's clients, [S].
+        means: Weighted means of the uploads, in the layout of `build_upload_summands`.
+        weights: The aggregation weights from `compute_round_weights`.
+        failed: Marks the clients of the sites that could not mask their numbers, [S].
     """
-    (change, square, *reports, buffers, loss), count = means, len(members)
+    change, square, *reports, buffers, loss = means
+    count = len(members)
     change = OnlySum(change, weights[OF_METHOD], square)
     correction, inner = tree_map(lambda t: OnlySum(t, weights[OF_METHOD]), (*reports,))
     # `MaskedRounds` counts the bytes.

@@ -13,7 +13,10 @@ _TOLERANCE = 0.02
 
 
 def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
-    """Return whether a member's steps with a reset optimizer ignore the gradients' magnitudes."""
+    """Return whether a client's update would depend only on the signs of its gradients.
+
+    An example is one step of Adam. The test assumes that the optimizer state has been reset.
+    """
     rates = sim.step_sizes(plan)[sim.personal_steps : plan.steps.min()]
     if sim.strategy.sends_gradients or not rates.any():
         return False
@@ -31,11 +34,15 @@ def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
 
 
 def _create_cache(sim: Simulation) -> dict[int, bool]:
+    """Create a run's empty cache of `has_sign_updates` results, by the number of probed steps."""
     return {}
 
 
 def _take_steps(sim: Simulation, rates: list[float], gradient: Tensor) -> Tensor:
-    """Return the update for this first gradient, and gradients of 1 in any further steps."""
+    """Return the update of a new local optimizer after one step with each learning rate.
+
+    The first step uses `gradient`, and later steps use gradients of 1.
+    """
     inner = sim.strategy.inner
     x = torch.zeros_like(sim.start)
     state = inner.begin(inner.init(x), inner.control(x))

@@ -20,9 +20,12 @@ from fedlocal.utils.atomic import write_atomically
 def load_masker(
     folder: str, partition: int, num_partitions: int, run: str, remaining: Sequence[str] = ()
 ) -> Masker:
-    """Return a site's masker for a run; raise ValueError unless the run has its pinned sites.
+    """Load a site's private key and pinned roster from its folder, to mask updates in a run.
 
-    A run that has lost sites gives the names of the `remaining` ones.
+    `remaining` names the sites that are left if the run has lost sites.
+
+    Raises:
+        ValueError: The roster is missing or too short, or does not list exactly the run's sites.
     """
     if not folder or not Path(folder, ROSTER).exists():
         raise ValueError(

@@ -18,7 +18,7 @@ from fedlocal.utils.opt_in import opted_in
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import Tree, is_present, leaves, like, tree_map
 
-# Rows of `Terms.weights`.
+# Rows of `Terms.weights`: for the strategy's vectors, and for losses and buffers.
 OF_METHOD = 0
 OF_ROUND = 1
 # Count of a client without any target: negligible, unless no client has a target.
@@ -26,7 +26,13 @@ NO_TARGETS = 2.0**-40
 
 
 class Part(NamedTuple):
-    """One tensor of a client: its shape, words per number, and row of `Terms.weights`."""
+    """The fixed-point format of one tensor in a masked sum.
+
+    Attributes:
+        shape: Shape of the tensor for one client.
+        words: Number of 64-bit words per value.
+        weighting: The row of `Terms.weights` that weights the tensor.
+    """
 
     shape: torch.Size
     words: int
@@ -38,7 +44,7 @@ class Summands:
     """The fixed-point layout of a masked sum.
 
     The tensors are followed by their total weight in each weighting, and by a zero, whose sum
-    shows whether the masks have cancelled.
+    shows whether the masks have canceled.
 
     Attributes:
         sample: A tree with the structure of one client's tensors.
@@ -54,12 +60,12 @@ class Summands:
         return [*((part.words, part.shape.numel()) for part in self.parts), (2, 2), (2, 1)]
 
     def encode(self, rows: Tree, weights: FloatArray, targets: Tree = ()) -> list[Words]:
-        """Return the weighted sum over a site's clients.
+        """Return the weighted sums over a site's n clients as fixed-point arrays.
 
         Args:
-            rows: Their tensors, each [n, ...].
-            weights: Their weights, [2, n].
-            targets: Their numbers of targets, [n], if gradients are weighted by these too.
+            rows: The clients' stacked tensors, each [n, ...].
+            weights: The clients' aggregation weights, [2, n].
+            targets: The clients' numbers of targets, [n], if gradients are weighted by these too.
 
         Raises:
             OverflowError: A number is not finite, or too large.
@@ -79,7 +85,7 @@ class Summands:
         return [*numbers, encode(weights @ counts, 2), encode(np.zeros(1), 2)]
 
     def means(self, sums: Sequence[Words], start: Tensor) -> Tree:
-        """Return the weighted means over all clients, with the dtype and device of `start`."""
+        """Decode the sums over all sites to weighted means, in the dtype and device of `start`."""
         totals = decode(sums[-2])
         means = (
             torch.from_numpy(decode(numbers) / totals[part.weighting]).reshape(part.shape)
@@ -88,12 +94,16 @@ class Summands:
         return like(self.sample, (mean.to(start.dtype).to(start.device) for mean in means))
 
     def filled(self, value: float, start: Tensor) -> Tree:
-        """Return a tree like that of `means`, filled with one value."""
+        """Return a tree shaped like `sample`, full of `value`, in `start`'s dtype and device."""
         return tree_map(lambda one: start.new_full((), value).expand(one.shape), self.sample)
 
 
 def select_summed_tensors(sim: Simulation, upload: Upload) -> Tree:
-    """Return the tensors of an upload in the order of `build_upload_summands`."""
+    """Return the tensors of an upload in the order of `build_upload_summands`.
+
+    These are the update, its squared norm (() unless needed), the reports of the correction and of
+    the local optimizer, the model's buffers, and the loss.
+    """
     (change,) = leaves(upload.message)
     square = length(change).square() if _has_squared_norm(sim) else ()
     return change, square, upload.correction, upload.inner, upload.buffers, upload.loss
@@ -121,6 +131,7 @@ def build_gradient_summands(sim: Simulation) -> Summands:
 
 
 def _has_squared_norm(sim: Simulation) -> bool:
+    """Return whether the aggregation rule needs the mean squared norm of the clients' updates."""
     return opted_in(sim.strategy.mixing, "mix", ReadsMeanSquare) is not None
 
 

@@ -1,1 +1,1 @@
-"""Use a method in a user's Flower app, around its training loop and as its strategy."""
+"""Use a fedlocal strategy in a user's Flower app, with the user's training loop."""

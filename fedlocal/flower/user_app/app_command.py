@@ -70,7 +70,7 @@ def _run(options: argparse.Namespace) -> None:
 
 
 def read_app(folder: Path) -> dict[str, Any]:
-    """Return the components of an app, and its settings by names with dots.
+    """Read an app's pyproject.toml; return `serverapp`, `clientapp` and the flattened `config`.
 
     Raises:
         ValueError: The folder holds no Flower app.
@@ -86,7 +86,7 @@ def read_app(folder: Path) -> dict[str, Any]:
 
 
 def _value(key: str, text: str, default: Any) -> Any:
-    """Read a value as in TOML, or as text without quotes.
+    """Parse the value of a `--set` override as TOML, or else as an unquoted string.
 
     Raises:
         ValueError: It is of another type than the default.
@@ -102,6 +102,7 @@ def _value(key: str, text: str, default: Any) -> Any:
 
 
 def _load(reference: str) -> Any:
+    """Import the object that a "module:attribute" reference names."""
     module, _, name = reference.partition(":")
     return getattr(import_module(module), name)
 

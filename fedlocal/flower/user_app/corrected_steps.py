@@ -1,4 +1,4 @@
-"""Apply a method's gradient corrections to the optimizer steps of a user's training loop."""
+"""Apply a strategy's gradient corrections to the optimizer steps of a user's training loop."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -23,20 +23,20 @@ from fedlocal.vectors.trees import ParamSpec, Tree, tree_map
 
 
 class StepLog:
-    """Steps that were taken in one round.
+    """The learning rates and effective step sizes of a user's optimizer steps in one round.
 
     Attributes:
         rates: Learning rate of each step.
-        reaches: Distance that each step moves a model along a constant gradient of 1. With momentum
-            it grows from step to step.
-        length: Distance of all steps along such a gradient with the method's proximal term.
+        reaches: Distance that each step moves a model along a constant gradient of 1.
+            With momentum, this distance grows from step to step.
+        length: Total distance along such a gradient, including the strategy's proximal term.
     """
 
     def __init__(self, mu: float = 0.0) -> None:
         """Begin a round.
 
         Args:
-            mu: Weight of the proximal term that the method adds to the loop's gradients.
+            mu: Weight of the proximal term that the strategy adds to the loop's gradients.
         """
         self.rates: list[float] = []
         self.reaches: list[float] = []
@@ -50,7 +50,7 @@ class StepLog:
         return id(optimiser) in self._velocities
 
     def add(self, optimiser: Optimizer) -> None:
-        """Add the next step of an optimizer, with its present settings."""
+        """Record an optimizer's next step, with its current learning rate and momentum."""
         group = optimiser.param_groups[0]
         rate = float(group["lr"])
         momentum = float(group.get("momentum", 0.0))
@@ -71,10 +71,10 @@ class StepLog:
 
 
 class CorrectedSteps:
-    """Hooks that every optimizer runs before and after its steps, for one round of a model.
+    """Global optimizer hooks that apply a strategy's gradient correction during one round.
 
-    Before each step an optimizer gets a hook of its own, which comes after those of the user: they
-    may clip gradients or set the learning rate.
+    The correcting hook is registered anew before each step, so that it runs after the user's hooks,
+    which may clip gradients or set the learning rate.
 
     Attributes:
         taken: The steps of the round.
@@ -86,10 +86,10 @@ class CorrectedSteps:
         """Add the hooks.
 
         Args:
-            method: The method, bound to the model.
+            method: The strategy, bound to the model.
             model: The user's model, with the parameters from which the round starts.
             spec: Its trained parameters.
-            start: The client's start of the round.
+            start: The client's parameters and correction state at the start of the round.
             control: The server's broadcast for the correction.
         """
         correction = method.correction
@@ -151,7 +151,7 @@ class CorrectedSteps:
     def _put_hook_last(
         self, optimiser: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        """Let the optimizer call `_before_step` after all other hooks."""
+        """Register `_before_step` as the optimizer's last pre-step hook, after the user's hooks."""
         if id(optimiser) in self._last:
             self._last[id(optimiser)].remove()
         self._last[id(optimiser)] = optimiser.register_step_pre_hook(self._before_step)
@@ -159,7 +159,10 @@ class CorrectedSteps:
     def _before_step(
         self, optimiser: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        """Correct the gradients of the model before a step of its optimizer."""
+        """Correct the model's gradients before an optimizer step.
+
+        If the step has a closure, return new (args, kwargs) whose closure applies the correction.
+        """
         named, held = self._held(optimiser)
         if not held:
             return None
@@ -183,7 +186,7 @@ class CorrectedSteps:
         return args[:1], {**kwargs, "closure": corrected}
 
     def _held(self, optimiser: Optimizer) -> tuple[dict[str, Tensor], set[str]]:
-        """Return the model's parameters, and the names of the trained ones in an optimizer."""
+        """Return all parameters by name, and the names of the trainable ones in this optimizer."""
         theirs = {id(p) for group in optimiser.param_groups for p in group["params"]}
         named = self._named()
         return named, {name for name in self._spec.names if id(named[name]) in theirs}
@@ -249,7 +252,7 @@ class CorrectedSteps:
     def _check_unchanged(self, x: Tensor) -> None:
         """Raise ValueError if the parameters x [P] differ from those after the last step.
 
-        Methods that need linear steps know only what an optimizer changes.
+        Strategies that need linear steps know only what an optimizer changes.
         """
         if not self._linear or self._after is None or torch.equal(x, self._after):
             return

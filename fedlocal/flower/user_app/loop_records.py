@@ -24,9 +24,15 @@ log = getLogger(__name__)
 class Task(NamedTuple):
     """The server's instructions to a client, sent with the model and a checksum.
 
-    run: Token of the run. round_index: Round, from 0. client: Id of the client. num_clients: K.
-    counted: Last round of this client that the server counted, -1 for none. seed: Seed of the
-    compressors' noise. method: Digest of the method. controls: Digest of the corrections' arrays.
+    Attributes:
+        run: The run's unique id.
+        round_index: Index of the round, from 0.
+        client: The client's id.
+        num_clients: Number of clients, K.
+        counted: The client's last round that the server counted; -1 for none.
+        seed: Seed of the compressors' noise.
+        method: Digest of the strategy.
+        controls: Digest of the control variates' arrays.
     """
 
     run: str
@@ -67,13 +73,19 @@ class Task(NamedTuple):
 
 
 class Work(NamedTuple):
-    """A client's report, sent with its update and a checksum.
+    """A client's report of its local training, sent with its update and a checksum.
 
-    examples: Number of examples. steps: Local steps. lr: Their mean learning rate. step_sum: Length
-    of a round along a constant gradient of 1. length: The same with the method's proximal term.
-    trained, buffers: Names of the model's trained parameters and of its buffers. tied: Further
-    names of trained parameters, as "name=trained name". arrays: Digest of the update if the
-    client's state belongs to it; "" if Flower's mods may change it.
+    Attributes:
+        examples: Number of the client's examples.
+        steps: Number of local steps.
+        lr: Mean learning rate of the steps.
+        step_sum: Distance that the steps move a model along a constant gradient of 1.
+        length: The same distance, including the strategy's proximal term.
+        trained: Names of the model's trained parameters.
+        buffers: Names of the model's buffers.
+        tied: Aliases of tied trained parameters, as "name=trained name".
+        arrays: Digest of the update if the client's state depends on it; "" if Flower's mods may
+            change the update.
     """
 
     examples: float
@@ -87,13 +99,13 @@ class Work(NamedTuple):
     arrays: str
 
     def record(self) -> ConfigRecord:
-        """Return the work as a record."""
+        """Encode the report as a ConfigRecord with a checksum."""
         values = self._asdict()
         return ConfigRecord({**values, CHECKSUM: checksum(values)})
 
     @classmethod
     def read(cls, content: RecordDict) -> "Work":
-        """Read the work in a reply.
+        """Decode and validate the training report in a client's reply.
 
         Raises:
             ValueError: The reply has no report, or the report was changed in transit or holds
@@ -111,7 +123,7 @@ Record = TypeVar("Record", Task, Work)
 
 
 def _read(kind: type[Record], values: Mapping[str, Any]) -> Record:
-    """Rebuild a record from its values, if their checksum is correct."""
+    """Build a `Task` or `Work` from a record; raise ValueError for a bad checksum or key."""
     if values.get(CHECKSUM) != checksum(values) or values.keys() != {*kind._fields, CHECKSUM}:
         raise ValueError(CHANGED)
     return kind(**{key: values[key] for key in kind._fields})
@@ -129,7 +141,7 @@ def digest_arrays(record: ArrayRecord | None) -> str:
 
 
 def read_tree(record: ArrayRecord | None, like: Tree) -> Tree:
-    """Return the tensors of a record in the structure of `like`; `like` itself without one."""
+    """Decode a record's tensors into the structure of `like`; return `like` if `record` is None."""
     if record is None:
         return like
     tensors = (torch.from_numpy(record[key].numpy().copy()) for key in sorted(record))
@@ -147,7 +159,7 @@ def store_client_state(
 ) -> None:
     """Store the client's states before and after a round, since the reply may be lost.
 
-    Each run of a strategy has its own, since a ServerApp may use several in turn.
+    Each run of a strategy has separate states, since a ServerApp may use several in turn.
     """
     key = f"{STATE}-{task.run}"
     context.state[key] = write_tree((before, after))
@@ -186,6 +198,7 @@ def select_common_metrics(metrics: list[RecordDict]) -> list[RecordDict]:
     """
 
     def forms(one: RecordDict) -> set[tuple[str, int]]:
+        """Return each metric's name and list length; -1 for a scalar."""
         values = one.metric_records["metrics"].items()
         return {(key, len(v) if isinstance(v, list) else -1) for key, v in values}
 

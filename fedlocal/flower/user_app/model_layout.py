@@ -16,8 +16,9 @@ class ModelLayout:
     """Conversion between a model's named arrays and vectors.
 
     Attributes:
-        trained, buffers: Names and shapes of the trained parameters and of the buffers.
-        tied: Further names of trained parameters, each with the name that it is trained under.
+        trained: Names and shapes of the trained parameters.
+        buffers: Names and shapes of the buffers.
+        tied: For each alias of a tied parameter, the alias and the name in `trained`.
     """
 
     trained: ParamSpec
@@ -82,7 +83,7 @@ class ModelLayout:
 
 
 def _tensor(name: str, array: Array) -> Tensor:
-    """Read an array. NumPy raises errors of many classes on damaged bytes."""
+    """Convert a Flower array to a tensor; raise ValueError for any error of NumPy on bad bytes."""
     try:
         return torch.from_numpy(array.numpy().copy())
     except Exception as error:

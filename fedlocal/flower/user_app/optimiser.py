@@ -1,4 +1,4 @@
-"""Check that a method suits a user's training loop, and that the optimizer suits the method."""
+"""Check that a strategy suits a user's training loop, and that the optimizer suits the strategy."""
 
 from dataclasses import replace
 from hashlib import sha256
@@ -165,9 +165,9 @@ def check_optimizer(method: Strategy, optimiser: Optimizer, is_new: bool) -> Non
     """Raise ValueError if the strategy cannot use the optimizer's next step.
 
     Args:
-        method: The method.
+        method: The strategy.
         optimiser: Optimizer of the user's loop, with its present settings.
-        is_new: Whether it has taken no step in this round.
+        is_new: Whether the optimizer has taken no step in this round.
     """
     reason = ""
     groups = optimiser.param_groups
@@ -186,7 +186,9 @@ def check_optimizer(method: Strategy, optimiser: Optimizer, is_new: bool) -> Non
             reason = "this SGD has several learning rates"
         elif groups[0]["maximize"]:
             reason = "this SGD has maximize=True"
-    for _, part in method.components() if reason else ():
+    if not reason:
+        return
+    for _, part in method.components():
         for guarantee in part.requires.intersection(needed):
             raise ValueError(
                 f"{part} needs: {guarantee.value}; {reason}. Create a torch.optim.SGD with one"
@@ -196,6 +198,7 @@ def check_optimizer(method: Strategy, optimiser: Optimizer, is_new: bool) -> Non
 
 
 def _no_gradients(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
+    """Stand in for the gradient function, which must not be called with a user's training loop."""
     raise NotImplementedError("gradients are computed by the user's loop")
 
 
@@ -203,7 +206,7 @@ NO_GRADIENTS = Gradients(_no_gradients, _no_gradients)
 
 
 def no_other_point(point: Tensor) -> Tensor:
-    """Raise ValueError: a loop computes the gradient at the current model only."""
+    """Raise ValueError, since a user's loop computes gradients only at the current parameters."""
     raise ValueError(
         "this method needs the gradient at a second point in every step, which your training loop"
         " does not compute; use fedlocal's ClientApp (fedlocal.flower.client_app)"
