@@ -24,9 +24,10 @@ log = get_logger(__name__)
 
 
 def mark_killed(place: Path) -> None:
-    """Record that another version was killed in this folder, unless it saved a checkpoint.
+    """Leave a marker file that says another fedlocal version was killed before any checkpoint.
 
-    Only its lock shows this, and the present call replaces the lock even if it is then refused.
+    Does nothing if the folder has a checkpoint. The only other evidence is that version's stale
+    lock, which this call replaces even if the resume is then refused.
     """
     if not has_checkpoint(place):
         place.mkdir(exist_ok=True)
@@ -36,7 +37,7 @@ def mark_killed(place: Path) -> None:
 def bound_later_rounds(
     sim: Simulation, saved: Checkpoint, folder: Path, every: int, matches_record: bool
 ) -> int:
-    """Return the last round that another version may have computed after its checkpoint.
+    """Return the last round that an interrupted private run may have reached past its checkpoint.
 
     Args:
         sim: The run.
@@ -72,9 +73,9 @@ def bound_later_rounds(
 
 
 def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
-    """Return whether another version was killed in a folder without a checkpoint.
+    """Return whether another fedlocal version was killed in this folder before any checkpoint.
 
-    Either answer rests on an assumption, which a warning states.
+    In both cases, a warning states the assumption on which the privacy accounting rests.
     """
     if not ((folder / CHECKPOINT / KILLED).exists() and can_restart(sim)):
         log.warning(
@@ -93,14 +94,20 @@ def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
 
 
 def bound_first_rounds(sim: Simulation, folder: Path, every: int) -> int:
-    """Return the last round of a call that saved no checkpoint, on this or the default schedule."""
+    """Return the last round that an interrupted private run without a checkpoint may have reached.
+
+    The bound assumes that the run saved every `every` rounds, or on the default schedule.
+    """
     intervals = every, ceil(sim.rounds / CHECKPOINTS)
     due = max(find_next_checkpoint(0, interval, sim.rounds) for interval in intervals)
     return max(due, count_rounds_in_files(folder))
 
 
 def _count_calibrated_rounds(sim: Simulation, most: int) -> int:
-    """Return the run's rounds, or up to `most` if its noise was calibrated for more rounds."""
+    """Return the number of rounds for which the run's DP noise may have been calibrated.
+
+    This is `sim.rounds`, extended up to `most` while further rounds fit the privacy budget.
+    """
     account = sim.account
     last = sim.rounds
     if account is None or account.budget is None:

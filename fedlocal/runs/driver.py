@@ -1,4 +1,4 @@
-"""Assemble a run's callbacks and run its rounds, for the command, `simulate` and Flower."""
+"""Assemble a run's callbacks and run its rounds, for the CLI, `simulate` and Flower."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -19,7 +19,7 @@ from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runs.trainer import ActiveRun
+from fedlocal.runs.trainer import ActiveRun, RunSettings, Trainer
 from fedlocal.utils.run_layout import CHECKPOINT
 from fedlocal.utils.run_warnings import record_warning, show_warnings_once
 from fedlocal.utils.warnings_file import store_warnings
@@ -39,16 +39,19 @@ def drive_run(
     warns: bool = True,
     estimates_duration: bool = False,
 ) -> None:
-    """Run to the last round. `run.progress` has the completed rounds, also after an error.
+    """Run the remaining rounds with callbacks, checkpoints and a progress display.
+
+    Afterward `run.progress` holds the completed rounds, even after an error.
 
     Args:
-        run: The run.
+        run: The trainer and its progress, at the start or at a checkpoint.
         callbacks: Callbacks of the user.
         folder: Folder of the run; None saves no checkpoints and no warnings.
         checkpointing: Rounds at which a checkpoint is due.
         recorders: Callbacks that write the metrics to files and trackers, and keep no snapshot.
         save_result: Called after the last round, before the recorders end.
-        held: Deferred signals; the run ends after the round in which it finds one.
+        held: The list to which `defer_signals` appends each OS signal that arrives. The run ends
+            after the round in which the list becomes non-empty.
         label: Name of the run in the progress display; None shows no progress.
         warns: Whether to warn of a diverging loss and of clients that never reply.
         estimates_duration: Whether to print the estimated duration of a long run.
@@ -60,31 +63,51 @@ def drive_run(
     if folder is not None:
         is_private = isinstance(trainer, SlotTrainer) and trainer.sim.account is not None
         store_warnings(folder, is_private, keeps_earlier=bool(run.progress.history))
-    ordered = [*recorders, *callbacks]
-    if warns:
-        ordered += progress_checks(trainer.settings.guard.loss)
-    if label is not None:
-        # rich takes 50 ms to import.
-        from fedlocal.runs.callbacks.progress_bar import create_progress_display
-
-        ordered.append(create_progress_display(label))
-    budget = find_budget(trainer.settings.goal)
-    if estimates_duration and trainer.settings.max_steps is None and budget is None:
-        ordered.append(Duration(trainer.settings.evaluate))
-    # After the recorders, so that a kill in between repeats a round and does not lose it.
-    schedule = checkpointing or Checkpointing()
-    if isinstance(trainer, RankTrainer):
-        ordered.append(of_ranks := RankCheckpoints(trainer, folder, schedule, held))
-        held = of_ranks.signals
-    elif folder is not None:
-        ordered.append(Checkpoints(folder / CHECKPOINT, schedule, trainer, held))
-    ordered.append(StopAtSignal(held, folder))
-    with Callbacks(trainer, run.progress, ordered) as active:
-        run_rounds(run, active.after_round, release=not list_snapshot_keepers(callbacks))
+    all_callbacks = [
+        *recorders,
+        *callbacks,
+        *_create_monitors(trainer.settings, label, warns, estimates_duration),
+        # After the recorders, so that a kill in between repeats a round and does not lose it.
+        *_create_checkpoint_callbacks(trainer, folder, checkpointing or Checkpointing(), held),
+    ]
+    with Callbacks(trainer, run.progress, all_callbacks) as dispatcher:
+        run_rounds(run, dispatcher.after_round, release=not list_snapshot_keepers(callbacks))
         run.progress = trainer.conclude(run.progress)
+        budget = find_budget(trainer.settings.goal)
         if reason := run.progress.state.divergence:
             record_warning(f"the run ended after round {len(run.progress.history)}: {reason}")
         elif warns and budget is not None and not has_short_arrival_order(trainer):
             warn_of_missed_budget(budget, run.progress.history)
         if save_result is not None:
             save_result(trainer.build_result(run.progress))
+
+
+def _create_monitors(
+    settings: RunSettings, label: str | None, warns: bool, estimates_duration: bool
+) -> list[Callback]:
+    """Return the callbacks for warnings, progress and estimated duration; see `drive_run`."""
+    monitors: list[Callback] = []
+    if warns:
+        monitors += progress_checks(settings.guard.loss)
+    if label is not None:
+        # rich takes 50 ms to import.
+        from fedlocal.runs.callbacks.progress_bar import create_progress_display
+
+        monitors.append(create_progress_display(label))
+    has_known_length = settings.max_steps is None and find_budget(settings.goal) is None
+    if estimates_duration and has_known_length:
+        monitors.append(Duration(settings.evaluate))
+    return monitors
+
+
+def _create_checkpoint_callbacks(
+    trainer: Trainer, folder: Path | None, schedule: Checkpointing, pending_signals: Sequence[int]
+) -> list[Callback]:
+    """Return the callbacks that first save checkpoints, and then stop the run after a signal."""
+    if isinstance(trainer, RankTrainer):
+        rank_checkpoints = RankCheckpoints(trainer, folder, schedule, pending_signals)
+        return [rank_checkpoints, StopAtSignal(rank_checkpoints.signals, folder)]
+    if folder is None:
+        return [StopAtSignal(pending_signals)]
+    checkpoints = Checkpoints(folder / CHECKPOINT, schedule, trainer, pending_signals)
+    return [checkpoints, StopAtSignal(pending_signals, folder)]

@@ -72,33 +72,40 @@ def run_to_result(
         schedule: Rounds at which checkpoints are due; None saves ten in a run.
         resume: Folder for the checkpoints; None saves none.
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
-        network: The model as the user gave it, for the record.
+        network: Description of the user's model, for the run record.
     """
     schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))
-    is_shared = has_ranks(sim)
+    is_distributed = has_ranks(sim)
+    is_follower = is_distributed and get_rank() != 0
     # Only rank 0 has a folder.
-    folder = None if resume is None or (is_shared and get_rank()) else Path(resume)
+    folder = None if resume is None or is_follower else Path(resume)
     with (
-        ExitStack() as lock,
+        ExitStack() as exit_stack,
         stop_workers_after(),
         _keep_thread_count(),
         defer_signals([signal.SIGINT]) as held,
     ):
-        if is_shared and get_rank():
+        if is_follower:
             run = follow_run(cast(Simulation, sim), callbacks, returns_results=True)
             assert run is not None
             record = None
         else:
             with broadcast_start_error(sim):
-                run, record = _begin_run(sim, network or Network(), folder, schedule.every, lock)
-            if is_shared:
+                run, record = _begin_run(
+                    sim,
+                    network or Network(),
+                    folder,
+                    checkpoint_every=schedule.every,
+                    exit_stack=exit_stack,
+                )
+            if is_distributed:
                 is_stored = folder is not None and has_checkpoint(folder / CHECKPOINT)
                 lead_run(run, callbacks, returns_results=True, sends_state=is_stored)
         decision = get_decision(sim)
         scoring = ScoringRecord(decision.scoring)
         if folder is not None:
             scoring = record_scoring(folder, decision, len(run.progress.history))
-        if progress_bar and not (is_shared and get_rank()):
+        if progress_bar and not is_follower:
             _print_notice(decision.describe())
         try:
             drive_run(
@@ -113,18 +120,30 @@ def run_to_result(
         except Interrupted as stop:
             print(f"fedlocal: interrupted {stop}; returning the result so far", file=sys.stderr)
             run.progress = run.trainer.conclude(run.progress)
-        state = run.progress.state
-        if state.divergence:
-            print(
-                f"fedlocal: the run ended after round {state.round_index}: {state.divergence}",
-                file=sys.stderr,
-            )
-        result = run.trainer.build_result(run.progress)
-        attach_scoring(result, scoring)
-        for one in (result, result.best or result):
-            # The fields of `Result` are fixed, and its pickle must hold no internal class.
-            vars(one)["record"] = record and vars(record)
-        return result
+        _print_divergence(run.progress)
+        return _build_result_with_records(run, scoring, record)
+
+
+def _print_divergence(progress: Progress) -> None:
+    """Print the reason to stderr if the divergence guard has ended the run."""
+    state = progress.state
+    if state.divergence:
+        print(
+            f"fedlocal: the run ended after round {state.round_index}: {state.divergence}",
+            file=sys.stderr,
+        )
+
+
+def _build_result_with_records(
+    run: ActiveRun, scoring: ScoringRecord, record: RunRecord | None
+) -> Result:
+    """Return the run's result, with the scoring and the run record that `Result.save` writes."""
+    result = run.trainer.build_result(run.progress)
+    attach_scoring(result, scoring)
+    for final_or_best in (result, result.best or result):
+        # The fields of `Result` are fixed, and its pickle must hold no internal class.
+        vars(final_or_best)["record"] = record and vars(record)
+    return result
 
 
 def _print_notice(line: str) -> None:
@@ -136,23 +155,38 @@ def _print_notice(line: str) -> None:
 
 
 def _begin_run(
-    sim: AnySimulation, network: Network, folder: Path | None, every: int, lock: ExitStack
+    sim: AnySimulation,
+    network: Network,
+    folder: Path | None,
+    checkpoint_every: int,
+    exit_stack: ExitStack,
 ) -> tuple[ActiveRun, RunRecord | None]:
-    """Return the run at its start or at its checkpoint, and the record of its rounds.
+    """Start a run, or resume it from the checkpoint in its folder.
 
-    `lock` gets the folder's lock.
+    Args:
+        sim: The simulation to run.
+        network: Description of the user's model, for the run record.
+        folder: Folder of the run; None stores nothing.
+        checkpoint_every: Rounds between two checkpoints.
+        exit_stack: Holds the folder's lock until the caller closes the stack.
+
+    Returns:
+        The run and its record. A finished run keeps its stored record, which may be None.
     """
     record = create_record(sim, network, reads_all=folder is not None)
     if folder is None:
         return create_trainer(sim).begin(), record
-    existed = lock.enter_context(_lock_run(folder, sim))
+    existed = exit_stack.enter_context(_lock_run(folder, sim))
     refuse_cli_run_folder(folder)
     place = folder / CHECKPOINT
     stored = load_record(place) if has_checkpoint(place) else None
     if stored is not None and (reason := explain_refusal(stored, record, computes=False)):
         raise ValueError(f"resume={folder} {reason}")
-    rules = _CallRules(folder, stored, record, sim, every)
-    run = resume_run(create_trainer(sim), rules) if existed else create_trainer(sim).begin()
+    rules = _CallRules(folder=folder, stored=stored, record=record, sim=sim, every=checkpoint_every)
+    if existed:
+        run = resume_run(create_trainer(sim), rules)
+    else:
+        run = create_trainer(sim).begin()
     history = run.progress.history
     if history and (run.progress.state.divergence or has_all_rounds(run.trainer.settings, history)):
         if stored is not None:
@@ -166,7 +200,7 @@ def _begin_run(
 
 @dataclass(frozen=True)
 class _CallRules(ResumeRules):
-    """Rules for the folder of a `simulate` call, which stores no configuration.
+    """The checks and messages for `simulate(resume=folder)`, whose folder stores no configuration.
 
     Attributes:
         sim: The run.
@@ -233,7 +267,9 @@ class _CallRules(ResumeRules):
         present = self.record.settings.items()
         matches = self.stored is not None and self.stored.settings.items() <= present
         checkpoint = Checkpoint(saved, progress)
-        return bound_later_rounds(sim, checkpoint, self.folder, self.every, matches)
+        return bound_later_rounds(
+            sim, checkpoint, self.folder, every=self.every, matches_record=matches
+        )
 
     def _check_batch_order(self, saved: Identity) -> None:
         """Refuse a non-default `batch_order` if the stored digest predates that setting."""
@@ -242,6 +278,7 @@ class _CallRules(ResumeRules):
             raise self._refuse_other_run(f"batch_order: round -> {self.sim.batch_order}")
 
     def _refuse_other_run(self, difference: str, hint: str = "") -> ValueError:
+        """Return the error for a checkpoint of a run with other settings or data."""
         return ValueError(
             f"resume={self.folder} holds the checkpoint of another run: {difference}; use the"
             f" same settings as before, or another folder{hint}"

@@ -7,10 +7,11 @@ from fedlocal.rounds.goal import KeepBest, has_spent_budget
 from fedlocal.rounds.ledger import append_record
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Best, Progress, is_finished
-from fedlocal.runs.trainer import ActiveRun, State
+from fedlocal.runs.trainer import ActiveRun, State, Trainer
 from fedlocal.utils.memory import LARGEST_BLOCK, return_freed
 
-# Heap fragmentation grows slowly: by a tenth in some thousand rounds.
+# Rounds between two returns of freed memory to the OS. Heap fragmentation grows slowly: by a tenth
+# in some thousand rounds.
 ROUNDS_PER_TRIM = 500
 
 
@@ -20,21 +21,12 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
     Args:
         run: The run; its progress is replaced after each round, and its lists are extended.
         after_round: Called with the progress after each round.
-        release: See `Trainer.step`.
+        release: Whether a round may free the clients' earlier states; see `Trainer.step`.
     """
     settings = run.trainer.settings
     while not is_finished(settings, run.progress):
         state, row, record, executor = run.trainer.step(run.progress, release)
-        # A column stays in the rounds in which no score fills it.
-        for earlier in run.progress.history[-1:]:
-            row |= {column: None for column in earlier if column not in row}
-        run.progress.history.append(row)
-        lacks_scores = settings.defers_scores and not has_spent_budget(settings.goal, state)
-        lacks_metrics = lacks_scores or not settings.is_evaluated(state)
-        if settings.goal.met(run.progress.history) and lacks_metrics:
-            # A goal on `local_loss` can end the run between two evaluations.
-            row |= {k: v for k, v in run.trainer.evaluate(state).items() if row.get(k) is None}
-        _backfill_new_columns(run.progress.history)
+        _append_metrics(run.trainer, run.progress.history, row, state)
         append_record(run.progress.records, record)
         best = _choose_best_round(settings.keep_best, run.progress.best, state, row)
         run.progress = run.progress._replace(state=state, best=best, executor=executor)
@@ -43,6 +35,25 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
             return_freed()
     if settings.model_nbytes > LARGEST_BLOCK:
         return_freed()
+
+
+def _append_metrics(trainer: Trainer, history: list[Row], row: Row, state: State) -> None:
+    """Append a round's metrics to the history, so that all rows have the same columns.
+
+    If the round reaches the goal without a full evaluation, `row` gets the missing metrics.
+    """
+    settings = trainer.settings
+    if history:
+        # A column stays in the rounds in which no score fills it.
+        row |= {column: None for column in history[-1] if column not in row}
+    history.append(row)
+    lacks_scores = settings.defers_scores and not has_spent_budget(settings.goal, state)
+    lacks_metrics = lacks_scores or not settings.is_evaluated(state)
+    if settings.goal.met(history) and lacks_metrics:
+        # A goal on `local_loss` can end the run between two evaluations.
+        metrics = trainer.evaluate(state)
+        row |= {column: value for column, value in metrics.items() if row.get(column) is None}
+    _backfill_new_columns(history)
 
 
 def _backfill_new_columns(history: list[Row]) -> None:
@@ -59,8 +70,10 @@ def _choose_best_round(
 
     On a tie the earlier round is kept. A round without a finite value is never the best.
     """
-    value = None if keep is None else row[keep.column]
-    if keep is None or value is None or not isfinite(value):
+    if keep is None:
+        return best
+    value = row[keep.column]
+    if value is None or not isfinite(value):
         return best
     if best is not None and (value <= best.value if keep.mode == "max" else value >= best.value):
         return best

@@ -1,4 +1,4 @@
-"""The trainer of a `fedlocal.Method`, and the choice between it and the trainer of slots."""
+"""The trainer of a `fedlocal.Method`, and the choice between it and that of a `Strategy`."""
 
 from functools import cache, cached_property
 
@@ -14,6 +14,7 @@ from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
 from fedlocal.methods.state_store import check_state_complete
 from fedlocal.rounds.extensions.tokens import TOKENS
+from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
@@ -31,13 +32,14 @@ from fedlocal.utils.formats import parse_release
 from fedlocal.utils.memory import keep_freed
 from fedlocal.utils.run_warnings import get_logger
 
+# The value of `Result.executor` for every `fedlocal.Method`.
 EXECUTOR = "clients run the method's hooks, one after another"
 
 log = get_logger(__name__)
 
 
 class MethodTrainer(Trainer):
-    """Computes the rounds of a `MethodSimulation`."""
+    """Computes the rounds of a `fedlocal.Method` by calling its hooks."""
 
     def __init__(self, sim: MethodSimulation) -> None:
         self.sim = sim
@@ -45,19 +47,19 @@ class MethodTrainer(Trainer):
         # The first round after those of a version whose column lr ignored schedulers.
         self._first_exact_rate: int | None = None
         self.settings = RunSettings(
-            sim.rounds,
-            sim.device,
-            sim.evaluate,
-            sim.goal,
-            sim.keep_best,
-            sim.guard,
+            rounds=sim.rounds,
+            device=sim.device,
+            evaluate=sim.evaluate,
+            goal=sim.goal,
+            keep_best=sim.keep_best,
+            guard=sim.guard,
             max_steps=sim.max_steps,
             model_nbytes=sim.trained_size * sim.like.element_size(),
         )
 
     @cached_property
     def server(self) -> ServerRunner:
-        """The server, after `setup_server`."""
+        """The runner of the server's hooks; the first access calls `setup_server`."""
         with reset_modes(self.sim.device):
             return ServerRunner(self.sim)
 
@@ -69,10 +71,8 @@ class MethodTrainer(Trainer):
         # The caller refuses the checkpoint of another kind of run.
         if stored is None or not isinstance(state := stored.state, MethodState):
             return super().begin(stored, version)
-        clients = state.clients if type(state.clients) is tuple else ()
-        for one in (state.server, *clients) if state.round_index < self.sim.rounds else ():
-            if isinstance(one, Packed):
-                check_state_complete(one)
+        if state.round_index < self.sim.rounds:
+            _check_stored_states_complete(state)
         if version is not None and parse_release(version) < (0, 8) and state.round_index:
             self._first_exact_rate = state.round_index + 1
         warnings = describe_corrections(self.sim, version, state.round_index)
@@ -86,16 +86,7 @@ class MethodTrainer(Trainer):
         with reset_modes(self.sim.device), self._watch.observe_round():
             state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
         self._warn_of_earlier_rates()
-        before = progress.history[-1] if progress.history else {}
-        unfilled = int(row.pop(UNFILLED, None) or 0)
-        if (tokens := self.sim.data.count_tokens(record, unfilled)) is not None:
-            row.setdefault(TOKENS, int(before.get(TOKENS) or 0) + tokens)
-        # A column stays in the rounds in which no hook fills it.
-        row = dict.fromkeys(before) | row
-        for key, column in self._list_watched_columns().items():
-            if self.settings.is_evaluated(state) and not state.divergence:
-                _check_column(key, column, [*progress.history, row])
-            row.setdefault(column, None)
+        row = self._complete_row(row, record, state, progress.history)
         return Step(state, row, record, EXECUTOR)
 
     def build_result(self, progress: Progress) -> Result:
@@ -108,9 +99,27 @@ class MethodTrainer(Trainer):
         return identify_run(self.sim, saved)
 
     def evaluate(self, state: MethodState) -> Row:
-        return evaluate_state(self.sim, self.server, state)[1]
+        _, row = evaluate_state(self.sim, self.server, state)
+        return row
+
+    def _complete_row(
+        self, row: Row, record: RoundRecord, state: MethodState, history: list[Row]
+    ) -> Row:
+        """Return a round's metrics with the token count, and with None in all missing columns."""
+        previous_row = history[-1] if history else {}
+        unfilled = int(row.pop(UNFILLED, None) or 0)
+        if (tokens := self.sim.data.count_tokens(record, unfilled)) is not None:
+            row.setdefault(TOKENS, int(previous_row.get(TOKENS) or 0) + tokens)
+        # A column stays in the rounds in which no hook fills it.
+        row = dict.fromkeys(previous_row) | row
+        for setting, column in self._list_watched_columns().items():
+            if self.settings.is_evaluated(state) and not state.divergence:
+                _check_column(setting, column, [*history, row])
+            row.setdefault(column, None)
+        return row
 
     def _warn_of_earlier_rates(self) -> None:
+        """Warn once if the rounds of a version before 0.8 may have logged a wrong learning rate."""
         if self._first_exact_rate and self.server.protocol_watch.has_changed_rate:
             log.warning(
                 "the column lr is corrected from round %d on: before 0.8, it ignored the changes"
@@ -120,17 +129,28 @@ class MethodTrainer(Trainer):
             self._first_exact_rate = None
 
     def _list_watched_columns(self) -> dict[str, str]:
-        """Return the columns that decide the run's end or its best round, by their settings."""
+        """Return the metric columns for early stopping and for the best round, by setting name."""
         goal = self.sim.goal
         best = self.sim.keep_best
-        columns = {} if best is None else {"checkpoint.best": best.column}
-        is_read = goal.is_set or goal.column != "test_accuracy"
-        return ({"goal.metric": goal.column} if is_read else {}) | columns
+        columns = dict[str, str]()
+        if goal.is_set or goal.column != "test_accuracy":
+            columns["goal.metric"] = goal.column
+        if best is not None:
+            columns["checkpoint.best"] = best.column
+        return columns
 
 
 def create_trainer(sim: AnySimulation) -> MethodTrainer | SlotTrainer:
-    """Return the trainer of a run."""
+    """Return the trainer that suits the simulation: that of a `Method` or of a `Strategy`."""
     return MethodTrainer(sim) if isinstance(sim, MethodSimulation) else SlotTrainer(sim)
+
+
+def _check_stored_states_complete(state: MethodState) -> None:
+    """Raise an error if a checkpoint lacks a part of the server's or a local client's state."""
+    client_states = state.clients if type(state.clients) is tuple else ()
+    for stored in (state.server, *client_states):
+        if isinstance(stored, Packed):
+            check_state_complete(stored)
 
 
 @cache
@@ -140,7 +160,10 @@ def _warm_up_optimizer_imports() -> None:
 
 
 def _check_column(key: str, column: str, history: list[Row]) -> None:
-    """Refuse a column without a value after an evaluation; only the hooks know their columns."""
+    """Raise MethodError if the metric column that a setting names is empty after an evaluation.
+
+    This cannot be checked earlier, because only the method's hooks know their columns.
+    """
     if any(row.get(column) is not None for row in reversed(history)) or not history[-1]["answered"]:
         return
     defined = [name for name, value in history[-1].items() if value is not None]

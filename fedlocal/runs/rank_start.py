@@ -41,9 +41,12 @@ THREADS = "threads of ranks"
 class _Start(NamedTuple):
     """The message with which rank 0 starts the other ranks.
 
-    progress: Its progress on the CPU, without client states; None lets each rank create the first
-    state. threads: Its number of threads. is_finished: Whether no round is left to run.
-    refusal: Why the run cannot start; "" if it can.
+    Attributes:
+        progress: Progress of rank 0 on the CPU, without client states; None lets each rank create
+            the initial state.
+        threads: Number of torch threads of rank 0.
+        is_finished: Whether no round is left to run.
+        refusal: Why the run cannot start; "" if it can.
     """
 
     progress: Progress | None = None
@@ -54,7 +57,7 @@ class _Start(NamedTuple):
 
 @contextmanager
 def broadcast_start_error(sim: object) -> Iterator[None]:
-    """On rank 0, pass an error that precedes `lead_run` on to the ranks that wait for it."""
+    """On rank 0, send an error of the enclosed setup to the waiting ranks, and raise it again."""
     try:
         yield
     except Exception as error:
@@ -67,12 +70,12 @@ def broadcast_start_error(sim: object) -> Iterator[None]:
 def lead_run(
     run: ActiveRun | None, callbacks: Sequence[Any], returns_results: bool, sends_state: bool = True
 ) -> None:
-    """On rank 0, send the starting point to the other ranks, and make `run` this rank's part.
+    """On rank 0, broadcast the starting point, and convert `run` in place to a distributed run.
 
     Args:
         run: The run at its start or at its checkpoint; None if it is finished.
         callbacks: The user's callbacks on this rank.
-        returns_results: See `RankTrainer`.
+        returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
         sends_state: False lets each rank create the state before the first round itself.
     """
     if run is None:
@@ -92,7 +95,9 @@ def lead_run(
 def follow_run(
     sim: Simulation, callbacks: Sequence[Any], returns_results: bool
 ) -> ActiveRun | None:
-    """On any other rank, return its part of the run that rank 0 sends; None if that is finished.
+    """On a rank other than 0, receive the starting point and return this rank's part of the run.
+
+    Returns None if the run is already finished. See `lead_run` for the arguments.
 
     Raises:
         ValueError: Rank 0 cannot start the run.
@@ -115,7 +120,7 @@ def follow_run(
 
 
 def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool) -> None:
-    """Give a run the trainer of this rank, and this rank's client states."""
+    """Replace a run's trainer by a `RankTrainer`, and distribute the client states to the ranks."""
     assert isinstance(run.trainer, SlotTrainer)
     sim = run.trainer.sim
     ranks = find_ranks(sim.start.device)
@@ -123,8 +128,10 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
     keepers = {name for names in gather_values(list_snapshot_keepers(callbacks)) for name in names}
     keeps_snapshots = bool(keepers)
     if ranks.rank == 0:
-        _warn_of_simulated_savings(sim, sorted(keepers), not run.progress.state.clients.is_empty)
-    run.trainer = trainer = RankTrainer(sim, ranks, keeps_snapshots, returns_results)
+        has_client_states = not run.progress.state.clients.is_empty
+        _warn_of_simulated_savings(sim, sorted(keepers), has_client_states)
+    trainer = RankTrainer(sim, ranks, keeps_snapshots, returns_results)
+    run.trainer = trainer
     divides = can_shard_clients(sim) and not keeps_snapshots
 
     def distribute(table: ClientTable) -> ClientTable:
@@ -136,7 +143,10 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
 
 
 def _warn_of_simulated_savings(sim: Simulation, callbacks: list[str], has_states: bool) -> None:
-    """Warn if the ranks send more, or wait longer, than the ledger and the clock assume."""
+    """Warn if the ranks really send more bytes, or wait longer, than the simulation reports.
+
+    `callbacks` names the callbacks that may read the states of all clients.
+    """
     if not isinstance(sim.cohort, DistributedRunner):
         log.warning("every rank trains all clients, because they share a component's attributes")
         return
@@ -148,9 +158,10 @@ def _warn_of_simulated_savings(sim: Simulation, callbacks: list[str], has_states
 
 
 def _compare_inputs(sim: Simulation, rank: int) -> None:
-    """Warn on rank 0 if the ranks differ in inputs that `Ranks.check_agreement` cannot notice.
+    """Warn on rank 0 if the ranks differ in data, frozen or personal parameters, or buffers.
 
-    The run continues, because two machines may only have rounded their preprocessing differently.
+    `Ranks.check_agreement` cannot notice these differences. The run continues, because two machines
+    may only have rounded their preprocessing differently.
     """
     tensors = *sim.objective.constants.values(), *leaves(sim.own)
     dense = (one for one in tensors if one.layout == torch.strided and not one.is_quantized)
@@ -159,8 +170,11 @@ def _compare_inputs(sim: Simulation, rank: int) -> None:
         "frozen parameters, personal parameters or buffers": [*map(sum_bits, dense)],
     }
     every = gather_values(own)
-    for name in own if rank == 0 else ():
-        if others := [index for index, theirs in enumerate(every) if theirs[name] != own[name]]:
+    if rank != 0:
+        return
+    for name, digest in own.items():
+        others = [index for index, theirs in enumerate(every) if theirs[name] != digest]
+        if others:
             log.warning(
                 "rank %d has other %s than rank 0, so the results mix different runs; give all"
                 " processes the same files, and the same seed before they build data and model",
@@ -170,11 +184,12 @@ def _compare_inputs(sim: Simulation, rank: int) -> None:
 
 
 def _restore_thread_counts(progress: Progress, rank: int, size: int) -> Progress:
-    """Restore and record the ranks' numbers of threads where they differ from that of rank 0."""
-    others = dict(progress.state.extensions)
-    stored = others.pop(THREADS, ())
+    """Restore this rank's stored thread count; return progress that records unequal counts."""
+    extensions = dict(progress.state.extensions)
+    stored = extensions.pop(THREADS, ())
     if len(stored) == size:
         torch.set_num_threads(stored[rank])
     counts = tuple(gather_values(torch.get_num_threads()))
-    extensions = others | ({THREADS: counts} if len({*counts}) > 1 else {})
+    if len(set(counts)) > 1:
+        extensions[THREADS] = counts
     return progress._replace(state=progress.state._replace(extensions=extensions or ()))

@@ -32,15 +32,16 @@ from fedlocal.runtime.distributed import DistributedRunner, can_shard_clients
 
 
 class RankTrainer(SlotTrainer):
-    """Computes the rounds together with the other ranks.
+    """Computes the rounds of a distributed run on one rank, together with the other ranks.
 
     All ranks must call `step`, `evaluate`, `save` and `conclude` together. Results and models are
     built by one process alone, from a complete table of client states.
 
     Attributes:
-        ranks: The ranks.
+        ranks: The process group of the run.
         keeps_snapshots: Whether a callback on any rank may read or keep the states of a round.
         returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
+        spill: Folder to which client states are offloaded; None keeps them in memory.
     """
 
     def __init__(
@@ -56,14 +57,15 @@ class RankTrainer(SlotTrainer):
     def run_round(
         self, sim: Simulation, progress: Progress, release: bool
     ) -> tuple[RunState, Row, RoundRecord]:
-        state, row, record = super().run_round(sim, progress, not self.keeps_snapshots and release)
+        can_release = release and not self.keeps_snapshots
+        state, row, record = super().run_round(sim, progress, can_release)
         # All ranks stop tracing together, since only the state of rank 0 is stored.
         has_stopped = sim.tracing.reason != get_eager_reason(progress.state)
         has_any_stopped, nbytes = self.ranks.find_largest([has_stopped, self._pop_sent_bytes()])
         state = add_exchanged_bytes(state, nbytes)
         if has_any_stopped:
-            for failure in gather_values((sim.tracing.reason, sim.tracing.affected)):
-                sim.tracing.stop(*failure)
+            for reason, affected in gather_values((sim.tracing.reason, sim.tracing.affected)):
+                sim.tracing.stop(reason, affected)
         if self.sim.keep_best is not None or self.sim.goal.is_set:
             # Metrics may differ between ranks, and all must choose the same best and last round.
             row = from_first(row)
@@ -83,7 +85,7 @@ class RankTrainer(SlotTrainer):
         """
         share_warnings()
         file = StateFile(self.spill or (folder and folder.parent))
-        progress = _collect(progress, 0, file, stay_mapped=self.spill is not None)
+        progress = _collect(progress, target=0, file=file, stay_mapped=self.spill is not None)
         if folder is not None:
             # The checkpoint includes its own transfer, which the running count gets a round later.
             progress = _add_transfer_bytes(progress, SENT_BYTES.count)
@@ -102,13 +104,14 @@ class RankTrainer(SlotTrainer):
 
     @property
     def runner(self) -> Runner:
-        """See `SlotTrainer.runner`."""
+        """The runner that trains the clients; the distributed runner if clients are sharded."""
         return self._shared_runner or super().runner
 
     def select_population(self, sim: Simulation) -> Simulation:
         if not can_shard_clients(sim):
             return sim
-        self._shared_runner = runner = cast(DistributedRunner, sim.cohort)
+        runner = cast(DistributedRunner, sim.cohort)
+        self._shared_runner = runner
         threads = min(gather_values(torch.get_num_threads()))
         population = OnRanks(self.spill, ranks=self.ranks, threads=threads)
         divided = replace(derive_single_process(sim), population=population)
@@ -116,7 +119,7 @@ class RankTrainer(SlotTrainer):
         return divided
 
     def _pop_sent_bytes(self) -> int:
-        """Return on rank 0 the bytes since the last call, and 0 on the other ranks."""
+        """Reset the count of transferred bytes; return its value on rank 0, and 0 on the others."""
         nbytes = SENT_BYTES.pop()
         return 0 if self.ranks.rank else nbytes
 
@@ -127,11 +130,12 @@ class RankTrainer(SlotTrainer):
 
     @cached_property
     def _identity(self) -> Identity:
+        """The digests of the run's settings and data, which every checkpoint stores."""
         return self.identify()
 
 
 def _add_transfer_bytes(progress: Progress, nbytes: int) -> Progress:
-    """Return the progress with the bytes of transfers after its round, if that was counted."""
+    """Return the progress with `nbytes` added to its count of traffic between ranks, if any."""
     if not has_exchanged_bytes(progress.state):
         return progress
     return progress._replace(state=add_exchanged_bytes(progress.state, nbytes))
@@ -140,7 +144,10 @@ def _add_transfer_bytes(progress: Progress, nbytes: int) -> Progress:
 def _collect(
     progress: Progress, target: int | None, file: StateFile, stay_mapped: bool
 ) -> Progress:
-    """Return the progress with the client states of all ranks; see `collect_states`."""
+    """Return the progress with the client states of all ranks, gathered on rank `target`.
+
+    None gathers them on every rank. See `collect_states` for the other arguments.
+    """
 
     def collect(table: ClientTable) -> ClientTable:
         if not isinstance(table, PartialTable):

@@ -1,4 +1,4 @@
-"""Resume a run from its folder, for the command, `simulate` and the Flower server."""
+"""Resume a run from its folder, for the CLI, `simulate` and the Flower server."""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
@@ -28,7 +28,9 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class ResumeRules(ABC):
-    """The parts of a resume that depend on what the caller stores next to the checkpoint.
+    """The checks and messages of a resume that differ between the CLI and `simulate`.
+
+    They depend on the files that each caller stores next to the checkpoint.
 
     Attributes:
         folder: Folder of the run.
@@ -45,18 +47,25 @@ class ResumeRules(ABC):
         return format_changes(compare_settings(self.stored, self.record)) if self.stored else ""
 
     def update_record(self, done: int) -> RunRecord:
-        """Return the record of the run that continues after `done` rounds, and warn of changes."""
+        """Return the record to store for the resumed run, and warn if it has changed."""
         if self.stored is None or not done:
             return self.record
         return accept_changes(self.folder, self.stored, self.record, done)
 
     @property
     def accepts_repairs(self) -> bool:
-        """True if replaced files only warn in a streamed run, which may find damage late."""
+        """True if changed input files of a streamed dataset cause a warning instead of an error.
+
+        A streamed run may find a damaged file late, which the user then replaces.
+        """
         return False
 
     def check_split(self, saved: Identity) -> bool:
-        """Refuse a changed split without the data digest; return whether a partition is stored."""
+        """Raise an error if stored files show that the data split has changed.
+
+        Called when the data digests cannot be compared. Returns whether the folder stores a
+        partition.
+        """
         return False
 
     @abstractmethod
@@ -77,9 +86,10 @@ class ResumeRules(ABC):
 
     @abstractmethod
     def find_lost_attempt(self) -> str | None:
-        """Return the code that computed private rounds without saving a checkpoint, or None.
+        """Return the fedlocal version that computed private rounds here but saved no checkpoint.
 
-        The result equals `identify_code()` only if the present code computed them.
+        The result is None if there was no such attempt, and equals `identify_code()` only if the
+        running code made the attempt.
         """
 
     @abstractmethod
@@ -132,49 +142,65 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
 
 
 def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules) -> str:
-    """Refuse the checkpoint of another run; return the notice of an upgrade, or ""."""
-    now = trainer.identify(saved.identity)
-    if (
-        rules.accepts_repairs
-        and now.data != saved.identity.data
-        and now.has_same_split(saved.identity)
-    ):
+    """Raise an error unless a checkpoint has the same settings and data as the trainer's run.
+
+    Returns:
+        The notice to print if another version of fedlocal wrote the checkpoint, or "".
+    """
+    stored = saved.identity
+    current = trainer.identify(stored)
+    if rules.accepts_repairs and current.data != stored.data and current.has_same_split(stored):
         log.warning("%s is resumed with changed inputs", rules.folder)
-        now = now._replace(data=saved.identity.data)
+        current = current._replace(data=stored.data)
+
     sim = getattr(trainer, "sim", None)
-    done = len(saved.progress.history)
-    faults = list_changed_draws(sim, saved.identity, now) if sim else []
-    if faults and now.data != saved.identity.data:
-        has_partition = rules.check_split(saved.identity)
-        log.warning(
-            "%s: %s prove that the split into training and test rows is unchanged; if the data or"
-            " their split have changed, the run is tested on rows that it has trained on",
-            rules.folder,
-            "its partition is the same, but cannot" if has_partition else "no stored file can",
-        )
-        now = now._replace(data=saved.identity.data)
-    for fault in faults:
-        log.warning(
-            "%s has other random transforms from round %d on, because before 0.7 %s; run again in"
-            " a new folder to correct all rounds",
-            rules.folder,
-            done + 1,
-            fault,
-        )
-    if difference := saved.identity.difference(now):
-        raise rules.explain_difference(difference, saved.identity)
-    is_upgrade = saved.identity.version != now.version
-    has_same_settings = not is_upgrade or saved.identity.run == now.run
+    seeding_bugs = list_changed_draws(sim, stored, current) if sim else []
+    if seeding_bugs and current.data != stored.data:
+        has_partition = rules.check_split(stored)
+        _warn_of_unverified_split(rules.folder, has_partition)
+        current = current._replace(data=stored.data)
+    _warn_of_changed_transforms(rules.folder, seeding_bugs, len(saved.progress.history))
+
+    if difference := stored.difference(current):
+        raise rules.explain_difference(difference, stored)
+    is_upgrade = stored.version != current.version
+    has_same_settings = not is_upgrade or stored.run == current.run
     rules.check(saved, has_same_settings)
-    return (
-        rules.describe_upgrade(saved.identity, has_same_settings)
-        if is_upgrade and not faults
-        else ""
+    if is_upgrade and not seeding_bugs:
+        return rules.describe_upgrade(stored, has_same_settings)
+    return ""
+
+
+def _warn_of_unverified_split(folder: Path, has_partition: bool) -> None:
+    """Warn that no digest can show that the train/test split of a resumed run is unchanged."""
+    log.warning(
+        "%s: %s prove that the split into training and test rows is unchanged; if the data or"
+        " their split have changed, the run is tested on rows that it has trained on",
+        folder,
+        "its partition is the same, but cannot" if has_partition else "no stored file can",
     )
 
 
+def _warn_of_changed_transforms(
+    folder: Path, seeding_bugs: list[str], completed_rounds: int
+) -> None:
+    """Warn of each bug fix of version 0.7 that changes a resumed run's random data transforms."""
+    for bug in seeding_bugs:
+        log.warning(
+            "%s has other random transforms from round %d on, because before 0.7 %s; run again in"
+            " a new folder to correct all rounds",
+            folder,
+            completed_rounds + 1,
+            bug,
+        )
+
+
 def _charge_restart(run: ActiveRun, code: str, saved: Identity | None, rules: ResumeRules) -> None:
-    """Restart a private run if `code` or other nodes may have computed its rounds differently."""
+    """Update a resumed private run in place, and account for rounds that it cannot repeat exactly.
+
+    If `code` is not the running version, or the run is on nodes, the interrupted rounds are charged
+    to the privacy budget and the run continues with new noise.
+    """
     # Only strategies can have a privacy guarantee.
     if not isinstance(run.trainer, SlotTrainer) or run.trainer.sim.account is None:
         return

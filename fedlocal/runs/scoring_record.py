@@ -1,4 +1,4 @@
-"""Store a run's scoring in its folder, and warn if a resume changes it."""
+"""Store how a run's metrics interpret its outputs (`Scoring`), and warn if a resume changes it."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -19,7 +19,12 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class ScoringRecord:
-    """A run's scoring, and the first round whose scores follow it."""
+    """How a run's metrics interpret the model's outputs, and since which round.
+
+    Attributes:
+        scoring: The task, the kind of outputs and the ignored target.
+        first_round: First round whose metrics use this scoring; above 1 if a resume changed it.
+    """
 
     scoring: Scoring
     first_round: int = 1
@@ -34,7 +39,7 @@ class ScoringRecord:
 
 
 def read_scoring(folder: Path) -> ScoringRecord | None:
-    """Return the record in a folder; None for a run of a version up to 0.7.
+    """Return the scoring settings in a run folder; None for a run of a version up to 0.7.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.
@@ -50,7 +55,7 @@ def read_scoring(folder: Path) -> ScoringRecord | None:
 
 
 def record_scoring(folder: Path, decision: Decision, done: int) -> ScoringRecord:
-    """Store the scoring of a run that continues after `done` rounds; return the record."""
+    """Write a run's scoring settings to its folder and return them; warn if they have changed."""
     stored = read_scoring(folder) if done else None
     first_round = min(stored.first_round, done + 1) if stored else 1
     if done and (change := _describe_change(stored, decision)):
@@ -74,7 +79,7 @@ def attach_scoring(result: Result, record: ScoringRecord) -> None:
 
 
 def warn_of_finished_scores(folder: Path, decision: Decision) -> None:
-    """Warn if a finished run, which is not computed again, has scores of another meaning."""
+    """Warn if a finished run keeps metrics that were computed with different scoring settings."""
     if change := _describe_change(read_scoring(folder), decision):
         log.warning(
             "%s is finished and keeps its scores, although %s; run again in a new folder",
@@ -84,6 +89,7 @@ def warn_of_finished_scores(folder: Path, decision: Decision) -> None:
 
 
 def _describe_change(stored: ScoringRecord | None, decision: Decision) -> str:
+    """Return how the current scoring differs from the stored one; "" if it does not."""
     now = f"the scoring is now {describe_scoring(decision.scoring)}"
     if stored is None:
         cause = "versions before 0.8 read its outputs or targets differently"

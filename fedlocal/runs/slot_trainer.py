@@ -1,4 +1,4 @@
-"""The trainer of methods that are composed of slots."""
+"""The trainer of a `Strategy`, an algorithm that is composed of one component per slot."""
 
 from collections.abc import Callable
 
@@ -31,7 +31,13 @@ from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 
 
 class SlotTrainer(Trainer):
-    """Computes the rounds of a `Simulation`."""
+    """Computes the rounds of a `Strategy`, an algorithm with one component in each slot.
+
+    Attributes:
+        sim: The simulation as it was built.
+        running: The simulation that computes the rounds, with the clock and the byte counting of
+            the version that began the run. None before the first step.
+    """
 
     def __init__(self, sim: Simulation) -> None:
         self.sim = sim
@@ -46,7 +52,6 @@ class SlotTrainer(Trainer):
             model_nbytes=sim.start.nbytes,
             defers_scores=is_live(sim.clock),
         )
-        # The run with the clock and the byte count that it began with; the first step sets it.
         self.running: Simulation | None = None
 
     def create_state(self) -> RunState:
@@ -62,17 +67,21 @@ class SlotTrainer(Trainer):
             else:
                 progress = expand_shared_rows(progress)
         state, row, record = self.run_round(self.running, progress, release)
-        about = self.runner.about
-        reason = get_eager_reason(state)
-        if reason not in about:
-            # The steps ran in a batch of several runs, or on Flower's nodes.
-            about = f"{about}; local steps run eagerly, as {reason}".removeprefix("; ")
-        return Step(state, row, record, about)
+        return Step(state, row, record, self._describe_executor(state))
+
+    def _describe_executor(self, state: RunState) -> str:
+        """Describe how the clients were trained, including why their steps were not traced."""
+        description = self.runner.about
+        eager_reason = get_eager_reason(state)
+        if eager_reason in description:
+            return description
+        # The steps ran in a batch of several runs, or on Flower's nodes.
+        return f"{description}; local steps run eagerly, as {eager_reason}".removeprefix("; ")
 
     def run_round(
         self, sim: Simulation, progress: Progress, release: bool
     ) -> tuple[RunState, Row, RoundRecord]:
-        """See `advance_progress`."""
+        """Compute one round; return the new state, its metrics and its ledger record."""
         return advance_progress(sim, progress, release)
 
     def build_result(self, progress: Progress) -> Result:
@@ -89,7 +98,11 @@ class SlotTrainer(Trainer):
 
     def begin(self, stored: Progress | None = None, version: str | None = None) -> ActiveRun:
         sim, state, warnings = keep_legacy_behavior(self.sim, stored and stored.state, version)
-        progress = Progress(state, [], []) if stored is None else add_new_columns(sim, stored)
+        progress = (
+            Progress(state, history=[], records=[])
+            if stored is None
+            else add_new_columns(sim, stored)
+        )
         progress, corrections = correct_progress(sim, progress._replace(state=state), version)
         warnings += describe_batch_correction(sim, version, state.round_index)
         warnings += describe_8_bit_correction(sim, version, state.round_index)
@@ -101,12 +114,12 @@ class SlotTrainer(Trainer):
         return (self.running or self.sim).cohort
 
     def select_population(self, sim: Simulation) -> Simulation:
-        """Return the run with the population that computes its rounds."""
+        """Return the simulation to run; a subclass may change where its clients are trained."""
         return sim
 
 
 def ensure_trainer(source: Simulation | Trainer) -> Trainer:
-    """Return the trainer for an argument that earlier releases took as a `Simulation`."""
+    """Return a trainer unchanged, or wrap a `Simulation`, which earlier releases passed instead."""
     return source if isinstance(source, Trainer) else SlotTrainer(source)
 
 

@@ -26,7 +26,7 @@ State = Any
 
 @dataclass(frozen=True)
 class RunSettings:
-    """The settings of a run that its life cycle reads.
+    """The settings that the round loop, the callbacks and a resume need from any trainer.
 
     Attributes:
         rounds: Maximum number of rounds.
@@ -34,7 +34,7 @@ class RunSettings:
         evaluate: The rounds that have an evaluation.
         goal: Early stopping; every row must have its column.
         keep_best: Column whose best round is kept, or None.
-        guard: Gives the growth of the loss at which the run warns.
+        guard: The divergence guard, which sets the growth of the loss at which the run warns.
         model_nbytes: Size of the model; a large model's freed memory is returned after the run.
         max_steps: Local steps after which no further round begins, or None.
         defers_scores: Whether the evaluations before the last round lack the clients' scores.
@@ -59,9 +59,12 @@ class RunSettings:
 class Step(NamedTuple):
     """The outcome of one round.
 
-    state: State after the round. row: Its metrics, with the columns of `rounds/metrics.py`; the
-    driver's warnings read `local_loss` and `answered`. record: Its entry in the ledger.
-    executor: Description of how the clients were trained.
+    Attributes:
+        state: State after the round.
+        row: Metrics of the round, with the columns of `rounds/metrics.py`. The driver's warnings
+            read `local_loss` and `answered`.
+        record: The round's entry in the ledger.
+        executor: Description of how the clients were trained.
     """
 
     state: State
@@ -106,7 +109,7 @@ class Trainer(ABC):
         return {}
 
     def conclude(self, progress: Progress) -> Progress:
-        """Return the progress at the end of the rounds, with all that `build_result` reads."""
+        """Return the final progress, after gathering any remote state that `build_result` needs."""
         return progress
 
     def begin(self, stored: Progress | None = None, version: str | None = None) -> "ActiveRun":
@@ -116,7 +119,7 @@ class Trainer(ABC):
             stored: Progress of the checkpoint, if there is one.
             version: Version of fedlocal that wrote the checkpoint, or that began the run's sweep.
         """
-        return ActiveRun(self, stored or Progress(self.create_state(), [], []))
+        return ActiveRun(self, stored or Progress(self.create_state(), history=[], records=[]))
 
 
 @dataclass

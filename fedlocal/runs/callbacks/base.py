@@ -16,6 +16,7 @@ from fedlocal.runs.results.sites import fetch_client_models
 from fedlocal.runs.slot_trainer import ensure_trainer
 from fedlocal.runs.trainer import Trainer
 
+# The methods that a callback may define.
 METHODS = ("on_start", "on_round", "on_evaluate", "on_end")
 
 
@@ -42,7 +43,7 @@ class Snapshot:
 
     @property
     def divergence(self) -> str:
-        """The reason why the guard ended the run after this round; "" if it did not."""
+        """The reason why the divergence guard ended the run after this round; "" if it did not."""
         return self._progress.state.divergence
 
     @property
@@ -76,9 +77,11 @@ class Snapshot:
 
 
 def get_stored_progress(run: Snapshot) -> Progress:
-    """Return the progress of a snapshot as the run stores it, possibly with `SharedRows`."""
-    _, history, records, *_ = progress = run._progress
-    return progress._replace(history=history[: run.round], records=records[: run.round])
+    """Return a snapshot's progress without expanding its deduplicated tensors (`SharedRows`)."""
+    progress = run._progress
+    return progress._replace(
+        history=progress.history[: run.round], records=progress.records[: run.round]
+    )
 
 
 def get_trainer(run: Snapshot) -> Trainer:
@@ -127,7 +130,10 @@ class OnRound(Callback):
 
 
 class Callbacks:
-    """Callbacks of one run. As a context it calls `on_start` and, in any case, `on_end`."""
+    """Dispatches the events of one run to its callbacks.
+
+    As a context manager it calls `on_start` on entry, and `on_end` on exit, even after an error.
+    """
 
     def __init__(
         self, sim: Simulation | Trainer, progress: Progress, callbacks: Iterable[Any]
@@ -166,18 +172,20 @@ class Callbacks:
         self._call("on_round", due)
 
     def _call(self, name: str, callbacks: Sequence[Any]) -> None:
+        """Call the method `name` of each callback with a snapshot of the run."""
         snapshot = Snapshot(self._trainer, self._progress)
         for each in callbacks:
             _get_method(each, name)(snapshot)
 
 
 def check_callbacks(callbacks: Any) -> list[Any]:
-    """Return the callbacks as a list.
+    """Validate one callback or an iterable of callbacks, and return them as a list.
 
     Raises:
         ValueError: A callback is a class, has none of the methods, or has `every` below 1.
     """
-    given = [callbacks] if any(hasattr(callbacks, name) for name in METHODS) else [*callbacks]
+    is_single = any(hasattr(callbacks, name) for name in METHODS)
+    given = [callbacks] if is_single else [*callbacks]
     for each in given:
         name = each.__name__ if isinstance(each, type) else type(each).__name__
         if isinstance(each, type):
@@ -194,4 +202,5 @@ def check_callbacks(callbacks: Any) -> list[Any]:
 
 
 def _get_method(callback: Any, name: str) -> Callable[[Snapshot], None]:
+    """Return a callback's method with this name, or a no-op if the callback lacks it."""
     return getattr(callback, name, None) or getattr(Callback(), name)

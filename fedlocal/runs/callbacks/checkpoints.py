@@ -15,14 +15,18 @@ from fedlocal.utils.interrupt import Interrupted
 
 
 def is_checkpoint_due(schedule: Checkpointing, run: Snapshot) -> bool:
-    """Return whether to save this round; a budget may end a run before its first interval."""
+    """Return whether to save a checkpoint after this round.
+
+    A run with a cost budget also saves after its last round, because the budget may end the run
+    before the first scheduled checkpoint.
+    """
     has_budget = find_budget(get_trainer(run).settings.goal) is not None
     has_ended = has_budget and run.is_finished and not run.divergence
     return schedule.due(run.round) or (has_ended and schedule.every > 0)
 
 
 class Checkpoints(Callback):
-    """Saves the state of a run when it is due, and when the run ends at a signal."""
+    """Callback that saves a checkpoint on schedule, and when an OS signal interrupts the run."""
 
     def __init__(
         self,
@@ -35,9 +39,9 @@ class Checkpoints(Callback):
 
         Args:
             folder: Folder of the checkpoint.
-            schedule: Rounds at which it is due.
+            schedule: Rounds at which a checkpoint is due.
             sim: The run.
-            held: Deferred signals.
+            held: The list to which `defer_signals` appends each OS signal that arrives.
         """
         self._folder = folder
         self._schedule = schedule
@@ -50,14 +54,15 @@ class Checkpoints(Callback):
 
     @cached_property
     def _identity(self) -> Identity:
+        """The digests of the run's settings and data, which every checkpoint stores."""
         return self._trainer.identify()
 
 
 class StopAtSignal(Callback):
-    """Ends a run after the round in which a signal arrived."""
+    """Callback that ends a run after the round in which an OS signal, such as Ctrl-C, arrived."""
 
     def __init__(self, held: Sequence[int], folder: Path | None = None) -> None:
-        """Watch the deferred signals; `folder` is that of the run."""
+        """Watch `held`, the list that `defer_signals` fills; `folder` is the run's folder."""
         self._held = held
         self._folder = folder
 

@@ -11,7 +11,7 @@ from fedlocal.runs.callbacks.base import Callback, Snapshot
 
 
 class MetricsFile(Callback):
-    """Writes the rows of a run to a file; a cell is empty where a quantity is not defined."""
+    """Callback that writes each round's metrics to a CSV file; undefined values are empty cells."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -47,7 +47,7 @@ class MetricsFile(Callback):
         self.__exit__()
 
     def log(self, row: dict[str, Any]) -> None:
-        """Append one round. The first row is the header; see `rounds/metrics.py`."""
+        """Append one round's metrics. The keys of the first row become the header."""
         assert self._file is not None, "use this as a context manager"
         if self._writer is None:
             self._writer = csv.DictWriter(self._file, fieldnames=list(row))

@@ -33,7 +33,7 @@ def create_progress_display(name: str = "", console: Console | None = None) -> C
 
 
 class Display(Callback):
-    """Forwards a run to a display callback, and continues without the callback if it fails."""
+    """Wraps a progress display, so that an error in it disables the display and not the run."""
 
     def __init__(self, shown: Callback) -> None:
         self._shown = shown
@@ -87,6 +87,7 @@ class ProgressBar(Callback):
         self._bar.stop()
 
     def _show(self, run: Snapshot) -> None:
+        """Update the bar with the number and the metrics of the last round."""
         if not self._bar.disable:
             metrics = f"{status(run.row, short=True)}  {rate(run.row)}" if run.row else ""
             self._bar.update(self._task, completed=run.round, total=run.rounds, metrics=metrics)
@@ -103,7 +104,8 @@ class Log(Callback):
     def __init__(self, name: str) -> None:
         text = visible(name)
         self._name = text if len(text) <= LONGEST else f"{text[: LONGEST - 1]}…"
-        self._began = self._last = 0.0
+        self._began = 0.0
+        self._last = 0.0
         # The first round begins with a trial of the model and a trace, which may take long.
         self._waiting = Timer(QUIET, self._print, ["a round is in progress"])
         self._waiting.daemon = True
@@ -116,7 +118,8 @@ class Log(Callback):
     def on_round(self, run: Snapshot) -> None:
         self._waiting.cancel()
         now = monotonic()
-        if not run.is_finished and now - self._last >= max(QUIET, SHARE * (now - self._began)):
+        min_interval = max(QUIET, SHARE * (now - self._began))
+        if not run.is_finished and now - self._last >= min_interval:
             self._last = now
             self._print(f"round {run.round}/{run.rounds}  {status(run.row)}  {rate(run.row)}")
 
@@ -125,11 +128,11 @@ class Log(Callback):
         self._going.remove(self)
 
     def _print(self, text: str) -> None:
+        """Print a line with the run's name, if this run is the first of the active runs."""
         if self._going[:1] == [self]:
             others = len(self._going) - 1
-            print(
-                f"{self._name}  {text}" + f"  (and {others} more jobs)" * bool(others), flush=True
-            )
+            suffix = f"  (and {others} more jobs)" if others else ""
+            print(f"{self._name}  {text}{suffix}", flush=True)
 
 
 class NotebookLine(Callback):

@@ -1,4 +1,4 @@
-"""Callbacks that watch a run: its loss, its duration, and Python values of the user's code."""
+"""Callbacks that warn of divergence or missed goals, and estimate a run's duration."""
 
 import sys
 from collections.abc import Iterable
@@ -27,6 +27,7 @@ LONG = 20.0
 ENOUGH = 1.0
 # Longest wait for a first evaluation, in seconds; at most a tenth of all rounds.
 PATIENCE = 60.0
+# Each unit of time with its length in seconds.
 UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 
 
@@ -50,7 +51,8 @@ class LossCheck(Callback):
         loss = run.row["local_loss"]
         if loss is None or self._warned or run.divergence:
             return
-        first = self._first = loss if self._first is None else self._first
+        first = loss if self._first is None else self._first
+        self._first = first
         if isfinite(loss) and loss <= self.limit * abs(first):
             return
         self._warned = True
@@ -78,7 +80,8 @@ class OwnModelCheck(Callback):
         self._warned = False
 
     def on_round(self, run: Snapshot) -> None:
-        own, shared = (run.row.get(f"{of}client_loss_mean") for of in ("", "global_"))
+        own = run.row.get("client_loss_mean")
+        shared = run.row.get("global_client_loss_mean")
         if own is None or shared is None or self._warned or run.divergence:
             return
         if isfinite(own) and own <= self.limit * max(abs(shared), 1.0):
@@ -113,7 +116,7 @@ class AnswerCheck(Callback):
 
 
 class StepsCheck(Callback):
-    """Warns when the last round ends before the requested local steps."""
+    """Warns if a run reaches its round limit before it has taken `max_steps` local steps."""
 
     def on_round(self, run: Snapshot) -> None:
         wanted = get_trainer(run).settings.max_steps
@@ -126,7 +129,10 @@ class StepsCheck(Callback):
 
 
 class OrderCheck(Callback):
-    """Warns when a stored order of arrivals ends before the goal or the requested local steps."""
+    """Warns if the arrival order that an asynchronous run replays is too short.
+
+    The order is too short if it ends before the run reaches its goal or the requested local steps.
+    """
 
     def on_round(self, run: Snapshot) -> None:
         if run.round != run.rounds or not has_short_arrival_order(get_trainer(run)):
@@ -151,7 +157,7 @@ def has_short_arrival_order(trainer: Trainer) -> bool:
 
 
 def warn_of_missed_budget(budget: CostBudget, history: list[Row]) -> None:
-    """Warn unless a finished run's last round is the first to reach its budget."""
+    """Warn if a finished run ended before it spent its cost budget, or continued beyond it."""
     costs = [row[budget.column] for row in history[-2:]]
     if costs and not budget.is_spent(costs[-1]):
         print_warning(
@@ -166,7 +172,10 @@ def warn_of_missed_budget(budget: CostBudget, history: list[Row]) -> None:
 
 
 def progress_checks(limit: float) -> list[Callback]:
-    """Return all callbacks that warn about a run's progress; `limit` is `Guard.loss`."""
+    """Return all callbacks that warn about a run's progress.
+
+    `limit` is the factor by which a loss may grow without a warning (`Guard.loss`).
+    """
     return [LossCheck(limit), OwnModelCheck(limit), AnswerCheck(), StepsCheck(), OrderCheck()]
 
 
@@ -212,7 +221,8 @@ class Duration(Callback):
             return
         self._is_known = True
         total = now.wall_seconds
-        total += seconds / (run.round - self._first.round_index) * (run.rounds - run.round)
+        seconds_per_round = seconds / (run.round - self._first.round_index)
+        total += seconds_per_round * (run.rounds - run.round)
         if evaluations:
             each = (now.evaluation_seconds - self._start.evaluation_seconds) / evaluations
             total += each * self._evaluations(run, run.round, run.rounds)
@@ -234,6 +244,7 @@ def _times(run: Snapshot) -> _Times:
 
 
 def _subtract_evaluation_time(times: _Times) -> float:
+    """Return the wall-clock seconds that were not spent on evaluations."""
     return times.wall_seconds - times.evaluation_seconds
 
 
@@ -243,14 +254,17 @@ def duration(seconds: float) -> str:
     >>> duration(44), duration(89), duration(700), duration(9000)
     ('44 seconds', '1.5 minutes', '12 minutes', '2.5 hours')
     """
-    unit, size = next(one for one in UNITS if seconds >= one[1] or one[1] == 1)
+    unit, size = next((unit, size) for unit, size in UNITS if seconds >= size or size == 1)
     count = seconds / size
     rounded = round(count) if size == 1 or count >= 5 else round(2 * count) / 2
     return f"{rounded:g} {unit}{'s' * (rounded != 1)}"
 
 
 class ChangeCheck(Callback):
-    """Stops tracing and padding if another callback changed a value that model or loss reads."""
+    """Detects that another callback changed a Python value that the model or the loss reads.
+
+    The run then stops tracing and padding its local steps, so that the new value takes effect.
+    """
 
     def __init__(self, changes: Changes) -> None:
         self._changes = changes

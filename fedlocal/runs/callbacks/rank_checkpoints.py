@@ -11,7 +11,7 @@ from fedlocal.utils.run_layout import CHECKPOINT
 
 
 class RankCheckpoints(Callback):
-    """Replaces `Checkpoints` on every rank.
+    """Callback that saves the checkpoints of a distributed run, in place of `Checkpoints`.
 
     A checkpoint needs the states of all ranks, so a signal to any rank stops all of them after the
     same round.
@@ -36,11 +36,14 @@ class RankCheckpoints(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         """Save a checkpoint if one is due, or if any rank had a signal."""
-        saves = self._folder is not None
-        is_due_here = saves and is_checkpoint_due(self._schedule, run)
-        own = self._held[0] if self._held else 0, saves, is_due_here
-        signal, saves, is_due = self._trainer.ranks.find_largest(own)
-        if is_due or (signal and saves):
-            self._trainer.save(get_stored_progress(run), self._folder and self._folder / CHECKPOINT)
+        has_folder = self._folder is not None
+        is_due_here = has_folder and is_checkpoint_due(self._schedule, run)
+        local_signal = self._held[0] if self._held else 0
+        signal, any_has_folder, is_due = self._trainer.ranks.find_largest(
+            (local_signal, has_folder, is_due_here)
+        )
+        if is_due or (signal and any_has_folder):
+            checkpoint_folder = None if self._folder is None else self._folder / CHECKPOINT
+            self._trainer.save(get_stored_progress(run), checkpoint_folder)
         if signal:
             self.signals.append(signal)

@@ -1,4 +1,4 @@
-"""Warn at a resume if a version before 0.8 may have joined scores in another way."""
+"""Warn at a resume if a version before 0.8 combined per-batch evaluation metrics differently."""
 
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
@@ -9,13 +9,16 @@ _CORRECTED_IN = (0, 8)
 
 
 def describe_batch_correction(sim: AnySimulation, version: str | None, done: int) -> list[str]:
-    """Return the warnings about evaluation batches after `done` rounds under `version`."""
+    """Return a warning for each fix of 0.8 to batched evaluation that may change a run's metrics.
+
+    `version` is the version of fedlocal that wrote the checkpoint, or None for a new run.
+    """
     if version is None or parse_release(version) >= _CORRECTED_IN or not 0 < done < sim.rounds:
         return []
     task = sim.data.task if isinstance(sim, MethodSimulation) else sim.objective.task
     loss = sim.loss if isinstance(sim, MethodSimulation) else sim.objective.loss
     causes = []
-    if not isinstance(sim, MethodSimulation) and task is None and sim.objective.random[1]:
+    if not isinstance(sim, MethodSimulation) and task is None and sim.objective.random.in_eval:
         causes.append("evaluations drew their random numbers for a whole set, and not per batch")
     if task is not None and task.is_random and not task.is_rowwise:
         causes.append("evaluations cut a set although its random outputs depend on their batch")
@@ -33,6 +36,7 @@ def describe_batch_correction(sim: AnySimulation, version: str | None, done: int
 
 
 def _has_client_models(sim: AnySimulation) -> bool:
+    """Return whether the clients have personalized models."""
     if isinstance(sim, MethodSimulation):
         return sim.keeps_models
     return sim.has_personal

@@ -8,7 +8,9 @@ from fedlocal.utils.formats import parse_release
 
 
 def changed_draws(saved: Identity, sim: AnySimulation) -> str:
-    """Return the clauses to append to the resume warning; "" if all draws stay the same.
+    """Describe how the sampling of mini-batches and clients changes when an old run resumes.
+
+    Returns clauses to append to the resume warning; "" if all random draws stay the same.
 
     Before 0.3, clients shuffled all of their examples, however few a round used. Before 0.4, the
     two mini-batches of a step could share examples, and power-of-choice preferred small clients

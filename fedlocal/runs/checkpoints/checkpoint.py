@@ -9,7 +9,6 @@ class.
 import json
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import dataclass, fields, replace
 from io import BufferedWriter, FileIO
 from pathlib import Path
@@ -40,6 +39,7 @@ from fedlocal.vectors.trees import tree_map
 CHECKPOINTS = 10
 # Minimum bytes of a write after which `save_checkpoint` calls `after_tensor`.
 LARGE_WRITE = 1 << 16
+# Types that a checkpoint stores unchanged.
 PLAIN = (bool, int, float, str, Tensor)
 
 
@@ -72,12 +72,12 @@ class Checkpointing:
             raise ValueError(f"checkpoint.every must be >= 0 rounds, got {self.every}")
 
     def due(self, round_index: int) -> bool:
-        """Return whether to save after `round_index` rounds."""
+        """Return whether a checkpoint is due after `round_index` completed rounds."""
         return self.every > 0 and round_index % self.every == 0
 
 
 class Checkpoint(NamedTuple):
-    """Saved run.
+    """The content of a checkpoint file: a run's progress, and the digests that identify the run.
 
     Attributes:
         identity: Digests of the run's settings and data.
@@ -115,10 +115,11 @@ def save_checkpoint(
     }
 
     def write(path: Path) -> None:
-        with (
-            nullcontext(path) if after_tensor is None else _NotifyingFile(path, after_tensor) as to
-        ):
-            torch.save(plain, to)
+        if after_tensor is None:
+            torch.save(plain, path)
+        else:
+            with _NotifyingFile(path, after_tensor) as file:
+                torch.save(plain, file)
 
     mode = inherit_mode(folder.parent / ORIGIN, folder / RECORD, folder / CALL_SETTINGS)
     write_atomically(folder / STATE, write, mode)
@@ -185,6 +186,7 @@ def copy_progress(progress: Progress, device: torch.device) -> Progress:
 
 
 def _read(path: Path) -> Checkpoint:
+    """Read a checkpoint of plain values, with its tensors memory-mapped except on Windows."""
     # On Windows, a tensor that is mapped would keep the next checkpoint from replacing the file.
     plain = torch.load(path, map_location="cpu", mmap=not is_windows(), weights_only=True)
     check_format(path, plain.get("format", 0))
@@ -198,6 +200,7 @@ def _read(path: Path) -> Checkpoint:
 
 
 def _read_pickled(path: Path) -> Checkpoint:
+    """Read a checkpoint in the legacy pickle format; the result has empty digests."""
     _, progress = from_plain(read_pickled(path))
     return Checkpoint(Identity(run="", data="", threads=torch.get_num_threads()), progress)
 
@@ -236,10 +239,10 @@ def to_plain(value: Any) -> Any:
 
 
 def from_plain(value: Any) -> Any:
-    """Return the value that `to_plain` was given.
+    """Rebuild a value from its plain containers and tensors; the inverse of `to_plain`.
 
     Raises:
-        ValueError: It names a class that is not loaded, or that is not a tuple with these fields.
+        ValueError: A stored class is not imported, or is not a named tuple with the stored fields.
 
     >>> from_plain(to_plain((1.5, [None, (2,)])))
     (1.5, [None, (2,)])
@@ -258,10 +261,13 @@ def from_plain(value: Any) -> Any:
         return tuple(parts)
     if kind == "rows":
         return SharedRows(*parts)
-    return ClientTable(*parts) if kind == "clients" else _restore_named_tuple(kind, parts)
+    if kind == "clients":
+        return ClientTable(*parts)
+    return _restore_named_tuple(kind, parts)
 
 
 def _restore_named_tuple(kind: str, parts: list[Any]) -> Any:
+    """Build the named tuple whose class is `kind`, as "module:name", from its field values."""
     module, _, name = kind.partition(":")
     if renamed := present_name(f"{module}.{name}"):
         module, _, name = renamed.rpartition(".")

@@ -23,29 +23,28 @@ def is_before_corrections(saved: Identity | None) -> bool:
 
 
 def list_changed_draws(sim: AnySimulation, saved: Identity, now: Identity) -> list[str]:
-    """Return the faults whose correction changes the examples, and so perhaps their digest."""
+    """Describe the seeding bugs before version 0.7 that affect a resumed run's data transforms.
+
+    Their fixes change the examples, and so perhaps the data digest.
+    """
     if not is_before_corrections(saved):
         return []
     sets = [one for lazy in sim.origin.lazy.values() for one in lazy.sets]
-    faults = {
-        "the seed did not fix the transforms of each loaded Dataset by itself": (
-            sim.origin.is_redrawn and saved.data != now.data
-        ),
-        "equal generators of a Dataset got different seeds": any(
-            one.generators.has_twins for one in sets
-        ),
-        "the generator of a collate_fn was not seeded": any(
-            one.find_collate_generators().generators for one in sets
-        ),
-    }
-    return [fault for fault, applies in faults.items() if applies]
+    bugs = list[str]()
+    if sim.origin.is_redrawn and saved.data != now.data:
+        bugs.append("the seed did not fix the transforms of each loaded Dataset by itself")
+    if any(one.generators.has_twins for one in sets):
+        bugs.append("equal generators of a Dataset got different seeds")
+    if any(one.find_collate_generators().generators for one in sets):
+        bugs.append("the generator of a collate_fn was not seeded")
+    return bugs
 
 
 def has_corrected_batches(sim: MethodSimulation) -> bool:
-    """Return whether a `fedlocal.Method` got other batches before version 0.7.
+    """Return whether bug fixes of version 0.7 change the batches of a `fedlocal.Method`'s run.
 
-    An epoch ignored `drop_last=True`, and evaluations cut a set into batches even if the model's
-    outputs depend on their batch.
+    Before 0.7, an epoch ignored `drop_last=True`, and evaluations cut a set into batches even if
+    the model's outputs depend on their batch.
     """
     epochs = sim.clients.sizes / sim.data.widths
     if sim.method.epochs is not None and (sim.clients.epochs(sim.data.batch_size) != epochs).any():
@@ -56,7 +55,7 @@ def has_corrected_batches(sim: MethodSimulation) -> bool:
 
 
 def digest_first_examples(examples: LazyExamples) -> str:
-    """Return the digest that 0.6 stored for the lazy sets of a `fedlocal.Method`."""
+    """Hash the sizes and first examples of lazy datasets, as 0.6 did for a `fedlocal.Method`."""
     workers = max((one.num_workers for one in examples.loaders), default=0)
     requests = [Request(np.array([start])) for start in examples.starts[:-1]]
     parts = [*_describe_values([*Prefetcher(examples, workers).iterate(requests)])]
@@ -64,11 +63,12 @@ def digest_first_examples(examples: LazyExamples) -> str:
 
 
 def _describe_values(value: Any) -> Iterator[str]:
+    """Yield a text for each leaf of a nested batch: its value if it is plain, else its class."""
     if isinstance(value, dict) or (isinstance(value, tuple | list) and not hasattr(value, "to")):
-        for part in value.values() if isinstance(value, dict) else value:
+        parts = value.values() if isinstance(value, dict) else value
+        for part in parts:
             yield from _describe_values(part)
     else:
         is_dense = isinstance(value, Tensor) and value.layout == torch.strided
-        yield describe_value(
-            value if is_dense or isinstance(value, int | float | str) else type(value)
-        )
+        is_plain = is_dense or isinstance(value, int | float | str)
+        yield describe_value(value if is_plain else type(value))

@@ -35,19 +35,21 @@ def params_sha256(params: Tensor) -> str:
 
 
 def _convert_to_numpy(values: Tensor) -> NDArray[Any]:
+    """Return a CPU tensor as an array with the same bits."""
     # numpy has no bfloat16; its bits are those of an int16.
     return (values.view(torch.int16) if values.dtype == torch.bfloat16 else values).numpy()
 
 
 class Identity(NamedTuple):
-    """Digests of everything that determines the numbers of a run.
+    """Digests of everything that determines a run's results, which tie a checkpoint to its run.
 
-    run: Digest of model, method, loss, cohorts, clock and extensions, which may differ
-        between versions for the same run.
-    data: Digest of all examples; "" for none.
-    threads: Number of threads, on which the rounding of some products depends.
-    version: Version of fedlocal, since 0.6 with the digest of its code; checkpoints without a
-        version are of 0.1.0.
+    Attributes:
+        run: Digest of model, strategy, loss, cohorts, clock and extensions, which may differ
+            between versions for the same run.
+        data: Digest of all examples; "" for none.
+        threads: Number of threads, on which the rounding of some products depends.
+        version: Version of fedlocal, since 0.6 with the digest of its code; checkpoints without a
+            version are of 0.1.0.
     """
 
     run: str
@@ -60,7 +62,7 @@ class Identity(NamedTuple):
         return " " in self.data and self.data.split()[1:] == other.data.split()[1:]
 
     def difference(self, other: "Identity") -> str:
-        """Return what differs in another run, apart from the threads; "" if nothing does."""
+        """Name what differs in the other run, the settings or the data; "" if neither does."""
         if self.run != other.run and _can_compare_run_digests(self.version, other.version):
             return SETTINGS
         return "the data" if self.data and self.data != other.data else ""
@@ -71,9 +73,9 @@ def _can_compare_run_digests(before: str, now: str) -> bool:
 
     A later commit may describe the same run differently. Uncommitted edits get no such allowance.
     """
-    return before == now or (
-        strip_digest(before) == strip_digest(now) and bool(list_edited_files())
-    )
+    if before == now:
+        return True
+    return strip_digest(before) == strip_digest(now) and bool(list_edited_files())
 
 
 def digest_with_partition(
@@ -81,10 +83,12 @@ def digest_with_partition(
 ) -> str:
     """Return the digest of arrays and of the examples that each client holds.
 
-    With `by_scans`, fingerprints stand for the clients' windows of token files, so that another
-    partition needs no further pass over the files.
+    With `by_scans`, the first two arrays (the clients' inputs and targets) are represented by
+    their fingerprints if they are windows of token files. Another partition then needs no further
+    pass over the files.
     """
-    pool = [*map(fingerprint_windows, arrays[:2])] if by_scans and clients.here is None else [None]
+    uses_scans = by_scans and clients.here is None
+    pool = [*map(fingerprint_windows, arrays[:2])] if uses_scans else [None]
     if not all(pool):
         return _sha256(chain(*map(_iter_array_bytes, arrays), _iter_partition_bytes(clients)))
     described = f"{pool} {examples_digest(*arrays[2:])}".encode()
@@ -105,6 +109,7 @@ def examples_digest(*arrays: Tensor | NDArray[Any]) -> str:
 
 
 def _sha256(parts: Iterable[bytes | memoryview]) -> str:
+    """Return the hexadecimal SHA-256 digest of the concatenated parts."""
     digest = hashlib.sha256()
     for part in parts:
         digest.update(part)

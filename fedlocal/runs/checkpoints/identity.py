@@ -14,12 +14,16 @@ _RECORDED = "record:"
 
 
 def is_recorded(saved: Identity) -> bool:
-    """Return whether a checkpoint is of a version that writes a record."""
+    """Return whether a checkpoint's settings digest derives from a `RunRecord` (since format 7)."""
     return saved.run.startswith(_RECORDED)
 
 
 def identify_run(sim: AnySimulation, saved: Identity | None = None) -> Identity:
-    """Return the identity of a run, in a form that is comparable with `saved`."""
+    """Return the digests of a run's settings and data.
+
+    If `saved` is the identity in a checkpoint, the digests are computed as that checkpoint's
+    version computed them, so that both can be compared.
+    """
     if saved is None or is_recorded(saved):
         settings = _RECORDED + digest_settings(sim)
     else:

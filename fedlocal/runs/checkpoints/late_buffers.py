@@ -14,7 +14,11 @@ from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 
 def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
-    """Return the state with the initial values of `Writes.late_buffers` in each buffer vector."""
+    """Return a state from before version 0.7 with the model buffers that it did not store.
+
+    Those versions treated `Writes.late_buffers` as constant. Their initial values are inserted into
+    each buffer vector of the server and the clients.
+    """
     if not get_writes(sim.objective.model).late_buffers:
         return state
     if isinstance(table := state.clients, ClientTable):
@@ -32,20 +36,21 @@ def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
 
 
 def _extend_client_buffers(sim: Simulation, states: ClientState, *rows: int) -> ClientState:
+    """Add the missing buffers to the clients' personal parts and personalized models."""
     fresh = sim.fresh_client()
     if is_present(fresh.own.buffers):
         states = states._replace(own=_extend_buffers(sim, states.own, *rows))
-    if (
-        is_present(fresh.companion)
-        and is_present(fresh.companion.buffers)
-        and is_present(states.companion)
-    ):
+    has_companion_buffers = is_present(fresh.companion) and is_present(fresh.companion.buffers)
+    if has_companion_buffers and is_present(states.companion):
         states = states._replace(companion=_extend_buffers(sim, states.companion, *rows))
     return states
 
 
 def _extend_buffers(sim: Simulation, holder: Any, *rows: int) -> Tree:
-    """Return a tuple whose field `buffers`, [*rows, B] or (), also has the late buffers."""
+    """Return the named tuple `holder` with the missing buffers inserted into its field `buffers`.
+
+    The field is a tensor [*leading_shape, B], or () if no buffer was stored.
+    """
     spec = sim.objective.layout.buffers
     late = get_writes(sim.objective.model).late_buffers
     is_stored = torch.tensor([name not in late for name in spec.names])

@@ -37,6 +37,7 @@ _FAULT = "a fault of versions before 0.6: {}; run again in a new folder to corre
 
 
 def _drop_no_corrections(part: Any) -> Any:
+    """Remove subclasses of `NoCorrection` from a `Chain`, as versions before 0.6 did."""
     if not isinstance(part, Chain):
         return part
     kept = [member for member in part.parts if not isinstance(member, NoCorrection)]
@@ -46,13 +47,16 @@ def _drop_no_corrections(part: Any) -> Any:
 def _skip_decode(owner: Any) -> Any:
     """Restore the legacy decoding of the compressors directly in a strategy or `Mixing`."""
     # A compressor that wraps another one has always called its `decode`.
-    return (
-        map_children(_inherit_decode_rows, owner) if isinstance(owner, Strategy | Mixing) else owner
-    )
+    if not isinstance(owner, Strategy | Mixing):
+        return owner
+    return map_children(_inherit_decode_rows, owner)
 
 
 def _inherit_decode_rows(part: Any) -> Any:
-    """Undo `Compressor.__init_subclass__` for one compressor."""
+    """Return a compressor that uses its base class's `decode_rows`, as it did before 0.6.
+
+    This undoes `Compressor.__init_subclass__`. Other components are returned unchanged.
+    """
     if not isinstance(part, Compressor) or "decode_rows" in vars(part):
         return part
     default = Compressor.decode_rows
@@ -66,14 +70,17 @@ def _inherit_decode_rows(part: Any) -> Any:
 
 
 def _restore_default(part: Any) -> Any:
+    """Return a component with its legacy default, if a later version has replaced that default."""
     return part.restore_former() if isinstance(part, ReplacesDefault) else part
 
 
 class _Behavior(NamedTuple):
-    """A legacy behavior of components.
+    """A behavior that components had before version 0.6, and that their stored runs keep.
 
-    since: First release with the behavior. restore: Returns a component with the behavior, or the
-    same object if the behavior does not affect it. description: The behavior, for a warning.
+    Attributes:
+        since: First release with the behavior, as (major, minor).
+        restore: Returns a component with the behavior, or the same object if it is not affected.
+        description: The behavior, for a warning.
     """
 
     since: tuple[int, int]
@@ -101,20 +108,21 @@ _BEHAVIORS = {
 def keep_legacy_behavior(
     sim: Simulation, state: RunState | None, version: str | None
 ) -> tuple[Simulation, RunState, list[str]]:
-    """Return the run with its legacy behaviors, a state that records them, and warnings.
+    """Give a run that began before version 0.6 the component behaviors that it began with.
 
     Args:
         sim: The run as it was built.
         state: State of its checkpoint; None for a run that starts.
         version: Version that wrote the checkpoint or began the run's sweep, or None.
+
+    Returns:
+        The simulation with the legacy behaviors, the state that records them, and a warning for
+        each behavior that is kept or cannot be kept.
     """
     if version is None or parse_release(version) >= _CORRECTED_IN:
         state = state or init_run_state(sim)
-        return (
-            restore_legacy_behavior(sim, state.extensions),
-            state,
-            _describe_kept_behaviors(state),
-        )
+        legacy = restore_legacy_behavior(sim, state.extensions)
+        return legacy, state, _describe_kept_behaviors(state)
     found = [
         key
         for key, behavior in _BEHAVIORS.items()
@@ -137,13 +145,14 @@ def keep_legacy_behavior(
 
 
 def _describe_kept_behaviors(state: RunState) -> list[str]:
+    """Return a warning for each legacy behavior that a state records."""
     faults = {key: behavior.description for key, behavior in _BEHAVIORS.items()}
     faults[LEGACY_COUNT] = "reports and broadcasts are not counted as messages of a server"
     return [f"keeps {_FAULT.format(faults[key])}" for key in faults if key in state.extensions]
 
 
 def restore_legacy_behavior(sim: Simulation, keys: Container[str]) -> Simulation:
-    """Return the run whose components have the legacy behaviors with these keys."""
+    """Return the simulation with the legacy behaviors that these keys of `_BEHAVIORS` name."""
     for key, behavior in _BEHAVIORS.items():
         if key in keys:
             sim = _map_components(sim, behavior.restore)
@@ -151,7 +160,7 @@ def restore_legacy_behavior(sim: Simulation, keys: Container[str]) -> Simulation
 
 
 def restore_legacy_clock(sim: Simulation, progress: Progress) -> Simulation:
-    """Return the run with the clock that it began with, which may be that of an earlier version."""
+    """Return the simulation with the simulated-time rules of the version that began the run."""
     if progress.state.present_clock:
         return sim
     before = sim
@@ -170,6 +179,10 @@ def restore_legacy_clock(sim: Simulation, progress: Progress) -> Simulation:
 
 
 def _map_components(sim: Simulation, function: Callable[[Any], Any]) -> Simulation:
+    """Apply a function to each nested component of the strategy and the augmentation.
+
+    Returns `sim` itself if no component changes.
+    """
     strategy = map_nested(function, sim.strategy)
     augment = map_nested(function, sim.objective.augment)
     if strategy is sim.strategy and augment is sim.objective.augment:

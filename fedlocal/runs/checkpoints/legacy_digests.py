@@ -33,10 +33,15 @@ from fedlocal.utils.stable_repr import get_stored_name
 _INITIAL = "the initial weights"
 _FROZEN = "the frozen tensor "
 _OWN = "the personal parameters", "the buffers"
+# Types that are described by their repr.
+_PLAIN_TYPES = (bool, int, float, str, range, torch.dtype, np.dtype)
 
 
 def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
-    """Return `Identity.run`, which matches another `version` only if all reprs are unchanged."""
+    """Return the settings digest (`Identity.run`) as `version` of fedlocal computed it.
+
+    It equals the stored digest only if no repr has changed since that version.
+    """
     if isinstance(sim, MethodSimulation):
         return _sha256(_describe_method_settings(sim))
     # The default repr contains the address of the object, which differs between processes.
@@ -52,12 +57,13 @@ def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
 
 
 def _digest_run(sim: Simulation, version: str) -> str:
-    agreed = (version, *(_describe_part(*each) for each in _list_run_parts(sim).items()))
-    return hashlib.sha256(repr(agreed).encode()).hexdigest()
+    """Return the legacy digest of the version, strategy, model and training settings."""
+    parts = [_describe_part(name, part) for name, part in _list_run_parts(sim).items()]
+    return _sha256((version, *parts))
 
 
 def _list_run_parts(sim: Simulation) -> dict[str, Any]:
-    """Return the settings and tensors of `_digest_run` in its order."""
+    """Return the settings and tensors that the legacy digest covers, by name and in its order."""
     objective = sim.objective
     optional = {
         "privacy": objective.private,
@@ -88,7 +94,7 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
 
 
 def _describe_part(name: str, part: Any) -> Any:
-    """Return a part of a run in the form that stored digests have."""
+    """Return the value that represents one named setting or tensor in the legacy digest."""
     if name == _INITIAL:
         return params_sha256(part)
     if name.startswith(_FROZEN):
@@ -97,7 +103,7 @@ def _describe_part(name: str, part: Any) -> Any:
 
 
 def _describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
-    """Return a text for each setting that the numbers of the run depend on."""
+    """Return a text for each setting of a `fedlocal.Method`'s run that affects its results."""
     tensors, frozen = _read_model(sim)
     return _describe_method(sim, _sha256((describe_value(tensors), frozen))[:12])
 
@@ -106,11 +112,13 @@ def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
     """Return the initial model's state, and the names of its frozen parameters."""
     model = sim.create_model(0) if sim.model is None else sim.model
     frozen = [name for name, one in model.named_parameters() if not one.requires_grad]
-    frozen += ["frozen_dtype"] * bool(UpcastingForward.find_all(model))
+    if UpcastingForward.find_all(model):
+        frozen.append("frozen_dtype")
     return model.state_dict(keep_vars=True), frozen
 
 
 def _describe_method(sim: MethodSimulation, model: str) -> dict[str, str]:
+    """Return the texts of a `fedlocal.Method`'s settings, given the digest of its initial model."""
     method = sim.method
     data = sim.data
     loaders = sim.clients.options if isinstance(sim.clients, LoaderClients) else ()
@@ -140,7 +148,9 @@ def _describe_method(sim: MethodSimulation, model: str) -> dict[str, str]:
 
 
 def find_changed_settings(place: Path, sim: AnySimulation) -> list[str]:
-    """Return a line for each setting that differs from the stored one; none if none are stored.
+    """Return "key: old -> new" for each setting that differs from the legacy settings file.
+
+    The list is empty if the folder has no such file.
 
     Raises:
         ValueError: The file is damaged.
@@ -159,6 +169,7 @@ def find_changed_settings(place: Path, sim: AnySimulation) -> list[str]:
 
 
 def _describe_settings(sim: AnySimulation) -> dict[str, str]:
+    """Return the text of each setting by dotted key, as the legacy settings file stores it."""
     if isinstance(sim, MethodSimulation):
         return _describe_method_settings(sim)
     objective = sim.objective
@@ -182,20 +193,21 @@ def _flatten_setting(key: str, value: Any) -> Iterator[tuple[str, str]]:
         yield key, str(value)
     elif is_dataclass(value):
         yield key, f"{type(value).__module__}.{type(value).__qualname__}"
-        for field in (field for field in fields(value) if field.repr):
-            yield from _flatten_setting(f"{key}.{field.name}", getattr(value, field.name))
+        for field in fields(value):
+            if field.repr:
+                yield from _flatten_setting(f"{key}.{field.name}", getattr(value, field.name))
     elif isinstance(value, list | tuple):
         for place, item in enumerate(value):
             yield from _flatten_setting(f"{key}[{place}]", item)
 
 
 def _describe_shared_loss(loss: Any, origin: DataOrigin) -> str:
-    """Return `describe_value`, or "" if only the sites know the loss."""
+    """Return a stable description of the loss, or "" if only the remote sites know the loss."""
     return "" if origin.is_structured else describe_value(loss)
 
 
 def _describe_forward(task: Task | None) -> dict[str, str]:
-    """Return the setting `forward` if it is given, and otherwise no setting."""
+    """Return {"forward": description} for a user's forward function; {} if there is none."""
     return {"forward": describe_value(task.forward)} if task and task.forward else {}
 
 
@@ -218,12 +230,9 @@ def describe_value(value: Any) -> str:
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(describe_value, value))}]"
     if isinstance(value, dict):
-        return (
-            "{" + ", ".join(f"{key}: {describe_value(each)}" for key, each in value.items()) + "}"
-        )
-    if value is None or isinstance(
-        value, bool | int | float | str | range | torch.dtype | np.dtype
-    ):
+        items = ", ".join(f"{key}: {describe_value(each)}" for key, each in value.items())
+        return "{" + items + "}"
+    if value is None or isinstance(value, _PLAIN_TYPES):
         return repr(value)
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
         return f"{value.dtype}{list(value.shape)} {hashlib.sha256(value.tobytes()).hexdigest()}"
@@ -235,6 +244,7 @@ def describe_value(value: Any) -> str:
 
 
 def _describe_object(value: Any) -> str:
+    """Describe a function or class by its dotted path, and an object by its class and state."""
     if value is compute_squared_error:
         # Stored digests have this name.
         return "fedlocal.api.method_preparation.compute_squared_error"
@@ -250,4 +260,5 @@ def _describe_object(value: Any) -> str:
 
 
 def _sha256(value: Any) -> str:
+    """Return the hexadecimal SHA-256 digest of a value's repr."""
     return hashlib.sha256(repr(value).encode()).hexdigest()

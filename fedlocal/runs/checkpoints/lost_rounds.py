@@ -8,7 +8,9 @@ from fedlocal.utils.run_layout import LEDGER, METRICS_CSV
 
 
 def find_next_checkpoint(done: int, every: int, last: int) -> int:
-    """Return the round at which the checkpoint after round `done` is due, or the `last` round.
+    """Return the round of the next scheduled checkpoint, or `last` if that comes first.
+
+    `every` is the number of rounds between checkpoints; 0 schedules none.
 
     >>> find_next_checkpoint(4, 4, 16)
     8
@@ -17,13 +19,15 @@ def find_next_checkpoint(done: int, every: int, last: int) -> int:
     >>> find_next_checkpoint(3, 0, 16)
     16
     """
-    return max(done, min(last, (done // every + 1) * every if every else last))
+    scheduled_round = (done // every + 1) * every if every else last
+    return max(done, min(last, scheduled_round))
 
 
 def bound_next_checkpoint(done: int, last: int) -> int:
-    """Return the latest next checkpoint of a process that saved round `done`, for any schedule.
+    """Return an upper bound on the round of the next checkpoint, if the schedule is unknown.
 
-    Either a signal stopped the process there, or its interval divides `done`.
+    The process saved after `done` either because a signal stopped it, or because its
+    checkpoint interval divides that number.
 
     >>> bound_next_checkpoint(6, 16), bound_next_checkpoint(12, 16)
     (12, 16)
@@ -38,9 +42,9 @@ def count_rounds_in_metrics(folder: Path) -> int:
 
 
 def count_rounds_in_files(folder: Path) -> int:
-    """Return the last round that a folder's table or ledger shows.
+    """Return the number of rounds in a run folder's metrics.csv or ledger, whichever has more.
 
-    Each command rewrites the table, but the ledger of a finished run stays until the next end.
+    Each command rewrites metrics.csv, but the ledger is replaced only when a run finishes.
 
     Raises:
         FileRefused: The ledger is damaged.

@@ -1,4 +1,4 @@
-"""Warn if corrections may change a stored run of a `fedlocal.Method` when it resumes."""
+"""Warn if later bug fixes may change a stored run of a `fedlocal.Method` when it resumes."""
 
 from math import isfinite
 
@@ -16,19 +16,23 @@ from fedlocal.utils.formats import parse_release
 
 
 def describe_corrections(sim: MethodSimulation, version: str | None, done: int) -> list[str]:
-    """Return a warning if faults of `version` may have affected the first `done` rounds."""
+    """Return a warning if `version` precedes 0.7, whose bug fixes may change the resumed run."""
     if version is None or parse_release(version) >= CORRECTED_IN or done >= sim.rounds:
         return []
     return [describe_possible_change(done)] if _may_change(sim) else []
 
 
 def describe_lost_best(sim: MethodSimulation, stored: Progress) -> list[str]:
-    """Return a warning if the stored best round was chosen in the opposite direction."""
+    """Return a warning if a checkpoint's best round does not have the best value in its history.
+
+    This happens if the metric was minimized and is now maximized, or the reverse.
+    """
     if sim.keep_best is None or stored.best is None:
         return []
     column, mode = sim.keep_best
     values = [x for row in stored.history if (x := row.get(column)) is not None and isfinite(x)]
-    if not values or stored.best.value == (max if mode == "max" else min)(values):
+    select_best = max if mode == "max" else min
+    if not values or stored.best.value == select_best(values):
         return []
     return [
         f"did not keep the round with the best {column} up to round {len(stored.history)}; only"

@@ -20,7 +20,7 @@ _MODEL_PACKAGES = ("fedlocal", "timm", "torch", "torchvision", "transformers")
 def correct_progress(
     sim: Simulation, progress: Progress, version: str | None
 ) -> tuple[Progress, list[str]]:
-    """Return the progress in the present layout, and a warning if the run's results may change.
+    """Migrate progress from before 0.7; return it, and a warning if the results may change.
 
     Args:
         sim: The run.

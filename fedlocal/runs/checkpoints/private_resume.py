@@ -13,9 +13,7 @@ from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.identity import identify_run
-from fedlocal.runs.checkpoints.legacy_behavior import (
-    restore_legacy_behavior,
-)
+from fedlocal.runs.checkpoints.legacy_behavior import restore_legacy_behavior
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
@@ -32,12 +30,15 @@ ADVICE = (
 
 
 def list_restarts(progress: Progress) -> list[Restart]:
-    """Return the restarts that a run has had."""
+    """Return each time that a differentially private run was resumed with new noise."""
     return [Restart(*each) for each in dict(progress.state.extensions).get(KEY, ())]
 
 
 def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
-    """Return the run with its legacy behaviors, and the draws and length after its restarts."""
+    """Return the simulation with the legacy behaviors and privacy restarts that a state records.
+
+    Restarts change the random draws, and may reduce the number of rounds.
+    """
     sim = restore_legacy_behavior(sim, progress.state.extensions)
     resumed = apply_restarts(sim, list_restarts(progress))
     # Callbacks and the final report hold the runner of the run as it was built.
@@ -45,13 +46,18 @@ def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
 
 
 def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Progress:
-    """Charge possibly computed rounds to the privacy budget, and save before any new round.
+    """Charge a private run's lost rounds to its privacy budget, and save before any new round.
+
+    Lost rounds are those that the interrupted process may have computed after its checkpoint.
 
     Args:
         sim: The private run as it was built, without restarts.
         progress: Progress of its checkpoint.
         until: Last round that the interrupted process may have computed.
         folder: Folder of the checkpoint.
+
+    Returns:
+        The progress with the restart recorded, and the new epsilon in its last row.
 
     Raises:
         ValueError: The stored epsilon is larger than that of these settings, or the run has
@@ -65,8 +71,8 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
         until = max(done, sim.account.requested.last_round)
         if done >= sim.rounds > 0:
             # A budget has ended the run, which computes no further round.
-            last = _update_last_row(sim, progress)
-            return progress._replace(history=[*progress.history[:-1], last])
+            last_row = _update_last_row(sim, progress)
+            return progress._replace(history=[*progress.history[:-1], last_row])
     restarts = [*earlier, Restart(done, until, __version__)]
     resumed = apply_restarts(sim, restarts)
     if resumed.rounds == 0:
@@ -89,17 +95,19 @@ def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
     """Raise ValueError if the earlier version stored a larger epsilon than is computed now."""
     assert sim.account is not None
     stored = [row for row in history if row.get(EPSILON) is not None]
-    for row in stored[-1:]:
-        now = sim.account.epsilon(row["round"])
-        if now is not None and row[EPSILON] > now * (1 + TOLERANCE):
-            raise ValueError(
-                f"the run stored epsilon {row[EPSILON]:.5g} after round {row['round']}, and these"
-                f" settings give {now:.5g}, so its rounds cannot be accounted for; {ADVICE}"
-            )
+    if not stored:
+        return
+    row = stored[-1]
+    epsilon = sim.account.epsilon(row["round"])
+    if epsilon is not None and row[EPSILON] > epsilon * (1 + TOLERANCE):
+        raise ValueError(
+            f"the run stored epsilon {row[EPSILON]:.5g} after round {row['round']}, and these"
+            f" settings give {epsilon:.5g}, so its rounds cannot be accounted for; {ADVICE}"
+        )
 
 
 def _update_last_row(sim: Simulation, progress: Progress) -> Row:
-    """Return the checkpoint's row with the new epsilon; evaluated if the run ends there."""
+    """Return the last round's metrics with the new epsilon, and an evaluation if the run ends."""
     assert sim.account is not None
     done = len(progress.history)
     row = progress.history[-1]
@@ -110,6 +118,7 @@ def _update_last_row(sim: Simulation, progress: Progress) -> Row:
 
 
 def _describe_restart(sim: Simulation, restart: Restart, planned: int) -> str:
+    """Return the warning that explains how a restart affects epsilon and the number of rounds."""
     done, until, _ = restart
     if isinstance(sim.account, SiteAccount):
         return (

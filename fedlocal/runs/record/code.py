@@ -36,7 +36,7 @@ def digest_code(
     Args:
         definitions: Classes and functions that the run uses.
         paths: Dotted paths that its configuration names.
-        packages: See `is_user_file`.
+        packages: Top-level packages that count as the user's code even if they are installed.
     """
     reader = _CodeReader(packages)
     for definition in definitions:
@@ -52,7 +52,14 @@ def digest_code(
 
 
 class _CodeReader:
-    """Collects modules, and the texts of entries; several lambdas have one name."""
+    """Collects the user's code and variables that are reachable from classes and functions.
+
+    Attributes:
+        modules: Names of the modules to digest as whole files.
+        texts: The digest of each script function and the value of each variable, by entry name.
+            Each is a set, because several lambdas have the same name.
+        variables: The name and value of each variable that the code reads.
+    """
 
     def __init__(self, packages: Collection[str]) -> None:
         self.modules = set[str]()
@@ -66,7 +73,7 @@ class _CodeReader:
         self._visited = dict[int, Any]()
 
     def follow(self, value: Any) -> None:
-        """Add the code of a class, function or module, or that of an object's class."""
+        """Collect the code of a class, function or module, or of an object's class, recursively."""
         if id(value) in self._visited:
             return
         self._visited[id(value)] = value
@@ -82,14 +89,16 @@ class _CodeReader:
             self.follow(inner)
 
     def read_variables(self) -> None:
-        """Follow the code in the variables, and add the values that no such code changes."""
+        """Collect the code that the variables refer to, and the values of constant variables."""
         found = list[tuple[str, Any]]()
         count = -1
         # Further code may mention further members.
         while count < len(self.variables) + len(self._mentioned):
             count = len(self.variables) + len(self._mentioned)
             found = [
-                one for pair in self.variables for one in walk_variable(*pair, self._mentioned)
+                member
+                for name, value in self.variables
+                for member in walk_variable(name, value, self._mentioned)
             ]
             self._types |= {name: _get_owner_type(value) for name, value in found}
             for name, value in found:
@@ -117,6 +126,7 @@ class _CodeReader:
         return any(f"{one}.".startswith(f"{part}.") for one in names for part in self._changed)
 
     def _read_class(self, kind: type) -> None:
+        """Collect the module of a user's class, and its members if it is local or in a script."""
         for base in kind.__bases__:
             self.follow(base)
         home = get_module_name(kind)
@@ -136,6 +146,7 @@ class _CodeReader:
                 self.follow(member)
 
     def _read_function(self, function: FunctionType) -> None:
+        """Collect the module or source digest of a user's function, and the variables it reads."""
         home = str(function.__globals__.get("__name__"))
         if not is_user_module(home, self._packages):
             return
@@ -175,6 +186,7 @@ def _list_functions(member: Any) -> list[FunctionType]:
 
 
 def _list_defaults(function: FunctionType) -> list[tuple[str, Any]]:
+    """Return the name and default value of each parameter that has a default."""
     # `inspect.signature` may fail on annotations that only a type checker can evaluate.
     names = function.__code__.co_varnames[: function.__code__.co_argcount]
     positional = zip(reversed(names), reversed(function.__defaults__ or ()), strict=False)
@@ -182,6 +194,7 @@ def _list_defaults(function: FunctionType) -> list[tuple[str, Any]]:
 
 
 def _list_captured(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each variable in a function's closure."""
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         # A cell may be empty.
         with suppress(ValueError):
@@ -189,5 +202,5 @@ def _list_captured(function: FunctionType) -> Iterator[tuple[str, Any]]:
 
 
 def _is_script(module: str) -> bool:
-    """Return whether code was not imported from a file."""
+    """Return whether a module is a script or a notebook, as opposed to an imported file."""
     return module in SCRIPT_NAMES or getattr(sys.modules.get(module), "__spec__", None) is None

@@ -39,22 +39,23 @@ def compare_code(before: RunRecord, now: RunRecord) -> list[str]:
 
 
 def _compare_common_keys(before: Mapping[str, str], now: Mapping[str, str]) -> dict[str, str]:
+    """Return `old -> new` for each key that both mappings have with different values."""
     return {key: f"{old} -> {now[key]}" for key, old in before.items() if now.get(key, old) != old}
 
 
 def format_changes(changes: Mapping[str, str]) -> str:
-    """Return the first changes in one line."""
+    """Format changes as one line of "key: change" items; a long list is truncated."""
     return join_differences([f"{key}: {change}" for key, change in changes.items()])
 
 
 def join_differences(lines: Collection[str]) -> str:
-    """Return the first differences in one line."""
+    """Join differences with semicolons; a long list is truncated with "and N more"."""
     more = [f"and {len(lines) - _SHOWN} more"] if len(lines) > _SHOWN else []
     return "; ".join([*lines][:_SHOWN] + more)
 
 
 def explain_refusal(before: RunRecord, now: RunRecord, computes: bool = True) -> str:
-    """Return why layers or code forbid the use of a stored run; "" if they do not.
+    """Return why changed layers or user code forbid resuming a stored run; "" if they do not.
 
     Args:
         before: Record of the stored run.
@@ -85,12 +86,18 @@ def explain_refusal(before: RunRecord, now: RunRecord, computes: bool = True) ->
 
 
 def _has_same_libraries(before: RunRecord, now: RunRecord) -> bool:
-    """Return False if an upgrade may have restructured the layers of one model."""
+    """Return whether the libraries that define the layers have the same versions in both records.
+
+    If not, an upgrade may have restructured the layers of the same model.
+    """
     return not _compare_common_keys(before.libraries, now.libraries)
 
 
 def accept_changes(folder: Path, before: RunRecord, now: RunRecord, done: int) -> RunRecord:
-    """Warn of the changes with which a run continues after `done` rounds; return its record."""
+    """Warn that a run resumes with changed code, layers or settings.
+
+    Returns the current record, whose `edits` hold the first round after each change.
+    """
     changes = [*compare_code(before, now), *compare_layers(before, now)]
     if before.version != now.version:
         changes += compare_settings(before, now)
@@ -106,10 +113,11 @@ def accept_changes(folder: Path, before: RunRecord, now: RunRecord, done: int) -
 
 
 def warn_of_reuse(folder: Path, before: RunRecord, now: RunRecord) -> None:
-    """Warn if the results of a finished run are returned although its record differs."""
+    """Warn if a finished run's results are reused although code, model, settings or data differ."""
     changes = [*compare_code(before, now), *compare_layers(before, now)]
     changes += compare_settings(before, now)
-    changes += ["the data or their partition"] * (before.data != now.data)
+    if before.data != now.data:
+        changes.append("the data or their partition")
     if changes:
         log.warning(
             "%s is finished and keeps its results despite changes: %s; if they affect the results,"

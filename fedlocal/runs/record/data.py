@@ -24,17 +24,20 @@ _digests = WeakKeyDictionary[AnySimulation, str]()
 
 
 def digest_run_data(sim: AnySimulation) -> str:
-    """Return the digest. It reads all examples once, except token files and streamed inputs."""
+    """Return the digest of a run's examples and their partition among the clients.
+
+    The first call reads all examples, except token files and streamed inputs.
+    """
     if sim not in _digests:
-        is_method = isinstance(sim, MethodSimulation)
-        _digests[sim] = (
-            _digest_method_data(sim, {}) if is_method else _digest_strategy_data(sim, True)
-        )
+        if isinstance(sim, MethodSimulation):
+            _digests[sim] = _digest_method_data(sim, known_digests={})
+        else:
+            _digests[sim] = _digest_strategy_data(sim, by_scans=True)
     return _digests[sim]
 
 
 def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
-    """Return the digest in the form that a checkpoint of any version has."""
+    """Return a run's data digest, computed as by the version that wrote the identity `saved`."""
     data = digest_run_data(sim)
     if saved is None or saved.data == data:
         return data
@@ -49,7 +52,7 @@ def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
 
 
 def _digest_strategy_data(sim: Simulation, by_scans: bool) -> str:
-    """Return `Identity.data`; see `digest_with_partition` for `by_scans`."""
+    """Return the data digest of a `Strategy`'s run; see `digest_with_partition` for `by_scans`."""
     clients = sim.clients
     server = sim.find(ServerTrains)
     sets = [sim.test, sim.validation, None if server is None else server.root]
@@ -63,8 +66,11 @@ def _digest_strategy_data(sim: Simulation, by_scans: bool) -> str:
     return digest_with_partition(arrays, clients, by_scans) + _digest_split(clients, sizes)
 
 
-def _digest_method_data(sim: MethodSimulation, known: dict[str, str]) -> str:
-    """Return `Identity.data`, with the `known` digests of some sets, by their roles."""
+def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) -> str:
+    """Return the data digest of a `fedlocal.Method`'s run.
+
+    `known_digests` replaces the digests of some datasets, by role, such as "clients" or "test".
+    """
     sets = {name: one for name in ("test", "validation") if (one := getattr(sim, name))}
     sources = {name: one.source for name, one in sets.items()}
     rows = ()
@@ -73,18 +79,21 @@ def _digest_method_data(sim: MethodSimulation, known: dict[str, str]) -> str:
         sources[role] = sim.client_test_source
         rows = sim.client_test.rows
     data = (
-        _digest_training_data(sim, known.get("clients")),
-        [known.get(role) or examples_digest(one.x, one.y) for role, one in sources.items()],
+        _digest_training_data(sim, known_digests.get("clients")),
+        [known_digests.get(role) or examples_digest(one.x, one.y) for role, one in sources.items()],
         examples_digest(*rows),
         examples_digest(sim.public) if isinstance(sim.public, Tensor) else None,
     )
     sizes = [len(one.rows) for one in sets.values()]
-    return hashlib.sha256(repr(data).encode()).hexdigest() + (
-        "" if "clients" in known else _digest_split(sim.clients, sizes)
-    )
+    split_digest = "" if "clients" in known_digests else _digest_split(sim.clients, sizes)
+    return hashlib.sha256(repr(data).encode()).hexdigest() + split_digest
 
 
 def _digest_training_data(sim: MethodSimulation, known: str | None = None) -> str:
+    """Return the digests of the training examples and of their partition, in one string.
+
+    `known` replaces the digest of the examples.
+    """
     # Examples on other machines are placeholders; only their number is known here.
     is_here = sim.clients.here is None
     source = sim.data.source
@@ -93,7 +102,9 @@ def _digest_training_data(sim: MethodSimulation, known: str | None = None) -> st
 
 
 def _digest_split(clients: Clients, set_sizes: Sequence[int]) -> str:
-    """Return a digest suffix for the split of streamed data, unaffected by a repaired file.
+    """Return a suffix for the digest of streamed data: a hash of targets, sizes and partition.
+
+    It does not cover the inputs, so it stays the same when a damaged input file is repaired.
 
     Args:
         clients: The clients; the result is "" unless their inputs are streamed.

@@ -1,4 +1,4 @@
-"""Create the record of a prepared run, and the digests that stand for it in short."""
+"""Create the `RunRecord` of a prepared run, and the digest of its settings."""
 
 from collections.abc import Collection
 from hashlib import sha256
@@ -29,13 +29,13 @@ def create_record(
     strategy: str = "",
     reads_all: bool = True,
 ) -> RunRecord:
-    """Return the record of a run before its first round.
+    """Return the record of a run's settings, data, layers and code, before its first round.
 
     Args:
         sim: The run.
-        network: Its model as the user gave it.
-        targets: The dotted paths that its configuration names.
-        strategy: The one among them that creates the method.
+        network: Description of the model as the user passed it.
+        targets: The dotted import paths that the run's configuration names.
+        strategy: The path among `targets` that creates the strategy.
         reads_all: False omits all that needs a pass over weights or examples.
     """
     # The code must not depend on `reads_all`, since reports compare both kinds of record.
@@ -58,7 +58,7 @@ def create_record(
 
 
 def digest_settings(sim: AnySimulation) -> str:
-    """Return one digest of the record's settings; see `digest_values`."""
+    """Return one digest of a run's settings and its initial model."""
     settings = list_settings(sim) | {INITIAL_MODEL: _digest_model(sim)}
     if not isinstance(sim, MethodSimulation):
         settings["extensions"] = [one for one in sim.extensions if not isinstance(one, Diagnostics)]
@@ -66,18 +66,23 @@ def digest_settings(sim: AnySimulation) -> str:
 
 
 def digest_values(values: dict[str, Any]) -> str:
-    """Return a digest that also tells internal classes apart, and may change with their names."""
+    """Return one SHA-256 digest of named, possibly nested settings.
+
+    Classes enter with their full dotted paths, so renaming an internal class may change the digest.
+    """
     entries = ValueReader(get_full_name).read(values)
     return sha256(ascii(sorted(entries.items())).encode()).hexdigest()
 
 
 def _digest_model(sim: AnySimulation) -> str:
+    """Return the digest of the initial model's tensors, cached for each simulation."""
     if sim not in _model_digests:
         _model_digests[sim] = digest_text(repr(ValueReader().read(list_model_state(sim))))
     return _model_digests[sim]
 
 
 def _list_method_packages(definitions: list[Any]) -> set[str]:
+    """Return the top-level packages of the `Method` and `Component` classes, and of their bases."""
     bases = {base for kind in definitions if isinstance(kind, type) for base in kind.__mro__}
     return {
         get_package(get_module_name(base)) for base in bases if issubclass(base, Method | Component)

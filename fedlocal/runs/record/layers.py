@@ -24,7 +24,7 @@ from fedlocal.utils.user_code import get_package, is_fedlocal_module, is_user_mo
 
 @dataclass(frozen=True)
 class Network:
-    """A description of a model before its first call.
+    """A description of a model's layers and their settings, taken before its first forward pass.
 
     Attributes:
         layers: The class and plain settings of each layer, by the layer's path.
@@ -45,7 +45,10 @@ class Network:
 
 
 def describe_network(model: Any) -> Network:
-    """Describe a model; anything else, which a later check refuses, has no layers."""
+    """Return the classes and settings of a model's layers.
+
+    A value that is not an `nn.Module` gets an empty description; a later check refuses it.
+    """
     network = Network()
     configurations = set[int]()
     layers = dict(model.named_modules(prefix="model")) if isinstance(model, nn.Module) else {}
@@ -68,7 +71,11 @@ def describe_network(model: Any) -> Network:
 def _list_attributes(
     layer: nn.Module, mentions: set[str], configurations: set[int]
 ) -> Iterator[tuple[str, Any]]:
-    """Yield a layer's attributes, and the settings in those that hold several."""
+    """Yield a layer's attributes and their nested settings, as dotted names and values.
+
+    `mentions` holds the names that the layer's source code uses. `configurations` collects object
+    ids, so that a `config` that many layers share is listed only once.
+    """
     is_users = is_user_module(get_module_name(type(layer)), ())
     for name, value in vars(layer).items():
         if name in IGNORED:
@@ -84,11 +91,13 @@ def _list_attributes(
 
 
 def _get_short_name(definition: Any) -> str:
+    """Return the name of a class or function; for fedlocal's, a name that survives refactoring."""
     is_ours = is_fedlocal_module(get_module_name(definition))
     return get_stable_name(definition) if is_ours else definition.__name__
 
 
 def _read_version(package: str) -> str:
+    """Return "major.minor" of an imported package; for fedlocal, its version and code digest."""
     if package == "fedlocal":
         return identify_code()
     version = str(getattr(sys.modules.get(package), "__version__", ""))

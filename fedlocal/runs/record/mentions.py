@@ -10,7 +10,10 @@ from fedlocal.utils.user_code import is_user_module
 
 
 def find_mentions(*definitions: Any) -> set[str]:
-    """Return the attributes and strings in classes or functions, and in those that they call."""
+    """Return the attribute names and string literals in the source of user classes or functions.
+
+    The user's code that they refer to is searched too.
+    """
     mentions = set[str]()
     visited = dict[int, Any]()
     pending = [*definitions]
@@ -32,7 +35,7 @@ def find_mentions(*definitions: Any) -> set[str]:
 
 
 def _list_reachable(value: Any, mentions: set[str], depth: int = 3) -> list[Any]:
-    """Return a variable, or the mentioned members of one of the user's modules."""
+    """Return `[value]`, or for a user's Python module, its members that `mentions` names."""
     if not (depth and isinstance(value, ModuleType) and is_user_module(value.__name__)):
         return [value]
     members = [vars(value)[name] for name in mentions & vars(value).keys()]

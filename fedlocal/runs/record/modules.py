@@ -32,7 +32,7 @@ def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str,
 
     Args:
         paths: Modules, or names in modules.
-        packages: See `is_user_file`.
+        packages: Top-level packages that count as the user's code even if they are installed.
     """
     digests = dict[str, str]()
     pending = {*paths}
@@ -60,15 +60,19 @@ def _list_package_modules(package: str, packages: Collection[str]) -> Iterator[s
     """Yield all modules in one of the user's packages."""
     top, *inner = package.split(".")
     spec = _find_package(top)
-    for root in (spec.submodule_search_locations if spec else None) or ():
+    if spec is None:
+        return
+    for root in spec.submodule_search_locations or ():
         folder = Path(root, *inner)
-        for file in folder.rglob("*.py") if is_user_file(folder / "__init__.py", packages) else ():
+        if not is_user_file(folder / "__init__.py", packages):
+            continue
+        for file in folder.rglob("*.py"):
             parts = file.relative_to(folder).with_suffix("").parts
             yield ".".join([package, *parts]).removesuffix(".__init__")
 
 
 def _find_package(name: str) -> ModuleSpec | None:
-    """Return the location of a top-level module that may be the user's."""
+    """Return the import spec of a top-level module that may be the user's, or else None."""
     if is_core_library(name) or name in SCRIPT_NAMES:
         return None
     try:
@@ -78,7 +82,7 @@ def _find_package(name: str) -> ModuleSpec | None:
 
 
 def _locate_modules(path: str, packages: Collection[str]) -> Iterator[tuple[str, Path]]:
-    """Yield the user's packages and the module along a dotted path, with their files."""
+    """Yield the name and file of each user package and module along a dotted path."""
     module, *inner = path.split(".")
     spec = _find_package(module)
     if spec is None:
@@ -98,6 +102,7 @@ def _locate_modules(path: str, packages: Collection[str]) -> Iterator[tuple[str,
 
 
 def _is_file(path: str) -> bool:
+    """Return whether a file exists, checking the case of a name with capital letters."""
     folder, name = os.path.split(path)
     # A file system may ignore the case that distinguishes a class from its module.
     return os.path.isfile(path) and (name.islower() or name in os.listdir(folder))
@@ -113,6 +118,7 @@ def _read_file(file: Path) -> tuple[str, tuple[str, ...]]:
 
 @lru_cache(maxsize=4096)
 def _read_source(source: bytes) -> tuple[str, tuple[str, ...]]:
+    """Return the syntax digest of Python source, and the dotted paths that it imports."""
     if (module := parse_source(source)) is None:
         return UNKNOWN, ()
     statements = select_imported_statements(module)

@@ -76,9 +76,10 @@ def load_record(folder: Path) -> RunRecord | None:
 
 
 def digest_text(text: str) -> str:
-    """Return a short digest."""
+    """Return the first 16 hexadecimal digits of a text's SHA-256 digest."""
     return sha256(text.encode(errors="backslashreplace")).hexdigest()[:16]
 
 
 def _digest_content(content: dict[str, Any]) -> str:
+    """Return the checksum of a record file's content, regardless of the order of its keys."""
     return digest_text(json.dumps(content, sort_keys=True))

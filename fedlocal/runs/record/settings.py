@@ -1,4 +1,4 @@
-"""List the settings and tensors on which a run's numbers depend, for both kinds of method."""
+"""List the settings and tensors that determine the results of a `Strategy` or a `Method`."""
 
 from dataclasses import fields
 from typing import Any
@@ -73,6 +73,7 @@ def list_model_state(sim: AnySimulation) -> dict[str, Any]:
 
 
 def _list_strategy_settings(sim: Simulation) -> dict[str, Any]:
+    """Return the local training settings of a `Strategy`'s run, by name."""
     objective = sim.objective
     return {
         "strategy": sim.strategy,
@@ -90,11 +91,13 @@ def _list_strategy_settings(sim: Simulation) -> dict[str, Any]:
 
 
 def _list_method_settings(sim: MethodSimulation) -> dict[str, Any]:
+    """Return the local training settings of a `fedlocal.Method`'s run, by name."""
     clients = sim.clients
     sizes = list[tuple[int, Any]]()
     # A site's loader has the run's batch size, and the server does not know of it.
     if isinstance(clients, LoaderClients) and clients.here is None:
         sizes = [(client, one.batch_size) for client, one in enumerate(clients.options) if one]
+    protocol_names = [field.name for field in fields(sim.protocol) if field.compare]
     return {
         "strategy": sim.method,
         "dtype": sim.like.dtype,
@@ -103,7 +106,5 @@ def _list_method_settings(sim: MethodSimulation) -> dict[str, Any]:
         "accumulate": sim.data.task.micro_batches,
         "keeps_models": sim.keeps_models,
         "loader_batch_sizes": sizes,
-        **{
-            one.name: getattr(sim.protocol, one.name) for one in fields(sim.protocol) if one.compare
-        },
+        **{name: getattr(sim.protocol, name) for name in protocol_names},
     }

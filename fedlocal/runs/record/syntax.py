@@ -52,7 +52,8 @@ def find_function(function: FunctionType) -> list[ast.AST]:
         place = code.co_name, code.co_firstlineno
         trees = _index_functions("".join(linecache.getlines(file))).get(place, [])
         _found[id(code)] = code, trees
-    return _found[id(code)][1]
+    _, trees = _found[id(code)]
+    return trees
 
 
 @lru_cache(maxsize=32)
@@ -101,6 +102,7 @@ def digest_trees(trees: list[ast.AST]) -> str:
 
 
 def _has_no_effect(node: Any) -> bool:
+    """Return whether a syntax node is `pass` or a bare constant, such as a docstring."""
     is_text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
     return is_text or isinstance(node, ast.Pass)
 
@@ -126,6 +128,7 @@ def list_imports(trees: list[ast.AST]) -> Iterator[str]:
 
 
 def _read_module_name(name: ast.expr) -> str:
+    """Return the module that an `import_module` argument names; a wildcard if it is computed."""
     match name:
         case ast.Constant(str(text)):
             return text
@@ -148,7 +151,7 @@ def list_outer_names(trees: list[ast.AST]) -> set[str]:
 
 
 def list_mentions(trees: list[ast.AST]) -> Iterator[str]:
-    """Yield the attributes and strings in some code, and the names that it unpacks.
+    """Yield the attribute names and string literals in syntax trees, and `**name` unpackings.
 
     >>> sorted(list_mentions([ast.parse("f(args.mu, cfg['p'], **options)")]))
     ['**options', 'mu', 'p']

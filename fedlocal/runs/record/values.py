@@ -29,6 +29,7 @@ from fedlocal.slots.correction import Chain
 from fedlocal.utils.stable_repr import stable_repr
 from fedlocal.utils.user_code import is_fedlocal_module, is_user_module
 
+# Pairs of a dotted key and the text of its value.
 Entries = Iterator[tuple[str, str]]
 # Items above which a container gets a single entry.
 _MOST_ITEMS = 32
@@ -37,7 +38,7 @@ _ROUNDS = re.compile(r"\b((?:\w+_)?rounds?)(?:'])?$")
 
 @dataclass
 class ValueReader:
-    """Reads the settings of one run.
+    """Flattens nested settings into dotted keys and texts that are equal in every process.
 
     A component is described by the fields that its repr shows, so that it can hide caches. A
     `Method` and a loss are described by all their attributes.
@@ -54,15 +55,22 @@ class ValueReader:
     _visited: dict[int, Any] = field(default_factory=dict)
 
     def read(self, settings: Mapping[str, Any]) -> dict[str, str]:
-        """Return the entries of named values.
+        """Return a text for each setting and each of its nested members, by dotted key.
 
         >>> from fedlocal.slots.compress import TopK
         >>> ValueReader().read({"uplink": TopK(0.1)})
         {'uplink': 'TopK', 'uplink.ratio': '0.1'}
         """
-        return dict(entry for pair in settings.items() for entry in self._read(*pair, False))
+        entries = dict[str, str]()
+        for key, value in settings.items():
+            entries.update(self._read(key, value, uses_repr=False))
+        return entries
 
     def _read(self, key: str, value: Any, uses_repr: bool) -> Entries:
+        """Yield the dotted keys and texts of one value and its members.
+
+        With `uses_repr`, an object contributes only the fields that its repr shows.
+        """
         if not uses_repr and self._is_unread_length(key):
             return
         value = unwrap_config(value)
@@ -96,6 +104,7 @@ class ValueReader:
         return bool(mentions) and match[1] not in mentions
 
     def _read_container(self, key: str, container: Any, uses_repr: bool) -> Entries:
+        """Yield the entries of a container's items; only one if it is plain, large or a set."""
         is_large = len(container) > _MOST_ITEMS
         if (is_large and not self.reads_all) or id(container) in self._visited:
             return
@@ -116,14 +125,14 @@ class ValueReader:
             yield from entries
 
     def _read_object(self, key: str, value: Any, uses_repr: bool) -> Entries:
+        """Yield an entry with an object's class name, and then the entries of its members."""
         kind = type(value)
         self.definitions.append(kind)
         yield key, self.name(kind)
         if id(value) in self._visited or isinstance(value, logging.Logger | logging.LoggerAdapter):
             return
-        is_known = is_user_module(get_module_name(kind)) or is_fedlocal_module(
-            get_module_name(kind)
-        )
+        module_name = get_module_name(kind)
+        is_known = is_user_module(module_name) or is_fedlocal_module(module_name)
         if not (self.reads_all or is_known or isinstance(value, nn.Module)):
             return
         self._visited[id(value)] = value
@@ -136,19 +145,24 @@ class ValueReader:
 
 
 def _label_items(container: Any) -> Iterator[tuple[str, Any]]:
+    """Yield (label, item) pairs; the label is a dict's key, a sequence's index, or "" in a set."""
     for index, item in enumerate(container):
         if isinstance(container, dict):
             yield format_plain(item) or str(index), container[item]
+        elif isinstance(container, list | tuple):
+            yield str(index), item
         else:
-            yield str(index) if isinstance(container, list | tuple) else "", item
+            yield "", item
 
 
 def _is_component(value: Any) -> bool:
+    """Return whether a value's class derives from a class of fedlocal, and is not a `Method`."""
     bases = map(get_module_name, type(value).__mro__)
     return not isinstance(value, Method) and any(map(is_fedlocal_module, bases))
 
 
 def _list_members(value: Any, uses_repr: bool) -> dict[str, Any]:
+    """Return an object's attributes by name; with `uses_repr`, only what its repr shows."""
     if isinstance(value, nn.Module):
         attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
         public = {name: one for name, one in attributes.items() if not name.startswith("_")}
@@ -170,6 +184,7 @@ def _get_attributes(value: Any) -> dict[str, Any]:
 
 
 def _describe_array(array: Any) -> str:
+    """Return a text with the shape, the dtype and the digest of a tensor or an array."""
     if isinstance(array, Tensor):
         digest = params_sha256(array)[:16]
     elif array.dtype.hasobject:

@@ -36,20 +36,28 @@ def walk_variable(
 ) -> Iterator[tuple[str, Any]]:
     """Yield a value and its members by dotted names.
 
-    A configuration also holds the number of rounds, so only its `mentioned` members count.
+    A configuration also holds the number of rounds, which a resume may change. So only the members
+    that the user's code names (`mentioned`) count, down to `depth` levels.
 
     >>> [*walk_variable("cfg", {"rounds": 9, "loss": {"mu": 1}}, {"loss", "mu"})][1:]
     [('cfg.loss', {'mu': 1}), ('cfg.loss.mu', 1)]
     """
     value = unwrap_config(value)
     yield name, value
+    if not depth:
+        return
     is_unpacked = f"**{name.rpartition('.')[2]}" in mentioned
-    for key, member in _list_members(value, mentioned, is_unpacked).items() if depth else ():
+    for key, member in _list_members(value, mentioned, is_unpacked).items():
         if key not in IGNORED and not str(key).startswith("_"):
             yield from walk_variable(f"{name}.{key}", member, mentioned, depth - 1)
 
 
 def _list_members(value: Any, mentioned: Collection[str], is_unpacked: bool) -> Mapping[Any, Any]:
+    """Return the members of a value that the user's code may read, by name or index.
+
+    `mentioned` holds the names in that code. With `is_unpacked`, the code passes the value as
+    `**value`, so all members count.
+    """
     if isinstance(value, partial):
         return {"func": value.func, **dict(enumerate(value.args)), **value.keywords}
     if isinstance(value, MethodType):

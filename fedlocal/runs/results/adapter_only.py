@@ -18,7 +18,7 @@ _NO_PEFT = "the model must contain exactly one peft model"
 
 
 def request_adapter_only(model: nn.Module) -> None:
-    """Apply `model.adapter_only=true` to a model and its later copies."""
+    """Mark a peft model and its later copies, so that only their adapters are saved."""
     if (peft := _find_peft_model(model)) is None:
         log.warning(_NO_EFFECT, _NO_PEFT)
     else:
@@ -49,7 +49,7 @@ def should_save_adapter_only(
 
 
 def check_whole_model(path: Path) -> None:
-    """Raise ValueError if a path is an adapter, or a run saved an adapter instead of this file."""
+    """Raise ValueError if a path to weights leads to a peft adapter without its base model."""
     places = [path, path / ADAPTER]
     if path.name.startswith("adapter_"):
         places.append(path.parent)

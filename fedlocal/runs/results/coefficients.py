@@ -27,6 +27,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 INTERCEPT = Term("(intercept)")
+# Half width of a 95 % confidence interval, in standard errors.
 NORMAL = NormalDist().inv_cdf(0.975)
 # Limits on inputs and on examples x inputs², at which a Newton step takes about a second.
 WIDEST = 1000
@@ -43,13 +44,18 @@ SEPARATES = "separates the classes: no finite estimate"
 
 
 class Shares(NamedTuple):
-    """Examples of all clients, and the selected input columns after a constant 1 (intercept)."""
+    """The design matrix of the logistic regression, which is read client by client.
+
+    Attributes:
+        clients: The clients with their examples.
+        columns: Indices of the columns in use: 0 is the intercept, and i + 1 is input i.
+    """
 
     clients: Clients
     columns: list[int]
 
     def parts(self) -> Iterator[tuple[IntArray, FloatArray, IntArray]]:
-        """Yield rows, inputs and classes, client by client; a shared example counts once."""
+        """Yield blocks of example indices, inputs and labels; a shared example counts once."""
         clients = self.clients
         seen = np.zeros(len(self.clients.x), dtype=bool)
         for client in range(len(clients)):
@@ -61,7 +67,7 @@ class Shares(NamedTuple):
                 yield rows, x[:, self.columns], clients.y[rows].numpy(force=True)
 
     def sums(self, at: FloatArray) -> Sums:
-        """Return the total of the clients' sums."""
+        """Return the log-likelihood, gradient and information matrix, summed over all clients."""
         total = Sums(0.0, 0 * at, np.zeros((len(at), len(at))))
         for _, x, y in self.parts():
             pairs: Any = zip(total, compute_likelihood_sums(x, y, at), strict=True)
@@ -70,7 +76,9 @@ class Shares(NamedTuple):
 
 
 def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[str, Any]]:
-    """Return a row for the intercept and for each input; none for data beyond the limits.
+    """Fit a logistic regression, and return a row of statistics for the intercept and each input.
+
+    Returns no rows, with a warning, if the fit would take too long.
 
     Coefficients of numeric columns are per unit; categorical levels are compared with the most
     common level.
@@ -89,36 +97,18 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
     terms = [INTERCEPT, *terms]
     # At zero coefficients the information matrix is X'X / 4; row 0 of X'X counts each level.
     products = Shares(clients, [*range(len(terms))]).sums(np.zeros(len(terms))).information
-    commonest = dict[str, int]()
-    for place in sorted(
-        range(len(terms)), key=lambda at: (terms[at].level == MISSING, -products[0, at])
-    ):
-        if terms[place].level is not None:
-            commonest.setdefault(terms[place].column, place)
-    others = [place for place in range(len(terms)) if place not in commonest.values()]
-    shares = Shares(clients, _find_independent_inputs(products, others))
-    fit = _unscale_fit(_fit_model(shares), [terms[place] for place in shares.columns])
-    groups = _count_groups(clients)
+    references = _choose_reference_levels(terms, frequencies=products[0])
+    reported = [index for index in range(len(terms)) if index not in references.values()]
+    design = Shares(clients, _find_independent_inputs(products, reported))
+    fit = _unscale_fit(_fit_model(design), [terms[index] for index in design.columns])
+    num_groups = _count_groups(clients)
     rows = []
-    too_few = 0 < groups < max(FEWEST_GROUPS, 2 * len(shares.columns))
-    for place in others:
-        term = terms[place]
-        numbers = dict.fromkeys(NUMBERS)
-        note = "is constant, or collinear with the columns above"
-        if place in shares.columns:
-            at = shares.columns.index(place)
-            note = SEPARATES * bool(fit.separating[at])
-            numbers = (
-                numbers
-                if note
-                else _compute_wald_statistics(fit.coefficients[at], fit.covariance[at, at])
-            )
-            if too_few and not note:
-                note = f"{groups} groups are too few for a confidence interval"
-                numbers |= dict.fromkeys(("low", "high", "p", "standard_error"))
-        against = terms[commonest[term.column]].level if term.level is not None else None
-        named = {"column": term.column, "level": term.level, "against": against}
-        rows.append(named | numbers | {"filled": term.filled, "note": note})
+    for index in reported:
+        term = terms[index]
+        statistics, note = _summarize_coefficient(fit, design.columns, index, num_groups)
+        reference = terms[references[term.column]].level if term.level is not None else None
+        labels = {"column": term.column, "level": term.level, "against": reference}
+        rows.append(labels | statistics | {"filled": term.filled, "note": note})
     if lost := dict.fromkeys(row["column"] for row in rows if row["note"] == SEPARATES):
         log.warning(
             "%s has no odds ratios for columns that separate the classes perfectly: %s",
@@ -126,6 +116,37 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
             ", ".join(lost),
         )
     return rows
+
+
+def _choose_reference_levels(terms: Sequence[Term], frequencies: FloatArray) -> dict[str, int]:
+    """Return the index in `terms` of each categorical column's most common level.
+
+    The level for missing values is chosen only if a column has no other level.
+    """
+    by_preference = sorted(
+        range(len(terms)), key=lambda index: (terms[index].level == MISSING, -frequencies[index])
+    )
+    references = dict[str, int]()
+    for index in by_preference:
+        if terms[index].level is not None:
+            references.setdefault(terms[index].column, index)
+    return references
+
+
+def _summarize_coefficient(
+    fit: Fit, fitted_columns: list[int], column: int, num_groups: int
+) -> tuple[dict[str, Any], str]:
+    """Return the statistics of one column's coefficient, and a note on those that are None."""
+    if column not in fitted_columns:
+        return dict.fromkeys(NUMBERS), "is constant, or collinear with the columns above"
+    index = fitted_columns.index(column)
+    if fit.separating[index]:
+        return dict.fromkeys(NUMBERS), SEPARATES
+    statistics = _compute_wald_statistics(fit.coefficients[index], fit.covariance[index, index])
+    if 0 < num_groups < max(FEWEST_GROUPS, 2 * len(fitted_columns)):
+        undefined = dict.fromkeys(("low", "high", "p", "standard_error"))
+        return statistics | undefined, f"{num_groups} groups are too few for a confidence interval"
+    return statistics, ""
 
 
 def _find_independent_inputs(products: FloatArray, places: Sequence[int]) -> list[int]:
@@ -140,14 +161,17 @@ def _find_independent_inputs(products: FloatArray, places: Sequence[int]) -> lis
 
 
 def _count_groups(clients: Clients) -> int:
-    """Return the number of groups that are trained on; 0 if no two examples share one."""
+    """Return the number of groups, such as patients, of the training examples.
+
+    Returns 0 if no two examples share a group.
+    """
     ties = clients.ties
     count = 0 if ties is None else len(np.unique(ties.groups[clients.held]))
     return count if count < len(clients.held) else 0
 
 
 def _fit_model(shares: Shares) -> Fit:
-    """Return the fit, with a cluster-robust covariance if the examples have groups."""
+    """Fit the logistic regression, with a cluster-robust covariance if the examples have groups."""
     fit = fit_by_newton(shares.sums, len(shares.columns))
     ties = shares.clients.ties
     if ties is None or not (groups := _count_groups(shares.clients)):
@@ -156,9 +180,8 @@ def _fit_model(shares: Shares) -> Fit:
     size = len(shares.columns)
     scores = np.zeros((ties.count, size))
     for rows, x, y in shares.parts():
-        np.add.at(
-            scores, ties.groups[rows], x * compute_residuals(x @ fit.coefficients, y)[:, None]
-        )
+        residuals = compute_residuals(x @ fit.coefficients, y)
+        np.add.at(scores, ties.groups[rows], x * residuals[:, None])
     # The sandwich estimator of Liang and Zeger, with the usual factor for small samples.
     factor = groups / max(1, groups - 1) * (len(held) - 1) / max(1, len(held) - size)
     return fit._replace(covariance=factor * fit.covariance @ scores.T @ scores @ fit.covariance)
@@ -173,6 +196,7 @@ def _unscale_fit(fit: Fit, terms: Sequence[Term]) -> Fit:
 
 
 def _compute_wald_statistics(coefficient: float, variance: float) -> dict[str, float]:
+    """Return the odds ratio, its 95 % interval, the p-value, the coefficient and its error."""
     error = sqrt(max(variance, 0.0))
     with np.errstate(over="ignore"):
         ratios = np.exp(coefficient + NORMAL * error * np.array([0, -1, 1])).tolist()

@@ -23,19 +23,16 @@ def save_method_models(
 
     `suffix` is added to the names of the model's file and the clients' folder: "" or ".best".
     """
-    (folder / insert_suffix(MODEL, suffix)).unlink(missing_ok=True)
+    model_file = folder / insert_suffix(MODEL, suffix)
+    model_file.unlink(missing_ok=True)
     if model is not None:
-        _save_model(
-            model,
-            folder / insert_suffix(MODEL, suffix),
-            folder / f"{ADAPTER}{suffix}",
-            adapter_only,
-        )
+        _save_model(model, model_file, folder / f"{ADAPTER}{suffix}", adapter_only)
     place = folder / insert_suffix(CLIENT_MODELS, suffix)
     shutil.rmtree(place, ignore_errors=True)
     for client, own in enumerate(client_models):
         place.mkdir(exist_ok=True)
-        _save_model(own, get_client_file(folder, client, suffix), place / str(client), adapter_only)
+        client_file = get_client_file(folder, client, suffix)
+        _save_model(own, client_file, place / str(client), adapter_only)
 
 
 def get_client_file(folder: Path, client: int, suffix: str = "") -> Path:
@@ -60,13 +57,15 @@ def list_trained_names(model: nn.Module) -> list[str]:
 
 
 def _save_model(model: nn.Module, file: Path, adapter_folder: Path, adapter_only: bool) -> None:
+    """Write a model's tensors to `file`, or only its peft adapters to `adapter_folder`."""
     statistics = [name for name, _ in model.named_buffers() if name.endswith("running_mean")]
     trained = list_trained_names(model) + statistics
     if should_save_adapter_only(model, trained, adapter_only):
-        save_pretrained(model, trained, {}, adapter_folder, omits_base=True)
+        save_pretrained(model, trained, changes={}, folder=adapter_folder, omits_base=True)
     else:
         save_tensors({k: v for k, v in model.state_dict().items() if isinstance(v, Tensor)}, file)
 
 
 def _export_model(model: nn.Module, folder: Path) -> None:
-    save_pretrained(model, list_trained_names(model), {}, folder)
+    """Write one model in the format of peft or Transformers."""
+    save_pretrained(model, list_trained_names(model), changes={}, folder=folder)

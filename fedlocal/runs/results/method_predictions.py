@@ -18,9 +18,9 @@ from fedlocal.vectors.global_rng import seed_globals
 
 @torch.no_grad()
 def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Predictions | None:
-    """Return a method's final predictions, as `read_run_predictions` does for a strategy.
+    """Return the final test predictions of a `fedlocal.Method`; see `compute_predictions`.
 
-    A method with its own `evaluate` gets None, because it may derive its classes in another way.
+    A method with a custom `evaluate` gets None, because it may derive its classes in another way.
     """
     source = sim.data.source
     if (
@@ -46,7 +46,9 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
     else:
         return None
     pairs = [
-        pair for each in zip(models, sets, strict=True) for pair in _compute_outputs(sim, *each)
+        pair
+        for model, examples in zip(models, sets, strict=True)
+        for pair in _compute_outputs(sim, model, examples)
     ]
     output, targets = map(torch.cat, zip(*pairs, strict=True))
     evaluated = interpret_outputs(sim.decision, sim.loss, widen_to_float32(output), targets)
@@ -56,6 +58,7 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
 def _compute_outputs(
     sim: MethodSimulation, model: nn.Module, examples: ExampleSet
 ) -> list[tuple[Tensor, Tensor]]:
+    """Return the model's outputs and the targets for each evaluation batch of the examples."""
     batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)
     with seed_globals(sim.seed % (1 << 32)):
         return [sim.data.task.compute_tensors(model, batch) for batch in batches]

@@ -35,14 +35,14 @@ LoadClient = Callable[[int], tuple[nn.Module, dict[Any, Any]]]
 
 @dataclass(frozen=True, eq=False)
 class _FinalClients:
-    """The clients after the last round.
+    """Access to the clients' models and states after the last round of a `fedlocal.Method`.
 
     Attributes:
-        count: Their number.
-        load: None if they are on other machines.
-        kind: See `Result.own_models`.
+        count: Number of clients.
+        load: Returns a client's model and state; None if the clients are on other machines.
+        kind: The kind of per-client models; see `Result.own_models`.
         size: Number of trained parameters of the first client's model.
-        directions: The summary's entry `DECLARED`.
+        directions: Whether higher is better, by custom metric; the summary's entry `DECLARED`.
     """
 
     count: int
@@ -52,6 +52,7 @@ class _FinalClients:
     directions: dict[str, bool] = field(default_factory=dict)
 
     def read(self, client: int) -> tuple[nn.Module, dict[Any, Any]]:
+        """Return a client's model and state dict, which the next call may overwrite."""
         if self.load is None:
             raise ValueError("the clients' models and states never leave their machines")
         return self.load(client)
@@ -109,7 +110,9 @@ class MethodResult(Result):
         models = [self.client_model(client).state_dict() for client in range(count)]
         if len({str({name: one.shape for name, one in model.items()}) for model in models}) > 1:
             raise ValueError("the clients' models differ in shape; use client_model(client)")
-        return {name: torch.stack([model[name] for model in models]) for name in (*models, ())[0]}
+        if not models:
+            return {}
+        return {name: torch.stack([model[name] for model in models]) for name in models[0]}
 
     def adapted_model(self, *arguments: Any, **options: Any) -> nn.Module:
         raise ValueError(
@@ -136,7 +139,11 @@ class MethodResult(Result):
         for result, suffix in ((self, ""), (self.best, ".best")):
             if isinstance(result, MethodResult):
                 save_method_models(
-                    result.model, result.clients.list_models(), folder, suffix, adapter_only
+                    result.model,
+                    result.clients.list_models(),
+                    folder,
+                    suffix=suffix,
+                    adapter_only=adapter_only,
                 )
         save_tables(self.ledger, self.client_scores, folder)
 
@@ -148,9 +155,9 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
     """Return the result of a run that ends with this progress."""
     state: MethodState = progress.state  # type: ignore[assignment]
     server_state = server.load(state.server)
-    model, server_state = _deep_copy_state(
-        (server.model if server.is_used() else None, server_state)
-    )
+    model = server.model if server.is_used() else None
+    # One copy of both, so that references from the state to the model stay intact.
+    model, server_state = _deep_copy_state((model, server_state))
     params = sim.like if model is None else _flatten_parameters(model.eval(), sim.like)
     seconds = {"training": state.training_seconds, "evaluation": state.evaluation_seconds}
     unused: Any = None
@@ -182,12 +189,22 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
 def _collect_clients(
     sim: MethodSimulation, server: ServerRunner, progress: Progress
 ) -> _FinalClients:
-    kind = "" if not sim.keeps_models else "beside" if server.is_global else "parts"
+    """Return an object that loads each client's final model and state on demand."""
+    if not sim.keeps_models:
+        kind = ""
+    elif server.is_global:
+        kind = "beside"
+    else:
+        kind = "parts"
     columns = [name for row in progress.history[-1:] for name in row]
     # The metric's direction does not apply to its count or its standard deviation over clients.
     declared = {c: find_direction(sim, c) for c in columns if not c.endswith(("_n", "_std"))}
     clients = _FinalClients(
-        len(sim.clients), None, kind, sim.trained_size, select_direction_overrides(declared)
+        count=len(sim.clients),
+        load=None,
+        kind=kind,
+        size=sim.trained_size,
+        directions=select_direction_overrides(declared),
     )
     if not isinstance(sim.population, LocalClients):
         return clients
@@ -209,10 +226,12 @@ def _deep_copy_state(value: Any) -> Any:
 
 
 def _load_client(load: Callable[..., Any], stored: Sequence[Any], client: int) -> Any:
+    """Return one client's model and state, restored by `load` from its stored state."""
     return load(client, stored[client])
 
 
 def _rewind_to_best(progress: Progress) -> Progress:
+    """Return the progress as it was after the run's best round."""
     assert progress.best is not None
     state = progress.best.state
     history = progress.history[: state.round_index]
@@ -221,12 +240,13 @@ def _rewind_to_best(progress: Progress) -> Progress:
 
 
 def _flatten_parameters(model: nn.Module, like: Tensor) -> Tensor:
-    """Return the trained parameters as one vector."""
+    """Return the trained parameters as one vector; the empty vector `like` if there are none."""
     trained = [one.detach().reshape(-1) for one in model.parameters() if one.requires_grad]
     return torch.cat([like, *trained])
 
 
 def _list_client_scores(sim: MethodSimulation, state: MethodState) -> tuple[dict[str, Any], ...]:
+    """Return a row of test metrics for each evaluated client; see `Result.client_scores`."""
     if sim.client_test is None or not state.client_scores:
         return ()
     names = sim.clients.names

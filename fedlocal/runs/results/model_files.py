@@ -5,15 +5,11 @@ from pathlib import Path
 
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee
-from fedlocal.runs.results.own_models import (
-    add_tied_names,
-)
+from fedlocal.runs.results.own_models import add_tied_names
 from fedlocal.runs.results.pretrained import CLIENTS, has_adapters, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.runs.results.row_files import save_rows
-from fedlocal.runs.results.save_warnings import (
-    warn_of_lost_buffers,
-)
+from fedlocal.runs.results.save_warnings import warn_of_lost_buffers
 from fedlocal.runs.results.trained_models import TrainedModels
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PERSONAL, insert_suffix
 from fedlocal.utils.run_warnings import get_logger
@@ -57,13 +53,24 @@ def export_pretrained(
 ) -> Path:
     """Write the global model and the clients' adapters; see `Result.save_pretrained`."""
     save_pretrained(
-        models.model, _list_trained_names(models), models.merged, folder, guarantee, omits_base
+        models.model,
+        trained=_list_trained_names(models),
+        changes=models.merged,
+        folder=folder,
+        guarantee=guarantee,
+        omits_base=omits_base,
     )
     if has_adapters(models.model):
         shutil.rmtree(folder / CLIENTS, ignore_errors=True)
         for client, model in enumerate(models.load_each()):
-            place = folder / CLIENTS / str(client)
-            save_pretrained(model, (), models.merged, place, guarantee and UNPROTECTED, omits_base)
+            save_pretrained(
+                model,
+                trained=(),
+                changes=models.merged,
+                folder=folder / CLIENTS / str(client),
+                guarantee=guarantee and UNPROTECTED,
+                omits_base=omits_base,
+            )
     if models.kind in ("parts", "instead"):
         where = f"are in {folder / CLIENTS}" if (folder / CLIENTS).is_dir() else "are not saved"
         log.warning("%s has no client's trained model; the personalized models %s", folder, where)
@@ -71,5 +78,6 @@ def export_pretrained(
 
 
 def _list_trained_names(models: TrainedModels) -> list[str]:
+    """Return the sorted names of the parameters and buffers that local training changes."""
     names = {name for spec in models.layout for name in spec.names}
     return sorted(names - models.layout.shared.held)

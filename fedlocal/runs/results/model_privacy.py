@@ -17,13 +17,13 @@ EPSILON_OF_RUN = "epsilon_of_run"
 
 
 class Guarantee(NamedTuple):
-    """The differential privacy of a model."""
+    """The (epsilon, delta) differential privacy guarantee of a model."""
 
     epsilon: float
     delta: float
 
 
-# Also that of personalized models: the accounting covers only what clients send.
+# No privacy. This also applies to personalized models: accounting covers only what clients send.
 UNPROTECTED = Guarantee(inf, 0.0)
 
 
@@ -36,7 +36,7 @@ def get_guarantee(report: Mapping[str, Any]) -> Guarantee | None:
 
 
 def write_guarantee(draft: Path, guarantee: Guarantee | None) -> None:
-    """Add the guarantee, if there is one, to a safetensors file in a folder of drafts.
+    """Add epsilon and delta, if given, to the metadata of a temporary safetensors file.
 
     The header is written here because safetensors orders its metadata at random.
     """
@@ -44,7 +44,8 @@ def write_guarantee(draft: Path, guarantee: Guarantee | None) -> None:
         return
     marked = draft.with_suffix(".marked")
     with draft.open("rb") as source, marked.open("wb") as file:
-        tensors = json.loads(source.read(int.from_bytes(source.read(8), "little")))
+        header_length = int.from_bytes(source.read(8), "little")
+        tensors = json.loads(source.read(header_length))
         # Transformers refuses metadata without a format.
         metadata = {"format": "pt"} | tensors.pop("__metadata__", {})
         metadata |= zip(KEYS, map(str, guarantee), strict=True)

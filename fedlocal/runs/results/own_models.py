@@ -46,7 +46,7 @@ def strip_simulation(sim: Simulation) -> Simulation:
     sim = derive_single_process(sim)
     if sim.adaptation is not None or isinstance(sim.strategy.companion, LearnsOnReceipt):
         return sim
-    first = Examples(*(t[:1].clone() for t in (sim.objective.x, sim.objective.y)))
+    first = Examples(sim.objective.x[:1].clone(), sim.objective.y[:1].clone())
     alone = sim.alone_on(first, ConstantPeriod(1))
     sets = dict.fromkeys(("train", "test", "validation", "client_test"))
     return replace(alone, origin=DataOrigin(), **sets)
@@ -59,9 +59,9 @@ def own_models(
     states: ClientState,
     received: Tensor,
     parts: LocalParts,
-    when: When,
+    run_length: When,
 ) -> tuple[Tensor, LocalParts]:
-    """Return the clients' personalized models, [S, P], as an evaluation uses them.
+    """Compute the clients' personalized models as an evaluation does, including fine-tuning.
 
     Args:
         companion: The strategy's personalization component.
@@ -70,15 +70,21 @@ def own_models(
         states: Their states, every tensor [S, ...].
         received: Shared parameters that each client would receive, [S, P].
         parts: Other parts of the shared model, every tensor [S, ...].
-        when: Numbers of rounds and of local steps at the end of the run.
+        run_length: Numbers of rounds and of local steps at the end of the run.
+
+    Returns:
+        The parameters of each personalized model, [S, P], and its personal parameters and buffers.
 
     Raises:
         ValueError: The models need fine-tuning on examples that are in another process.
     """
+    completed_rounds, completed_steps = run_length
     if sim is not None:
         steps = np.zeros_like(ids)
         nobody = np.zeros(len(ids), dtype=bool)
-        plan = RoundPlan(*when, invited=ids, members=ids, steps=steps, current=nobody)
+        plan = RoundPlan(
+            completed_rounds, completed_steps, invited=ids, members=ids, steps=steps, current=nobody
+        )
         states = train_companions(sim, plan, states, received, parts)
     elif isinstance(companion, LearnsOnReceipt):
         warn(
@@ -96,13 +102,24 @@ def own_models(
             " pickled or copied result does not keep; extract the models before pickling or"
             " copying"
         )
-    return fine_tuned(sim.adaptation, ids, *found, *when)
+    params, personal_parts = found
+    return fine_tuned(
+        sim.adaptation, ids, params, personal_parts, completed_rounds, completed_steps
+    )
 
 
 def adapt_model(
-    model: nn.Module, sim: Simulation, given: Any, steps: int, lr: float | None, when: When
+    model: nn.Module, sim: Simulation, given: Any, steps: int, lr: float | None, run_length: When
 ) -> nn.Module:
-    """Return a copy of a model after plain local steps on other examples, in eval mode.
+    """Return a copy of a model that is fine-tuned on a new client's examples, in eval mode.
+
+    Args:
+        model: The model to start from.
+        sim: The simulation, which provides the loss, the optimizer and the batch size.
+        given: Inputs and targets of the new client.
+        steps: Number of plain local steps.
+        lr: Learning rate; None continues with that of the run.
+        run_length: Numbers of rounds and of local steps at the end of the run.
 
     Raises:
         ValueError: The examples do not fit the model.
@@ -110,11 +127,10 @@ def adapt_model(
     check_integer("steps", steps, 1)
     objective = replace(sim.objective, in_context=None)
     pixels = sim.clients.pixels
-    x, y = (
-        SetOpener(pixels=pixels).open_sets({NEW: given})[:2]
-        if objective.task
-        else examples(given, NEW, pixels)
-    )
+    if objective.task:
+        x, y = SetOpener(pixels=pixels).open_sets({NEW: given})[:2]
+    else:
+        x, y = examples(given, NEW, pixels)
     if objective.task is None:
         x, y = place_examples(x, y, objective.x, objective.y, NEW)
         check_test(BuiltObjective(objective, sim.start, sim.own), x, y, NEW)
@@ -127,19 +143,21 @@ def adapt_model(
     # Class means are no part of the user's model, and the steps do not read them.
     tensors = dict(objective.evaluated.named_parameters())
     tensors |= dict(model.named_parameters()) | dict(model.named_buffers())
-    rows = [layout.flat(tensors, sim.start)[None] for layout in objective.layout]
-    own = LocalParts(*(row if row.numel() else () for row in rows[1:]))
-    models, own = fine_tuned(tuning, np.zeros(1, dtype=np.int64), rows[0], own, *when)
+    params, *local_rows = [spec.flat(tensors, sim.start)[None] for spec in objective.layout]
+    own = LocalParts(*(row if row.numel() else () for row in local_rows))
+    client_ids = np.zeros(1, dtype=np.int64)
+    completed_rounds, completed_steps = run_length
+    models, own = fine_tuned(tuning, client_ids, params, own, completed_rounds, completed_steps)
     return fill_model(model, objective.layout, models[0], take(own, 0))
 
 
 def fill_model(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Return a `copy_for_filling` with these shared parameters [P], and other parts if given."""
+    """Return a copy of a model, loaded with shared parameters [P] and any given local parts."""
     return fill_model_in_place(copy_for_filling(model, layout), layout, x, parts)
 
 
 def copy_for_filling(model: nn.Module, layout: Layout) -> nn.Module:
-    """Return a copy of a model that shares the frozen parameters outside of the layout."""
+    """Return a copy of a model to load trained tensors into; frozen parameters are not copied."""
     return share_frozen(model, {name for spec in layout for name in spec.names})
 
 
@@ -157,14 +175,17 @@ def fill_model_in_place(
 def zip_parts_with_specs(
     layout: Layout, x: Tree, parts: LocalParts
 ) -> Iterator[tuple[ParamSpec, Tensor]]:
-    """Yield the parts of a user's model that are given, with their layouts."""
+    """Yield (spec, flat values) for the shared parameters, personal parameters and buffers.
+
+    Absent parts are skipped, and so are class means, which are not in the user's model.
+    """
     for spec, values in zip(layout, (x, *parts), strict=True):
         if is_present(values) and spec.names != (CLASS_MEANS,):
             yield spec, values
 
 
 def add_tied_names(named: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
-    """Return values by name, also under the other names that their tensors have in the model.
+    """Return named tensors with an added entry for every alias of a tied weight in the model.
 
     `load_state_dict` copies into a tied tensor once for each name, and the last value stays.
     """

@@ -17,7 +17,7 @@ _SETTINGS = ("weight_decay", "momentum", "nesterov", "dampening", "betas", "eps"
 
 
 class GroupWatch:
-    """Reads the groups of each optimizer in this process at its first step of a round.
+    """Records the parameter groups of each local client optimizer at its first step of a round.
 
     Attributes:
         groups: A description of each group with settings of its own, in the latest round that had
@@ -31,7 +31,7 @@ class GroupWatch:
 
     @contextmanager
     def observe_round(self) -> Iterator[None]:
-        """Observe the steps of one round, unless the default `train` takes them."""
+        """Record the parameter groups used in the enclosed round, if `train` is overridden."""
         if not overrides(self._sim.method, "train"):
             yield
             return
@@ -51,13 +51,14 @@ class GroupWatch:
 
 
 def _describe_groups(optimizer: Optimizer) -> list[str]:
-    """Return the differences of each group from its optimizer's settings; "" for none."""
+    """Describe how each parameter group differs from the optimizer's defaults; "" if equal."""
     if len(optimizer.param_groups) == 1 and not isinstance(optimizer, ClientOptimizer):
         return [""]
     return [" ".join(_list_changes(group, optimizer.defaults)) for group in optimizer.param_groups]
 
 
 def _list_changes(group: Mapping[str, Any], defaults: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a text such as "lr x 0.1" for each default that a parameter group overrides."""
     # The run's schedule keeps `lr_factor`, and torch's schedulers keep `initial_lr`.
     factor = group.get("lr_factor")
     rate = group.get("initial_lr", group.get("lr"))

@@ -31,8 +31,8 @@ Models = tuple[Tensor, LocalParts] | LazyRows
 def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Predictions | None:
     """Return the predictions for the clients' own test examples, or else for the test set.
 
-    Returns None if batches are no pairs with classes, the run is private or has diverged,
-    examples or models are elsewhere, or an ordinary test set has more than two classes.
+    Returns None if batches are not pairs of inputs and class labels, the run is private or has
+    diverged, examples or models are remote, or an ordinary test set has more than two classes.
 
     Args:
         sim: The run.
@@ -64,9 +64,10 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
         return None
     models = {"": used}
     alone = result.separate == "instead" and not sim.hooks.clients_choose
-    for client in range(len(names)) if alone and len(names) <= MOST_CLIENTS else ():
-        one = take(result.evaluated_models(np.array([client])), 0)
-        models[names[client]] = expand(one, len(sets))
+    if alone and len(names) <= MOST_CLIENTS:
+        for client, name in enumerate(names):
+            one = take(result.evaluated_models(np.array([client])), 0)
+            models[name] = expand(one, len(sets))
     return _predict_sets(sim, sets, places, models)
 
 
@@ -80,7 +81,7 @@ def count_classes(decision: Decision, y: Tensor) -> int:
 
 
 def name_clients(clients: Clients) -> list[str]:
-    """Return the names of the clients in the stored predictions."""
+    """Return each client's name, or "client 0", "client 1", ... if the clients have no names."""
     return [*(clients.names or (f"client {k}" for k in range(len(clients))))]
 
 
@@ -88,6 +89,7 @@ def name_clients(clients: Clients) -> list[str]:
 def _predict_sets(
     sim: Simulation, sets: list[Examples], places: Sequence[str], models: dict[str, Models | None]
 ) -> Predictions | None:
+    """Return the predictions of each owner's models on the test sets; see `build_predictions`."""
     targets = torch.cat([examples.y for examples in sets])
     evaluated = {
         owner: evaluated_on(sim.objective, _compute_outputs(sim, sets, some), targets)
@@ -121,7 +123,8 @@ def build_predictions(
         # The loss leaves some targets out.
         return None
     none = np.full_like(classes, NO_CLASS), np.zeros_like(logits)
-    predicted, logit = map(np.stack, zip(*(answers.get(one, none) for one in models), strict=True))
+    per_model = [answers.get(owner, none) for owner in models]
+    predicted, logit = map(np.stack, zip(*per_model, strict=True))
     return Predictions(
         names=np.array(places),
         client=np.repeat(np.arange(len(sizes)), sizes),
@@ -133,7 +136,7 @@ def build_predictions(
 
 
 def _compute_outputs(sim: Simulation, sets: list[Examples], models: Models) -> Tensor:
-    """Return the outputs on all sets; models that are `LazyRows` are made a few at a time."""
+    """Return the concatenated outputs of each test set's model; lazy models are built in blocks."""
     if not isinstance(models, LazyRows):
         return torch.cat(compute_client_outputs(sim, sets, *models))
     blocks = split_row_indices(len(sets), len(sim.start))

@@ -40,12 +40,12 @@ class Predictions(NamedTuple):
     logit: FloatArray
 
     def save(self, path: Path) -> None:
-        """Write the file."""
+        """Write the predictions to a compressed .npz file."""
         np.savez_compressed(path, **self._asdict())
 
 
 def load_predictions(path: Path) -> Predictions:
-    """Read the file.
+    """Read the predictions that `Predictions.save` wrote.
 
     Raises:
         ValueError: The file is damaged.

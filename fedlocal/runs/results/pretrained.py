@@ -53,7 +53,7 @@ def save_pretrained(
     Args:
         model: A peft or Transformers model, or a module that contains one.
         trained: Names of the tensors that the run has changed.
-        changes: See `compute_merged_deltas`.
+        changes: The weight change that was merged into each layer; see `compute_merged_deltas`.
         folder: The output directory, which is created if needed.
         guarantee: Epsilon and delta of a private run's model.
         omits_base: Whether to leave out frozen embeddings that peft would add to the adapters.
@@ -102,7 +102,10 @@ def _find_pretrained_module(model: nn.Module) -> Any:
 
 
 def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
-    """Return a copy in which each adapter's factors are the weight change and an identity."""
+    """Return a copy of a model whose LoRA adapters express the weight changes at full rank.
+
+    One factor of each adapter is the layer's weight change, and the other is an identity matrix.
+    """
     model = share_tensors(model)
     peft = _find_pretrained_module(model)
     names = {module: name for name, module in peft.get_base_model().named_modules()}
@@ -111,18 +114,20 @@ def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]
         (key,) = layer.lora_A
         rank = min(change.shape)
         config = peft.peft_config[key]
-        one = torch.eye(rank).to(change)
-        a, b = (one, change) if change.shape[1] == rank else (change, one)
-        layer.lora_A[key].weight, layer.lora_B[key].weight = (
-            nn.Parameter(factor.contiguous()) for factor in (a, b)
-        )
+        identity = torch.eye(rank).to(change)
+        factor_a, factor_b = (identity, change) if change.shape[1] == rank else (change, identity)
+        layer.lora_A[key].weight = nn.Parameter(factor_a.contiguous())
+        layer.lora_B[key].weight = nn.Parameter(factor_b.contiguous())
+        layer.r[key] = rank
         # Choose alpha so that the adapter's scale is 1.
-        layer.r[key], layer.lora_alpha[key] = rank, rank**0.5 if config.use_rslora else rank
+        layer.lora_alpha[key] = rank**0.5 if config.use_rslora else rank
     for key, config in peft.peft_config.items():
-        layers = {name: one for one, name in names.items() if key in getattr(one, "lora_alpha", ())}
-        _set_ranks_and_alphas(
-            config, {n: (one.r[key], one.lora_alpha[key]) for n, one in layers.items()}
-        )
+        ranks_and_alphas = {
+            name: (module.r[key], module.lora_alpha[key])
+            for module, name in names.items()
+            if key in getattr(module, "lora_alpha", ())
+        }
+        _set_ranks_and_alphas(config, ranks_and_alphas)
     return model
 
 
@@ -131,13 +136,15 @@ def _set_ranks_and_alphas(config: Any, layers: Mapping[str, tuple[int, float]]) 
 
     vLLM ignores the patterns: it needs the largest rank as `r`, and scales all by `lora_alpha / r`.
     """
-    config.r, config.lora_alpha = usual = max(layers.values())
+    usual = max(layers.values())
+    config.r, config.lora_alpha = usual
     others = {f"(?:^{re.escape(name)})": own for name, own in layers.items() if own != usual}
     config.rank_pattern = {pattern: rank for pattern, (rank, _) in others.items()}
     config.alpha_pattern = {pattern: alpha for pattern, (_, alpha) in others.items()}
 
 
 def _collect_adapter_tensors(model: Any) -> dict[str, Tensor]:
+    """Return the tensors that peft saves for all adapters of a model, under unique keys."""
     from peft import get_peft_model_state_dict
 
     each = (get_peft_model_state_dict(model, None, key, False, False) for key in model.peft_config)
@@ -154,6 +161,7 @@ def list_unsaved_tensors(model: nn.Module, trained: Collection[str]) -> list[str
 
 
 def _warn_of_unsaved_tensors(model: nn.Module, trained: Collection[str], folder: Path) -> None:
+    """Warn if the model that was exported to `folder` lacks any of the trained tensors."""
     if lost := list_unsaved_tensors(model, trained):
         log.warning(
             "%s lacks %d tensors that the run has changed (first: %s), and so is not the trained"

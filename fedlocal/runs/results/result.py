@@ -20,10 +20,7 @@ from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.model_files import export_pretrained, save_models
 from fedlocal.runs.results.model_privacy import get_guarantee
-from fedlocal.runs.results.own_models import (
-    adapt_model,
-    fill_model,
-)
+from fedlocal.runs.results.own_models import adapt_model, fill_model
 from fedlocal.runs.results.result_files import find_last_defined
 from fedlocal.runs.results.result_folder import clear_run_folder, save_metrics, save_tables
 from fedlocal.runs.results.save_warnings import (
@@ -182,9 +179,8 @@ class Result:
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
         models = self._check_models()
-        return copy_with_frozen(
-            fill_model(models.model, self.layout, *models.parts_of(int(client)))
-        )
+        model = fill_model(models.model, self.layout, *models.parts_of(int(client)))
+        return copy_with_frozen(model)
 
     def adapted_model(
         self, x: Any, y: Any, steps: int = 10, lr: float | None = None, client: int | None = None
@@ -213,7 +209,8 @@ class Result:
                 " strategies.local_sgd(lr, steps), 1)"
             )
         model = self._check_models().model if client is None else self.client_model(client)
-        return copy_with_frozen(adapt_model(model, self.sim, (x, y), steps, lr, self._models.end))
+        adapted = adapt_model(model, self.sim, (x, y), steps, lr, run_length=self._models.end)
+        return copy_with_frozen(adapted)
 
     def personal_tensors(self) -> dict[str, Tensor]:
         """Return the clients' personal parameters and buffers by name, each [K, ...].
@@ -231,30 +228,31 @@ class Result:
 
     def summary(self) -> dict[str, Any]:
         """Return the last defined value of each metric, and metadata of the run."""
-        return {
-            **{key: find_last_defined(self.history, key) for key in self.history[-1]},
-            **summarize_scoring(vars(self).get("scoring_record"), self.history),
-            **vars(self).get("exchanged", {}),
-            **self.to_target,
-            **vars(self).get("budget", {}),
-            **({} if self.best is None else summarize_best_round(self.best.history[-1])),
-            **{f"{part}_seconds": seconds for part, seconds in self.seconds.items()},
-            "seed": self.seed,
-            "num_parameters": len(self.params),
-            "params_sha256": params_sha256(self.params),
-            "device": str(self.params.device),
-            **({"device_name": name} if (name := get_gpu_name(self.params.device)) else {}),
-            "executor": self.executor,
-            "divergence": self.divergence,
-            **(
-                {DECLARED: declared}
-                if (declared := find_declared_directions(self.sim, self.history))
-                else {}
-            ),
-            **({"privacy": self.privacy} if self.privacy else {}),
-            **({} if self.companion is None else {"companion": type(self.companion).__name__}),
-            **({"own_models": self.own_models} if self.own_models else {}),
-        }
+        summary = {key: find_last_defined(self.history, key) for key in self.history[-1]}
+        summary |= summarize_scoring(vars(self).get("scoring_record"), self.history)
+        summary |= vars(self).get("exchanged", {})
+        summary |= self.to_target
+        summary |= vars(self).get("budget", {})
+        if self.best is not None:
+            summary |= summarize_best_round(self.best.history[-1])
+        summary |= {f"{part}_seconds": seconds for part, seconds in self.seconds.items()}
+        summary["seed"] = self.seed
+        summary["num_parameters"] = len(self.params)
+        summary["params_sha256"] = params_sha256(self.params)
+        summary["device"] = str(self.params.device)
+        if gpu_name := get_gpu_name(self.params.device):
+            summary["device_name"] = gpu_name
+        summary["executor"] = self.executor
+        summary["divergence"] = self.divergence
+        if directions := find_declared_directions(self.sim, self.history):
+            summary[DECLARED] = directions
+        if self.privacy:
+            summary["privacy"] = self.privacy
+        if self.companion is not None:
+            summary["companion"] = type(self.companion).__name__
+        if self.own_models:
+            summary["own_models"] = self.own_models
+        return summary
 
     def save_files(self, folder: Path, adapter_only: bool = False) -> None:
         """Write models, `ledger.npz`, and `clients.csv` of evaluated clients; see `save`."""
@@ -263,9 +261,9 @@ class Result:
                 save_models(
                     result._check_models(),
                     folder,
-                    suffix,
-                    get_guarantee(self.privacy),
-                    adapter_only,
+                    suffix=suffix,
+                    guarantee=get_guarantee(self.privacy),
+                    adapter_only=adapter_only,
                 )
         save_tables(self.ledger, self.client_scores, folder)
         warn_of_earlier_scores(self.history)
@@ -363,7 +361,10 @@ def _get_module(result: Result) -> nn.Module:
 
 
 def averaged_buffers(result: Result) -> Tree:
-    """Return `result.server_state.buffers`, without copying that state's shared rows."""
+    """Return the model buffers that the server averaged, [B]; () if it averages none.
+
+    Unlike `result.server_state.buffers`, this does not expand the state's deduplicated tensors.
+    """
     return vars(result)["server_state"].buffers
 
 

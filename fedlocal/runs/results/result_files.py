@@ -45,13 +45,16 @@ OPTIONAL = (
 
 
 def refuse_cli_run_folder(folder: Path) -> None:
-    """Raise ValueError if a folder holds a run of the command, whose files belong together."""
+    """Raise ValueError if a folder holds a run of the CLI, whose files must stay consistent."""
     if (folder / ORIGIN).exists():
         raise ValueError(f"{folder} holds a run of the command fedlocal; give another folder")
 
 
 def replace_non_finite(values: dict[str, Any]) -> dict[str, Any]:
-    """Replace NaN and infinite values by None; `diverged` marks them. An infinite epsilon stays."""
+    """Return a summary with None for NaN and infinity, and with the added flag `diverged`.
+
+    An infinite epsilon is kept.
+    """
     lost = [
         key
         for key, value in values.items()
@@ -77,6 +80,7 @@ def replace_summary(folder: Path, summary: Mapping[str, Any]) -> None:
 
 
 def _format_summary(summary: Mapping[str, Any]) -> str:
+    """Return a run's summary as indented JSON."""
     # JSON has no literal for infinity, but parsers read 1e999 as infinity.
     return re.sub(r"\bInfinity(?=,?$)", "1e999", json.dumps(summary, indent=2), flags=re.M) + "\n"
 
@@ -132,7 +136,10 @@ def save_tensors(
 
 
 def prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[str, Tensor]:
-    """Return the tensors as safetensors accepts them for this file; see `save_tensors`."""
+    """Return the tensors as safetensors accepts them: without shared memory or complex128.
+
+    `path` only names the file in a warning.
+    """
     kept = dict[str, Tensor]()
     places = set[int]()
     for name, tensor in tensors.items():

@@ -32,7 +32,7 @@ from fedlocal.utils.run_layout import (
 
 
 def clear_run_folder(folder: Path, model: nn.Module) -> None:
-    """Make the folder for a run from Python, without the optional files of an earlier result.
+    """Create the folder for `Result.save`, and delete the optional files of an earlier result.
 
     Raises:
         ValueError: The folder holds a run of the command.

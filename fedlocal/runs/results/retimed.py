@@ -44,7 +44,10 @@ def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
 
 
 def clock_decided(sim: AnySimulation) -> str:
-    """Return why the run depends on its clock; "" where it does not."""
+    """Return why a run's training depended on its simulated clock; "" if it did not.
+
+    Only a run without such a dependence can be timed under another clock with `replay`.
+    """
     if (budget := find_budget(sim.goal)) and budget.column == "sim_seconds":
         return "a budget of simulated seconds limited the number of rounds"
     is_method = isinstance(sim, MethodSimulation)
@@ -61,9 +64,8 @@ def clock_decided(sim: AnySimulation) -> str:
         return "the number of local steps depended on the simulated time"
     if sim.hooks.sampling_reads_seconds:
         return "client selection used the simulated seconds of each client"
-    if any(
-        list_overridden_hooks(each, *RoundHooks._fields[:-1])
-        for each in list_custom_extensions(sim)
-    ):
+    # The last hook, `measure`, cannot affect the training.
+    hooks = RoundHooks._fields[:-1]
+    if any(list_overridden_hooks(extension, *hooks) for extension in list_custom_extensions(sim)):
         return "an extension could read the simulated time"
     return ""

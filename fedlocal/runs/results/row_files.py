@@ -24,7 +24,7 @@ def save_rows(
     path: Path,
     guarantee: Guarantee | None = None,
 ) -> None:
-    """Write tensors [count, ...] as `save_tensors` does, given their consecutive rows in parts."""
+    """Write tensors [count, ...] to a safetensors file, from consecutive blocks of their rows."""
 
     def write(draft: Path) -> None:
         with draft.open("wb") as file:
@@ -32,7 +32,11 @@ def save_rows(
             for part in parts:
                 rows = max(map(len, part.values()), default=0)
                 _write_part(
-                    file, memoryview(save(prepare_for_safetensors(part, path))), done, rows, count
+                    file,
+                    memoryview(save(prepare_for_safetensors(part, path))),
+                    first_row=done,
+                    num_rows=rows,
+                    total_rows=count,
                 )
                 done += rows
         write_guarantee(draft, guarantee)
@@ -40,21 +44,32 @@ def save_rows(
     write_atomically(path, write)
 
 
-def _write_part(file: BinaryIO, data: memoryview, first: int, rows: int, count: int) -> None:
-    """Copy the serialized rows from `first` on into the file of `count` rows, with its header."""
-    body = 8 + int.from_bytes(data[:8], "little")
-    part = json.loads(bytes(data[8:body]))
-    whole = {
-        name: about
-        | {"shape": [count, *about["shape"][1:]]}
-        | {"data_offsets": [offset // rows * count for offset in about["data_offsets"]]}
-        for name, about in part.items()
-    }
-    header = json.dumps(whole, separators=(",", ":"), ensure_ascii=False).encode()
+def _write_part(
+    file: BinaryIO, data: memoryview, first_row: int, num_rows: int, total_rows: int
+) -> None:
+    """Copy one block of rows to its offsets in a safetensors file, and write the file's header.
+
+    Args:
+        file: The file of all rows.
+        data: The block, serialized as a safetensors file.
+        first_row: Index of the block's first row among all rows.
+        num_rows: Number of rows in the block.
+        total_rows: Number of rows in the file.
+    """
+    data_start = 8 + int.from_bytes(data[:8], "little")
+    block_entries = json.loads(bytes(data[8:data_start]))
+    file_entries = {}
+    for name, entry in block_entries.items():
+        shape = [total_rows, *entry["shape"][1:]]
+        offsets = [offset // num_rows * total_rows for offset in entry["data_offsets"]]
+        file_entries[name] = entry | {"shape": shape, "data_offsets": offsets}
+    header = json.dumps(file_entries, separators=(",", ":"), ensure_ascii=False).encode()
     header += b" " * (-len(header) % 8)
     file.seek(0)
     file.write(len(header).to_bytes(8, "little") + header)
-    for name, about in part.items():
-        start, end = about["data_offsets"]
-        file.seek(8 + len(header) + whole[name]["data_offsets"][0] + (end - start) // rows * first)
-        file.write(data[body + start : body + end])
+    for name, entry in block_entries.items():
+        start, end = entry["data_offsets"]
+        tensor_start = 8 + len(header) + file_entries[name]["data_offsets"][0]
+        row_bytes = (end - start) // num_rows
+        file.seek(tensor_start + row_bytes * first_row)
+        file.write(data[data_start + start : data_start + end])

@@ -39,7 +39,9 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
         progress: Its progress.
         evaluate: Whether to compute the clients' test scores if the last round did not.
     """
-    state, history, _, best, executor = progress
+    state = progress.state
+    history = progress.history
+    best = progress.best
     models = defer_client_models(sim, state)
     params = consensus(sim, state)
     result = Result(
@@ -51,7 +53,7 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
         clients=state.clients,
         ledger=_build_ledger(sim, progress),
         layout=sim.objective.layout,
-        executor=executor,
+        executor=progress.executor,
         seed=sim.seed,
         to_target=sim.goal.summary(history),
         is_finished=is_finished(sim, progress),
@@ -93,7 +95,10 @@ def copy_initial_model(sim: Simulation) -> nn.Module:
 
 
 def build_consensus_model(sim: Simulation, state: RunState) -> nn.Module:
-    """Return the evaluated model as a module in eval mode; see `copy_initial_model`."""
+    """Return the global model, or the mean of the clients' models, as a module in eval mode.
+
+    The module shares the run's frozen parameters.
+    """
     model = copy_initial_model(sim)
     with training_mode(model):
         if sim.hooks.exchanges is None:
@@ -104,14 +109,14 @@ def build_consensus_model(sim: Simulation, state: RunState) -> nn.Module:
 
 
 def _classify_separate_models(sim: Simulation, state: RunState) -> Separate:
-    """Return the kind of the clients' separate models; see `Result.separate`."""
+    """Return whether clients have separate models "beside" or "instead" of a global one, or ""."""
     if not can_client_models_differ(sim, state):
         return ""
     return "instead" if sim.hooks.suits_clients else "beside"
 
 
 def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) -> Result:
-    """Return the result after an earlier round."""
+    """Return the result as of the earlier round that ended in `state`, such as the best round."""
     done = state.round_index
     before = progress._replace(
         state=state, history=progress.history[:done], records=progress.records[:done], best=None
@@ -126,6 +131,10 @@ def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) 
 def _list_client_scores(
     sim: Simulation, state: RunState, models: Tensor | LazyRows, evaluate: bool
 ) -> tuple[dict[str, Any], ...]:
+    """Return a row of test metrics for each evaluated client; see `Result.client_scores`.
+
+    With `evaluate`, the metrics are computed if the state has none.
+    """
     scores = state.client_scores
     if sim.client_test is None or (scores is None and not evaluate):
         return ()
@@ -135,17 +144,17 @@ def _list_client_scores(
     sites = get_client_sites(sim)
     chosen = sim.hooks.clients_choose
     metrics = list_score_names(scores.values())
-    return tuple(
-        {
-            "client": client,
-            **({} if names is None else {"name": names[client]}),
-            **({} if sites is None else {"site": sites[client]}),
-            "train_examples": len(sim.clients.examples(client)),
-            "test_examples": len(sim.client_test.rows[client]),
-            **(
-                {"cluster": find_model_index(state.server.anchor, models[client])} if chosen else {}
-            ),
-            **{name.replace(GLOBAL, "global_"): one.values.get(name) for name in metrics},
-        }
-        for client, one in sorted(scores.items())
-    )
+    rows = list[dict[str, Any]]()
+    for client, score in sorted(scores.items()):
+        row: dict[str, Any] = {"client": client}
+        if names is not None:
+            row["name"] = names[client]
+        if sites is not None:
+            row["site"] = sites[client]
+        row["train_examples"] = len(sim.clients.examples(client))
+        row["test_examples"] = len(sim.client_test.rows[client])
+        if chosen:
+            row["cluster"] = find_model_index(state.server.anchor, models[client])
+        row |= {name.replace(GLOBAL, "global_"): score.values.get(name) for name in metrics}
+        rows.append(row)
+    return tuple(rows)

@@ -1,4 +1,4 @@
-"""Give users models with their own frozen parameters, only when they ask for a model.
+"""Copy a result's frozen parameters lazily, when the user asks for a model.
 
 A run may share its frozen parameters with the model that it was given. Users change a trained model
 in place, for example by merging its adapters, and that must reach no other model.
@@ -43,7 +43,7 @@ class SharedModel:
 
 
 def unshare_model(model: nn.Module | SharedModel) -> nn.Module:
-    """Return the value of `Result.model`."""
+    """Return a result's model as a plain module, with copies of any shared frozen parameters."""
     if not isinstance(model, SharedModel):
         return model
     model.check()

@@ -29,7 +29,7 @@ class SiteModel:
         clients: Ids of the clients that use this model.
         round: Number of rounds that it was trained for.
         is_finished: False if the run was stopped.
-        is_personalized: Whether it is the client's own model, and not the global model.
+        is_personalized: Whether it is the client's personalized model, and not the global model.
         config: The settings that `fedlocal.predict` needs.
     """
 
@@ -57,14 +57,21 @@ def write_site_model(
         folder: The folder, which is created if needed.
         model: The model.
         trained: Names of its trained tensors.
-        merged: See `Result.merged`.
+        merged: The weight change that was merged into each layer; see `Result.merged`.
         inputs: The files that describe the preprocessing, by name.
         about: Description of the model.
         guarantee: Epsilon and delta of a private run's model.
     """
     folder.mkdir(parents=True, exist_ok=True)
     if should_save_adapter_only(model, trained):
-        save_pretrained(model, trained, merged, folder / ADAPTER, guarantee, omits_base=True)
+        save_pretrained(
+            model,
+            trained,
+            changes=merged,
+            folder=folder / ADAPTER,
+            guarantee=guarantee,
+            omits_base=True,
+        )
     else:
         # `get_extra_state` adds other values.
         tensors = {k: one for k, one in model.state_dict().items() if isinstance(one, Tensor)}

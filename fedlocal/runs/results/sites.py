@@ -17,7 +17,7 @@ from fedlocal.vectors.lazy_rows import LazyRows
 
 
 class OnSites(ABC):
-    """A population whose clients are at several sites."""
+    """Interface of a client population that runs at the remote sites of a deployment."""
 
     @abstractmethod
     def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
@@ -29,11 +29,11 @@ class OnSites(ABC):
 
 
 class _RowsOnSites(LazyRows):
-    """The clients' models, all of which are fetched when the first one is read."""
+    """The parameters of remote clients, [K, P]; all are fetched when the first row is read."""
 
 
 def defer_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
-    """Return `lazy_client_models`; models at sites are fetched only if one of them is read."""
+    """Return each client's parameters, [K, P]; remote ones are fetched only when they are read."""
     if not (isinstance(sim.population, OnSites) and has_per_client_models(sim)):
         return lazy_client_models(sim, state)
     fetch = cache(partial(lazy_client_models, sim, state))

@@ -38,7 +38,10 @@ def summarize_best_round(row: Row) -> dict[str, Any]:
 
 
 def summarize_scoring(scoring: dict[str, Any] | None, history: list[Row]) -> dict[str, Any]:
-    """Return the entry `scoring`; if a resume changed it, also the scores since that change."""
+    """Return a summary's entry `scoring`, and the last metrics computed under that scoring.
+
+    `scoring` is `ScoringRecord.to_dict()`. If a resume changed it, earlier rounds are ignored.
+    """
     if scoring is None:
         return {}
     rows = history[scoring["first_round"] - 1 :] or history

@@ -25,6 +25,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.trees import Tree, expand, is_absent, is_present, take
 
+# Whether clients have separate models "beside" a global model, "instead" of one, or not at all.
 Separate = Literal["", "beside", "instead"]
 
 
@@ -59,12 +60,12 @@ class TrainedModels:
 
     @property
     def has_personal(self) -> bool:
-        """See `Result.has_personal`."""
+        """True if each client has a personalized model, with parts that stay on the client."""
         return self.companion is not None or self.keeps_parts
 
     @property
     def kind(self) -> Literal["", "parts", "beside", "instead"]:
-        """See `Result.own_models`."""
+        """The kind of per-client models, or "" for none; see `Result.own_models`."""
         if self.keeps_parts:
             return "parts"
         return self.separate or ("" if self.companion is None else "beside")
@@ -77,12 +78,14 @@ class TrainedModels:
     @property
     def end(self) -> tuple[int, int]:
         """Numbers of rounds and of local steps at the end of the run."""
-        return len(self.history), self.history[-1]["local_steps"] if self.history else 0
+        local_steps = self.history[-1]["local_steps"] if self.history else 0
+        return len(self.history), local_steps
 
     def parts_of(self, client: int) -> tuple[Tensor, LocalParts]:
-        """Return the shared parameters [P] and the other parts of one client's model."""
+        """Return one client's shared parameters [P], and its personal parameters and buffers."""
         models, kept = self._gather_unshared(np.array([client]))
-        return self.rows[client] if is_absent(models) else models[0], take(kept, 0)
+        params = self.rows[client] if is_absent(models) else models[0]
+        return params, take(kept, 0)
 
     def personal_tensors(self, clients: IntArray) -> dict[str, Tensor]:
         """Return these clients' personal parameters and buffers by name, each [S, ...]."""
@@ -99,10 +102,11 @@ class TrainedModels:
             return expand(self.params, len(clients)), LocalParts((), averaged)
         models, kept = self._gather_unshared(clients)
         parts = kept._replace(buffers=averaged) if is_absent(kept.buffers) else kept
-        return self.rows[clients] if is_absent(models) else models, parts
+        params = self.rows[clients] if is_absent(models) else models
+        return params, parts
 
     def load_each(self) -> Iterator[nn.Module]:
-        """Yield one module loaded with each client's model in turn, if they `are_local`."""
+        """Yield one reused module with each client's personalized model; nothing if not local."""
         if not self.are_local:
             return
         model = copy_for_filling(self.model, self.layout)
@@ -113,7 +117,7 @@ class TrainedModels:
         """Return the personal tensors of these clients' models, every tensor [S, ...].
 
         The first item is the parameters of complete personalized models, [S, P]; () where there are
-        none.
+        none. The second item is the personal parameters and buffers.
         """
         received = self.rows[torch.from_numpy(clients).to(self.params.device)]
         separate = received if self.separate else ()
@@ -125,4 +129,12 @@ class TrainedModels:
         if self.companion is None:
             return separate, states.own.parts
         own = local_parts(states.own, self.averaged_buffers, len(clients))
-        return own_models(self.companion, self.sim, clients, states, received, own, self.end)
+        return own_models(
+            self.companion,
+            self.sim,
+            ids=clients,
+            states=states,
+            received=received,
+            parts=own,
+            run_length=self.end,
+        )

@@ -17,18 +17,21 @@ from fedlocal.slots.inner.around import OptimizerWrapper
 
 
 def attach_protocol(result: Result, sim: AnySimulation) -> Result:
-    """Attach the protocol that `Result.save` writes, since `Result` has no field for it."""
+    """Store a run's `describe_protocol` on its result for `Result.save`, and return the result.
+
+    `Result` has no field for it.
+    """
     vars(result)["training_protocol"] = describe_protocol(sim)
     return result
 
 
 def get_protocol(result: Result) -> dict[str, Any]:
-    """Return the protocol that `attach_protocol` has given a result."""
+    """Return the optimizer, clipping and weighting settings that are attached to a result."""
     return vars(result)["training_protocol"]
 
 
 def describe_protocol(sim: AnySimulation) -> dict[str, Any]:
-    """Return the known parts of a run's protocol."""
+    """Return a run's client optimizer, gradient clipping and aggregation weights, where known."""
     if isinstance(sim, MethodSimulation):
         return _describe_method(sim)
     protocol = _describe_optimizer(sim.strategy.inner)
@@ -36,15 +39,15 @@ def describe_protocol(sim: AnySimulation) -> dict[str, Any]:
         if is_builtin(type(part)) and (decay := decay_of(part)):
             protocol["weight_decay"] = protocol.get("weight_decay", 0) + decay
     clipping = {"clip_norm": float(sim.objective.clip_norm or 0)}
-    return (
-        protocol
-        | clipping
-        | _describe_weights(sim.strategy.mixing, Hooks(sim.strategy).reads_losses)
-    )
+    weights = _describe_weights(sim.strategy.mixing, Hooks(sim.strategy).reads_losses)
+    return protocol | clipping | weights
 
 
 def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
-    """Return the settings that a default hook applies, and those that any hook had to use."""
+    """Return the optimizer, clipping and weighting settings that a `Method` is known to use.
+
+    These are the settings that a default hook applies, and those that a custom hook had to use.
+    """
     given = sim.protocol
     steps = _describe_optimizer(given.inner) | {"clip_norm": float(given.clip_norm or 0)}
     if overrides(sim.method, "train"):
@@ -76,6 +79,7 @@ def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:
 
 
 def _describe_weights(mixing: Mixing, reads_losses: bool) -> dict[str, str]:
+    """Return {"weights": name} for how the aggregation weighs the clients; {} if unknown."""
     if not is_builtin(type(mixing)):
         return {}
     if (weights := getattr(mixing, "weights", "")) in ("examples", "batch_size"):

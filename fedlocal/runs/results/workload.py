@@ -1,4 +1,4 @@
-"""Describe a run for fitted clocks, from its configuration alone."""
+"""Describe a run's computation and traffic, from which a fitted clock predicts its duration."""
 
 from collections.abc import Iterator
 from hashlib import sha256
@@ -21,12 +21,15 @@ from fedlocal.slots.compress import Contractive, ErrorFeedback, Identity, PerLay
 from fedlocal.slots.correction import Chain, NoCorrection
 from fedlocal.vectors.trees import Tree, leaves
 
-# Compressors that take little time beside those that they wrap.
+# Compressors that take little time compared with those that they wrap.
 _CHEAP = (Contractive, ErrorFeedback, Identity, PerLayer)
 
 
 def summarize_workload(sim: AnySimulation) -> dict[str, Any]:
-    """Return the entry of a run's summary: its workload, or why a fitted clock cannot time it."""
+    """Return the summary's entry on a run's computation and traffic per round (`Workload`).
+
+    If a clock that is fitted to measured runs cannot time this run, the entry holds the reason.
+    """
     if not isinstance(sim, Simulation):
         obstacle = "a fedlocal.Method"
     elif not has_cohorts(sim):
@@ -45,6 +48,7 @@ def summarize_workload(sim: AnySimulation) -> dict[str, Any]:
 
 
 def _describe_workload(sim: Simulation) -> Workload:
+    """Return the model, step and message sizes that determine how long a run's rounds take."""
     strategy = sim.strategy
     formats = sim.messages
     exchange = choose_exchange(sim)
@@ -84,6 +88,7 @@ def _count_bytes(tree: Tree) -> int:
 
 
 def _describe_model(sim: Simulation) -> str:
+    """Return a text with the trained parameters' count and dtype, and a digest of all shapes."""
     trained = len(sim.start) + sim.objective.layout.personal.size
     dtype = str(sim.start.dtype).removeprefix("torch.")
     shapes = sorted(tuple(parameter.shape) for parameter in sim.objective.model.parameters())
@@ -92,6 +97,7 @@ def _describe_model(sim: Simulation) -> str:
 
 
 def _list_step_parts(sim: Simulation) -> Iterator[str]:
+    """Yield the class names of the components in a local step, and "privacy" for DP-SGD."""
     strategy = sim.strategy
     yield type(strategy.inner).__name__
     for part in (*Chain(strategy.correction).parts, strategy.companion):
@@ -102,7 +108,7 @@ def _list_step_parts(sim: Simulation) -> Iterator[str]:
 
 
 def _list_compressors(compressor: Compressor) -> Iterator[str]:
-    """Yield the class names that make up the kind of a compressor, whatever its settings are."""
+    """Yield the class names of a compressor and those that it wraps, except the cheap ones."""
     if type(compressor) not in _CHEAP:
         yield type(compressor).__name__
     for name in getattr(compressor, "__dataclass_fields__", ()):
