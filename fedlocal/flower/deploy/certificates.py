@@ -93,7 +93,7 @@ def ssh_as_pem(public: bytes) -> bytes:
 
 
 def public_key_of(private: bytes) -> bytes:
-    """Return the public key, as in `node_key_pair`, of a node's private key.
+    """Return the OpenSSH public key that belongs to a node's private key.
 
     Raises:
         ValueError: Not an OpenSSH private key on a NIST curve, or one with a pass phrase.
@@ -152,6 +152,7 @@ def hosts_of(certificate: x509.Certificate) -> list[str]:
 
 
 def _parse_host_name(host: str) -> x509.GeneralName:
+    """Return a host as an X.509 IP address or DNS name; raise ValueError if it is neither."""
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
@@ -167,12 +168,14 @@ def _parse_host_name(host: str) -> x509.GeneralName:
 
 
 def _name(common: str) -> x509.Name:
+    """Return the X.509 name that consists of one common name."""
     return x509.Name([x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, common)])
 
 
 def _prepare_certificate(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: int
 ) -> x509.CertificateBuilder:
+    """Return an unsigned certificate for the public half of `key`, valid for `days` days."""
     now = datetime.now(UTC)
     return (
         x509.CertificateBuilder()
@@ -188,6 +191,7 @@ def _prepare_certificate(
 
 
 def _build_key_usage(**allowed: bool) -> x509.KeyUsage:
+    """Return the X.509 key usage extension that permits only the given uses."""
     uses = (
         "digital_signature content_commitment key_encipherment data_encipherment key_agreement"
         " key_cert_sign crl_sign encipher_only decipher_only"

@@ -28,11 +28,9 @@ def secret(path: Path) -> str:
 
 
 def authority(path: Path) -> str:
-    """Check that the authority's certificate is valid now."""
-    return (
-        "valid until"
-        f" {_check_validity(folders.load_certificate(path), path, 'create a new deployment')}"
-    )
+    """Check that the CA certificate is currently valid."""
+    expiry = _check_validity(folders.load_certificate(path), path, "create a new deployment")
+    return f"valid until {expiry}"
 
 
 def server(folder: Path) -> str:
@@ -85,7 +83,7 @@ def node_key(folder: Path) -> str:
 
 
 def partition(config: Mapping[str, Value]) -> str:
-    """Check that the node's partition is one of the configured ones."""
+    """Check that the node's `partition-id` is from 0 to `num-partitions` - 1."""
     index = config.get("partition-id")
     number = config.get("num-partitions")
     if not isinstance(index, int) or not isinstance(number, int) or not 0 <= index < number:
@@ -96,14 +94,14 @@ def partition(config: Mapping[str, Value]) -> str:
 
 
 def keys(config: Mapping[str, Value]) -> str:
-    """Check that no key of the configuration is misspelt; apps may have keys of their own."""
+    """Check that no key of the node config is misspelled; apps may have custom keys."""
     others = sorted(config.keys() - KEYS)
     for key in others:
         if near := did_you_mean(key, KEYS):
             raise ValueError(f"unknown key node-config.{key}{near}; see node.toml")
-    return (
-        f"left to your own apps: {', '.join(others)}" if others else "no unknown key in node.toml"
-    )
+    if others:
+        return f"left to your own apps: {', '.join(others)}"
+    return "no unknown key in node.toml"
 
 
 def unique_partitions(nodes: Sequence[NodeSettings]) -> str:
@@ -131,7 +129,10 @@ def check_covered(folder: Path, node: NodeSettings) -> str:
 
 
 def data(config: Mapping[str, Value], is_pinned: bool = False) -> str:
-    """Check that the machine's own data can be read."""
+    """Check that the site's local data can be read, and return a summary of them.
+
+    `is_pinned` says whether the site fixes its preprocessing with the rule `allow.preparation`.
+    """
     if "data" not in config:
         return (
             "no local data in node.toml; dataset=on_nodes needs `data` there, or supernode --data"

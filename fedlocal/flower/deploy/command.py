@@ -69,6 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _init(options: argparse.Namespace) -> int:
+    """Run `fedlocal-deploy init`: create the machines' folders, and print the next steps."""
     folder: Path = options.folder
     names = options.names or []
     count = len(names) or options.nodes
@@ -99,6 +100,7 @@ def _print_constraints(_options: argparse.Namespace) -> int:
 
 
 def _renew(options: argparse.Namespace) -> int:
+    """Run `fedlocal-deploy renew`: replace the SuperLink's certificate and key."""
     superlink = folders.renew(options.folder, options.host, options.days)
     print(
         f"{visible(str(superlink))}/server.crt and server.key are new; copy both to the"
@@ -108,6 +110,7 @@ def _renew(options: argparse.Namespace) -> int:
 
 
 def _hash(options: argparse.Namespace) -> int:
+    """Run `fedlocal-deploy hash`: print the hash by which a site allows an app."""
     from fedlocal.flower.deploy.allow.app_hash import app_hash
 
     app: Path | None = options.app
@@ -121,6 +124,7 @@ def _hash(options: argparse.Namespace) -> int:
 
 
 def _superlink(options: argparse.Namespace) -> int:
+    """Run the SuperLink and its run manager; restart both after a crash during an active run."""
     folder: Path = options.folder
     port = options.port or load_port(folder)
     listen = options.listen or ("127.0.0.1" if folders.is_local(folder) else "0.0.0.0")
@@ -156,6 +160,7 @@ def _superlink(options: argparse.Namespace) -> int:
 
 
 def _supernode(options: argparse.Namespace) -> int:
+    """Run a SuperNode with the settings of node.toml and the flags; return the exit code."""
     folder: Path = options.folder
     if options.stock:
         print("--stock has no effect: every SuperNode is Flower's own", file=sys.stderr)
@@ -185,11 +190,13 @@ def _operate(options: argparse.Namespace) -> int:
         return run_commands.status(options.superlink, options.json)
     if options.command == "stop":
         return run_commands.stop(options.superlink, options.folder)
-    given = options.folder, options.overrides, options.app, options.detach
-    return run_commands.run(options.superlink, *given)
+    return run_commands.run(
+        options.superlink, options.folder, options.overrides, options.app, options.detach
+    )
 
 
 def _doctor(options: argparse.Namespace) -> int:
+    """Print the diagnostic checks of a folder; return 1 if any has failed, otherwise 0."""
     checks = examine(options.folder, insecure=options.insecure)
     for check in checks:
         print(visible(str(check)))

@@ -20,6 +20,7 @@ def retry_during_outages() -> None:
 
 
 def _create_invoker() -> RetryInvoker:
+    """Return Flower's retry policy, extended to outages behind a port forwarder or a proxy."""
     invoker = make_simple_http_retry_invoker()
     flower_gives_up = invoker.should_giveup
     recoverable = invoker.recoverable_exceptions

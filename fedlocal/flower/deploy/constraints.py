@@ -41,6 +41,7 @@ def check_versions(file: Path, is_coordinator: bool) -> str:
 
 
 def _describe_remedy(file: Path, is_coordinator: bool) -> str:
+    """Return advice for a machine whose versions differ from the constraints file."""
     path = shlex.quote(str(file.absolute()))
     install = f"`uv pip install -c {path} .`"
     if is_coordinator:
@@ -55,6 +56,7 @@ def _describe_remedy(file: Path, is_coordinator: bool) -> str:
 
 
 def _read_pins(file: Path) -> dict[str, str]:
+    """Return the pinned version of each package in a constraints file."""
     lines = [line.partition("#")[0].strip() for line in read_text(file).splitlines()]
     pins = [_PIN.fullmatch(line) for line in lines if line]
     if not pins or not all(pins):
@@ -66,6 +68,7 @@ def _read_pins(file: Path) -> dict[str, str]:
 
 
 def _list_dependencies(with_extras: bool = True) -> set[str]:
+    """Return the package names of fedlocal's direct dependencies."""
     try:
         lines = requires("fedlocal") or []
     except PackageNotFoundError:

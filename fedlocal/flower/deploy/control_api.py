@@ -22,8 +22,11 @@ from fedlocal.utils.reading import read_toml
 class FlowerRun(NamedTuple):
     """A run as Flower lists it.
 
-    folder: The `folder` of its run configuration. end: "" until it has ended; then "completed",
-    "failed" or "stopped". details: Flower's text on its end.
+    Attributes:
+        run_id: Flower's id of the run.
+        folder: The `folder` of its run configuration.
+        end: "completed", "failed" or "stopped"; "" until the run has ended.
+        details: Flower's explanation of that outcome.
     """
 
     run_id: int
@@ -46,7 +49,7 @@ class ControlApi:
         return [node.public_key for node in nodes if node.status == "online"]
 
     def update_nodes(self, admitted: Collection[bytes], revoked: Collection[bytes]) -> None:
-        """Register and unregister public keys in PEM format, unless that is already done."""
+        """Register the admitted and unregister the revoked PEM public keys, where necessary."""
         with self._client() as client:
             nodes = client.ListNodes(control_pb2.ListNodesRequest()).nodes_info
             for key in {*admitted} - {node.public_key for node in nodes}:
@@ -94,6 +97,7 @@ class ControlApi:
 
     @contextmanager
     def _client(self) -> Iterator[ControlHttpClient]:
+        """Yield an HTTP client of the SuperLink, converting HTTP errors to ConnectionError."""
         file = home_of(self._superlink) / "config.toml"
         connection = read_toml(file).get("superlink", {}).get(CONNECTION) if file.exists() else None
         if connection is None:

@@ -24,7 +24,9 @@ _MOST_COLUMNS = 100
 
 
 def try_data(data: str, classes: str | None, columns: str | None, is_pinned: bool) -> str:
-    """Return a line about the data; raise ValueError or OSError if they cannot be used.
+    """Load a site's data and summarize them; raise ValueError or OSError if they are unusable.
+
+    `data`, `classes` and `columns` are the paths of those names in node.toml.
 
     `is_pinned` says whether the site has the rule `allow.preparation`.
     """
@@ -43,6 +45,7 @@ def try_data(data: str, classes: str | None, columns: str | None, is_pinned: boo
 
 
 def _try_function(data: str) -> str:
+    """Call a site's data loading function, given as FILE.py:NAME, and summarize its dataset."""
     try:
         held = load_from_function(data, stream=True, has_loss=True)
     except Exception as error:
@@ -56,13 +59,17 @@ def _try_function(data: str) -> str:
 
 
 def _describe_structured(held: Dataset) -> str:
+    """Return a one-line summary of a dataset that needs `dataset.structured=true`."""
     x = held.x_train
     shape = "" if isinstance(x, CollatedInputs) else f" {list(x.shape[1:])}"
-    sizes = f"{len(x)} examples{shape}, {0 if held.y_test is None else len(held.y_test)}"
-    return f"{sizes} test examples; a run needs dataset.structured=true; {summarize_inputs(x)}"
+    num_train = len(x)
+    num_test = 0 if held.y_test is None else len(held.y_test)
+    sizes = f"{num_train} examples{shape}, {num_test} test examples"
+    return f"{sizes}; a run needs dataset.structured=true; {summarize_inputs(x)}"
 
 
 def _describe_data(held: Dataset, form: str = "") -> str:
+    """Return a one-line summary of a dataset; `form`, if given, replaces the input shape."""
     y = held.y_train
     preparation = held.preparation
     kind = f"regression targets {list(y.shape)}"

@@ -75,7 +75,8 @@ def write_table(folder: Path, site: str) -> str:
         smoker = random.choice(["yes", "no"])
         risk = (age - 60) / 10 + (pressure - 130) / 15 + (smoker == "yes") + random.gauss(0, 0.5)
         lines.append(f"{age:.0f},{pressure:.0f},{smoker},{'ill' if risk > 0 else 'healthy'}\n")
-    (file := folder / f"{site}.csv").write_text("".join(lines), encoding="utf-8")
+    file = folder / f"{site}.csv"
+    file.write_text("".join(lines), encoding="utf-8")
     return file.name
 
 
@@ -83,6 +84,7 @@ class Shell:
     """Prints shell commands and runs them in a folder; `open_shell` creates it."""
 
     def __init__(self, folder: Path, cleanup: ExitStack, signals: list[int]) -> None:
+        """Create a shell; `cleanup` stops its services, and `signals` lists received signals."""
         self.folder = folder
         self._cleanup = cleanup
         self._signals = signals
@@ -109,7 +111,7 @@ class Shell:
         self._cleanup.callback(_stop_service, running)
 
     def wait_until(self, is_done: Callable[[], bool]) -> None:
-        """Wait; exit after a signal, and raise ChildProcessError if a service has ended."""
+        """Poll `is_done`; exit after a signal, and raise ChildProcessError if a service ends."""
         while not self._signals:
             for log, running in self._services.items():
                 if running.process.poll() is not None:
@@ -141,6 +143,7 @@ def open_shell(folder: Path) -> Iterator[Shell]:
 
 
 def _describe_tables(shell: Shell, tables: Mapping[str, str], target: str | None) -> None:
+    """Describe each site's table, and merge the descriptions into columns.json."""
     flag = f" --target {quote(target)}" if target else ""
     for site, table in tables.items():
         shell.run_command(f"fedlocal-deploy describe {table}{flag} > {site}.json")
@@ -149,6 +152,7 @@ def _describe_tables(shell: Shell, tables: Mapping[str, str], target: str | None
 
 
 def _create_sites(shell: Shell) -> None:
+    """Create the demo's deployment, and each site's folder with its key, roster and rules."""
     shell.run_command(f"fedlocal-deploy init deployment --host 127.0.0.1 --port {free_port()}")
     for site in SITES:
         shell.run_command(f"fedlocal-deploy request {site}")
@@ -161,6 +165,7 @@ def _create_sites(shell: Shell) -> None:
 
 
 def _train_and_predict(shell: Shell, tables: Mapping[str, str]) -> None:
+    """Start the SuperLink and the nodes, train a model, and predict with one site's copy."""
     shell.start_service(f"fedlocal-deploy superlink {_SUPERLINK}", "superlink.log")
     shell.wait_until(lambda: is_in_use(shell.folder / _SUPERLINK / SUBMITTED))
     for site, table in tables.items():

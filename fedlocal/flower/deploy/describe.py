@@ -21,7 +21,7 @@ OF_ONE = ("target", "keep", "task", "least", "group", "missing", "units")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of the command."""
+    """Add the arguments of `fedlocal-deploy describe` to its parser."""
     add = parser.add_argument
     add(
         "files",
@@ -89,7 +89,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def describe(options: argparse.Namespace) -> int:
-    """Print the description as JSON, and a summary of its contents for the user."""
+    """Describe a table or merge descriptions; print JSON to stdout and a summary to stderr."""
     ours = logging.getLogger("fedlocal")
     handler = _Lines()
     ours.addHandler(handler)
@@ -106,6 +106,7 @@ def describe(options: argparse.Namespace) -> int:
 
 
 def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
+    """Return (the table description as JSON text, lines that summarize it for the user)."""
     # Only this command needs torch.
     from fedlocal.data.tables.machines import comparison, description, joining
 
@@ -127,23 +128,23 @@ def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
 
 
 def _check_no_budget(table: Path, node: Path | None) -> None:
-    """Raise ValueError if the table may belong to a node with a budget."""
+    """Raise ValueError if the table may belong to a node with a privacy budget."""
     if node is not None:
         require_file(node / NODE_SETTINGS)
     around = [one for one in table.absolute().parents if exists(one / NODE_SETTINGS)]
     near = [Path(), *Path().glob("*/"), *table.parent.glob("*/")]
-    for folder in [node, *around] if node else around or near:
+    candidates = [node, *around] if node else (around or near)
+    hint = "" if node or around else ", or give --node if the table belongs to another node"
+    for folder in candidates:
         if _has_budget(folder / NODE_SETTINGS):
             raise ValueError(
                 f"{folder / NODE_SETTINGS} has a privacy budget, which the exact statistics of a"
-                " description would bypass; use its file of public knowledge"
-                + ", or give --node if the table belongs to another node"
-                * (not (node or around))
+                f" description would bypass; use its file of public knowledge{hint}"
             )
 
 
 def _has_budget(file: Path) -> bool:
-    """Return whether a node's settings have a budget, even if other rules are invalid."""
+    """Return whether a node.toml sets a privacy budget, even if other rules are invalid."""
     return access(file, R_OK) and "allow.epsilon" in flatten(read_toml(file))
 
 
@@ -162,5 +163,7 @@ def _print_note(line: str) -> None:
 
 
 class _Lines(logging.Handler):
+    """Logging handler that prints records to stderr, with run settings rewritten as flags."""
+
     def emit(self, record: logging.LogRecord) -> None:
         _print_note(record.getMessage())

@@ -46,7 +46,7 @@ class Check:
 
 
 class Caution(Check):
-    """A finding that does not prevent a run."""
+    """A check result that is shown as a warning, and does not prevent a run."""
 
     def __str__(self) -> str:
         return f"warn  {self.name}: {self.text}"
@@ -114,6 +114,7 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
 
 
 def _check_constraints(folder: Path) -> list[Check]:
+    """Compare the installed versions with constraints.txt, if any; a mismatch is a warning."""
     if not (folder / CONSTRAINTS).exists():
         return []
     is_coordinator = (folder / SUPERLINK_SETTINGS).exists()
@@ -122,6 +123,7 @@ def _check_constraints(folder: Path) -> list[Check]:
 
 
 def _check_service(service: Service | None) -> list[Check]:
+    """Check that a running SuperLink or SuperNode, if any, uses the installed code."""
     if service is None:
         return []
     running = f"the {service.name} runs fedlocal {service.version or 'of an unknown version'}"
@@ -129,10 +131,11 @@ def _check_service(service: Service | None) -> list[Check]:
 
 
 def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
+    """Check a site's pinned preprocessing and privacy budget, and warn of unset privacy rules."""
     limits = rules.limits
-    found = (
-        [_check("preparation", lambda: _describe_pinned_file(limits))] if limits.preparation else []
-    )
+    found: list[Check] = []
+    if limits.preparation:
+        found.append(_check("preparation", lambda: _describe_pinned_file(limits)))
     if limits.epsilon:
         return [*found, _check("budget", lambda: _describe_spent_budget(limits))]
     risks = {
@@ -144,9 +147,8 @@ def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
     if (data := settings.node_config.get("data")) and not _is_table(str(data)):
         # Both rules need a table, but the risk remains.
         del risks["preparation"]
-        found.append(
-            Caution("privacy", True, f"only tables can have a budget, so {risks.pop('epsilon')}")
-        )
+        risk = risks.pop("epsilon")
+        found.append(Caution("privacy", True, f"only tables can have a budget, so {risk}"))
     if rules.secure_aggregation:
         risks["fixed_weights"] = "two runs with different weights can reveal this site's update"
     lacking = (key for key in risks if key not in limits.list_keys())
@@ -154,6 +156,7 @@ def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
 
 
 def _is_table(data: str) -> bool:
+    """Return whether a path has the suffix of a tabular file format."""
     # This imports torch.
     from fedlocal.data.tables.sheets import SUFFIXES
 
@@ -161,16 +164,16 @@ def _is_table(data: str) -> bool:
 
 
 def _describe_pinned_file(limits: Limits) -> str:
+    """Read the preprocessing file of `allow.preparation`, and name it and its target column."""
     # This imports torch.
     from fedlocal.flower.limits.required_settings import read_pinned_preprocessing
 
-    return (
-        f"{limits.preparation}, with the target"
-        f" {read_pinned_preprocessing(limits).target_for().name}"
-    )
+    target = read_pinned_preprocessing(limits).target_for()
+    return f"{limits.preparation}, with the target {target.name}"
 
 
 def _describe_spent_budget(limits: Limits) -> str:
+    """Describe the site's privacy budget; raise if this machine cannot do the accounting."""
     from fedlocal.flower.limits.budget import describe_budget
     from fedlocal.rounds.privacy.accounting import check_accountant_installed
 
@@ -181,6 +184,7 @@ def _describe_spent_budget(limits: Limits) -> str:
 
 
 def _check_node_files(folder: Path) -> list[Check]:
+    """Check a node's roster, CA certificate and private key."""
     pinned = _check("roster", lambda: load_roster(folder / ROSTER).fingerprint)
     return [
         *([pinned] if (folder / ROSTER).exists() else []),
@@ -191,6 +195,7 @@ def _check_node_files(folder: Path) -> list[Check]:
 
 
 def _check_node_settings(settings: NodeSettings, is_pinned: bool) -> list[Check]:
+    """Check the node config and the data; `is_pinned` says whether `allow.preparation` is set."""
     config = settings.node_config
     found = [
         _check("partition", lambda: checks.partition(config)),
@@ -221,6 +226,7 @@ def _connection(superlink: str, ca: Path | None) -> list[Check]:
 
 
 def _check_deployment(folder: Path) -> list[Check]:
+    """Check all machines' folders within the folder that `fedlocal-deploy init` created."""
     superlink = folder / folders.SUPERLINK
     nodes = folders.node_folders(folder)
     found = [
@@ -242,6 +248,7 @@ def _check_deployment(folder: Path) -> list[Check]:
 
 
 def _build_host_check(superlink: Path, node: Path) -> Callable[[], str]:
+    """Return a check that the SuperLink's certificate covers the host name that a node uses."""
     return lambda: checks.check_covered(superlink, load_node(node))
 
 
@@ -258,6 +265,7 @@ def _installed() -> str:
 
 
 def _check(name: str, examination: Callable[[], str]) -> Check:
+    """Run one check, which returns its finding, or fails by raising ValueError or OSError."""
     try:
         return Check(name, True, examination())
     except (ValueError, OSError) as error:

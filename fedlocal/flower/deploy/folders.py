@@ -89,7 +89,8 @@ def create_deployment(
     (folder / SUPERLINK / NODES).mkdir()
     for index in range(num_nodes or 0):
         config = {"partition-id": index, "num-partitions": num_nodes}
-        name, own = (names[index], {"site-name": names[index]}) if names else (str(index), {})
+        name = names[index] if names else str(index)
+        own = {"site-name": name} if names else {}
         _create_node(folder, name, ca, NodeSettings(address(hosts[0], port), config | own))
     pins = format_constraints()
     for machine in (folder / SUPERLINK, *node_folders(folder)):
@@ -110,6 +111,7 @@ def create_private_folder(folder: Path) -> None:
 
 
 def _create_node(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> None:
+    """Write a node's folder with a new private key, and give the SuperLink the public key."""
     node = folder / NODES / name
     create_private_folder(node)
     private, public = certificates.node_key_pair()
@@ -135,7 +137,8 @@ def renew(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:
         FileNotFoundError: The folder was not created by `create_deployment`.
         ValueError: As in `create_deployment`, or the authority would expire before the certificate.
     """
-    ca, key = (require_file(folder / name).read_bytes() for name in (CA, CA_KEY))
+    ca = require_file(folder / CA).read_bytes()
+    key = require_file(folder / CA_KEY).read_bytes()
     authority = certificates.load_signed(ca, key)
     superlink = folder / SUPERLINK
     if hosts is None:
@@ -164,7 +167,7 @@ def is_local(superlink: Path) -> bool:
 
 
 def public_keys(superlink: Path) -> list[Path]:
-    """Return the public keys of the nodes that a SuperLink knows, in the order of their numbers."""
+    """Return the nodes' public key files in a SuperLink's folder, in numerical order."""
     return sorted((superlink / NODES).glob("*.pub"), key=lambda key: (len(key.stem), key.stem))
 
 
@@ -196,4 +199,5 @@ def _write_server_credentials(superlink: Path, server: certificates.Signed) -> N
 
 
 def _write(path: Path, content: bytes | str, secret: bool = False) -> None:
+    """Write a file atomically; a `secret` file is readable by its owner only."""
     write_atomically(path, content, 0o600 if secret else 0o644)

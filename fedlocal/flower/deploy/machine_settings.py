@@ -80,7 +80,10 @@ def load_node(node: Path) -> NodeSettings:
 
 
 def _locate_in_roster(roster: Roster, node: Path) -> dict[str, Value]:
-    """Return a site's name, and its partition in runs for which the server assigns none."""
+    """Return the node config entries that a roster implies: the site's name and partition.
+
+    The partition applies to runs for which the server assigns none.
+    """
     name = roster.name_of(load_private_key(node))
     names = [*roster.keys]
     partition = {"partition-id": names.index(name), "num-partitions": len(names)}
@@ -100,12 +103,11 @@ def choose_node_folders(node: Path) -> dict[str, Value]:
 
 def make_paths_absolute(config: Mapping[str, Value], origin: Path) -> dict[str, Value]:
     """Return the settings with absolute paths, since the app runs elsewhere."""
-    return {
-        key: abspath(origin / Path(value).expanduser())
-        if key in PATHS and isinstance(value, str) and value
-        else value
-        for key, value in config.items()
-    }
+    resolved = dict(config)
+    for key, value in config.items():
+        if key in PATHS and isinstance(value, str) and value:
+            resolved[key] = abspath(origin / Path(value).expanduser())
+    return resolved
 
 
 def address(host: str, port: int) -> str:
@@ -114,7 +116,7 @@ def address(host: str, port: int) -> str:
 
 
 def split_address(superlink: str) -> tuple[str, int]:
-    """Return the two parts of HOST:PORT; raise ValueError for other texts."""
+    """Split HOST:PORT into (host, port); raise ValueError for any other form."""
     host, _, number = superlink.rpartition(":")
     if not host or not number.isdigit() or "/" in host:
         raise ValueError(f"superlink must be HOST:PORT without https://, got {superlink!r}")

@@ -49,11 +49,10 @@ RAISED = "ServerApp failed with exception: "
 
 @contextmanager
 def managed(superlink: Path) -> Iterator[None]:
-    """Manage the submitted runs of a SuperLink that starts with this context."""
+    """Run the run manager in a background thread for the duration of this context."""
     ended = Event()
-    thread = Thread(
-        target=Manager(superlink, ControlApi(superlink)).run, args=(ended,), daemon=True
-    )
+    manager = Manager(superlink, ControlApi(superlink))
+    thread = Thread(target=manager.run, args=(ended,), daemon=True)
     thread.start()
     try:
         yield
@@ -103,7 +102,7 @@ class Manager:
                 self._start(submission)
 
     def _watch(self, submission: Submission) -> None:
-        """Record that an attempt has started or ended; give it up if it does not start."""
+        """Record that a run's attempt has started or ended; requeue it if its start times out."""
         folder = Path(submission.folder)
         run_id = submission.run_id
         # A run that holds its folder is alive, and each request to Flower leaks some memory.
@@ -138,7 +137,8 @@ class Manager:
 
     def _end(self, submission: Submission, run: FlowerRun) -> None:
         """Set a submission's state from the outcome of its attempt."""
-        summary, stop = (Path(submission.folder, name) for name in (SUMMARY, STOP))
+        summary = Path(submission.folder, SUMMARY)
+        stop = Path(submission.folder, STOP)
         reason = run.details.removeprefix(RAISED)
         if run.end == "completed" and summary.exists() and not stop.exists():
             divergence = read_json(summary).get("divergence", "")
@@ -152,6 +152,7 @@ class Manager:
             self._set(submission, "queued", reason)
 
     def _start(self, submission: Submission) -> None:
+        """Start a queued run, or fail it after too many attempts without a completed round."""
         # Flower takes a minute to notice that an earlier attempt is gone, or would still start it.
         for run in self._api.runs():
             if run.folder == submission.folder and not run.end:
@@ -165,7 +166,8 @@ class Manager:
                 f"{starts} attempts completed no round; the last ended with: {submission.message}"
             )
             return self._set(submission, "failed", reason)
-        submission.starts, submission.rounds = starts + 1, rounds
+        submission.starts = starts + 1
+        submission.rounds = rounds
         save_submission(self._superlink, submission)
         try:
             submission.run_id = self._submit(submission)
@@ -184,7 +186,8 @@ class Manager:
             "directory": submission.directory,
             "sites": " ".join(list_run_sites(self._superlink, submission)),
         }
-        write_atomically(file := place / "run-config.toml", tomli_w.dumps(config), SECRET)
+        file = place / "run-config.toml"
+        write_atomically(file, tomli_w.dumps(config), SECRET)
         command = [programs.flower("flwr"), "run", str(place / "app"), programs.CONNECTION]
         done = subprocess.run(
             [*command, "--run-config", str(file), "--format", "json"],
@@ -206,8 +209,10 @@ class Manager:
     def _set(
         self, submission: Submission, state: State, message: str = "", resumes: bool = False
     ) -> None:
-        """Save and log a submission's new state."""
-        submission.state, submission.message, submission.resumes = state, message, resumes
+        """Save and log a submission's new state; see `Submission` for the arguments."""
+        submission.state = state
+        submission.message = message
+        submission.resumes = resumes
         save_submission(self._superlink, submission)
         if not submission.is_active:
             Path(submission.folder, STOP).unlink(missing_ok=True)

@@ -126,6 +126,7 @@ def pin_roster(site: Path, path: Path) -> Roster:
 
 
 def _read_request(path: Path) -> tuple[str, str]:
+    """Return (site name, public key) from a site's request to join the deployment."""
     with explain_parse_errors(
         path, "a site's request", "`fedlocal-deploy request` writes such a file"
     ):
@@ -138,7 +139,10 @@ def _read_request(path: Path) -> tuple[str, str]:
 
 
 def _keys(superlink: Path) -> dict[str, str]:
-    """Return the present sites' keys by name; `init` writes keys without a roster."""
+    """Return the admitted sites' public keys by name, from the roster or else the key files.
+
+    `fedlocal-deploy init` writes key files without a roster.
+    """
     if (superlink / ROSTER).exists():
         return dict(load_roster(superlink / ROSTER).keys)
     files = (superlink / folders.NODES / f"{name}.pub" for name in folders.site_names(superlink))
@@ -156,10 +160,11 @@ def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
             " for it, or use `fedlocal-deploy stop`"
         )
     host = certificates.hosts_of(folders.load_certificate(superlink / folders.SERVER))[0]
-    link = address(host, load_port(superlink)), read_text(superlink / folders.CA)
-    roster = Roster(keys, *link)
+    superlink_address = address(host, load_port(superlink))
+    authority = read_text(superlink / folders.CA)
+    roster = Roster(keys, superlink_address, authority)
     # After an interruption, `_keys` must still find the keys whose files are removed below.
-    save_roster(Roster(before, *link), superlink / ROSTER)
+    save_roster(Roster(before, superlink_address, authority), superlink / ROSTER)
     for name in before.keys() - keys.keys():
         (superlink / REVOKED).mkdir(exist_ok=True)
         write_atomically(superlink / REVOKED / f"{fingerprint(before[name])}.pub", before[name])

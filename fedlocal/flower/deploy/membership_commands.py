@@ -15,7 +15,7 @@ from fedlocal.utils.folder_lock import is_in_use
 
 
 def request(options: Namespace) -> int:
-    """Create a site's folder."""
+    """Run `fedlocal-deploy request`: create a site's folder, key and request to join."""
     folder: Path = options.folder
     name = options.name or folder.resolve().name
     key = membership.create_site(folder, name)
@@ -25,21 +25,20 @@ def request(options: Namespace) -> int:
 
 
 def admit(options: Namespace) -> int:
-    """Add sites."""
-    return _announce_roster(
-        options.superlink, membership.admit_sites(options.superlink, options.requests)
-    )
+    """Run `fedlocal-deploy admit`: add sites to the deployment, and announce the new roster."""
+    roster = membership.admit_sites(options.superlink, options.requests)
+    return _announce_roster(options.superlink, roster)
 
 
 def revoke(options: Namespace) -> int:
-    """Remove sites."""
+    """Run `fedlocal-deploy revoke`: remove sites, and announce the new roster."""
     roster = membership.revoke_sites(options.superlink, options.names)
     print(f"revoked: {', '.join(options.names)}")
     return _announce_roster(options.superlink, roster)
 
 
 def pin(options: Namespace) -> int:
-    """Store a roster at a site, or show the stored one."""
+    """Run `fedlocal-deploy pin`: store the roster of sites at a site, or show the stored one."""
     if options.roster is None:
         _show(load_roster(options.folder / ROSTER))
         return 0
@@ -47,7 +46,8 @@ def pin(options: Namespace) -> int:
     # Pinning also replaces a damaged roster.
     with suppress(OSError, ValueError):
         before = load_roster(options.folder / ROSTER)
-    _show(roster := membership.pin_roster(options.folder, options.roster))
+    roster = membership.pin_roster(options.folder, options.roster)
+    _show(roster)
     if before is not None:
         for change, one, other in (("added", roster, before), ("removed", before, roster)):
             if names := [name for name, key in one.keys.items() if other.keys.get(name) != key]:
@@ -79,20 +79,22 @@ def _announce_roster(superlink: Path, roster: Roster) -> int:
 
 
 def _show_unfinished_runs(superlink: Path) -> None:
+    """Print how a change of the sites affects each unfinished run with secure aggregation."""
     # This imports Flower, which the commands of a site need not wait for.
     from fedlocal.flower.deploy.run_sites import SiteRevoked, advise_on_roster
 
     for submission in load_submissions(superlink):
+        if submission.state == "finished":
+            continue
         try:
-            if submission.state != "finished" and (
-                advice := advise_on_roster(superlink, submission)
-            ):
+            if advice := advise_on_roster(superlink, submission):
                 print(visible(advice))
         except SiteRevoked as error:
             print(visible(str(error)))
 
 
 def _show(roster: Roster) -> None:
+    """Print the fingerprints of a roster and of each site's key."""
     for name, key in roster.keys.items():
         print(f"site {name} has the key {fingerprint(key)}")
     print(f"fingerprint of the roster: {roster.fingerprint}")

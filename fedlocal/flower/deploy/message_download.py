@@ -34,6 +34,10 @@ def _download_and_store(
     confirm_message_received: Callable[[int, str], None],
     **others: Any,
 ) -> int | None:
+    """Call Flower's `_pull_and_store_message`, `store`, with callbacks that download first.
+
+    The keyword arguments and the result are those of `store`.
+    """
     contents: dict[str, bytes] = {}
 
     def receive_whole() -> _Received:

@@ -29,10 +29,11 @@ CLOSED_CONNECTION = (
 
 
 class About(NamedTuple):
-    """Description of a SuperLink.
+    """The versions and the time that a SuperLink reports at /about.
 
-    software: Version by name.
-    time: Its clock, in seconds since 1970.
+    Attributes:
+        software: Version by package name.
+        time: The SuperLink's clock, in seconds since 1970.
     """
 
     software: dict[str, str]
@@ -140,7 +141,7 @@ def _reach_proxy(proxy: str) -> str:
 
 
 def answer(superlink: str, ca: Path | None) -> About:
-    """Return the SuperLink's description of itself."""
+    """Query the SuperLink at HOST:PORT; turn TLS failures into a ValueError with advice."""
     host, number = split_address(superlink)
     try:
         return query_superlink(host, number, None if ca is None else require_file(ca))
@@ -162,7 +163,7 @@ def answer(superlink: str, ca: Path | None) -> About:
 
 
 def same_software(about: About) -> str:
-    """Check that the relevant versions are equal at both ends."""
+    """Check that this machine and the SuperLink have the same Python and package versions."""
     here = software()
     differ = [
         f"{name} {here[name]} here and {about.software.get(name)} there"
@@ -179,7 +180,7 @@ def same_software(about: About) -> str:
 
 
 def clock(about: About) -> str:
-    """Check that the clocks are close enough for signatures."""
+    """Check that this clock is close enough to the SuperLink's for Flower to accept signatures."""
     ahead = time.time() - about.time
     text = f"{abs(ahead):.1f} s {'ahead of' if ahead > 0 else 'behind'} the SuperLink's"
     if not -BEHIND_SECONDS < ahead < AHEAD_SECONDS:

@@ -38,11 +38,11 @@ class Program:
 
 @dataclass(frozen=True, eq=False)
 class Running:
-    """Started program.
+    """A program that has been started.
 
     Attributes:
-        process: The program itself.
-        mark: Mark of the program and of everything it started.
+        process: The program's main process.
+        mark: Marker in the environment of that process and of all its descendants.
     """
 
     process: subprocess.Popen[bytes]
@@ -50,14 +50,20 @@ class Running:
 
 
 def new_mark(within: str = "") -> str:
-    """Return a new process marker; killing the marker `within` also kills this one's processes."""
+    """Return a unique marker, which identifies a process tree through its environment.
+
+    The marker is nested in the marker `within`, so killing that tree also kills the new one.
+    """
     return f"{within}/{secrets.token_hex(8)}"
 
 
 def start(
     program: Program, mark: str, output: int | IO[bytes] | None = None, cwd: Path | None = None
 ) -> Running:
-    """Start a program in its own session, which a terminal's Ctrl-C does not reach."""
+    """Start a program in its own session, which a terminal's Ctrl-C does not reach.
+
+    `mark` comes from `new_mark`. `output` receives both stdout and stderr.
+    """
     own = {MARK: mark, PARENT: str(os.getpid())}
     process = subprocess.Popen(
         program.command,
@@ -82,7 +88,7 @@ def kill(running: Running) -> None:
 
 
 def kill_marked(mark: str) -> None:
-    """Kill every process with the mark, including those started meanwhile."""
+    """Kill every process with this environment marker, including those started meanwhile."""
     while found := find_marked(mark):
         for process in found:
             with suppress(psutil.NoSuchProcess):
@@ -91,7 +97,7 @@ def kill_marked(mark: str) -> None:
 
 
 def find_marked(mark: str) -> list[psutil.Process]:
-    """Return the processes that carry the mark or one nested in it (Linux only)."""
+    """Return the processes with this environment marker or one nested in it (Linux only)."""
     # psutil gives None where the environment is not readable.
     return [
         process
@@ -126,7 +132,10 @@ def supervise(program: Program, beside: Program | None = None) -> int:
         return 1
     if received:
         return 0
-    return code or 1 if code >= 0 else 128 - code
+    if code < 0:
+        # Shells report a process that a signal has killed as 128 plus the signal's number.
+        return 128 - code
+    return code or 1
 
 
 @contextmanager

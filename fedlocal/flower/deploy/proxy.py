@@ -42,7 +42,7 @@ def software() -> dict[str, str]:
 
 
 def proxy(app: App, is_open: bool) -> App:
-    """Wrap the app so that other machines reach only `FOR_NODES`, unless the proxy is open."""
+    """Wrap an ASGI app so that other machines reach only the SuperNodes' API, unless `is_open`."""
 
     async def gated(scope: Scope, receive: Receive, send: Send) -> None:
         path = scope.get("path", "")

@@ -100,6 +100,7 @@ def _parse_superlink_flags(given: list[str]) -> argparse.Namespace:
 
 
 def _end_with_parent() -> None:
+    """Block until the parent process closes stdin, then exit this process."""
     sys.stdin.read()
     os._exit(0)
 
@@ -132,7 +133,9 @@ def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
     reconnections = Reconnections(superlink_folder)
 
     async def activate(request: httpx.Request) -> httpx.Response:
-        body, now = await request.aread(), time.monotonic()
+        """Forward a node's activation; answer 503 instead of a refusal if it should retry."""
+        body = await request.aread()
+        now = time.monotonic()
         is_starting = now - started < STARTING_SECONDS
         if not is_starting and reconnections.must_wait(body, now):
             return httpx.Response(503, stream=httpx.ByteStream(b""))
@@ -177,6 +180,7 @@ def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
 
 
 def _is_activation(scope: Scope) -> bool:
+    """Return whether an ASGI request activates a node, and is small enough to read into memory."""
     headers = dict(scope["headers"])
     is_short = int(headers.get(b"content-length", 0)) <= _ACTIVATION_BYTES
     return scope["raw_path"] == _ACTIVATE and is_short and b"transfer-encoding" not in headers
@@ -185,6 +189,7 @@ def _is_activation(scope: Scope) -> bool:
 def _build_upstream_request(
     server: httpx.AsyncClient, scope: Scope, receive: Receive
 ) -> httpx.Request:
+    """Convert an incoming ASGI request into a streaming request to the SuperLink."""
     headers = _kept(scope["headers"])
     if scope["client"]:
         # For the SuperLink's log.
@@ -206,6 +211,7 @@ def _kept(headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
 
 
 async def _body(receive: Receive) -> AsyncIterator[bytes]:
+    """Yield the chunks of an ASGI request's body."""
     more = True
     while more:
         message = await receive()
@@ -218,7 +224,8 @@ async def _answer(response: httpx.Response, send: Send) -> None:
     headers = _kept(response.headers.raw)
     await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
     # TLS delivers 16 kB at a time. Only a stream, such as a run's log, must pass without delay.
-    async for part in response.aiter_raw(1 << 20 if "content-length" in response.headers else None):
+    chunk_size = 1 << 20 if "content-length" in response.headers else None
+    async for part in response.aiter_raw(chunk_size):
         await send({"type": "http.response.body", "body": part, "more_body": True})
     await send({"type": "http.response.body"})
 

@@ -28,7 +28,7 @@ class Reconnections:
         self._first_refusals: dict[bytes, float] = {}
 
     def must_wait(self, request: bytes, now: float) -> bool:
-        """Return whether a request for activation, which contains a node's key, comes too early."""
+        """Return whether an activation request's node must wait for its old connection to end."""
         refusals = self._first_refusals.items()
         return any(key in request and now - first < _WAIT_SECONDS for key, first in refusals)
 
@@ -42,6 +42,7 @@ class Reconnections:
             self._first_refusals[key] = now
 
     def _find_admitted_key(self, request: bytes) -> bytes | None:
+        """Return the admitted public key that an activation request contains, if any."""
         for file in public_keys(self._superlink):
             with suppress(OSError, ValueError):
                 if (key := ssh_as_pem(file.read_bytes())) in request:

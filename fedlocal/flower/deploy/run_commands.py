@@ -60,7 +60,8 @@ def run(
     if odd := [one for one in overrides if len(one.splitlines()) != 1]:
         raise ValueError(f"a setting must be one line of text, got {odd[0]!r}")
     has_runtime = any(one.lstrip("+").startswith("runtime=") for one in overrides)
-    wanted = Submission(path, [*["runtime=flower"] * (not has_runtime), *overrides], os.getcwd())
+    default_runtime = [] if has_runtime else ["runtime=flower"]
+    wanted = Submission(path, [*default_runtime, *overrides], os.getcwd())
     before = load_submission(superlink, path)
     if before is None or not before.is_active:
         # Repeating a finished run only delivers its model, which does not need all sites.
@@ -84,10 +85,12 @@ def run(
 def status(folder: Path, as_json: bool) -> int:
     """Print the runs and the sites of a SuperLink's folder, or the state of a node's folder."""
     if (folder / NODE_SETTINGS).is_file():
-        lines = format_node_status(found := read_node_status(folder))
+        found = read_node_status(folder)
+        lines = format_node_status(found)
     else:
         load_port(folder)
-        lines = format_superlink_status(found := read_superlink_status(folder, ControlApi(folder)))
+        found = read_superlink_status(folder, ControlApi(folder))
+        lines = format_superlink_status(found)
     _print_escaped(json.dumps(found, indent=2) if as_json else "\n".join(lines))
     return 0
 
@@ -128,6 +131,7 @@ def stop(superlink: Path, folder: Path | None = None) -> int:
 
 
 def _check_running(superlink: Path) -> None:
+    """Wait briefly for the SuperLink to start; raise ValueError if it is not running."""
     load_port(superlink)
     end = monotonic() + STARTING_SECONDS
     while not is_in_use(superlink / SUBMITTED):
@@ -138,6 +142,7 @@ def _check_running(superlink: Path) -> None:
 
 
 def _submit(superlink: Path, submission: Submission, app: Path | None) -> None:
+    """Store a run's app and settings in the SuperLink's folder, for the run manager to start."""
     folder = Path(submission.folder)
     if is_in_use(folder):
         raise ValueError(f"{folder} is in use by another run; wait for it, or give another folder")
@@ -148,7 +153,7 @@ def _submit(superlink: Path, submission: Submission, app: Path | None) -> None:
 
 
 def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
-    """Wait until a run has ended, through restarts of the SuperLink; print how it has ended."""
+    """Wait for a run to end, across SuperLink restarts; print and return its final state."""
     run_log = _RunLog(ControlApi(superlink))
     said = ""
     try:
@@ -160,7 +165,8 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
                 news = "the SuperLink is not running; the run resumes when it starts"
             # Before the log, which blocks until the attempt ends.
             if submission.is_active and news and said != news:
-                _print_escaped(said := news)
+                said = news
+                _print_escaped(news)
             if with_log and submission.run_id:
                 with suppress(ConnectionError):
                     run_log.show(submission.run_id)
@@ -175,7 +181,8 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
     done = read_latest_metrics(Path(folder)).get("round")
     after = f" after round {done}" if done else ""
     reason = "" if run_log.last_error.endswith(submission.message) else submission.message
-    _print_escaped(f"run {folder} has {submission.state}{after}{reason and f': {reason}'}")
+    reason_suffix = f": {reason}" if reason else ""
+    _print_escaped(f"run {folder} has {submission.state}{after}{reason_suffix}")
     return submission
 
 
@@ -200,18 +207,22 @@ class _RunLog:
                 self._print(line)
 
     def _print(self, line: str) -> None:
+        """Print a log line, unless it is Flower's boilerplate or repeats a round's progress."""
         if progress := _PROGRESS.match(line):
             if progress[2] is None or progress[2] != self._round:
                 _print_escaped(progress[1])
             self._round = progress[2]
         elif not _NOISE.match(line):
             _print_escaped(line)
-            self.last_error = line if line.startswith("ERROR") else self.last_error
+            if line.startswith("ERROR"):
+                self.last_error = line
 
 
 def _format_command(name: str, superlink: Path) -> str:
+    """Return the shell command `fedlocal-deploy NAME SUPERLINK`."""
     return shlex.join(["fedlocal-deploy", name, str(superlink)])
 
 
 def _print_escaped(text: str) -> None:
+    """Print text with its control characters escaped, except for line breaks."""
     print("\n".join(map(visible, text.split("\n"))), flush=True)

@@ -14,7 +14,7 @@ from fedlocal.utils.reading import FileRefused
 
 
 class SiteRevoked(ValueError):
-    """A secure run cannot continue with the sites that it has left."""
+    """A run with secure aggregation cannot continue, because a site was revoked."""
 
 
 def list_original_sites(superlink: Path, folder: Path) -> list[str]:
@@ -70,7 +70,7 @@ def _is_secure(submission: Submission) -> bool:
 
 
 def _list_remaining_sites(superlink: Path, names: list[str]) -> list[str]:
-    """Return the sites of a run that still have the keys of its roster."""
+    """Return those of a run's sites whose keys have been neither revoked nor replaced."""
     present = load_roster(superlink / ROSTER).keys
     rosters = [keys for _, keys in _read_rosters(superlink) if [*keys] == names]
     kept = ([name for name in names if present.get(name) == keys[name]] for keys in rosters)
@@ -86,4 +86,5 @@ def _find_roster(superlink: Path, names: list[str]) -> Path | None:
 
 
 def _read_rosters(superlink: Path) -> list[tuple[Path, Mapping[str, str]]]:
+    """Return (file, public keys by site name) for every roster that the deployment has had."""
     return [(file, load_roster(file).keys) for file in sorted(superlink.glob(f"{ROSTERS}/*.json"))]

@@ -15,10 +15,12 @@ from fedlocal.utils.source_code import identify_code
 
 
 class Service(NamedTuple):
-    """A running service.
+    """A running SuperLink or SuperNode.
 
-    name: "SuperLink" or "SuperNode". version: Its `identify_code`; "" if it is unknown.
-    is_outdated: True if other code has been installed since it started.
+    Attributes:
+        name: "SuperLink" or "SuperNode".
+        version: The fedlocal version that it runs, from `identify_code`; "" if unknown.
+        is_outdated: True if other code has been installed since it started.
     """
 
     name: str
@@ -48,6 +50,7 @@ def advise_restart(service: Service | None) -> str:
 
 
 def _find_service(name: str, folder: Path, locked: Path) -> Service | None:
+    """Return the service that runs with `folder`, by its lock on `locked` or by its process."""
     if is_in_use(locked):
         version = read_lock_version(locked)
         return Service(name, version, version not in ("", identify_code()))

@@ -1,7 +1,7 @@
 """The runs that `fedlocal-deploy run` has submitted, stored in the SuperLink's folder.
 
 submitted/ID/         one for each run folder
-  submission.json     what to run, and how far it is
+  submission.json     the run's settings and state
   app/                the Flower app, as it was when the run was submitted
 """
 
@@ -33,9 +33,9 @@ class Submission:
 
     Attributes:
         folder: Absolute path of the run's folder.
-        overrides: Its settings.
-        directory: The directory that relative paths in them refer to.
-        state: How far it is.
+        overrides: Its Hydra overrides.
+        directory: The directory that relative paths in the overrides refer to.
+        state: The stage of its life cycle.
         message: Why it has failed, or why its last attempt ended.
         run_id: Flower's id of its latest attempt; 0 before the first.
         starts: Number of attempts since the last completed round.
@@ -84,6 +84,7 @@ def load_submissions(superlink: Path) -> list[Submission]:
 
 
 def _read(path: Path) -> Submission | None:
+    """Read a submission.json; return None if it is missing or, with a warning, invalid."""
     if not path.exists():
         return None
     try:

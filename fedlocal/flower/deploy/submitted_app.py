@@ -54,6 +54,7 @@ def _complete_pyproject(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def _collect_app_files(source: Path) -> list[Path]:
+    """Return the relative paths of an app's files; raise ValueError if they are too large."""
     if not source.is_dir():
         raise FileNotFoundError(f"--app {source}: there is no such folder")
     files = list[Path]()

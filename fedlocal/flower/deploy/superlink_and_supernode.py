@@ -41,7 +41,7 @@ def home_of(folder: Path) -> Path:
 def superlink_program(
     folder: Path, port: int, listen: str, *, insecure: bool = False, is_open: bool = False
 ) -> Program:
-    """Return the SuperLink on a free port of loopback, behind its proxy.
+    """Return the command that starts the SuperLink on a free loopback port, behind its proxy.
 
     Args:
         folder: The SuperLink's folder.
@@ -52,33 +52,32 @@ def superlink_program(
     """
     folder = folder.absolute()
     proxy = "--open-proxy" if is_open else "--proxy"
-    return Program(
-        [
-            *_build_script_command(
-                "watchdog.py", proxy, address(listen, port), flower("flower-superlink")
-            ),
-            *(["--insecure"] if insecure else _build_security_flags(folder)),
-            "--disable-runtime-dependency-installation",
-            *("--database", str(folder / STATE), "--host", "127.0.0.1", "--port", str(free_port())),
-        ],
-        environment(home_of(folder)) | {key: os.environ.get(key, v) for key, v in _POLLS.items()},
+    command = _build_script_command(
+        "watchdog.py", proxy, address(listen, port), flower("flower-superlink")
     )
+    command += ["--insecure"] if insecure else _build_security_flags(folder)
+    command += ["--disable-runtime-dependency-installation"]
+    command += ["--database", str(folder / STATE)]
+    command += ["--host", "127.0.0.1", "--port", str(free_port())]
+    poll_intervals = {key: os.environ.get(key, default) for key, default in _POLLS.items()}
+    return Program(command, environment(home_of(folder)) | poll_intervals)
 
 
 def register_program(folder: Path, port: int, listen: str, keys: Sequence[Path]) -> Program:
     """Return the program that registers the nodes' public keys at the SuperLink."""
-    superlink = (_choose_loopback(listen), str(port), flower("flwr"), CONNECTION)
-    files = (str(key.absolute()) for key in keys)
-    return Program(
-        _build_script_command("register_keys.py", *superlink, *files),
-        environment(home_of(folder)),
+    command = _build_script_command(
+        "register_keys.py", _choose_loopback(listen), str(port), flower("flwr"), CONNECTION
     )
+    command += [str(key.absolute()) for key in keys]
+    return Program(command, environment(home_of(folder)))
 
 
 def supernode_program(
     folder: Path, settings: NodeSettings, port: int, *, insecure: bool = False
 ) -> Program:
-    """Return a SuperNode with its launcher, which enforces rules if node.toml has them now.
+    """Return the command that starts a SuperNode and its task launcher.
+
+    The launcher enforces rules only if node.toml has rules at the time of this call.
 
     Args:
         folder: The node's folder.
@@ -90,25 +89,22 @@ def supernode_program(
         ValueError: The rules are invalid.
     """
     folder = folder.absolute()
-    protection = [
-        *("--root-certificates", str(folder / folders.CA)),
-        *("--auth-supernode-private-key", str(folder / folders.NODE_KEY)),
-    ]
-    return Program(
-        [
-            *_build_script_command("watchdog.py", flower("flower-supernode")),
-            *(["--insecure"] if insecure else protection),
-            *("--superlink", settings.superlink, "--host", "127.0.0.1", "--port", str(port)),
-            *("--node-config", format_flower_config(settings.node_config)),
-            *("--isolation", "process", "--launcher"),
-            *([] if load_rules(folder) is None else [str(folder)]),
-        ],
-        environment(home_of(folder)),
-    )
+    command = _build_script_command("watchdog.py", flower("flower-supernode"))
+    if insecure:
+        command += ["--insecure"]
+    else:
+        command += ["--root-certificates", str(folder / folders.CA)]
+        command += ["--auth-supernode-private-key", str(folder / folders.NODE_KEY)]
+    command += ["--superlink", settings.superlink, "--host", "127.0.0.1", "--port", str(port)]
+    command += ["--node-config", format_flower_config(settings.node_config)]
+    command += ["--isolation", "process", "--launcher"]
+    if load_rules(folder) is not None:
+        command += [str(folder)]
+    return Program(command, environment(home_of(folder)))
 
 
 def write_connection(folder: Path, port: int, listen: str, *, insecure: bool = False) -> None:
-    """Make `flwr run APP` with this $FLWR_HOME use the SuperLink; keep other connections.
+    """Add the SuperLink to Flower's config.toml, for `flwr run`; keep other connections.
 
     Raises:
         ValueError: The existing file is not valid TOML.
@@ -177,15 +173,20 @@ def _choose_loopback(listen: str) -> str:
 
 
 def _build_security_flags(folder: Path) -> list[str]:
+    """Return the flags of flower-superlink that enable TLS and node authentication."""
     return [
-        *("--ssl-certfile", str(folder / folders.SERVER)),
-        *("--ssl-keyfile", str(folder / folders.SERVER_KEY)),
-        *("--ssl-ca-certfile", str(folder / folders.CA)),
+        "--ssl-certfile",
+        str(folder / folders.SERVER),
+        "--ssl-keyfile",
+        str(folder / folders.SERVER_KEY),
+        "--ssl-ca-certfile",
+        str(folder / folders.CA),
         "--enable-supernode-auth",
     ]
 
 
 def _build_script_command(name: str, *arguments: str) -> list[str]:
+    """Return the command that runs a Python script of this package by its path."""
     # -P: files next to the script must not hide Python's own modules.
     return [sys.executable, "-P", str(_HERE / name), *arguments]
 

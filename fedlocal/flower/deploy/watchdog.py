@@ -86,6 +86,10 @@ def _create_database(path: Path) -> None:
 
 
 def _start_proxy(address: str, is_open: bool, flags: list[str]) -> subprocess.Popen[bytes]:
+    """Start the proxy at `address`, in front of a SuperLink with these command-line flags.
+
+    With `is_open`, other machines may also add nodes and start runs.
+    """
     # -P: files next to the script must not hide Python's own modules.
     command = [sys.executable, "-P", str(Path(__file__).with_name("proxy_server.py"))]
     # The proxy ends when its input is closed, which happens however this process ends.
@@ -95,6 +99,7 @@ def _start_proxy(address: str, is_open: bool, flags: list[str]) -> subprocess.Po
 
 
 def _start_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
+    """Start the task launcher of a SuperNode with these flags; give `folder` if it has rules."""
     address = ":".join(flags[flags.index(flag) + 1] for flag in ("--host", "--port"))
     # -P: files in the working directory must not be importable.
     command = [sys.executable, "-P", "-m", _LAUNCHER]
@@ -102,6 +107,7 @@ def _start_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
 
 
 def _end_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
+    """Block until the task launcher has exited, then exit this process with code 1."""
     launcher.wait()
     time.sleep(_GRACE_SECONDS)
     print("the launcher has ended, and no app can start without it", file=sys.stderr)
@@ -109,20 +115,22 @@ def _end_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
 
 
 def _end_with_helpers(proxy: subprocess.Popen[bytes] | None) -> None:
-    known: dict[int, bool] = {}
+    """Block until the proxy or Flower's SuperExec has exited, then exit with code 1."""
+    known = _poll_superexecs()
     # An ended SuperExec is a zombie until it is waited for, and then absent.
-    while all((known := dict.fromkeys(known, False) | _poll_superexecs()).values()):
+    while all(known.values()):
         if proxy is not None and proxy.poll() is not None:
             print("the proxy has ended, and no node can connect without it", file=sys.stderr)
             _exit(1)
         time.sleep(1)
+        known = dict.fromkeys(known, False) | _poll_superexecs()
     time.sleep(_GRACE_SECONDS)
     print("the SuperExec has ended, and no app can start without it", file=sys.stderr)
     _exit(1)
 
 
 def _end_with_parent() -> None:
-    """Stop as a service manager would, once the process that started this one is gone."""
+    """Block until the parent process is gone, then send SIGTERM to this process group and exit."""
     while str(os.getppid()) == os.environ[_PARENT]:
         time.sleep(1)
     # This session has nothing but the program and what it started.
@@ -142,6 +150,7 @@ def _poll_superexecs() -> dict[int, bool]:
 
 
 def _exit(code: int) -> None:
+    """Flush the output and exit without waiting for other threads."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)

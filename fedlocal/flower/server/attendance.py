@@ -1,4 +1,4 @@
-"""The rounds and updates of each site, for the summary and the closing message."""
+"""Report the rounds in which each site took part, and the updates that it sent."""
 
 from collections.abc import Iterator, Sequence
 from itertools import groupby
@@ -52,13 +52,16 @@ def summarize_sites(
 
 
 def format_attendance(entries: Sequence[dict[str, Any]], rounds: int) -> Iterator[str]:
-    """Yield the lines of the closing message for the result of `summarize_sites`."""
+    """Yield lines on each site's participation; `entries` is the result of `summarize_sites`."""
     if all(entry["rounds"] == rounds for entry in entries):
-        yield f"every site took part in {f'all {rounds} rounds' if rounds > 1 else 'the round'}"
+        all_rounds = f"all {rounds} rounds" if rounds > 1 else "the round"
+        yield f"every site took part in {all_rounds}"
         return
     for entry in entries:
         ranges = [str(a) if a == b else f"{a}-{b}" for a, b in entry["round_ranges"]]
-        listed = ", ".join(ranges[:SHOWN] + ["..."] * (len(ranges) > SHOWN))
+        listed = ", ".join(ranges[:SHOWN])
+        if len(ranges) > SHOWN:
+            listed += ", ..."
         which = f" ({listed})" if 0 < entry["rounds"] < rounds else ""
         yield f"site {entry['name']} took part in {entry['rounds']} of {rounds} rounds{which}"
 
@@ -66,9 +69,8 @@ def format_attendance(entries: Sequence[dict[str, Any]], rounds: int) -> Iterato
 def count_updates(records: Sequence[RoundRecord], num_clients: int, num_sites: int) -> list[int]:
     """Return the number of each site's updates in an asynchronous run."""
     senders = np.concatenate([record.clients for record in records])
-    return np.bincount(
-        map_clients_to_partitions(num_clients, num_sites)[senders], minlength=num_sites
-    ).tolist()
+    site_of = map_clients_to_partitions(num_clients, num_sites)
+    return np.bincount(site_of[senders], minlength=num_sites).tolist()
 
 
 def report_attendance(
@@ -77,9 +79,8 @@ def report_attendance(
     """Report each site's rounds, or in an asynchronous run its share of the updates."""
     sites = registry.sites
     if not isinstance(sim, Simulation) or has_cohorts(sim):
-        for line in format_attendance(
-            summarize_sites(sites, records, len(sim.clients)), len(records)
-        ):
+        entries = summarize_sites(sites, records, len(sim.clients))
+        for line in format_attendance(entries, len(records)):
             registry.report(line)
         return
     counts = count_updates(records, len(sim.clients), len(sites))

@@ -1,4 +1,4 @@
-"""Decide which sites a masked run has lost, and whether it can continue without them."""
+"""Decide which sites a run with secure aggregation has lost, and whether it can continue."""
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.roster import FEWEST_SITES
@@ -19,7 +19,7 @@ log = get_logger(__name__)
 
 def mark_lost_sites(registry: SiteRegistry, state: RunState | None) -> None:
     """Mark as lost the sites that have left the deployment, or that the run lost earlier."""
-    registry.lost = {*(() if state is None else read_lost_sites(state))}
+    registry.lost = set() if state is None else set(read_lost_sites(state))
     # Nodes without names have their partition ids in place of the deployment's names.
     if {*registry.names} & {site.name for site in registry.sites}:
         registry.lost |= {

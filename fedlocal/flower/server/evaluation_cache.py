@@ -24,7 +24,7 @@ class EvaluationCache:
         plan: RoundPlan,
         ask: Callable[[], dict[int, Any]],
     ) -> dict[int, Any]:
-        """Return the answers to a plan by client; `ask` is called unless they are known."""
+        """Return the evaluation results of a plan by client; `ask` is called on a cache miss."""
         state_key = _identify_state(state, sites)
         if state_key != self._state_key:
             self.clear()
@@ -40,7 +40,7 @@ class EvaluationCache:
 
 
 def _identify_state(state: RunState, sites: Sequence[Site]) -> Hashable:
-    """Return a key of all that the answers depend on; a state's checkpoint has the same key."""
+    """Return the cache key of a run state and the sites' data; checkpointing preserves it."""
     broadcast = get_distinct_rows((state.server.anchor, state.server.buffers))
     return (
         state.round_index,

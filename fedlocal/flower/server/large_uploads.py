@@ -55,7 +55,11 @@ def create_offloading_reader(sim: Simulation, read: Read, folder: Path | None) -
 def sum_uploads(
     sim: Simulation, state: RunState, plan: RoundPlan, uploads: dict[int, Upload], reached: IntArray
 ) -> Answers:
-    """Return the answers with the sums of the uploads, which are removed from the dictionary."""
+    """Return a round's answers with the uploads aggregated into running sums.
+
+    Each upload is removed from `uploads` to free its memory. `reached` lists the clients that
+    have received the broadcast.
+    """
     members = plan.members[np.isin(plan.members, [*uploads])]
     like = sim.start
     choice = tree_map(lambda t: t.to(like.device), stack([uploads[k].choice for k in members]))

@@ -1,4 +1,4 @@
-"""Tell the nodes that are left out of a run, but stand for one of its sites, from surplus nodes."""
+"""Track the nodes that failed the handshake, and match them to the run's missing sites."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from fedlocal.utils.version import __version__
 
 @dataclass
 class LeftOut:
-    """A node that cannot take part.
+    """A node that is excluded from the run until a later handshake succeeds.
 
     Attributes:
         objection: The reason.
@@ -31,7 +31,7 @@ class LeftOut:
 
     @property
     def needs_repair(self) -> bool:
-        """True if waiting does not help the site that has only this node."""
+        """True if retrying cannot help, so that an operator must repair the node."""
         if self.refusal is None:
             # The server objects to the greeting, for example to the partition of another site.
             return bool(self.objection.site)
@@ -45,7 +45,7 @@ def match_to_sites(
     missing: Collection[int],
     names: Collection[str],
 ) -> dict[int, LeftOut]:
-    """Return the node of each missing site that has one, by partition id.
+    """Return the excluded node that belongs to each missing site, if any, by partition id.
 
     Args:
         nodes: The nodes that are left out.
@@ -80,7 +80,10 @@ def describe_node(node: int, objection: Objection) -> str:
 
 
 def describe_refusals(nodes: Mapping[int, LeftOut]) -> str:
-    """Return the lasting objections, to follow the words "refused by"; "" if there are none."""
+    """List the nodes with permanent objections and their reasons; "" if there are none.
+
+    The text follows the words "refused by" in an error message.
+    """
     names: dict[str, list[str]] = {}
     for node, one in nodes.items():
         if one.objection.is_lasting:

@@ -1,4 +1,4 @@
-"""The server's side of a masked sum, which is attempted with new masks until all sites answer."""
+"""The server's side of secure aggregation, retried with new masks until all sites answer."""
 
 from dataclasses import dataclass, field
 from itertools import count
@@ -26,7 +26,7 @@ log = get_logger(__name__)
 
 
 class OutOfRange(Exception):
-    """The sites of these `partitions` have a number that cannot be masked, so there is no sum."""
+    """The sites in `partitions` have a value outside secure aggregation's fixed-point range."""
 
     def __init__(self, partitions: list[int]) -> None:
         super().__init__()
@@ -35,7 +35,11 @@ class OutOfRange(Exception):
 
 @dataclass(frozen=True, eq=False)
 class MaskedExchange:
-    """The masked sums of a run. Each reply brings its site's offer for the next sum."""
+    """Computes sums over the sites by secure aggregation.
+
+    The masks of a sum derive from one offer per site: a signed, single-use public key. Each reply
+    carries its site's offer for the next sum.
+    """
 
     registry: SiteRegistry
     _offers: dict[int, bytes] = field(default_factory=dict, init=False)
@@ -48,7 +52,7 @@ class MaskedExchange:
         Args:
             requests: The request to every site, by partition.
             write: Writes their messages.
-            weights: See `Terms`.
+            weights: The clients' aggregation weights, [2, K]; see `Terms`.
             shapes: Shapes of the numbers; the last array of every site is zero.
 
         Raises:
@@ -74,7 +78,7 @@ class MaskedExchange:
             wait.pause(missing, longest)
 
     def _collect_offers(self, requests: dict[int, Request]) -> set[int]:
-        """Ask the sites that have no unused offer; return those that still have none."""
+        """Request missing key offers; return the partition ids of the sites that still lack one."""
         asked = {p: one for p, one in requests.items() if p not in self._offers}
         content = write_offer_request(self.registry.run_spec, self.registry.token)
         replies = ask_sites(self.registry, "train", asked, dict.fromkeys(asked, content))
@@ -85,7 +89,10 @@ class MaskedExchange:
     def _attempt(
         self, requests: dict[int, Request], write: Write, weights: FloatArray, shapes: Shapes
     ) -> list[Words]:
-        """Attempt one sum, consuming the offers; it is valid if every site sends a new offer."""
+        """Attempt one secure sum with the arguments of `sum`, consuming the sites' key offers.
+
+        The result is valid only if every site has a new offer afterward.
+        """
         terms = Terms([self._offers.pop(p) for p in sorted(requests)], weights)
         contents = {p: add_terms(content, terms) for p, content in write(requests).items()}
         replies = ask_sites(self.registry, "train", requests, contents)
@@ -106,7 +113,10 @@ class MaskedExchange:
     def _read(
         self, partition: int, reply: RecordDict, shapes: Shapes = (), terms: bytes = b""
     ) -> list[Words] | None:
-        """Return the numbers of a usable reply, and keep its offer."""
+        """Return a reply's masked arrays, and store its next key offer; None if it is unusable.
+
+        `terms` is the serialized `Terms` of the attempt that the reply must belong to.
+        """
         site = self.registry.sites[partition]
         if (refused := read_refusal(reply)) is not None:
             cause, text = refused

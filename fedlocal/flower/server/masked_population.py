@@ -36,7 +36,7 @@ def add_secure_aggregation(sim: Simulation, registry: SiteRegistry) -> Simulatio
 
 @dataclass(frozen=True, eq=False)
 class MaskedNodes(FlowerNodes):
-    """Sites that all take part in every round, and mask what they send."""
+    """Remote clients under secure aggregation: every site sends a masked reply in every round."""
 
     def train(
         self, sim: Simulation, state: RunState, plan: RoundPlan
@@ -53,8 +53,9 @@ class MaskedNodes(FlowerNodes):
     def gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[IntArray, Tensor]:
-        """Return the weighted mean gradient in place of each member's gradient."""
-        plan, weights = plan._replace(gradients_only=True), compute_round_weights(sim, state, plan)
+        """Return (member ids [S], their weighted mean gradient repeated for each member [S, P])."""
+        weights = compute_round_weights(sim, state, plan)
+        plan = plan._replace(gradients_only=True)
         (mean,), failed = self._means(sim, state, plan, build_gradient_summands(sim), weights)
         if failed.any():
             # The run ends, and names the clients whose rows are not finite.
@@ -73,7 +74,12 @@ class MaskedNodes(FlowerNodes):
     def _means(
         self, sim: Simulation, state: RunState, plan: RoundPlan, summands: Summands, weights: Tensor
     ) -> tuple[Tree, NDArray[np.bool_]]:
-        """Return the means, and a mask [S] of the members whose site made the means NaN."""
+        """Compute the weighted means of the clients' `summands` by secure aggregation.
+
+        Returns:
+            The means, and a mask [S] of the members whose site had a value out of range. If there
+            is such a site, the means are NaN.
+        """
         self.registry.check_stop()
         requests = round_requests(sim, state.clients, plan)
         write = partial(self.write_requests, sim, state)
@@ -82,8 +88,10 @@ class MaskedNodes(FlowerNodes):
         try:
             with self.count_training(sim.evaluate.every):
                 sums = self._exchange.sum(requests, write, shares, summands.shapes)
-            means, failed = summands.means(sums, sim.start), []
+            means = summands.means(sums, sim.start)
+            failed = []
         except OutOfRange as error:
-            means, failed = summands.filled(nan, sim.start), error.partitions
+            means = summands.filled(nan, sim.start)
+            failed = error.partitions
         partitions = map_clients_to_partitions(len(sim.clients), len(self.registry.sites))
         return means, np.isin(partitions[plan.members], failed)

@@ -1,4 +1,4 @@
-"""The steps of a round that masks change: its cohort, its bytes, and the guard."""
+"""Adapt a round's cohort, byte counts and divergence guard to secure aggregation."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -31,10 +31,14 @@ def read_lost_sites(state: RunState) -> tuple[int, ...]:
 
 @dataclass(frozen=True)
 class MaskedRounds(Guarded):
-    """Replaces the guard in a run with secure aggregation, and counts the masked bytes.
+    """Replaces the divergence guard under secure aggregation, and counts the masked bytes.
 
     The first round after the loss of a site has no cohort, because the other sites may have
     answered it already.
+
+    Attributes:
+        sites: The run's sites, by partition id.
+        lost: Partition ids of the sites without which the run continues.
     """
 
     sites: Sequence[Site] = field(repr=False)
@@ -54,12 +58,9 @@ class MaskedRounds(Guarded):
             now = now._replace(received=now.received._replace(info=info))
         members = now.plan.members
         sites = len(self.sites) - len(self.lost)
-        exchanges = sim.strategy.correction.needs_gradient_exchange
-        sums = (
-            [build_upload_summands(sim), build_gradient_summands(sim)]
-            if exchanges
-            else [build_upload_summands(sim)]
-        )
+        sums = [build_upload_summands(sim)]
+        if sim.strategy.correction.needs_gradient_exchange:
+            sums.append(build_gradient_summands(sim))
         up = self._shares(sim, sum(count_reply_bytes(one.shapes) for one in sums))[members]
         terms = self._shares(sim, len(sums) * count_terms_bytes(sites, len(members)))[members]
         down = now.record.downlink_bytes + terms
@@ -70,7 +71,7 @@ class MaskedRounds(Guarded):
         return now._replace(after=now.after._replace(divergence=divergence))
 
     def _record_loss(self, sim: Simulation, state: RunState) -> RunState:
-        """Return the state with the lost sites, and with the server's initial control variates."""
+        """Return the state with the lost sites recorded and the server's control variates reset."""
         server = state.server
         if any(True for _ in leaves(sim.fresh_client().correction)):
             # FedDyn keeps the mean of the clients' variables in its outer optimizer.

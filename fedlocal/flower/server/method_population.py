@@ -31,7 +31,10 @@ from fedlocal.utils.arrays import IntArray
 
 @dataclass(frozen=True, eq=False)
 class MethodNodes(RemoteSites, MethodPopulation):
-    """Sends each client its message. `RemoteClients.counted` is FRESH for one without a state."""
+    """The remote clients of a `fedlocal.Method`, which train and evaluate on Flower's nodes.
+
+    `RemoteClients.counted` is FRESH for a client that has stored no state.
+    """
 
     def create_state(self, sim: MethodSimulation) -> RemoteClients:
         return self.create_clients(len(sim.clients))
@@ -51,9 +54,8 @@ class MethodNodes(RemoteSites, MethodPopulation):
 
         self.registry.check_stop()
         requests = self.create_requests(sim, state, [*messages], steps)
-        write = partial(
-            self._write_with_data, state, messages, positions=read_positions(sim, state)
-        )
+        positions = read_positions(sim, state)
+        write = partial(self._write_with_data, state, messages, positions=positions)
         with self.count_training(sim.evaluate.every):
             updates, _ = gather(sim, self.registry, "train", requests, write, read, self.min_nodes)
         ids = sorted(updates)
@@ -85,7 +87,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
         ids: Sequence[int],
         steps: RoundSteps | None = None,
     ) -> dict[int, Request]:
-        """Return the requests to these clients' sites, by partition; without steps, to evaluate."""
+        """Return the requests to these clients' sites by partition id; `steps=None` evaluates."""
         members = np.array(sorted(ids), dtype=np.int64)
         requests = {}
         places = map_clients_to_partitions(len(sim.clients), len(self.registry.sites))[members]
@@ -106,7 +108,11 @@ class MethodNodes(RemoteSites, MethodPopulation):
         requests: dict[int, Request],
         positions: IntArray | None = None,
     ) -> dict[int, RecordDict]:
-        """Return the contents of the requests; `Delivery.rows` has each member's payload."""
+        """Serialize the requests and the clients' `messages` into Flower records, by partition.
+
+        `Delivery.rows` holds the index of each member's payload. `positions` holds every client's
+        position in its sequence of batches, if the run tracks these.
+        """
         remote = state.clients
         contents = {}
         written = dict[Any, bytes]()
@@ -142,7 +148,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
         requests: dict[int, Request],
         positions: IntArray | None = None,
     ) -> dict[int, RecordDict]:
-        """Write the requests; raise DataChanged if a site has other data."""
+        """Call `write_requests`, but raise DataChanged if a site's data have changed."""
         if list_changed_sites(self.registry):
             raise DataChanged
         return self.write_requests(state, messages, requests, positions)

@@ -115,7 +115,10 @@ def _write_without_broadcast(
 def _prepare_method_requests(
     sim: MethodSimulation, state: MethodState, ids: list[int]
 ) -> tuple[dict[int, Request], Write]:
-    """Return the requests and their writer; no global model is sent if models are personal."""
+    """Return (model delivery requests by partition, their serializer) for a `fedlocal.Method`.
+
+    No global model is sent if the clients keep personal models.
+    """
     nodes = sim.population
     model = NOTHING
     assert isinstance(nodes, MethodNodes)

@@ -13,7 +13,7 @@ KEY = "dataset.preparation="
 
 
 def resolve_aliases(overrides: str) -> str:
-    """Return overrides with the stored keys, which are those that the sites' rules check."""
+    """Replace aliases in a line of overrides by the canonical keys, which site rules check."""
     if not ALIAS.search(overrides):
         return overrides
     given = shlex.split(overrides)

@@ -16,7 +16,7 @@ from fedlocal.slots.mixing.on_graph import EncodedOnGraph
 
 
 def describe_simulated_savings(sim: Simulation) -> str:
-    """Return one line on what a deployment sends beyond the ledger, or waits for; "" if nothing."""
+    """Return a warning on the traffic and time savings that a deployment lacks; "" if none."""
     savings = ", ".join([*_list_traffic_savings(sim), *_list_time_savings(sim)])
     if not savings:
         return ""
@@ -24,6 +24,7 @@ def describe_simulated_savings(sim: Simulation) -> str:
 
 
 def _list_traffic_savings(sim: Simulation) -> Iterator[str]:
+    """Yield a phrase for each simulated saving of bytes that a deployment does not achieve."""
     mixing = sim.strategy.mixing
     links = mixing.links(0, len(sim.clients))
     counts_messages = type(mixing).message_counts is not Mixing.message_counts
@@ -43,6 +44,7 @@ def _list_traffic_savings(sim: Simulation) -> Iterator[str]:
 
 
 def _list_time_savings(sim: Simulation) -> Iterator[str]:
+    """Yield a phrase for each simulated saving of time that a deployment does not achieve."""
     if not has_cohorts(sim) and not has_real_order(sim):
         yield "asynchrony (sites wait for the simulated order; see runtime.arrivals=real)"
     if sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay:

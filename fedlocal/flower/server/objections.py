@@ -59,7 +59,10 @@ def find_objection(
 
 
 def sort_by_agreement(greetings: Sequence[Greeting]) -> list[Greeting]:
-    """Sort sites by how many others they agree with, so that an outlier is the one left out."""
+    """Sort handshakes so that sites with the most widely shared data schema come first.
+
+    Sites are admitted in this order, so an outlier is the one that is excluded.
+    """
     counts = Counter(one.machine.outline for one in greetings)
     votes = {
         outline: sum(count for other, count in counts.items() if _are_alike(outline, other))
@@ -69,6 +72,7 @@ def sort_by_agreement(greetings: Sequence[Greeting]) -> list[Greeting]:
 
 
 def _are_alike(outline: str, other: str) -> bool:
+    """Return whether two data outlines (JSON of columns, classes and scaling) are compatible."""
     try:
         check_machines_agree({"one": outline, "other": other})
     except ValueError:

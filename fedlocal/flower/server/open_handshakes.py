@@ -23,9 +23,12 @@ class OpenHandshakes:
     def advance(
         self, contents: Mapping[int, RecordDict], hold_seconds: float
     ) -> dict[int, RecordDict | None]:
-        """Greet the nodes without an open handshake; return those that have answered or failed.
+        """Send the handshakes in `contents` that are not open yet, and poll for replies.
 
-        While other handshakes are open, the first answer is held back for `hold_seconds`.
+        While other handshakes are open, the first reply is held back for `hold_seconds`.
+
+        Returns:
+            The reply of each finished handshake by node id; None for one that has failed.
         """
         for node, content in contents.items():
             if node not in self._pending:

@@ -47,7 +47,13 @@ Write = Callable[[dict[int, Request]], dict[int, RecordDict]]
 
 
 class _ReplyReader(NamedTuple):
-    """Reads replies on arrival into `values`, by partition; `at_once` are downloaded together."""
+    """Decodes replies as they arrive, so that their bytes can be freed.
+
+    Attributes:
+        read: Decodes one client's payload.
+        at_once: Maximum number of replies that are downloaded together; None for no limit.
+        values: The decoded payloads, by partition id and then by client.
+    """
 
     read: Read
     at_once: int | None
@@ -64,7 +70,7 @@ def gather(
     least: int | None,
     may_reset: bool = True,
 ) -> tuple[dict[int, Any], IntArray]:
-    """Send the requests, and repeat those without a usable answer while too few sites have one.
+    """Send requests to the sites, and retry until a quorum has given usable replies.
 
     Args:
         sim: The run.
@@ -78,7 +84,7 @@ def gather(
         may_reset: Whether a site that has lost its clients' states begins with new ones.
 
     Returns:
-        The values by client, and the clients that have received the broadcast.
+        The decoded payloads by client, and the clients that have received the broadcast.
 
     Raises:
         NodesMissing: Too few sites answer within the patience, or a site has a lasting fault.
@@ -88,7 +94,9 @@ def gather(
     needed = len(counted) if least is None else min(least, len(counted))
     values = dict[int, Any]()
     reached = np.array([], dtype=np.int64)
-    pending, answered, wait = requests, set[int](), Wait(registry, needed)
+    pending = requests
+    answered = set[int]()
+    wait = Wait(registry, needed)
     tracing = sim.tracing if isinstance(sim, Simulation) else None
     # The closing message needs no site, so no fault ends it.
     watched = counted if needed else ()
@@ -132,6 +140,7 @@ def gather(
 
 
 def _count_parallel_downloads(sim: AnySimulation) -> int | None:
+    """Return how many replies may be downloaded together at this model size; None for all."""
     return max(1, LARGEST_STACK // len(sim.start)) if isinstance(sim, Simulation) else None
 
 
@@ -149,7 +158,8 @@ class Wait:
         """Log the missing sites and sleep; raise NodesMissing after `patience_seconds`."""
         registry = self._registry
         sites = [registry.sites[p] for p in sorted(missing)]
-        self._since = monotonic() if self._since is None else self._since
+        if self._since is None:
+            self._since = monotonic()
         if monotonic() - self._since >= registry.patience_seconds:
             raise registry.missing_error(sites, self._needed)
         if missing != self._awaited:
@@ -170,7 +180,15 @@ def ask_sites(
     reader: _ReplyReader | None = None,
     tracing: TraceStatus | None = None,
 ) -> dict[int, RecordDict]:
-    """Send the requests; return the replies by partition, or with a `reader` only the refusals.
+    """Send each request once; return the replies by partition id.
+
+    Args:
+        registry: The sites.
+        kind: Type of Flower's messages.
+        asked: The request to each site, by partition id.
+        contents: The serialized requests, by partition id.
+        reader: If given, it stores the decoded replies, and only refusals are returned.
+        tracing: The run's tracing status, which adopts what the nodes report.
 
     Raises:
         BudgetSpent: The privacy budget of the run or of a site does not cover the requests.

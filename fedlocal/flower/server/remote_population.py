@@ -62,7 +62,7 @@ class RemoteSites(OnSites, CountsEvaluations):
     Attributes:
         registry: The sites and their nodes.
         min_nodes: A round counts only with usable answers from so many sites, or from all that it
-            asks. A method that needs every client always waits for all.
+            asks. A strategy that needs every client always waits for all.
     """
 
     registry: SiteRegistry
@@ -79,7 +79,10 @@ class RemoteSites(OnSites, CountsEvaluations):
 
     @contextmanager
     def count_training(self, every: int) -> Iterator[None]:
-        """Count the exchanged bytes as training, and save the sites; `every` is evaluate.every."""
+        """Count the bytes exchanged in this context as training traffic, and save the registry.
+
+        `every` is the setting `evaluate.every`, which a notice on evaluation traffic quotes.
+        """
         # The next evaluation of a resumed run may be many rounds away.
         self._report_evaluations(every)
         count = self.registry.exchanged
@@ -109,7 +112,7 @@ class RemoteSites(OnSites, CountsEvaluations):
         self._report_evaluations(every)
 
     def _report_evaluations(self, every: int) -> None:
-        """Say once that a deployment's evaluations have moved more bytes than its training."""
+        """Report once that a deployment's evaluations have moved more bytes than its training."""
         count = self.registry.exchanged
         is_deployed = self.registry.folder is not None
         if is_deployed and not count.is_reported and count.evaluation > count.training > 0:
@@ -145,18 +148,18 @@ class RemoteSites(OnSites, CountsEvaluations):
 
 @dataclass(frozen=True, eq=False)
 class FlowerNodes(RemoteSites):
-    """The `Population` of a `Strategy`'s run on Flower."""
+    """The remote clients of a `Strategy`: a `Population` that trains on Flower's nodes."""
 
     cache: EvaluationCache = field(default_factory=EvaluationCache, kw_only=True, repr=False)
 
     def init(self, sim: Simulation) -> RemoteClients:
-        """See `Population.init`."""
+        """Return the server's state of the clients before the first round."""
         return self.create_clients(len(sim.clients))
 
     def train(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[RemoteClients, Answers]:
-        """See `Population.train`."""
+        """Train the plan's members; return (new server-side client state, their answers)."""
         read = create_upload_reader(sim, plan)
         if should_sum_uploads(sim, len(plan.members)):
             read = create_offloading_reader(sim, read, self.registry.folder)
@@ -168,7 +171,10 @@ class FlowerNodes(RemoteSites):
         return _commit_round(remote, plan, answers.members), answers
 
     def revert(self, clients: RemoteClients, before: RemoteClients, ids: IntArray) -> RemoteClients:
-        """See `Population.revert`. The next request names the round from which a node resumes."""
+        """Roll the clients `ids` back to their state in `before`.
+
+        The next request tells each node from which round to resume.
+        """
         counted = clients.counted.copy()
         counted[ids] = before.counted[ids]
         return clients._replace(counted=counted)
@@ -176,7 +182,7 @@ class FlowerNodes(RemoteSites):
     def gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[IntArray, Tensor]:
-        """See `Population.gradients`.
+        """Return (ids of the members that answered [S], their gradients [S, P]).
 
         A client that does not answer is not asked to train either.
         """
@@ -187,11 +193,11 @@ class FlowerNodes(RemoteSites):
         return members, torch.stack([found[int(c)] for c in members]) if found else none
 
     def losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
-        """See `Population.losses`. `check_flower_messages` has refused samplings that need them."""
+        """Raise NotImplementedError; `check_flower_messages` refuses loss-based sampling."""
         raise NotImplementedError
 
     def models(self, sim: Simulation, state: RunState) -> Tensor:
-        """See `Population.models`. The ledger does not count these transfers."""
+        """Return every client's model, [K, P]. The ledger does not count these transfers."""
         everyone = np.arange(len(sim.clients))
         if not has_per_client_models(sim):
             # Clients without personal state start from the broadcast.
@@ -203,14 +209,14 @@ class FlowerNodes(RemoteSites):
         return torch.stack([models[int(c)] for c in everyone])
 
     def own(self, sim: Simulation, state: RunState) -> LocalParts | None:
-        """See `Population.own`. Personal parts never leave their node."""
+        """Return the clients' module buffers; None with personal parts, which stay on the nodes."""
         if sim.has_personal:
             return None
         buffers = state.server.buffers
         return LocalParts((), buffers if is_absent(buffers) else expand(buffers, len(sim.clients)))
 
     def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
-        """See `Population.scores`. The clients' test examples stay on their nodes."""
+        """Return the scores of the clients `ids` that answer; test examples stay on the nodes."""
         names = list_client_metrics(sim, list_metric_directions(sim))
 
         def read(client: int, data: bytes) -> ClientScore:
@@ -249,7 +255,11 @@ class FlowerNodes(RemoteSites):
         read: Read,
         least: int | None,
     ) -> tuple[dict[int, Any], IntArray]:
-        """See `fedlocal.flower.server.quorum.gather`."""
+        """Send a plan to the sites; see `fedlocal.flower.server.quorum.gather` for the arguments.
+
+        Returns:
+            The decoded replies by client, and the clients that have received the broadcast.
+        """
         requests = round_requests(sim, state.clients, plan)
         write = partial(self.write_requests, sim, state)
         requests = {p: one for p, one in requests.items() if p not in self.registry.lost}
@@ -258,7 +268,7 @@ class FlowerNodes(RemoteSites):
     def write_requests(
         self, sim: Simulation, state: RunState, requests: dict[int, Request]
     ) -> dict[int, RecordDict]:
-        """Write the requests; raise DataChanged if a site has joined or has other data."""
+        """Serialize the requests; raise DataChanged if a site has joined or its data changed."""
         registry = self.registry
         if list_changed_sites(registry):
             raise DataChanged
@@ -279,7 +289,13 @@ def commit_uploads(
     uploads: dict[int, Upload],
     reached: IntArray,
 ) -> tuple[RemoteClients, Answers]:
-    """Mark the round as counted for the members whose uploads arrived, and stack the uploads."""
+    """Commit the round for the members whose uploads arrived, and stack the uploads.
+
+    `reached` lists the clients that have received the broadcast.
+
+    Returns:
+        The new server-side client state, and the round's answers.
+    """
     members = plan.members[np.isin(plan.members, list(uploads))]
     rows = [tree_map(lambda t: t.to(sim.start.device), uploads[int(c)]) for c in members]
     stacked = stack(rows) if rows else None
@@ -291,6 +307,7 @@ def commit_uploads(
 
 
 def _commit_round(remote: RemoteClients, plan: RoundPlan, members: IntArray) -> RemoteClients:
+    """Return the client state with the plan's round as the last accepted round of `members`."""
     counted = remote.counted.copy()
     counted[members] = plan.round_index
     return remote._replace(counted=counted)

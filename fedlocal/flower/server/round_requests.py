@@ -42,9 +42,10 @@ Read = Callable[[int, bytes], Any]
 class RemoteClients(NamedTuple):
     """Server-side state of the clients: `RunState.clients` of a Flower run.
 
-    run: Token of the run; a node never mixes the states of two runs.
-    machines: Nodes by partition id, [W].
-    counted: Last round of each client that was counted, [K]; FRESH for none.
+    Attributes:
+        run: Token of the run; a node never mixes the states of two runs.
+        machines: Nodes by partition id, [W].
+        counted: Last round in which each client's update was accepted, [K]; FRESH for none.
     """
 
     run: str
@@ -53,11 +54,13 @@ class RemoteClients(NamedTuple):
 
 
 class Request(NamedTuple):
-    """Request to one node.
+    """A training or evaluation request to one node.
 
-    whole: Whether to send the full global model instead of a change.
-    afresh: Whether the node's clients restart from their initial states, after a loss of state.
-    attempts: Number of attempts so far.
+    Attributes:
+        plan: The round's plan, restricted to the node's clients.
+        whole: Whether to send the full global model instead of a delta.
+        afresh: Whether the clients restart from their initial states, after a loss of state.
+        attempts: Number of attempts so far.
     """
 
     plan: RoundPlan
@@ -93,7 +96,7 @@ def request_contents(
     pending: dict[int, Request],
     sites: Sequence[Site],
 ) -> dict[int, RecordDict]:
-    """Return the contents of the messages that carry the requests."""
+    """Serialize the requests and the server's broadcast into Flower records, by partition id."""
 
     # Nodes whose clients share a global model receive the same bytes, packed once.
     @cache
@@ -129,14 +132,14 @@ def request_contents(
 
 
 def add_expected_data(content: RecordDict, site: Site) -> RecordDict:
-    """Add to a request which local data the run uses at a site, if any; return the content."""
+    """Add the expected row count and version of a site's local data to `content`; return it."""
     if site.examples:
         content[DATA] = write_expected_data(site.examples, site.data_version)
     return content
 
 
 def create_upload_reader(sim: Simulation, plan: RoundPlan) -> Read:
-    """Return the reader of the members' uploads."""
+    """Return a function that decodes (client, payload bytes) into the client's upload."""
 
     def read(client: int, data: bytes) -> Upload:
         return unpack_upload(sim.messages.upload, data, client, plan, sim.start)
@@ -145,7 +148,7 @@ def create_upload_reader(sim: Simulation, plan: RoundPlan) -> Read:
 
 
 def create_payload_reader(sim: Simulation, plan: RoundPlan) -> Read:
-    """Return a reader that checks the members' uploads, and returns their bytes."""
+    """Return a function that validates a client's serialized upload, and returns its bytes."""
 
     def read(client: int, data: bytes) -> bytes:
         unpack_upload(sim.messages.upload, data, client, plan, sim.start)
@@ -155,7 +158,7 @@ def create_payload_reader(sim: Simulation, plan: RoundPlan) -> Read:
 
 
 def create_model_reader(sim: Simulation, plan: RoundPlan) -> Read:
-    """Return the reader of the members' models or gradients."""
+    """Return a function that decodes (client, payload bytes) into a model or a gradient."""
 
     def read(client: int, data: bytes) -> Tensor:
         return unpack_model(sim.messages.model, data, client, plan.round_index, sim.start)
@@ -164,9 +167,12 @@ def create_model_reader(sim: Simulation, plan: RoundPlan) -> Read:
 
 
 class Settled(NamedTuple):
-    """Result of reading replies.
+    """The result of reading all sites' replies to one batch of requests.
 
-    values: Values by client. reached: Clients that hold the broadcast. again: Requests to repeat.
+    Attributes:
+        values: The decoded payloads, by client.
+        reached: The clients that have received the broadcast.
+        again: The requests to retry, by partition id.
     """
 
     values: dict[int, Any]
@@ -189,7 +195,7 @@ def process_replies(
     `already_read` has the results of `read_values` for the replies that were read on arrival.
 
     Raises:
-        RuntimeError: A node has lost a state that the method needs.
+        RuntimeError: A node has lost a state that the strategy needs.
         MethodError: A hook of a `fedlocal.Method` has failed on a node.
     """
     values: dict[int, Any] = {}
@@ -210,7 +216,13 @@ def process_replies(
 
 
 class Outcome(NamedTuple):
-    """One node's values by client, whether it has the broadcast, and the request to retry."""
+    """The result of reading one site's reply.
+
+    Attributes:
+        values: The decoded payloads, by client.
+        reached: Whether the site has received the broadcast.
+        retry: The request to send next; None if the reply is complete.
+    """
 
     values: dict[int, Any]
     reached: bool
@@ -245,12 +257,13 @@ def _outcome(
 
 
 def _accept_values(request: Request, values: dict[int, Any]) -> Outcome:
+    """Return the outcome of a decoded reply, with a retry if any member's value is missing."""
     again = request._replace(attempts=request.attempts + 1)
     return Outcome(values, True, None if len(values) == len(request.plan.members) else again)
 
 
 def read_values(plan: RoundPlan, content: RecordDict, read: Read, site: str) -> dict[int, Any]:
-    """Return the usable values of a site's reply by client, and warn about the others."""
+    """Decode a site's reply into one value per client; skip invalid payloads with a warning."""
     values = {}
     members = plan.members.tolist()
     try:

@@ -1,4 +1,4 @@
-"""Start or resume a run on Flower's nodes: what its folder knows, and which sites it needs."""
+"""Start or resume a run on Flower's nodes: restore its sites, and wait for them to connect."""
 
 from pathlib import Path
 
@@ -38,7 +38,7 @@ log = get_logger(__name__)
 def create_registry(
     job: Job, overrides: str, grid: Grid, patience_seconds: float, timeout_seconds: float = 600.0
 ) -> SiteRegistry:
-    """Return the registry of a job that was built from these overrides, before any node is asked.
+    """Return an empty site registry for a job that was built from these overrides.
 
     Raises:
         ValueError: The run reads a column that is empty in every row, or needs messages that do not
@@ -56,6 +56,7 @@ def create_registry(
 
 
 def _check_strategy_run(sim: Simulation, has_masks: bool) -> None:
+    """Raise if a strategy cannot run on Flower, and warn of metrics that will stay empty."""
     if has_masks:
         check_maskable(sim)
     check_flower_messages(sim)
@@ -77,7 +78,7 @@ def check_same_arrivals(job: Job, folder: Path) -> None:
 
 
 def restore_sites(registry: SiteRegistry, folder: Path) -> int:
-    """Give a registry the token, sites and byte count of a folder's run; return its rounds.
+    """Load a run's token, sites and byte count into a registry; return the rounds completed.
 
     Raises:
         FileRefused: A file is damaged.
@@ -86,12 +87,14 @@ def restore_sites(registry: SiteRegistry, folder: Path) -> int:
     if saved is None or not isinstance(remote := saved.progress.state.clients, RemoteClients):
         registry.sites = load_sites(folder) if (folder / SUMMARY).exists() else []
         return 0
-    registry.token, registry.sites = remote.run, load_sites(folder)
+    registry.sites = load_sites(folder)
+    registry.token = remote.run
     if len(registry.sites) != len(remote.machines):
         # Earlier versions and Flower's engine store the sites only in the checkpoint.
         registry.sites = [Site(str(one.partition), outline=one.outline) for one in remote.machines]
     for site, machine in zip(registry.sites, remote.machines, strict=True):
-        site.examples, site.is_awaited = machine.examples, False
+        site.examples = machine.examples
+        site.is_awaited = False
         registry.node_names[machine.node] = site.name
     done = len(saved.progress.history)
     registry.exchanged = load_payload_count(folder, done)
@@ -104,7 +107,7 @@ def wait_for_sites(
     """Wait for the sites that a run needs to start, or to resume if the registry has its sites.
 
     Raises:
-        ConfigError: `min_nodes` does not suit the number of sites or the method.
+        ConfigError: `min_nodes` does not suit the number of sites or the strategy.
         NodesMissing: Too few sites connect in time, or can run the job.
     """
     sim = job.simulation
@@ -116,13 +119,16 @@ def wait_for_sites(
         log.warning("the run starts only with all sites, because %s", reason)
 
     def needed(count: int) -> int:
+        """Validate the run for this number of sites, and return how many must connect."""
         if is_masked(job):
             check_sites(job.slots, count, min_nodes)
         check_clients_per_node(sim, count)
         _check_min_nodes(sim, min_nodes, count)
         if is_new:
             return count if reason or min_nodes is None else min_nodes
-        return 0 if is_finished else count if needs_all else min_nodes or 1
+        if is_finished:
+            return 0
+        return count if needs_all else (min_nodes or 1)
 
     # Sites that answer together are judged by their majority, so a start with all of them waits.
     starts_with_all = is_new and min_nodes is None
@@ -140,6 +146,7 @@ def wait_for_sites(
 
 
 def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> None:
+    """Raise ConfigError if `min_nodes` exceeds the sites, or omits one that the strategy needs."""
     if min_nodes is None or min_nodes == count:
         return
     if min_nodes > count:

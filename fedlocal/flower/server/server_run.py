@@ -1,4 +1,4 @@
-"""One run of the ServerApp: meet the sites, train, and give them the model."""
+"""One run of the ServerApp: wait for the sites, train, and deliver the model to them."""
 
 import shlex
 from collections.abc import Collection, Sequence
@@ -127,7 +127,8 @@ def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
     if isinstance(job.simulation, Simulation) and not place.is_simulated:
         if notice := describe_simulated_savings(job.simulation):
             log.warning("%s", notice)
-    registry.names, registry.folder = place.site_names, None if place.is_simulated else folder
+    registry.names = place.site_names
+    registry.folder = None if place.is_simulated else folder
     registry.faults.are_tolerated = engine.min_nodes is not None
     run = _ServerRun(job, composed, registry, engine.min_nodes, place)
     try:
@@ -149,7 +150,7 @@ def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
 
 @dataclass(frozen=True, eq=False)
 class _ServerRun:
-    """A run whose `job` was built from `composed` before its sites were known."""
+    """The server's side of one run; `job` was built from `composed` before any site connected."""
 
     job: Job
     composed: Composed
@@ -250,7 +251,7 @@ class _ServerRun:
         self._deliver(job, saved, is_finished=False)
 
     def write_model(self) -> bool:
-        """Write the model of a masked run's last completed round; return whether it has one."""
+        """Save the model of the last completed round; return False if there is no such round."""
         if (saved := self._checkpoint()) is None or not saved.progress.history:
             return False
         sim = self._with_sites()[0].simulation
@@ -265,7 +266,7 @@ class _ServerRun:
             check_continuation(self._with_sites()[0].slots, self.registry, saved.progress.state)
 
     def _end_early(self, reason: str) -> tuple[Job, DictConfig]:
-        """Return the job that finishes at its checkpoint, since a privacy budget is spent."""
+        """End the run at its checkpoint for a spent privacy budget; return (job, config)."""
         saved = self._checkpoint()
         record = self.registry.step_record
         if saved is None or not saved.progress.history or record is None:
@@ -279,7 +280,7 @@ class _ServerRun:
         check_site_scoring(self.job.simulation, stated, self._list_outlines())
 
     def _list_outlines(self) -> dict[str, str]:
-        """Return the latest outline of each site, by its name."""
+        """Return each site's latest data outline (columns, classes, scaling), by site name."""
         stored = {site.name: site.outline for site in self.registry.sites}
         return stored | {one.name: one.machine.outline for one in self.registry.greetings.values()}
 
@@ -296,7 +297,7 @@ class _ServerRun:
             check_command(folder, now, record, True, unread)
 
     def _create_origin(self, cfg: DictConfig) -> tuple[Origin, Collection[str]]:
-        """Return the origin of the run, and the settings that it does not read."""
+        """Return (the run's provenance record, the keys of the settings that it does not read)."""
         described = self._about(cfg)
         unread = fill_step_counts(described["used"], self.job.simulation)
         return origin_of(described["overrides"], described["config"]), unread
@@ -315,13 +316,14 @@ class _ServerRun:
         return sim
 
     def _about(self, cfg: DictConfig) -> dict[str, Any]:
-        """Describe the run; one that began without `runtime=flower` may resume with it."""
+        """Return the run's overrides and config, keeping a stored runtime that Flower now wraps."""
         described = describe_run(self.composed._replace(cfg=cfg))
         folder = self.place.folder
         inner = described["config"]["runtime"].get("inner")
         is_plain = inner is not None and not is_masked(self.job)
         if is_plain and (folder / ORIGIN).exists() and self.registry.folder is not None:
             if load_origin(folder).config["runtime"] == inner:
+                # A run that began without `runtime=flower` may resume with it.
                 described["config"]["runtime"] = inner
         return described
 
@@ -384,12 +386,12 @@ class _ServerRun:
         return load_checkpoint(self.place.folder / CHECKPOINT, get_device(self.job.simulation))
 
     def _deliver(self, job: Job, saved: Checkpoint, is_finished: bool) -> bool:
+        """Send a checkpoint's model to the sites; return whether all of them have it."""
         sim = job.simulation
         state = saved.progress.state
         sim = build_resumed_simulation(sim, saved.progress) if isinstance(sim, Simulation) else sim
-        folder = self.place.folder
-        name = self.place.name
-        return deliver_models(sim, self.registry, state, folder, name, is_finished)
+        place = self.place
+        return deliver_models(sim, self.registry, state, place.folder, place.name, is_finished)
 
 
 def _build_result(sim: AnySimulation, progress: Progress) -> Result:

@@ -1,4 +1,4 @@
-"""Follow the sites' own data on the server: their row counts, late sites, and changed data."""
+"""Track the sites' local data on the server: row counts, late sites, and changed data."""
 
 from collections.abc import Sequence
 from copy import deepcopy
@@ -35,7 +35,7 @@ class DataChanged(Exception):
 
 
 def list_changed_sites(registry: SiteRegistry) -> list[tuple[Site, Greeting]]:
-    """Return the connected sites whose data or split may not be those that the run uses."""
+    """Return (site, latest handshake) for connected sites whose data or split may have changed."""
     pairs = ((registry.sites[p], greeting) for p, greeting in sorted(registry.greetings.items()))
     return [
         (site, greeting)
@@ -91,10 +91,12 @@ def adopt_data(registry: SiteRegistry, done: int) -> None:
                 "%s; the run continues with the new data", _describe_site_change(site, greeting)
             )
             # A server that was killed before its next checkpoint sees the change again.
-            site.data_changes += [] if change in site.data_changes else [change]
+            if change not in site.data_changes:
+                site.data_changes.append(change)
         elif done:
             log.warning("site %s joins after round %d with %d rows", site.name, done, rows)
-        site.examples, site.data_version = rows, greeting.data_version
+        site.examples = rows
+        site.data_version = greeting.data_version
         site.outline = greeting.machine.outline
     compare_sites(registry)
 
@@ -149,7 +151,7 @@ def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple
 
 
 def _name_image_classes(job: Job, sites: Sequence[Site]) -> Job:
-    """Return the job whose predictions have the class names on which the sites agree."""
+    """Return the job with the image class names that the sites report, for its predictions."""
     if job.images is None or (reading := job.images.reading) is None:
         return job
     lists = (tuple(read_outline(site.outline).get("classes", ())) for site in sites)
@@ -164,6 +166,7 @@ def _with_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:
 
 
 def _add_row_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
+    """Return a copy of the config with the sites' row counts and other reported data facts."""
     if len(sites) != cfg.K:
         raise ConfigError(
             f"{len(sites)} SuperNodes hold local data, and each is one client; give"
@@ -190,7 +193,7 @@ def _add_row_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
 
 
 def _has_state_from_data(sim: AnySimulation) -> bool:
-    """Return whether the clients, or the server for each of them, keep a state of the method."""
+    """Return whether the strategy keeps per-client state, on the clients or on the server."""
     if isinstance(sim, MethodSimulation):
         # Its hooks may keep anything.
         return True

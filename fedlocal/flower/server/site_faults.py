@@ -26,7 +26,8 @@ class SiteFaults:
     Attributes:
         are_tolerated: True if the run continues while enough other sites answer.
         needs_all_sites: True if no `runtime.min_nodes` lets the run continue without a site.
-        counts_refusals_once: True if many rounds may pass during a site's next handshake.
+        counts_refusals_once: True if one refusal counts as a single failed round, because many
+            rounds may pass during the site's next handshake.
     """
 
     def __init__(self) -> None:
@@ -39,12 +40,20 @@ class SiteFaults:
         self._handshakes = dict[str, RecordDict]()
 
     def check_data(self, refusals: Mapping[str, RecordDict], spare: int = 0) -> None:
-        """Raise NodesMissing for these data faults, unless the run can spare as many sites."""
+        """Raise NodesMissing if more sites cannot read their data than the run can do without.
+
+        Args:
+            refusals: The replies that report a data fault, by site name.
+            spare: Number of sites that the run can do without, if it tolerates faults.
+        """
         if len(refusals) > (spare if self.are_tolerated else 0):
             raise self._build_error(_read_reasons(refusals), "cannot read its data")
 
     def check_objections(self, left_out: Mapping[str, LeftOut]) -> None:
-        """Raise NodesMissing for lasting objections; keep the other refusals for `count_round`."""
+        """Raise NodesMissing if an excluded site needs repair and faults are not tolerated.
+
+        The handshake refusals are stored for `count_round`.
+        """
         self._handshakes = {name: one.refusal for name, one in left_out.items() if one.refusal}
         reasons = {name: one.objection.reason for name, one in left_out.items() if one.needs_repair}
         if reasons and not self.are_tolerated:
@@ -53,7 +62,13 @@ class SiteFaults:
     def count_round(
         self, answered: Collection[str], refusals: Mapping[str, RecordDict], gradients_only: bool
     ) -> None:
-        """Record the outcome of a training exchange; raise NodesMissing for a lasting error."""
+        """Count each site's consecutive failed rounds; raise NodesMissing at the limit.
+
+        Args:
+            answered: Names of the sites that gave a usable reply.
+            refusals: The sites' refusals, by name.
+            gradients_only: Whether this was a gradient exchange, which has a separate count.
+        """
         for name in answered:
             del self._failed_rounds[name, gradients_only]
         for name, refusal in {**refusals, **self._handshakes}.items():
@@ -68,6 +83,7 @@ class SiteFaults:
                     raise self._build_error(_read_reasons({name: refusal}), problem)
 
     def _build_error(self, reasons: Mapping[str, str], problem: str) -> NodesMissing:
+        """Return the error that stops the run, with the common problem and each site's reason."""
         listed = ". ".join(f"site {name} {problem}: {reasons[name]}" for name in sorted(reasons))
         return NodesMissing(
             f"{visible(listed)}. The run stops; repair the site and repeat the command to resume"
@@ -76,6 +92,7 @@ class SiteFaults:
 
 
 def _read_reasons(refusals: Mapping[str, RecordDict]) -> dict[str, str]:
+    """Return the error text of each refusal, by site name."""
     return {
         name: refused[1].removeprefix(CANNOT_READ)
         for name, content in refusals.items()

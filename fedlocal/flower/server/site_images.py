@@ -16,7 +16,9 @@ log = get_logger(__name__)
 
 
 def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: int) -> None:
-    """Complete the outlines of versions before 0.7, and warn where the network's inputs differ.
+    """Warn of sites whose image scaling may not match the pretrained weights.
+
+    A run resumed from a version before 0.7 also gets `has_images` in its sites' data outlines.
 
     `done` is the number of completed rounds.
     """
@@ -28,7 +30,8 @@ def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: i
         if not read_outline(greeting.machine.outline).get("has_images"):
             others.append(site)
         elif done and not (stored := read_outline(site.outline)).get("has_images"):
-            site.outline = json.dumps(stored | {"has_images": True}) if is_resumed else site.outline
+            if is_resumed:
+                site.outline = json.dumps(stored | {"has_images": True})
             corrected.append(site)
     if "scaling" in cfg.model or not _has_other_image_scaling(job):
         return

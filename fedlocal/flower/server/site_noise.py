@@ -26,7 +26,7 @@ log = get_logger(__name__)
 
 
 def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) -> Simulation:
-    """Return the run with each site's noise, and without the rounds beyond a goal on epsilon."""
+    """Return the run with each site's DP noise in its account, shortened to any epsilon goal."""
     account = sim.account
     assert isinstance(account, SiteAccount)
     try:
@@ -54,13 +54,15 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
 def check_site_budgets(
     sim: Simulation, greetings: Mapping[int, Greeting], done: int
 ) -> dict[int, float]:
-    """Return the steps that each site's budget allows, and warn if they will end the run.
+    """Return the DP-SGD steps that each site's privacy budget allows; warn if they are too few.
 
     Raises:
         ConfigError: The run cannot have a single round.
     """
     assert isinstance(sim.account, SiteAccount)
-    first, before, end = map(sim.account.planned.after, (1, done, sim.rounds))
+    first = sim.account.planned.after(1)
+    before = sim.account.planned.after(done)
+    end = sim.account.planned.after(sim.rounds)
     covered = dict[int, float]()
     for client, greeting in sorted(greetings.items()):
         if (budget := read_noise_report(greeting.machine.outline)[1]) is None:
@@ -110,13 +112,16 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
 
 
 def apply_noises(account: SiteAccount, noises: Mapping[int, float]) -> SiteAccount:
-    """Return the account in which these sites have another noise multiplier."""
-    each = enumerate(account.sites)
-    sites = [(name, one._replace(noise=noises.get(k, one.noise))) for k, (name, one) in each]
+    """Return the privacy account with these noise multipliers, which are given by partition id."""
+    sites = [
+        (name, one._replace(noise=noises.get(k, one.noise)))
+        for k, (name, one) in enumerate(account.sites)
+    ]
     return replace(account, sites=sites, noise=max(one.noise for _, one in sites))
 
 
 def _advise_on_noise(noise: float) -> str:
+    """Return advice on `privacy.noise`, given the least multiplier that fits a site's budget."""
     if noise == inf:
         return "it is too small for this run at any privacy.noise"
     return f"a run with privacy.noise={noise:g} or more would fit it"

@@ -76,7 +76,7 @@ class SiteRegistry:
         token: Token of the run; a node never mixes the states of two runs.
         sites: The sites by partition id, [W]; empty until `meet` has found them in a new run.
         names: The sites' names in the deployment, for those that have not answered yet.
-        outline: How the server reads tables; every site must read them alike.
+        outline: The server's columns, classes and scaling as JSON; every site must agree.
         folder: The run's folder, for `sites.json` and the request to stop; None for neither.
         parts: The `describe_parts` of the server's run; "" requires equal digests.
         greetings: The latest handshake of each site that has a node, by partition id.
@@ -117,7 +117,7 @@ class SiteRegistry:
         return NO_NODE if greeting is None else greeting.machine.node
 
     def machines(self) -> tuple[Machine, ...]:
-        """Return the sites as a checkpoint stores them."""
+        """Return each site's node and data summary by partition id, for the checkpoint."""
         return tuple(
             Machine(self.node_of(p), p, len(self.sites), site.examples, site.outline)
             for p, site in enumerate(self.sites)
@@ -172,8 +172,10 @@ class SiteRegistry:
             if waited > self.patience_seconds:
                 raise self.missing_error(missing, least)
             is_known = present or expected or self.names or not is_new
-            if said != (said := f"waiting for {named(missing) if is_known else 'the sites'}"):
-                self.report(said)
+            message = f"waiting for {named(missing) if is_known else 'the sites'}"
+            if message != said:
+                said = message
+                self.report(message)
             self.wait(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
         self._claims = None
@@ -186,7 +188,7 @@ class SiteRegistry:
             self._check_faults(range(len(self.sites)), {}, spare=count)
 
     def present(self) -> set[int]:
-        """Return the partitions of the connected sites; warn when a site leaves or returns."""
+        """Return the connected sites' partition ids; warn when a site leaves or returns."""
         present = self._connect()
         absent = {*range(len(self.sites))} - present - self.lost
         for partitions, news in (
@@ -263,6 +265,7 @@ class SiteRegistry:
     def _check_faults(
         self, partitions: Collection[int], replies: Mapping[int, RecordDict], spare: int
     ) -> None:
+        """Do the checks of `check_data_faults` without saving the registry."""
         left_out = {p: one for p, one in self._match_left_out().items() if p in partitions}
         latest = {p: replies.get(p) for p in partitions if p in self.greetings}
         # With another version, the run itself may be what a node cannot build.
@@ -274,7 +277,7 @@ class SiteRegistry:
         self.faults.check_objections({self.sites[p].name: one for p, one in left_out.items()})
 
     def _match_left_out(self) -> dict[int, LeftOut]:
-        """Return the nodes that are left out, by partition id, without the surplus nodes."""
+        """Return the excluded node that belongs to each missing site, if any, by partition id."""
         missing = {*range(len(self.sites))} - self.greetings.keys() - self.lost
         return match_to_sites(self._left_out.values(), self.sites, missing, self.names)
 
@@ -304,6 +307,7 @@ class SiteRegistry:
         return {*self.greetings}
 
     def _greet(self, nodes: list[int]) -> None:
+        """Send the handshake to these nodes, and admit or exclude each one by its reply."""
         handshake = self.add_lost_sites(write_handshake(self.run_spec, self.token))
         add_known_sites(handshake, [p for p, site in enumerate(self.sites) if site.examples])
         if self.parts:
@@ -336,8 +340,11 @@ class SiteRegistry:
                 objection = answer or Objection("it has not answered the handshake")
                 self._leave_out(node, objection, replies.get(node))
         for greeting in sort_by_agreement(greetings):
-            known = self.sites, self.greetings, self.outline, self._claims is None
-            if (objection := find_objection(greeting, *known)) is None:
+            has_begun = self._claims is None
+            objection = find_objection(
+                greeting, self.sites, self.greetings, self.outline, has_begun
+            )
+            if objection is None:
                 self._admit(greeting)
                 self._compare_code(greeting.name, replies[greeting.machine.node])
             else:
@@ -351,14 +358,19 @@ class SiteRegistry:
         """Reset the registry if the number of sites has changed."""
         if count != len(self.sites):
             names = self.names if len(self.names) == count else map(str, range(count))
-            self.sites, self.greetings, self._left_out = [*map(Site, names)], {}, {}
+            self.sites = [*map(Site, names)]
+            self.greetings = {}
+            self._left_out = {}
 
     def _admit(self, greeting: Greeting) -> None:
+        """Register the node that sent this handshake reply as its site's current node."""
         machine = greeting.machine
         self.greetings[machine.partition] = greeting
         self._left_out.pop(machine.node, None)
         site = self.sites[machine.partition]
-        site.name, site.version, site.device = greeting.name, greeting.version, greeting.device
+        site.name = greeting.name
+        site.version = greeting.version
+        site.device = greeting.device
         site.outline = site.outline or machine.outline
         self.node_names[machine.node] = greeting.name
         site.keeps_models = greeting.keeps_models
@@ -366,7 +378,7 @@ class SiteRegistry:
         site.note_answer()
 
     def _compare_code(self, name: str, reply: RecordDict) -> None:
-        """Warn once of a site with other code; one that sends no digest has earlier code."""
+        """Warn once if a site's fedlocal code differs; a missing digest means older code."""
         digest = read_code_digest(reply)
         if digest not in (digest_code(), self._code_digests.get(name)):
             log.warning("site %s %s", name, OTHER_CODE)
@@ -375,6 +387,7 @@ class SiteRegistry:
     def _leave_out(
         self, node: int, objection: Objection, refusal: RecordDict | None = None
     ) -> None:
+        """Exclude a node, log the reason once, and schedule its next handshake with backoff."""
         # Neither a silent node nor a crashed ClientApp names its site.
         with_name = objection._replace(site=objection.site or self.node_names.get(node, ""))
         if refusal is not None:

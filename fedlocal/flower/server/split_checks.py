@@ -43,7 +43,9 @@ def explain_unknown_split(site: Site, greeting: Greeting) -> str:
         return _REASONS[status]
     has_changed = has_other_data(site, greeting)
     if read_split_status(site.outline) != RECORDED:
-        return has_changed * (
+        if not has_changed:
+            return ""
+        return (
             "its data have changed, and fedlocal 0.7 and earlier did not record the held-out rows."
             " Restore the earlier data until the site has taken part in one more round"
         )

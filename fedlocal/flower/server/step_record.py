@@ -44,7 +44,7 @@ SEEDED = "rounds_with_noise_from_seed"
 
 @dataclass(eq=False)
 class StepRecord:
-    """The requested steps of a run with a `SiteAccount`.
+    """Persistent count of the DP-SGD steps requested of each site, for privacy accounting.
 
     Attributes:
         sim: The run as it was planned.
@@ -63,14 +63,15 @@ class StepRecord:
     def __post_init__(self) -> None:
         account = self.sim.account
         assert isinstance(account, SiteAccount)
-        self._account, self._attempts = account, Counter[tuple[int, int]]()
+        self._account = account
+        self._attempts = Counter[tuple[int, int]]()
         self._requested = RequestedSteps(np.zeros(len(account.sites), np.int64))
         # A run that was made longer exceeds its budget by the user's choice.
         planned = account.budget and account.of_rounds(self.sim.rounds)
         self._limit = max(account.budget or inf, planned or 0.0)
 
     def load(self) -> None:
-        """Read the file; raise FileRefused if it is damaged."""
+        """Load the step counts and noise multipliers; raise FileRefused for a damaged file."""
         with explain_parse_errors(self.path, "the requested steps of a private run"):
             content = read_json(self.path)
             check_format(self.path, content["format"])
@@ -80,7 +81,10 @@ class StepRecord:
             self.noises = {int(k): float(one) for k, one in content.get("noises", {}).items()}
 
     def fix_noises(self, sites: Sequence[Site]) -> None:
-        """Apply `noises` to the account; fit them to the budgets only before the first request."""
+        """Apply the sites' noise multipliers to the privacy account.
+
+        They are fitted to the sites' budgets only before the run's first request.
+        """
         if not self._requested.steps.any():
             self.noises = fit_noise_to_budgets(self.sim, sites)
             for client, noise in self.noises.items():
@@ -94,7 +98,7 @@ class StepRecord:
         self._account = apply_noises(self._account, self.noises)
 
     def reconstruct(self, restarts: Sequence[Restart], last_round: int) -> None:
-        """Count the steps of a run that version 0.5 began, which has no such file."""
+        """Infer the step counts of a run begun by fedlocal 0.5, which did not record them."""
         plain = Account(**{one.name: getattr(self._account, one.name) for one in fields(Account)})
         account = apply_restarts(replace(self.sim, account=plain), restarts).account
         is_restarted = isinstance(account, RestartedAccount)
@@ -103,7 +107,10 @@ class StepRecord:
         self.facts[SEEDED] = last_round
 
     def apply(self, done: int) -> Simulation:
-        """Return the run that reports these steps, with the rounds that fit after round `done`."""
+        """Return the simulation whose privacy account reports the recorded steps.
+
+        Its rounds are limited to the `done` completed ones and those that the budget still covers.
+        """
         planned = self._account.planned
         further = range(done + 1, self.sim.rounds + 1)
         extra = self._requested.steps - planned.after(done)
@@ -156,13 +163,14 @@ class StepRecord:
         return self._limit < inf and max(self._account.compute_epsilons(steps)) > self._limit
 
     def _count(self, plans: Mapping[int, RoundPlan]) -> IntArray:
+        """Return the number of local steps that the plans request of each site, [W]."""
         steps = np.zeros_like(self._requested.steps)
         for plan in plans.values():
             steps[plan.members] += plan.steps
         return steps
 
     def save(self) -> None:
-        """Write the file."""
+        """Write the step counts and noise multipliers to the record's file."""
         steps = self._requested.steps.tolist()
         last = self._requested.last_round
         content = {"format": FORMAT, "steps": steps, "last_round": last, "facts": self.facts}
@@ -176,7 +184,7 @@ def open_step_record(
     progress: Progress | None,
     was_attempted: bool,
 ) -> tuple[StepRecord, Simulation]:
-    """Return the record of a run, and the result of its `apply`.
+    """Load or create a run's DP-SGD step record; return it and the simulation that uses it.
 
     Args:
         sim: The run as it was planned.
@@ -187,9 +195,8 @@ def open_step_record(
     """
     record = StepRecord(sim, folder / REQUESTED_STEPS)
     is_finished = (folder / SUMMARY).exists()
-    done, restarts = (
-        (0, []) if progress is None else (len(progress.history), list_restarts(progress))
-    )
+    done = 0 if progress is None else len(progress.history)
+    restarts = [] if progress is None else list_restarts(progress)
     if is_finished:
         report = read_json(folder / SUMMARY).get("privacy") or {}
         done = len(read_rows(folder))

@@ -14,9 +14,9 @@ from fedlocal.utils.flat_config import flatten
 
 CLIENT_TASK = "flwr-clientapp"
 SECURE = "runtime.secure_aggregation"
-# Keys of the run configuration that name no file of a node, and those that give simulated
-# nodes their folders.
+# Keys of the run configuration that name no file of a node.
 _OF_SERVER = *submitted_app.KEYS, "sweep"
+# Keys that give simulated nodes their folders.
 _OF_SIMULATION = "nodes", "keys", "fedlocal-warnings"
 _FILES_OF_EVERY_APP = {submitted_app.PROJECT, ".info/CONTENT"}
 
@@ -55,6 +55,7 @@ def check_task(task: Task, rules: Rules) -> None:
 
 
 def _check_limited_app(bundle: Bundle, limits: Limits) -> None:
+    """Raise NotAllowed if the app could bypass the site's limits or its privacy budget."""
     if (keys := limits.list_keys()) and bundle.client_app != CLIENT_APP:
         raise NotAllowed(keys[0], f"only the ClientApp {CLIENT_APP} enforces this rule")
     if limits.epsilon and bundle.files.keys() - _FILES_OF_EVERY_APP:
@@ -62,6 +63,7 @@ def _check_limited_app(bundle: Bundle, limits: Limits) -> None:
 
 
 def _check_run_config(task: Task, rules: Rules) -> None:
+    """Raise NotAllowed for an entry of Flower's run configuration that the rules do not accept."""
     # The hash covers the defaults.
     defaults = flatten(task.bundle.app.get("config", {}))
     for key, value in task.run_config.items():
@@ -72,6 +74,7 @@ def _check_run_config(task: Task, rules: Rules) -> None:
 
 
 def _check_secure(bundle: Bundle, settings: Sequence[Setting]) -> None:
+    """Raise NotAllowed unless the run uses secure aggregation with fedlocal's ClientApp."""
     # Another ClientApp could ignore the setting.
     if bundle.client_app != CLIENT_APP:
         raise NotAllowed("secure_aggregation", f"only the ClientApp {CLIENT_APP} masks its replies")

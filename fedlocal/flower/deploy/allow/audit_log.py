@@ -13,7 +13,9 @@ _TAIL = 1 << 20
 
 
 def log_task(node_folder: Path, task: Task, refusal: str | None) -> None:
-    """Append a decision and flush it to disk, unless it repeats the last entry of its run.
+    """Log the decision on a task durably, unless it repeats the last entry of the same run.
+
+    `refusal` is the reason why the task was refused, or None if it was allowed.
 
     Raises:
         OSError: The log cannot be written.
@@ -32,15 +34,18 @@ def log_task(node_folder: Path, task: Task, refusal: str | None) -> None:
     descriptor = os.open(node_folder / AUDIT_LOG, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
     with open(descriptor, "a+b") as log:
         size = log.tell()
-        tail = log.read(size - log.seek(max(0, size - _TAIL - len(line))))
+        tail_start = log.seek(max(0, size - _TAIL - len(line)))
+        tail = log.read(size - tail_start)
         if not _is_repeated_entry(line, tail):
             # A power failure may have cut the last line.
-            log.write(b"\n" * (tail[-1:] not in b"\n") + line + b"\n")
+            separator = b"" if tail[-1:] in (b"", b"\n") else b"\n"
+            log.write(separator + line + b"\n")
             log.flush()
             os.fsync(descriptor)
 
 
 def _is_repeated_entry(line: bytes, tail: bytes) -> bool:
+    """Return whether `line` equals its run's last entry in the log's `tail`, ignoring the time."""
     _, run, rest = line.split(b",", 2)
     entries = (earlier.split(b",", 2) for earlier in reversed(tail.splitlines()))
     return next((entry[2:] == [rest] for entry in entries if entry[1:2] == [run]), False)

@@ -33,7 +33,10 @@ _BUSY_SECONDS = 0.1
 
 
 def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
-    """Serve the node's tasks under its rules, one at a time, while the parent process lives."""
+    """Serve a node's tasks under its rules, one at a time, while the parent process lives.
+
+    `address` is the HOST:PORT of the SuperNode's Runtime API.
+    """
     api = RuntimeApi(address)
     while os.getppid() == parent:
         if (claim := api.acquire()) is None:
@@ -45,7 +48,11 @@ def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
 
 
 def launch_programs(address: str, parent: int) -> None:
-    """Run Flower's program for each task, concurrently since a task may wait for another one."""
+    """Serve a node without rules: run Flower's program for each task while the parent lives.
+
+    Tasks run concurrently, since one may wait for another. `address` is the HOST:PORT of the
+    SuperNode's Runtime API.
+    """
     api = RuntimeApi(address)
     children = list[int]()
     client_main = distribution("flwr").entry_points[CLIENT_TASK].load()
@@ -58,6 +65,7 @@ def launch_programs(address: str, parent: int) -> None:
 
 
 def _fork() -> int:
+    """Fork a process for a task; return the child's process id in the parent, 0 in the child."""
     if not (child := os.fork()):
         # Otherwise a garbage collection would visit, and so copy, all inherited objects. In the
         # parent, freezing would keep the garbage of its requests from ever being collected.
@@ -68,7 +76,10 @@ def _fork() -> int:
 
 
 def _run_program(command: list[str], client_main: Callable[[], None]) -> NoReturn:
-    """Turn the forked process into one of Flower's programs."""
+    """Run a Flower command in this forked process, and exit.
+
+    On Linux, a ClientApp task calls the preloaded entry point `client_main` instead of `exec`.
+    """
     # The system libraries of macOS may crash in a forked process.
     if command[0] != CLIENT_TASK or sys.platform != "linux":
         os.execvp(command[0], command)
@@ -86,6 +97,7 @@ def _run_program(command: list[str], client_main: Callable[[], None]) -> NoRetur
 
 
 def _list_packages() -> set[str]:
+    """Return the imported top-level packages that are not in the standard library."""
     return {name.partition(".")[0] for name in [*sys.modules]} - sys.stdlib_module_names
 
 
@@ -98,6 +110,7 @@ def _unload_fedlocal() -> None:
 
 
 def _wait_for_child(child: int, parent: int) -> None:
+    """Wait for a child process to exit; kill it if the launcher's parent exits first."""
     while not os.waitpid(child, os.WNOHANG)[0]:
         if os.getppid() != parent:
             os.kill(child, signal.SIGKILL)

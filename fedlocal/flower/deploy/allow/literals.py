@@ -19,7 +19,13 @@ _SHOWN = 120
 
 
 class Setting(NamedTuple):
-    """An override. text: As it was given. key: Without `+`. value: As Hydra reads it."""
+    """A parsed Hydra override.
+
+    Attributes:
+        text: The override as it was given.
+        key: The dotted key, without a leading `+`.
+        value: The value as Hydra reads it.
+    """
 
     text: str
     key: str
@@ -27,7 +33,7 @@ class Setting(NamedTuple):
 
 
 def parse_settings(line: str) -> list[Setting]:
-    """Return the overrides of a line, in order.
+    """Parse a shell-quoted line of Hydra overrides, keeping their order.
 
     Raises:
         NotAllowed: An override is not KEY=VALUE with a literal value.
@@ -44,8 +50,9 @@ def parse_settings(line: str) -> list[Setting]:
 
 
 def refusal(text: str, reason: str) -> NotAllowed:
-    """Return the refusal of a setting."""
-    return NotAllowed("settings", f"{text[:_SHOWN]}{'...' * (len(text) > _SHOWN)} {reason}")
+    """Return the error that refuses the override `text` under the rule `allow.settings`."""
+    ellipsis = "..." if len(text) > _SHOWN else ""
+    return NotAllowed("settings", f"{text[:_SHOWN]}{ellipsis} {reason}")
 
 
 def parts_of(value: Any) -> Iterator[Any]:
@@ -69,6 +76,7 @@ def _parse_setting(text: str, parser: OverridesParser) -> Setting:
 
 
 def _is_literal(part: object) -> bool:
+    """Return whether a value is no interpolation, sweep, or mapping with a key like `_target_`."""
     if isinstance(part, dict):
         return not any(re.search(r"\b_\w+_\b", str(key)) for key in part)
     if isinstance(part, str):

@@ -19,8 +19,12 @@ def _keys(table: str) -> frozenset[str]:
     return frozenset(f"{group}.{key}".lstrip(".") for group, keys in groups for key in keys.split())
 
 
+# `accepted.toml` explains each of these tables.
 OPTIONS: dict[str, list[str]] = {group: text.split() for group, text in _LISTS["options"].items()}
-PLAIN, MAPPINGS, OFF, REPLACED = map(_keys, ("plain", "mappings", "off", "replaced"))
+PLAIN = _keys("plain")
+MAPPINGS = _keys("mappings")
+OFF = _keys("off")
+REPLACED = _keys("replaced")
 PATTERNS: dict[str, str] = _LISTS["patterns"]
 BOUNDED: dict[str, int] = _LISTS["bounded"]
 # Config groups of components that have no option in conf/.
@@ -62,7 +66,11 @@ def check_overrides(
 
 
 def _resolve_rule(rule: str, given: Mapping[str, Setting]) -> str:
-    """Resolve an alias in a rule's key, unless the key may belong to a user's component."""
+    """Return an entry of `allow.settings` with any spelling alias in its key resolved.
+
+    The entry is unchanged if the key may belong to a user's component. `given` holds the run's
+    last override of each key.
+    """
     if not (found := _ALIASED_KEY.match(rule)):
         return rule
     owner = found["owner"]
@@ -83,6 +91,7 @@ def _is_forward_target(setting: Setting) -> bool:
 
 
 def _check_option(setting: Setting, further: Collection[str]) -> None:
+    """Raise NotAllowed for a config group option that neither fedlocal nor the site accepts."""
     text, group, value = setting
     for option in value if isinstance(value, list) else [value]:
         if option not in (None, *OPTIONS[group]) and f"{group}={option}" not in further:
@@ -90,6 +99,7 @@ def _check_option(setting: Setting, further: Collection[str]) -> None:
 
 
 def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
+    """Raise NotAllowed unless a `_target_` is defined by the app or is a built-in partitioner."""
     text, key, target = setting
     # The server states the partition scheme of a resumed run.
     if key == "partition._target_" and target in _LISTS["schemes"].split():
@@ -101,7 +111,13 @@ def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
 
 
 def _check_value(setting: Setting, last: Setting, is_on_nodes: bool) -> None:
-    """Check a key's value; `last` is the override that gives the key its final value."""
+    """Raise NotAllowed unless `accepted.toml` permits an override's key and value.
+
+    Args:
+        setting: The override to check.
+        last: The override that gives the same key its final value.
+        is_on_nodes: Whether the run has `dataset=on_nodes`.
+    """
     text, key, value = setting
     if not any(key in keys for keys in (PLAIN, MAPPINGS, OFF, REPLACED, PATTERNS, BOUNDED)):
         raise refusal(text, "has a key that is not accepted")
@@ -115,6 +131,10 @@ def _check_value(setting: Setting, last: Setting, is_on_nodes: bool) -> None:
 
 
 def _may_name_file(setting: Setting, is_on_nodes: bool) -> bool:
+    """Return whether an override could make the node open a file or start a download.
+
+    With `is_on_nodes` (`dataset=on_nodes`), the node ignores the paths of the server's data.
+    """
     _, key, value = setting
     if key in PATTERNS:
         if isinstance(value, list):

@@ -58,7 +58,7 @@ def reply_to(
 
 
 def _log(node_folder: Path, task: Task, refusal: str | None) -> NotAllowed | None:
-    """Log a decision; return a refusal if that fails."""
+    """Write a decision to the audit log; return a refusal if the log cannot be written."""
     try:
         log_task(node_folder, task, refusal)
     except OSError as error:
@@ -67,12 +67,16 @@ def _log(node_folder: Path, task: Task, refusal: str | None) -> NotAllowed | Non
 
 
 def _read_overrides(message: Message) -> str | None:
-    """Return the text that `records.read_run_spec` reads; that module imports torch."""
+    """Return a message's Hydra overrides; None if it is not one of fedlocal's messages.
+
+    This reads the same text as `records.read_run_spec`, whose module imports torch.
+    """
     record = message.content.config_records.get("pact") if message.has_content() else None
     return None if record is None else str(record.get("overrides", ""))
 
 
 def _decide_admission(node_folder: Path, task: Task) -> Rules | NotAllowed:
+    """Return the site's current rules if they allow the task, otherwise the refusal."""
     try:
         if (rules := load_rules(node_folder)) is None:
             return NotAllowed("", "the rules were removed, and the node has not been restarted")
@@ -85,12 +89,13 @@ def _decide_admission(node_folder: Path, task: Task) -> Rules | NotAllowed:
 
 
 def _report_failure(what: str, error: Exception) -> NotAllowed:
-    """Print an error, which may quote the site's files, and return a refusal that does not."""
+    """Print an error locally; return a refusal without its text, which may quote site files."""
     print(visible(f"{what}: {error}"), file=sys.stderr, flush=True)
     return NotAllowed("", f"{what}; the node's own output gives the reason")
 
 
 def _refuse(reason: str, task: Task, message: Message, context: Context) -> Message:
+    """Print why a task is refused, and return the reply that tells the server."""
     print(visible(f"run {task.run} is {reason}"), flush=True)
     if task.overrides is None:
         return Message(Error(ErrorCode.LOAD_CLIENT_APP_EXCEPTION, reason), reply_to=message)
@@ -99,6 +104,7 @@ def _refuse(reason: str, task: Task, message: Message, context: Context) -> Mess
 
 
 def _run(bundle: Bundle, apps: Path, message: Message, context: Context) -> Message:
+    """Unpack the app under `apps` and run it; an exception becomes an error reply."""
     try:
         return bundle.load(apps)(message, context)
     except Exception as error:

@@ -56,7 +56,7 @@ class NotAllowed(Exception):
     """A task may not run. The message names the rule, and is sent to the server."""
 
     def __init__(self, rule: str, reason: str) -> None:
-        """Refuse by a key of the section, or by the section as a whole if `rule` is ""."""
+        """Build the message; `rule` is a key of [allow], or "" for the section as a whole."""
         super().__init__(f"refused by the site's rule {SECTION}{rule and '.'}{rule}: {reason}")
 
 
@@ -74,9 +74,9 @@ def load_rules(node_folder: Path) -> Rules | None:
             text = f"{stray} has no effect as a rule; rules belong in a section named [{SECTION}]"
             # Every plain value of [node-config] is also a valid setting for a user's app.
             value = flatten(table).get(stray)
-            if (section and not _can_be_app_setting(stray, table)) or not (
-                stray.startswith("node-config.") and isinstance(value, Value)
-            ):
+            must_be_rule = section and not _can_be_app_setting(stray, table)
+            is_node_setting = stray.startswith("node-config.") and isinstance(value, Value)
+            if must_be_rule or not is_node_setting:
                 raise ValueError(text)
             print(visible(f"{file}: {text}"), file=sys.stderr)
         return None if section is None else _parse_rules(section, node_folder)
@@ -85,7 +85,7 @@ def load_rules(node_folder: Path) -> Rules | None:
 
 
 def _find_misplaced_rules(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
-    """Yield the keys and sections that look like rules."""
+    """Yield the dotted keys outside the section [allow] of node.toml that look like rules."""
     # An app may have node settings named like the two rules that only permit more.
     rules = (*KEYS[:2], *LIMIT_KEYS) if prefix == "node-config." else KEYS
     for key, value in table.items():
@@ -98,12 +98,16 @@ def _find_misplaced_rules(table: Mapping[str, Any], prefix: str = "") -> Iterato
 
 
 def _can_be_app_setting(stray: str, table: Mapping[str, Any]) -> bool:
-    """Return whether a setting named like a limit may belong to an app of version 0.5."""
+    """Return whether a key named like a limit may be a setting of an app for fedlocal 0.5.
+
+    `stray` is a dotted key outside [allow], and `table` is the rest of node.toml.
+    """
     is_budget = {"epsilon", "delta", "preparation"} <= {*table.get("node-config", ())}
     return stray.rpartition(".")[2].lower().replace("-", "_") in LIMIT_KEYS and not is_budget
 
 
 def _parse_rules(section: object, folder: Path) -> Rules:
+    """Validate and parse the section [allow] of the node.toml in `folder`."""
     if not isinstance(section, dict):
         raise ValueError(f"{SECTION} must be a section [{SECTION}], got {section!r}")
     if unknown := [key for key in section if key not in KEYS]:
@@ -112,12 +116,9 @@ def _parse_rules(section: object, folder: Path) -> Rules:
         raise ValueError(f'[{SECTION}] needs apps = ["HASH"]; `fedlocal-deploy hash` prints a hash')
     hashes = "hashes of 64 hexadecimal digits, which `fedlocal-deploy hash` prints"
     settings = '"KEY" or "KEY=VALUE", without +, hydra, per_strategy or a _target_ without value'
+    app_hashes = _read_string_list(section, "apps", re.compile("[0-9a-fA-F]{64}"), hashes)
     rules = Rules(
-        frozenset(
-            map(
-                str.lower, _read_string_list(section, "apps", re.compile("[0-9a-fA-F]{64}"), hashes)
-            )
-        ),
+        frozenset(map(str.lower, app_hashes)),
         _read_flag(section, "secure_aggregation"),
         _read_flag(section, "scores"),
         frozenset(_read_string_list(section, "settings", _SETTING, settings)),
@@ -136,6 +137,7 @@ def _parse_rules(section: object, folder: Path) -> Rules:
 def _read_string_list(
     section: Mapping[str, Any], key: str, form: re.Pattern[str], wanted: str
 ) -> list[str]:
+    """Return a list of strings that all match `form`; `wanted` describes them in the error."""
     given = section.get(key, [])
     is_list = isinstance(given, list)
     for one in given if is_list else [given]:

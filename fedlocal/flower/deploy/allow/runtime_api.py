@@ -19,7 +19,12 @@ _MESSAGE_SECONDS = 30.0
 
 
 class Claim(NamedTuple):
-    """An acquired task. kind: Flower's type of the task. token: Gives access to its input."""
+    """A task that the launcher has acquired from its SuperNode.
+
+    Attributes:
+        kind: Flower's type of the task.
+        token: Grants access to the task's input.
+    """
 
     kind: str
     token: str
@@ -29,7 +34,7 @@ class RuntimeApi:
     """The Runtime API of a SuperNode on this machine."""
 
     def __init__(self, address: str) -> None:
-        """Address the SuperNode at HOST:PORT."""
+        """Create a client of the SuperNode at HOST:PORT."""
         self._address = address
         self._client = RuntimeHttpClient.from_server_address(address, True, None, [])
 
@@ -44,14 +49,14 @@ class RuntimeApi:
         return Claim(found.task.type, found.token) if found.token else None
 
     def build_command(self, claim: Claim) -> list[str]:
-        """Return the command of Flower's own program for a task; it ends with this process."""
+        """Return the command of Flower's program for a task, which exits with this process."""
         flags = ["--runtime-api-address", self._address, "--parent-pid", str(os.getpid())]
         return [claim.kind, *flags, "--token", claim.token, "--insecure"]
 
     def serve(self, claim: Claim, reply_to: Callable[[bytes, Message, Context], Message]) -> None:
         """Pull a task's app, message and context into memory, and push the reply and the context.
 
-        Call this in a process of the task's own, which gets SIGINT if the node revokes the task.
+        Call this in a separate process per task, which gets SIGINT if the node revokes the task.
         """
         token = RuntimeTokenHttpInterceptor(claim.token)
         retry = make_simple_http_retry_invoker()
@@ -69,7 +74,7 @@ class RuntimeApi:
 
 
 def wait_for_messages() -> None:
-    """Make this process wait for a task's message, which a node stores after creating the task."""
+    """Patch Flower's client to wait for a task's message, which is stored after the task."""
     pull = RuntimeHttpClient.PullMessages
 
     def pull_when_stored(self: RuntimeHttpClient, request: Any) -> Any:

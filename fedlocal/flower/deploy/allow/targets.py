@@ -43,18 +43,19 @@ def _is_shadowed(module: str, files: Mapping[str, bytes]) -> bool:
 
 
 def _source(module: str, files: Mapping[str, bytes]) -> bytes | None:
+    """Return the source of an app's module or package, given as `a/b`; None if it is absent."""
     return files.get(f"{module}/__init__.py", files.get(f"{module}.py"))
 
 
 def _find_last_binding(name: str, module: str, files: Mapping[str, bytes]) -> ast.stmt | None:
     """Return the last statement of a module that may bind a name."""
     body = ast.parse(_source(module, files) or b"").body
-    return next(
-        (statement for statement in reversed(body) if _can_bind_name(statement, name)), None
-    )
+    bindings = (statement for statement in reversed(body) if _can_bind_name(statement, name))
+    return next(bindings, None)
 
 
 def _can_bind_name(node: ast.AST, name: str) -> bool:
+    """Return whether an AST node may define, assign or import `name` at module level."""
     match node:
         case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
             return node.name == name

@@ -1,1 +1,1 @@
-"""The server of an asynchronous run: stored updates, and requests in their real order."""
+"""The server of an asynchronous run: request dispatch, and storage of updates as they arrive."""

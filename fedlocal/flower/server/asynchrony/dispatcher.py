@@ -46,9 +46,10 @@ WriteRequests = Callable[[Simulation, RunState, dict[int, Request]], dict[int, R
 
 
 class Dispatcher:
-    """The open requests of one server process. Each site has one client, with the same index.
+    """Sends the training requests of an asynchronous run, and records replies as they arrive.
 
-    It outlives the `Simulation`, which is built again when a site joins or its data change.
+    Each site has one client, with the same index. The dispatcher outlives the `Simulation`, which
+    is rebuilt when a site joins or its data change.
     """
 
     def __init__(self, registry: SiteRegistry, min_nodes: int, folder: Path) -> None:
@@ -67,7 +68,9 @@ class Dispatcher:
         self._refusals = dict[str, RecordDict]()
 
     def await_event(self, sim: Simulation, state: RunState, write: WriteRequests) -> Event:
-        """Return the event after a state: a stored one, or else the next one that happens.
+        """Return the first event that `state` has not applied; wait for it unless it is stored.
+
+        `write` builds the messages of new requests.
 
         Raises:
             NodesMissing: Too few sites answer within the patience, or a site has a lasting fault.
@@ -87,7 +90,7 @@ class Dispatcher:
         return file.events[position]
 
     def drain(self) -> None:
-        """Wait for the open requests and drop their updates, so that the next request is first.
+        """Wait for all open requests and discard their updates, so that every site is idle.
 
         Raises:
             Stopped: The operator has asked the run to stop; the busy sites are dismissed.
@@ -102,6 +105,7 @@ class Dispatcher:
             sleep(_PAUSE_SECONDS)
 
     def _check_final_stop(self) -> None:
+        """If the operator has asked to stop, abandon the open requests and raise Stopped."""
         try:
             self._registry.check_stop()
         except Stopped:
@@ -112,13 +116,17 @@ class Dispatcher:
             raise
 
     def _open_file(self, applied: int) -> EventFile:
-        """Open the file at the first event, when this process holds the folder's lock."""
+        """Open `arrivals.csv`, of which the checkpoint contains `applied` events.
+
+        This happens at the first event, when this process holds the folder's lock.
+        """
         self._file = EventFile(self._folder / ARRIVALS, applied)
         events = self._file.events
         self._start_time = monotonic() - (events[-1].seconds if events else 0.0)
         return self._file
 
     def _begin_round(self, round_index: int) -> None:
+        """Check for a stop request, refresh the sites, and count the last round's failures."""
         self._round_index = round_index
         self._registry.check_stop()
         self._look_for_sites()
@@ -128,6 +136,7 @@ class Dispatcher:
         self._refusals.clear()
 
     def _look_for_sites(self) -> None:
+        """Update which sites are connected; raise NodesMissing if a fault stops the run."""
         registry = self._registry
         registry.greet_in_background()
         registry.present()
@@ -135,7 +144,7 @@ class Dispatcher:
         self._last_look = monotonic()
 
     def _act(self, sim: Simulation, state: RunState, write: WriteRequests) -> bool:
-        """Abandon, dispatch or settle one request, by that priority; return False if idle."""
+        """Abandon, send or complete one request, by that priority; return False if idle."""
         for site in list_busy_clients(state):
             if site not in self._pending:
                 # The reply to an earlier server process cannot be downloaded.
@@ -153,6 +162,7 @@ class Dispatcher:
         return False
 
     def _dispatch(self, sim: Simulation, state: RunState, site: int, write: WriteRequests) -> None:
+        """Record a dispatch event, and send a training request to a site without waiting."""
         registry = self._registry
         event = self._create_event(EventKind.DISPATCH, site, choose_steps(sim, state, site))
         as_read, plan = build_request(open_request(sim, state, event), site)
@@ -216,6 +226,7 @@ class Dispatcher:
         return EventKind.RESET if needs_reset else EventKind.ABANDON
 
     def _close_request(self, state: RunState, site: int, kind: EventKind) -> None:
+        """Record the event that ends a site's request: an arrival, a reset or an abandonment."""
         self._append(self._create_event(kind, site, int(state.in_flight.steps[site])))
 
     def _create_event(self, kind: EventKind, site: int, steps: int) -> Event:

@@ -9,10 +9,10 @@ from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_text
 
 
 class EventFile:
-    """The stored events of a run, which may reach beyond its checkpoint."""
+    """The durable log of an asynchronous run's events, which may be ahead of its checkpoint."""
 
     def __init__(self, path: Path, applied: int) -> None:
-        """Open a run's file; `applied` counts its checkpoint's events, and 0 starts a new file.
+        """Open the log, of which the checkpoint contains `applied` events; 0 starts a new log.
 
         Raises:
             FileRefused: The file is damaged, or lacks events of the checkpoint.

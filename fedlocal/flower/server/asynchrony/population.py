@@ -1,4 +1,4 @@
-"""The clients of an asynchronous run on Flower, whose updates are stored before they count."""
+"""The clients of an asynchronous run on Flower, whose updates are stored before aggregation."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -30,14 +30,17 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class AsynchronousNodes(FlowerNodes):
-    """Nodes that the server asks in a simulated or stored order, waiting for each."""
+    """Remote clients of an asynchronous run with a simulated or replayed order of arrivals.
+
+    The server follows that order, and waits for each reply.
+    """
 
     store: UpdateStore
 
     def train(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[RemoteClients, Answers]:
-        """See `Population.train`."""
+        """Train the plan's members; return (new server-side client state, their answers)."""
         uploads = self._obtain_uploads(sim, state, plan)
         remote = state.clients._replace(machines=self.registry.machines())
         return commit_uploads(sim, remote, plan, uploads, plan.invited)
@@ -45,6 +48,7 @@ class AsynchronousNodes(FlowerNodes):
     def _obtain_uploads(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> dict[int, Upload]:
+        """Return the plan's uploads by client: load them from disk, or request and store them."""
         if self.store.locate(state, plan).exists():
             try:
                 return _unpack_uploads(sim, plan, self.store.load(state, plan))
@@ -65,7 +69,7 @@ class AsynchronousNodes(FlowerNodes):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class RealOrderNodes(AsynchronousNodes, EventSource):
-    """Nodes whose updates count in the order in which they really arrive."""
+    """Remote clients whose asynchronous updates are applied in their actual order of arrival."""
 
     dispatcher: Dispatcher
 
@@ -74,7 +78,7 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
             return self.dispatcher.await_event(sim, state, self.write_requests)
 
     def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
-        """See `Population.scores`."""
+        """Wait for the open training requests, then return these clients' evaluation scores."""
         self.dispatcher.drain()
         scores = super().scores(sim, state, ids)
         if missing := [self.registry.sites[site] for site in ids.tolist() if site not in scores]:

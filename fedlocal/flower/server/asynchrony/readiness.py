@@ -1,4 +1,4 @@
-"""Decide which sites get work in a real order, and when the run gives up waiting for them."""
+"""Decide which sites get work under `runtime.arrivals=real`, and when waiting times out."""
 
 from collections import Counter
 from math import inf
@@ -73,7 +73,7 @@ class Readiness:
         ]
 
     def record_update(self, site: int) -> None:
-        """Note that a site has sent a usable update."""
+        """Record that a site has sent a usable update, which resets its failure count."""
         del self._failures[site]
         self._registry.sites[site].note_answer()
 
@@ -83,4 +83,5 @@ class Readiness:
         self._failures[site] += 1
 
     def _is_failing(self, site: int) -> bool:
+        """Return whether a site has reached the limit of consecutive failed requests."""
         return self._failures[site] >= _MOST_FAILURES

@@ -51,9 +51,8 @@ class UpdateStore:
 
     def locate(self, state: RunState, plan: RoundPlan) -> Path:
         """Return the file of a plan's updates."""
-        return (
-            self.folder / f"{_format_round_prefix(state)}{plan.members[0]}-{plan.round_index}.npz"
-        )
+        name = f"{_format_round_prefix(state)}{plan.members[0]}-{plan.round_index}.npz"
+        return self.folder / name
 
     def clear(self) -> None:
         """Remove all updates."""
@@ -62,6 +61,7 @@ class UpdateStore:
 
 
 def _format_round_prefix(state: RunState) -> str:
+    """Return the file name prefix of the updates in the server's current round."""
     # The state of a request has the request's index in place of the server's round.
     index = state.in_flight.exchanges // len(state.clients.counted)
     return f"{UPDATE_PREFIX}{state.clients.run}-{index}-"
