@@ -52,9 +52,10 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
     means = dict[str, _RunningMean]()
     server.log(**{AVERAGED: 1})
     total = float(weights[server.selected].sum())
-    for client, reply in replies.items() if isinstance(replies, Mapping) else replies:
+    pairs = replies.items() if isinstance(replies, Mapping) else replies
+    for client, reply in pairs:
         for name, value in _select_tensors(client, reply, entries).items():
-            # A sum of the shared base in float32 would take four times its memory.
+            # Summing shared quantized weights in float32 would take four times their memory.
             if is_quantized(entries[name]) and value.data_ptr() == entries[name].data_ptr():
                 continue
             if name not in means:

@@ -32,9 +32,10 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import Rows
 from fedlocal.vectors.rng import Purpose, generator
 
-# Blocks of random numbers between the draws for two calls of `client.batches()`.
+# Offset in the random stream, in blocks, between successive calls of `client.batches()`.
 _STRIDE = 1 << 40
-# The same for two passes over `client.loader()`. Only the first shares its draws with such a call.
+# Offset between successive passes over `client.loader()`. Only the first pass shares its random
+# numbers with a call of `client.batches()`.
 _EPOCH_STRIDE = _STRIDE + (1 << 28)
 
 
@@ -228,7 +229,7 @@ class BatchDrawer:
                 expected = cursor.position
                 yield batch
                 if cursor.position != expected:
-                    # Another iterator takes turns with this one, so reading ahead is in vain.
+                    # Another iterator is interleaved with this one, so prefetching is wasted.
                     ahead = 1
                     break
 
@@ -246,7 +247,8 @@ class BatchDrawer:
         for step, batch in enumerate(examples.source.iterate(requests)):
             if data.augment != NoAugment():
                 images, targets = batch
-                draws = self._draw_augmentation(rows, images, skip) if draws is None else draws
+                if draws is None:
+                    draws = self._draw_augmentation(rows, images, skip)
                 own = draws[step, : ends[step]]
                 batch = augment_batch(data.augment, data.dense, images, targets, own)
             self.drawn += 1

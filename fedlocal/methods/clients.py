@@ -87,6 +87,7 @@ class ClientRunner:
         sim = self._sim
         call = HookCall("train", steps.round_index + 1, client_id)
         with sim.hooks.locate(call):
+            # Restore the client's model and state.
             setup = self._find_setup(client_id, stored)
             # The default hooks overwrite all parameters, and use the message for nothing else.
             is_default = not overrides(sim.method, "broadcast", "train")
@@ -97,6 +98,8 @@ class ClientRunner:
             if stored is not None:
                 setup.store.check(stored)
                 self._resets.recall(client_id, stored)
+
+            # Run the hook under observation.
             enter_train_mode(model, setup.eval_layers)
             drawer = self._create_drawer(client_id, steps.round_index, position)
             schedule = StepSchedule(sim.protocol, sim.method.lr, steps, drawer)
@@ -111,18 +114,30 @@ class ClientRunner:
                 for optimizer in setup.optimizers:
                     follow_schedule(optimizer)
                 reply = sim.hooks.run(call, client, read(message, sim.constants, sim.device))
-            reply, residual = self._compress(client_id, reply, message, stored, schedule)
+
+            # Prepare the reply and the logs for the server.
+            reply, residual = self._compress(
+                client_id, reply, message=message, stored=stored, schedule=schedule
+            )
             reply = pack(reply, "the reply", sim.constants)
             logs = get_logs(client).compute_means() | watch.report() | schedule.report()
-            logs |= self._training.report(schedule, model, message, stored is not None)
-            logs |= _report_taken_batches(drawer, position, UNCOUNTED in logs)
+            logs |= self._training.report(schedule, model, message, has_state=stored is not None)
+            logs |= _report_taken_batches(drawer, position, has_uncounted_steps=UNCOUNTED in logs)
+
+            # Store the client's state for its next round.
             model.zero_grad()
             # A remote node must not have to store a state only for these notes.
             notes = self._resets.get_notes(client_id) if self._is_local else {}
             after = setup.store.save(state, residual, **notes)
         # A state that equals the initial state need not be stored.
         is_initial = not after.tensors and after == setup.initial
-        return Update(client_id, reply, drawer.steps, logs, None if is_initial else after)
+        return Update(
+            client=client_id,
+            reply=reply,
+            steps=drawer.steps,
+            logs=logs,
+            stored=None if is_initial else after,
+        )
 
     def score(
         self, client_id: int, number: int, model: Packed | None, stored: Packed | None
@@ -146,24 +161,31 @@ class ClientRunner:
         return self._working.module
 
     def _compress(
-        self, client_id: int, reply: Any, sent: Packed, stored: Packed | None, taken: StepSchedule
+        self,
+        client_id: int,
+        reply: Any,
+        message: Packed,
+        stored: Packed | None,
+        schedule: StepSchedule,
     ) -> tuple[Any, Any]:
-        """Return the reply as it is sent, and the next state of the uplink compressor."""
+        """Return the reply to send and the uplink compressor's next state (None without one)."""
         sim = self._sim
-        link = self._sim.link
+        link = sim.link
         if link is None:
             return reply, None
-        # This also checks the replies that an attack reads.
-        update = link.subtract(reply, view(sent, sim.constants))
+        # This also validates the uncompressed replies that an attack reads.
+        update = link.subtract(reply, view(message, sim.constants))
         if not link.compresses:
             return reply, None
         state = read_protocol_state(stored, sim.device)
-        count = taken.count
-        state = link.uplink.init(link.start) if state is None else state
-        state = link.uplink.observe(
-            state, *update.new_tensor([count, count * taken.compute_mean_rate()])
+        count = schedule.count
+        if state is None:
+            state = link.uplink.init(link.start)
+        num_steps, lr_sum = update.new_tensor([count, count * schedule.compute_mean_rate()])
+        state = link.uplink.observe(state, num_steps, lr_sum)
+        return link.encode(
+            reply, update, state, client=client_id, round_index=schedule.steps.round_index
         )
-        return link.encode(reply, update, state, client_id, taken.steps.round_index)
 
     def _find_setup(self, client_id: int, stored: Packed | None) -> _Setup:
         setup = self._setups.get(client_id)
@@ -179,12 +201,19 @@ class ClientRunner:
             self._working.reset()
             store = StateStore(sim, "client", {}, self._working)
             model = self._working.module
-            return _Setup(model, self._working, [], store, store.save({}))
+            return _Setup(
+                model=model,
+                working=self._working,
+                eval_layers=[],
+                store=store,
+                initial=store.save({}),
+            )
         with sim.hooks.locate(call):
             model = sim.create_model(client_id) if sim.keeps_models else self._working.reset()
             drawer = self._create_drawer(client_id, round_index=0, position=0)
             state = dict[Any, Any]()
-            schedule = StepSchedule(sim.protocol, sim.method.lr, RoundSteps(0, 0, 1), drawer)
+            steps = RoundSteps(round_index=0, first_step=0, longest=1)
+            schedule = StepSchedule(sim.protocol, sim.method.lr, steps, drawer)
             with self._training.observe(schedule), schedule.activate():
                 sim.hooks.run(call, self._create_view(call, model.train(), state, schedule))
             working = None if sim.keeps_models else self._working.record_setup()
@@ -192,7 +221,15 @@ class ClientRunner:
             layers = list_eval_layers(model)
             optimizers = [*schedule.records]
             kept = drawer if drawer.has_given_data else None
-            return _Setup(model, working, layers, store, store.save(state), optimizers, kept)
+            return _Setup(
+                model=model,
+                working=working,
+                eval_layers=layers,
+                store=store,
+                initial=store.save(state),
+                optimizers=optimizers,
+                drawer=kept,
+            )
 
     def _create_drawer(self, client_id: int, round_index: int, position: int) -> BatchDrawer:
         sim = self._sim
@@ -201,7 +238,7 @@ class ClientRunner:
             # An iterator that a hook has kept from an earlier round moves the same cursor.
             cursor = self._cursors.setdefault(client_id, BatchCursor(self._sequences))
             cursor.position = position
-        return BatchDrawer(sim.data, client_id, round_index, sim.seed, cursor)
+        return BatchDrawer(sim.data, client_id, round_index, seed=sim.seed, cursor=cursor)
 
     def _create_view(
         self, call: HookCall, model: nn.Module, state: dict[Any, Any], schedule: StepSchedule
@@ -211,16 +248,16 @@ class ClientRunner:
         client_id = call.client or 0
         size = int(sim.clients.sizes[client_id])
         return Client(
-            client_id,
-            call.round,
-            model,
-            sim.client_loss,
-            size,
-            state,
-            sim.device,
-            sim.public,
-            sim.new_model,
-            schedule,
+            id=client_id,
+            round=call.round,
+            model=model,
+            loss=sim.client_loss,
+            num_examples=size,
+            state=state,
+            device=sim.device,
+            public=sim.public,
+            _create_model=sim.new_model,
+            _schedule=schedule,
         )
 
     @cached_property

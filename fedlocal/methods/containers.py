@@ -7,6 +7,7 @@ from weakref import WeakValueDictionary
 
 import torch
 
+# The types that JSON stores as they are.
 PLAIN = (type(None), bool, int, float, str)
 MUTABLE = dict | list | deque | set
 _CLASSES: dict[str, Any] = {
@@ -16,7 +17,7 @@ _CLASSES: dict[str, Any] = {
 # The results of functions such as `torch.topk`.
 _CLASSES |= {kind.__name__: kind for kind in torch.return_types.all_return_types}
 _FACTORIES = {kind.__name__: kind for kind in (int, float, *_CLASSES.values())}
-# A class that a function defines cannot be found in its module.
+# The named tuple classes seen so far; one defined inside a function cannot be found in its module.
 _NAMED_TUPLES = WeakValueDictionary[str, type]()
 
 
@@ -24,7 +25,8 @@ def describe_container(value: Any) -> list[Any] | None:
     """Return the name of a container's class and its options; None for an unsupported class."""
     kind = type(value)
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
-        _NAMED_TUPLES[name := f"{kind.__module__}:{kind.__name__}"] = kind
+        name = f"{kind.__module__}:{kind.__name__}"
+        _NAMED_TUPLES[name] = kind
         return ["namedtuple", name, value._fields]
     if _CLASSES.get(kind.__name__) is not kind:
         return None
@@ -57,8 +59,10 @@ def fill_container(container: Any, items: list[Any]) -> None:
     if isinstance(container, dict):
         for key, value in items:
             container[key] = value
+    elif isinstance(container, set):
+        container.update(items)
     else:
-        (container.update if isinstance(container, set) else container.extend)(items)
+        container.extend(items)
 
 
 def _find_named_tuple(name: str, fields: tuple[str, ...]) -> Any:

@@ -33,7 +33,8 @@ _L2_TERM = "_l2_term"
 def score_global(sim: MethodSimulation, number: int, load: LoadModel) -> Columns:
     """Return the columns of the global model after a round."""
     sets = {"train": sim.train, **_list_shared_sets(sim)}
-    with sim.hooks.locate(call := HookCall("evaluate", number)):
+    call = HookCall("evaluate", number)
+    with sim.hooks.locate(call):
         return _name_columns(_score_sets(sim, call, load, sets))
 
 
@@ -89,7 +90,7 @@ def _score_sets(
     sim: MethodSimulation, call: HookCall, load: LoadModel, sets: Mapping[str, ExampleSet | None]
 ) -> SetScores:
     return {
-        name: _score_set(sim, call, load, name, examples)
+        name: _score_set(sim, call, load, name=name, examples=examples)
         for name, examples in sets.items()
         if examples is not None
     }
@@ -102,7 +103,12 @@ def _score_set(
     batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)
     place = f"round {call.round}, {name} set"
     scorer = BatchScorer(
-        sim.data.task, sim.loss, sim.decision, metrics, place, is_pooled=name == "client"
+        task=sim.data.task,
+        loss=sim.loss,
+        decision=sim.decision,
+        metrics=metrics,
+        place=place,
+        is_pooled=name == "client",
     )
     evaluation = DefaultEvaluation(scorer, batches.sizes)
 
@@ -122,9 +128,17 @@ def _score_set(
         trained = (one for one in load().parameters() if one.requires_grad)
         values[_L2_TERM] = decay / 2 * sum_squares(trained)
     default = evaluation.score or ClientScore({}, {})
-    # A state is void if the hook has replaced its value. The reprs of two NaNs are equal.
-    kept = (key for key in default.states if repr(values.get(key)) == repr(default.values[key]))
-    return ClientScore(values, {key: default.states[key] for key in kept})
+    return _attach_metric_states(values, default)
+
+
+def _attach_metric_states(values: Scores, default: ClientScore) -> ClientScore:
+    """Combine the hook's scores with the default evaluation's metric states that are still valid.
+
+    A metric's state is invalid if the hook has replaced that metric's value.
+    """
+    # Compare reprs, so that two NaNs are equal.
+    valid = (key for key in default.states if repr(values.get(key)) == repr(default.values[key]))
+    return ClientScore(values, {key: default.states[key] for key in valid})
 
 
 def check_scores(result: Any) -> Scores:
@@ -145,9 +159,11 @@ def _name_columns(scores: SetScores) -> Columns:
     columns: Columns = {}
     for name, (values, _) in scores.items():
         if name == "train" and "loss" in values:
-            columns["train_loss"] = values["loss"]
-            if (loss := values["loss"]) is not None and (term := values.get(_L2_TERM)) is not None:
-                columns[TRAIN_OBJECTIVE] = loss + term
+            loss = values["loss"]
+            l2_term = values.get(_L2_TERM)
+            columns["train_loss"] = loss
+            if loss is not None and l2_term is not None:
+                columns[TRAIN_OBJECTIVE] = loss + l2_term
         elif name == "attack":
             columns[ATTACK_SUCCESS] = values.get("accuracy")
         elif name in ("test", "validation"):
@@ -161,5 +177,6 @@ def _select_train_examples(sim: MethodSimulation, client: int) -> ExampleSet | N
         return None
     own = np.sort(sim.clients.examples(client))
     measured = sim.train.rows
-    rows = own[measured[np.searchsorted(measured, own) % len(measured)] == own]
+    positions = np.searchsorted(measured, own) % len(measured)
+    rows = own[measured[positions] == own]
     return ExampleSet(sim.train.source, rows if len(rows) else own[:1])

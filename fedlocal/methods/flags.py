@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-# The result of a test. On a GPU it is a tensor [] that the host has not read yet.
+# A boolean result. On a GPU it is a scalar tensor that the host has not read yet.
 Flag = bool | Tensor
 
 
@@ -21,7 +21,9 @@ def read_flags(flags: Iterable[Flag]) -> list[bool]:
 
 def compare_numbers(a: Tensor, b: Tensor) -> Flag:
     """Return `torch.equal` of two dense tensors on one device, without synchronizing."""
-    return a.equal(b) if a.is_cpu else a.shape == b.shape and (a == b).all()
+    if a.is_cpu:
+        return a.equal(b)
+    return a.shape == b.shape and (a == b).all()
 
 
 def compare_tensors(value: Any, tensor: Tensor | None) -> Flag:
@@ -29,7 +31,8 @@ def compare_tensors(value: Any, tensor: Tensor | None) -> Flag:
     if tensor is None or not isinstance(value, Tensor) or value.layout != tensor.layout:
         return False
     if value.layout != torch.strided:
-        a, b = (one.to_sparse_coo().coalesce() for one in (value, tensor))
+        a = value.to_sparse_coo().coalesce()
+        b = tensor.to_sparse_coo().coalesce()
         return compare_tensors(a.indices(), b.indices()) & compare_tensors(a.values(), b.values())
     is_alike = (value.device, value.dtype) == (tensor.device, tensor.dtype)
     return is_alike and compare_numbers(value, tensor)
@@ -40,7 +43,7 @@ def check_finite(tensor: Tensor) -> Flag:
     if not (tensor.is_floating_point() or tensor.is_complex()):
         return True
     tensor = tensor.float() if tensor.itemsize == 1 else tensor
-    # A finite sum proves it in one pass, but a sum may overflow.
+    # A finite sum settles the question in one pass, but a sum of finite values may overflow.
     if tensor.is_cpu:
         return isfinite(tensor.sum().item()) or bool(tensor.isfinite().all())
     return tensor.isfinite().all()

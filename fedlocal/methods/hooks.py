@@ -58,9 +58,7 @@ class HookRunner:
 
     def run(self, call: HookCall, *arguments: Any) -> Any:
         """Return the result of a hook; call this inside `locate`."""
-        client = 0 if call.client is None else call.client + 1
-        rng = generator(self._seed, Purpose.HOOKS, client, call.round)
-        seed = int(rng.integers(1 << 32, size=HOOKS.index(call.hook) + 1)[-1])
+        seed = self._derive_seed(call)
         on_device = nullcontext()
         if self._device.type != "cpu":
             on_device = seed_generators(torch.tensor(seed, device="cpu"), self._device)
@@ -95,13 +93,19 @@ class HookRunner:
     def locate(self, call: HookCall) -> Iterator[None]:
         """Add the hook, the client and the round to an error, unless an inner call has."""
         try:
-            # A client trains inside `aggregate`, and our own code then reads the rate.
+            # A client trains inside `aggregate`, where fedlocal's reads of `lr` must not count.
             with report_rate_reads(None):
                 yield
         except Exception as error:
             if not getattr(error, "is_located", False):
                 _add_error_location(error, self._describe(call))
             raise
+
+    def _derive_seed(self, call: HookCall) -> int:
+        """Return the seed of the global random generators for this hook, client and round."""
+        participant = 0 if call.client is None else call.client + 1
+        rng = generator(self._seed, Purpose.HOOKS, participant, call.round)
+        return int(rng.integers(1 << 32, size=HOOKS.index(call.hook) + 1)[-1])
 
     def _note_rate_read(self) -> None:
         self.has_read_rate = True

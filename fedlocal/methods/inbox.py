@@ -15,6 +15,7 @@ from fedlocal.methods.model_watch import ServerWatch
 from fedlocal.methods.packing import Packed, borrow, copy_tensor, is_dense, pack, unpack, view
 from fedlocal.methods.protocol import is_update_attack
 from fedlocal.methods.simulation import MethodSimulation, Update
+from fedlocal.methods.updates import UpdateLink
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.attacks import Overheard, UpdateAttack
 from fedlocal.rounds.extensions.attack import find_forgers
@@ -55,76 +56,103 @@ class Inbox:
     def receive(self, ids: list[int], updates: Iterable[Update]) -> Iterator[tuple[int, Any]]:
         """Yield the id and the reply of each client that the guard lets through."""
         sim = self.sim
-        link = self.sim.link
+        link = sim.link
         # The default hook has read a reply before the next client overwrites its tensors.
         read = unpack if overrides(sim.method, "aggregate") or sim.guard.mode == "skip" else borrow
         for client, reply, steps, logs, stored in self._forge(ids, updates):
-            self.steps[client], self.nbytes[client] = steps, count_bytes(reply, sim.like.dtype)
-            if MEAN_RATE in logs:
-                self.rates[client] = logs.pop(MEAN_RATE)
-            self.unfilled += logs.pop(UNFILLED, 0)
-            self.taken_batches[client] = int(logs.pop(TAKEN_BATCHES, 0))
-            self.shared_facts &= logs.keys()
-            for name in FACTS & logs.keys():
-                self.facts[name] = max(self.facts.get(name, 0.0), logs.pop(name))
+            self.steps[client] = steps
+            self.nbytes[client] = count_bytes(reply, sim.like.dtype)
+            self._extract_diagnostics(client, logs)
             if link is not None and link.compresses:
                 # The compressed bytes have a header of their own.
                 self.nbytes[client] -= OVERHEAD
                 sent = view(reply, sim.constants)
                 update = link.decode(sent, client, self.round_index)
+                # `sent[1]` is the reply without its trained parameters.
                 reply = pack(link.add(sent[1], self.broadcast, update), "the reply", sim.constants)
             if sim.guard.mode != "off" and not _is_reply_finite(sim, reply, logs):
                 self.not_finite.append(client)
                 if sim.guard.mode == "skip":
                     continue
             self.watch.check_message("train", reply)
-            self.logs[client], self.stored[client] = logs, stored
+            self.logs[client] = logs
+            self.stored[client] = stored
             yield client, read(reply, sim.constants, sim.device)
 
+    def _extract_diagnostics(self, client: int, logs: dict[str, float]) -> None:
+        """Move the internal entries of a client's logs into the inbox, leaving only its metrics."""
+        if MEAN_RATE in logs:
+            self.rates[client] = logs.pop(MEAN_RATE)
+        self.unfilled += logs.pop(UNFILLED, 0)
+        self.taken_batches[client] = int(logs.pop(TAKEN_BATCHES, 0))
+        self.shared_facts &= logs.keys()
+        for name in FACTS & logs.keys():
+            self.facts[name] = max(self.facts.get(name, 0.0), logs.pop(name))
+
     def _forge(self, ids: list[int], updates: Iterable[Update]) -> Iterable[Update]:
-        """Return the updates after an attack, which needs all of them at once."""
+        """Replace the Byzantine clients' replies by those that a model poisoning attack forges.
+
+        An active attack needs all updates at once. Otherwise `updates` is returned unread.
+        """
         sim = self.sim
-        link = self.sim.link
-        index = self.round_index
-        members = np.array(ids)
+        link = sim.link
+        round_index = self.round_index
+        cohort = np.array(ids)
         attack = cast(UpdateAttack, sim.protocol.attack)
         if link is None or not is_update_attack(attack):
             return updates
-        if not (bad := find_forgers(attack, members, index)).any():
+        is_byzantine = find_forgers(attack, cohort, round_index)
+        if not is_byzantine.any():
             return updates
-        kept = [*map(_copy_reply, updates)]
-        sent = [view(one.reply, sim.constants) for one in kept]
-        rows = torch.stack(
+
+        # Show the attack every client's update as a flat vector.
+        received = [*map(_copy_reply, updates)]
+        replies = [view(one.reply, sim.constants) for one in received]
+        vectors = torch.stack(
             [
-                link.decode(one, k, index)
-                if link.compresses
-                else link.subtract(one, self.broadcast)
-                for k, one in zip(ids, sent, strict=True)
+                self._read_update_vector(link, client, reply)
+                for client, reply in zip(ids, replies, strict=True)
             ]
         )
-        weights = sim.weights[members]
-        is_bad = torch.from_numpy(bad).to(rows.device)
-        known = Overheard(
-            rows[~is_bad],
-            rows[is_bad],
-            members[~bad],
-            members[bad],
-            float(weights[bad].sum() / weights.sum()),
-            index,
-            sim.seed,
+        weights = sim.weights[cohort]
+        byzantine_mask = torch.from_numpy(is_byzantine).to(vectors.device)
+        overheard = Overheard(
+            honest=vectors[~byzantine_mask],
+            own=vectors[byzantine_mask],
+            honest_ids=cohort[~is_byzantine],
+            ids=cohort[is_byzantine],
+            weight=float(weights[is_byzantine].sum() / weights.sum()),
+            round_index=round_index,
+            seed=sim.seed,
         )
-        forged, after = attack.forge(self.attack_state or attack.init(link.start), known)
-        if forged is known.own:
-            return kept
-        self.attack_state = after
-        for at, update in zip(np.flatnonzero(bad), forged.expand_as(known.own), strict=True):
+        forged, next_state = attack.forge(self.attack_state or attack.init(link.start), overheard)
+        if forged is overheard.own:
+            return received
+        self.attack_state = next_state
+
+        # Turn the forged vectors back into replies.
+        byzantine_rows = np.flatnonzero(is_byzantine)
+        for row, vector in zip(byzantine_rows, forged.expand_as(overheard.own), strict=True):
             if link.compresses:
-                fresh = link.uplink.init(link.start)
-                reply, _ = link.encode(sent[at][1], update, fresh, ids[at], index)
+                compressor_state = link.uplink.init(link.start)
+                other_entries = replies[row][1]
+                reply, _ = link.encode(
+                    other_entries,
+                    vector,
+                    compressor_state,
+                    client=ids[row],
+                    round_index=round_index,
+                )
             else:
-                reply = link.add(sent[at], self.broadcast, update)
-            kept[at] = kept[at]._replace(reply=pack(reply, "the reply", sim.constants))
-        return kept
+                reply = link.add(replies[row], self.broadcast, vector)
+            received[row] = received[row]._replace(reply=pack(reply, "the reply", sim.constants))
+        return received
+
+    def _read_update_vector(self, link: UpdateLink, client: int, reply: Any) -> torch.Tensor:
+        """Return the change [P] of the trained parameters in a reply, which may be compressed."""
+        if link.compresses:
+            return link.decode(reply, client, self.round_index)
+        return link.subtract(reply, self.broadcast)
 
 
 def _copy_reply(update: Update) -> Update:
@@ -137,10 +165,9 @@ def _is_reply_finite(sim: MethodSimulation, reply: Packed, logs: dict[str, float
     entries = view(reply, sim.constants) if sim.updated_names else None
     found = map(entries.get, sim.updated_names) if isinstance(entries, dict) else ()
     trained = {id(one): one for one in found if is_dense(one) and one.is_floating_point()}
-    squares = sum(
-        flat.dot(flat) for flat in (widen_to_float32(one).flatten() for one in trained.values())
-    )
+    vectors = (widen_to_float32(one).flatten() for one in trained.values())
+    squares = sum(vector.dot(vector) for vector in vectors)
     others = (one for one in reply.tensors if id(one) not in trained)
     checked = reply._replace(tensors=(torch.as_tensor(squares), *others))
-    # The logged loss is the only sign of a client that keeps its model to itself.
+    # If a client does not send its model, only its logged loss can reveal divergence.
     return is_finite(checked) and not isnan(logs.get(LOCAL_LOSS, 0.0))

@@ -16,7 +16,7 @@ _TAKEN = {
     *OF_ROUNDS, EPSILON, "seed", "name", "config", "choices", "overrides", "used", "format",
     "device", "executor", "divergence", "diverged", "privacy", "published", "versions", "sites",
 } - {LOCAL_LOSS}  # fmt: skip
-# Entries of the logs that report what a hook did, and never become columns.
+# Diagnostics: internal log entries that report what a hook did, and never become columns.
 UPDATED = "_updated_statistics"
 UNFROZE = "_unfroze_parameters"
 AVERAGED = "_averaged_replies"
@@ -36,9 +36,21 @@ OWN_SAMPLER = "_trained_without_sampler"
 UNFILLED = "_unfilled_examples"
 # The number of batches that a client has taken from its sequence.
 TAKEN_BATCHES = "_taken_batches"
+# The diagnostics of which the server keeps the maximum over a round's clients.
 FACTS = {
-    *(UPDATED, UNFROZE, STEPPED, READ_RATE, SCHEDULED),
-    *(UNCOUNTED, OWN_DATA, OWN_RATE, COUNTED_TWICE, SKIPPED, CHANGED_RATE, HELD_RATE, OWN_SAMPLER),
+    UPDATED,
+    UNFROZE,
+    STEPPED,
+    READ_RATE,
+    SCHEDULED,
+    UNCOUNTED,
+    OWN_DATA,
+    OWN_RATE,
+    COUNTED_TWICE,
+    SKIPPED,
+    CHANGED_RATE,
+    HELD_RATE,
+    OWN_SAMPLER,
 }
 
 
@@ -51,9 +63,8 @@ class Logs:
     def add(self, values: Mapping[str, Any]) -> None:
         """Record one value for each name."""
         for name, value in values.items():
-            self._values.setdefault(name_column(name), []).append(
-                convert_metric_to_float(name, value)
-            )
+            column_values = self._values.setdefault(name_column(name), [])
+            column_values.append(convert_metric_to_float(name, value))
 
     def compute_means(self) -> dict[str, float]:
         """Return the mean of each column's values."""

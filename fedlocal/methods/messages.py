@@ -70,12 +70,14 @@ class Outbox:
 
 
 def _is_repeated(tensor: Tensor, kept: Tensor | None) -> Flag:
-    if kept is not None and all(
-        one.is_cpu and one.dtype == torch.float32 for one in (tensor, kept)
-    ):
+    if kept is not None and _is_cpu_float32(tensor) and _is_cpu_float32(kept):
         # Unlike `torch.equal`, NumPy compares with vector instructions.
         return bool((tensor.numpy(force=True) == kept.numpy(force=True)).all())
     return compare_tensors(tensor, kept)
+
+
+def _is_cpu_float32(tensor: Tensor) -> bool:
+    return tensor.is_cpu and tensor.dtype == torch.float32
 
 
 def _count_tensor_bytes(tensor: Tensor, dtype: torch.dtype) -> int:
@@ -87,7 +89,8 @@ def _count_tensor_bytes(tensor: Tensor, dtype: torch.dtype) -> int:
 def _list_plain_values(structure: Any) -> Iterator[int | float | str]:
     """Yield the numbers and strings of a structure, without its keys."""
     if not isinstance(structure, list):
-        yield from () if structure is None else (structure,)
+        if structure is not None:
+            yield structure
     elif structure[0] in ("dict", "list", "tuple"):
         for part in structure[1]:
             yield from _list_plain_values(part[1] if structure[0] == "dict" else part)

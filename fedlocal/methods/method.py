@@ -59,7 +59,7 @@ class Method:
     epochs: float | None = None
     keeps_models: ClassVar[bool] = False
 
-    # Type checkers would accept any attribute.
+    # Hidden from type checkers, which would otherwise accept any attribute.
     if not TYPE_CHECKING:
         __getattribute__ = read_attribute
 

@@ -49,19 +49,13 @@ class ServerWatch:
         self._is_first = True
         self._sent = dict[str, str]()
         if sim.model is not None and sim.client_test is not None and not sim.keeps_models:
-            own = outline_module(model)
-            initial = outline_module(sim.model)
-            if change := next((k for k in own if "layer" in k and own[k] != initial.get(k)), ""):
-                sim.hooks.warn_once(
-                    "client tests",
-                    f"setup_server changes {change}, but the columns client_* score the global"
-                    " weights in the initial model; change the model that the run is given",
-                )
+            self._warn_of_changed_layers(sim.model)
 
     def begin_round(self) -> None:
         """Ignore the frozen parameters that changed before the run resumed."""
-        for name in self._list_changed() if self._is_first else ():
-            del self._frozen[name]
+        if self._is_first:
+            for name in self._list_changed():
+                del self._frozen[name]
         self._is_first = False
 
     def check_message(self, hook: str, message: Packed) -> None:
@@ -71,27 +65,50 @@ class ServerWatch:
 
     def end_round(self, facts: set[str]) -> None:
         """Warn about the round; `facts` holds the entries that any client has reported."""
-        warn = self._sim.hooks.warn_once
+        self._warn_of_stale_statistics(facts)
+        self._warn_of_stateful_loss()
+        if UNFROZE in facts:
+            self._frozen.clear()
+        self._warn_of_frozen_parameters()
+
+    def _warn_of_changed_layers(self, initial_model: nn.Module) -> None:
+        """Warn if `setup_server` changed a layer, since clients evaluate in the initial model."""
+        current = outline_module(self._model)
+        initial = outline_module(initial_model)
+        changes = (key for key in current if "layer" in key and current[key] != initial.get(key))
+        if change := next(changes, ""):
+            self._sim.hooks.warn_once(
+                "client tests",
+                f"setup_server changes {change}, but the columns client_* score the global"
+                " weights in the initial model; change the model that the run is given",
+            )
+
+    def _warn_of_stale_statistics(self, facts: set[str]) -> None:
+        """Warn if the global model is trained but keeps its initial BatchNorm statistics."""
         is_stale = UPDATED in facts and are_equal(_read_statistics(self._model), self._statistics)
         if is_stale and self._sums and _sum_parameters(self._model) != self._sums:
-            warn(
+            self._sim.hooks.warn_once(
                 "statistics",
                 "server.model is evaluated with its initial running statistics (BatchNorm),"
                 " although its parameters move and the clients update their statistics; send and"
                 " aggregate the buffers too",
             )
+
+    def _warn_of_stateful_loss(self) -> None:
+        """Warn if a buffer of the loss module, which all clients share, has changed."""
         for name, buffer in _list_buffers(self._sim.loss):
             if not are_equal(buffer, self._of_loss.get(name, buffer)):
-                warn(
+                self._sim.hooks.warn_once(
                     "loss",
                     f"the buffer {name} of the loss changes, but all clients and evaluations share"
                     " the loss and it is not stored; create such a loss in client.state",
                 )
-        if UNFROZE in facts:
-            self._frozen.clear()
+
+    def _warn_of_frozen_parameters(self) -> None:
+        """Warn of frozen parameters that have changed or that a message carries needlessly."""
         for name in self._list_changed():
             del self._frozen[name]
-            warn(
+            self._sim.hooks.warn_once(
                 "frozen changed",
                 f"the frozen parameter {name} of server.model has changed, so it counts as sent;"
                 " if it should stay fixed, leave it out of aggregate: even a mean of equal values"
@@ -99,7 +116,7 @@ class ServerWatch:
             )
         for hook, name in self._sent.items():
             if name in self._frozen:
-                warn(
+                self._sim.hooks.warn_once(
                     "frozen sent",
                     f"{hook} sends a tensor for the frozen parameter {name}, and its bytes count;"
                     " leave it out, or send it unchanged under its name in the state_dict",

@@ -85,7 +85,8 @@ def is_hook_table(key: str, value: Any) -> bool:
 def list_hooks(owner: Any) -> list[Any]:
     """Return the hooks of a layer, an optimizer or a tensor."""
     tables = [value for key, value in vars(owner).items() if is_hook_table(key, value)]
-    tables += get_gradient_hooks(owner) if isinstance(owner, Tensor) else ()
+    if isinstance(owner, Tensor):
+        tables += get_gradient_hooks(owner)
     return [hook for table in tables if table for hook in table.values()]
 
 
@@ -116,6 +117,7 @@ def outline_module(module: nn.Module) -> dict[str, Any]:
 def list_entries(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
     """Yield the name of each parameter, buffer and own attribute, with its dict and its key."""
     for name, one in (*module.named_modules(), *module.named_parameters()):
-        for table in (vars(one), *(tensor_dicts(one) if isinstance(one, nn.Module) else ())):
+        tensor_tables = tensor_dicts(one) if isinstance(one, nn.Module) else ()
+        for table in (vars(one), *tensor_tables):
             keys = (key for key in table if key not in OF_TORCH and key != "training")
             yield from ((f"{name}.{key}".lstrip("."), table, key) for key in keys)

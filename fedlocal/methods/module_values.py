@@ -17,6 +17,7 @@ from fedlocal.methods.packing import are_equal, can_pack
 from fedlocal.objective.network.quantized import find_8_bit_states, is_quantized
 from fedlocal.objective.network.quantized_base import QuantizedBase
 
+# The tensors, `requires_grad` flags and changed attributes of a module; see `ModuleValues.read`.
 Values = dict[str, Any]
 
 
@@ -102,7 +103,9 @@ class ModuleValues:
 
     def holds(self, values: Values) -> bool:
         """Return whether the module has its recorded structure and memory, and these values."""
-        return not any(part.has_changed() for part in self._parts.values()) and all(
+        if any(part.has_changed() for part in self._parts.values()):
+            return False
+        return all(
             tensor.data_ptr() == memory.data_ptr()
             and tensor.requires_grad == values["trained"].get(name, tensor.requires_grad)
             and are_equal(tensor, values["tensors"][name])
@@ -137,7 +140,8 @@ class ModuleValues:
         owner, _, key = name.rpartition(".")
         layer = self._module.get_submodule(owner)
         if name in values["buffers"] and not hasattr(layer, key):
-            layer.register_buffer(key, value.clone(), name not in values.get("not persistent", ()))
+            is_persistent = name not in values.get("not persistent", ())
+            layer.register_buffer(key, value.clone(), is_persistent)
         else:
             setattr(layer, key, value.clone())
 

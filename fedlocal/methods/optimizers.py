@@ -72,7 +72,8 @@ class ClientOptimizer(torch.optim.Optimizer):
             step = partial(step.__wrapped__, self)
         step()
         schedule.record_step(self, record.position)
-        record.position, record.is_clipped = record.position + 1, False
+        record.position += 1
+        record.is_clipped = False
         # A schedule need not have a rate after the last step.
         with suppress(IndexError):
             follow_schedule(self)
@@ -116,9 +117,16 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
     if isinstance(inner, AdamW):
         kind = ClientAdam if isinstance(inner, Adam) else ClientAdamW
         betas: Any = tuple(map(float, inner.betas))
-        optimizer = kind(params, lr, betas, inner.eps, inner.weight_decay)
+        optimizer = kind(params, lr, betas=betas, eps=inner.eps, weight_decay=inner.weight_decay)
     elif isinstance(inner, Momentum) and inner.momentum:
-        optimizer = ClientSGD(params, lr, inner.momentum, 0, inner.weight_decay, inner.nesterov)
+        optimizer = ClientSGD(
+            params,
+            lr,
+            momentum=inner.momentum,
+            dampening=0,
+            weight_decay=inner.weight_decay,
+            nesterov=inner.nesterov,
+        )
     else:
         optimizer = ClientSGD(params, lr, weight_decay=inner.weight_decay)
     for group in optimizer.param_groups:
@@ -175,4 +183,5 @@ def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
 
 
 def _compute_norm(grad: Tensor) -> Tensor:
-    return length(widen_to_float32(grad.coalesce().values() if grad.is_sparse else grad).flatten())
+    values = grad.coalesce().values() if grad.is_sparse else grad
+    return length(widen_to_float32(values).flatten())

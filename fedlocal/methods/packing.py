@@ -74,7 +74,8 @@ class Packer:
         """Return the structure of a dense tensor that a dict may hold under a key."""
         if isinstance(key, str) and are_equal(tensor, self.constants.get(key)):
             return ["constant", key]
-        return ["cpu" if self.device not in (None, tensor.device) else "tensor", self._keep(tensor)]
+        kind = "tensor" if self.device in (None, tensor.device) else "cpu"
+        return [kind, self._keep(tensor)]
 
     def _convert(self, value: Any, path: str) -> Any:
         if isinstance(value, np.number | np.bool_):
@@ -197,7 +198,7 @@ def rebuild(structure: Any, leaves: Mapping[str, Callable[[Any], Any]]) -> Any:
     container = create_container(details[0] if details else [kind], items)
     for attributes in details[1:]:
         named = json.loads(attributes).items()
-        vars(container).update(pair for pair in named if not hasattr(container, pair[0]))
+        vars(container).update((key, value) for key, value in named if not hasattr(container, key))
     return container
 
 

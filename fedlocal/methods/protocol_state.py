@@ -17,7 +17,8 @@ class _ArrayPacker(Packer):
 
     def _convert(self, value: Any, path: str) -> Any:
         if isinstance(value, np.ndarray):
-            return ["array", self.add_tensor(torch.from_numpy(value.copy()))[1]]
+            _, position = self.add_tensor(torch.from_numpy(value.copy()))
+            return ["array", position]
         return super()._convert(value, path)
 
 
@@ -34,7 +35,10 @@ def add_protocol_state(
 
 def read_protocol_state(stored: Packed | None, device: torch.device) -> Any:
     """Return a copy of the protocol state from `add_protocol_state`; None if there is none."""
-    if stored is None or _KEY not in (graph := json.loads(stored.structure)):
+    if stored is None:
+        return None
+    graph = json.loads(stored.structure)
+    if _KEY not in graph:
         return None
     first, structure = graph[_KEY]
     own = stored._replace(tensors=stored.tensors[first:])

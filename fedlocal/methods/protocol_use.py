@@ -27,6 +27,7 @@ _REMEDIES = {
     "weight_decay": "rename it, and give strategy.weight_decay or simulate(inner=)",
     "clip_norm": "give the run's clip_norm",
 }
+# For each diagnostic, the text that completes the warning "train changes weights ...".
 _BYPASSES = {
     UNCOUNTED: "without counted steps, so local_steps and the simulated time omit this work (take"
     " batches from client.loader() or client.batches(), or call client.count_steps(n))",
@@ -98,11 +99,10 @@ def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list
     if protocol.rate is not None and STEPPED not in facts and READ_RATE not in facts:
         unused.append(f"rate={protocol.rate}")
     if unused:
+        alternative = ", or read client.lr" if unused[0].startswith("rate=") else ""
         faults.append(
             f"{', '.join(unused)} had no effect: take the steps of train with"
-            " optimizer = client.optimizer()"
-            + ", or read client.lr"
-            * unused[0].startswith("rate=")
+            f" optimizer = client.optimizer(){alternative}"
         )
     if protocol.weights != "examples" and AVERAGED not in facts:
         faults.append(
@@ -117,7 +117,8 @@ def _warn_of_shadowed_settings(sim: MethodSimulation, facts: Collection[str]) ->
     method = sim.method
     protocol = sim.protocol
     arguments = signature(type(method)).parameters
-    for name, remedy in _REMEDIES.items() if STEPPED in facts else ():
+    remedies = _REMEDIES if STEPPED in facts else {}
+    for name, remedy in remedies.items():
         # A constructor may keep its argument under another name.
         value = protocol.taken.get(name, getattr(method, name, name in arguments))
         if isinstance(value, int | float) and value and value != protocol.get_step_setting(name):

@@ -55,9 +55,8 @@ class ResetWatch:
             if is_sampled and len(samples) < 2:
                 samples.append(_read_attributes(model, stored))
 
-        with (
-            self._probe_gradient(model) if call.round > 1 and self._has_leftover else nullcontext()
-        ):
+        needs_probe = call.round > 1 and self._has_leftover
+        with self._probe_gradient(model) if needs_probe else nullcontext():
             yield sample
         if is_sampled:
             self._samples[call.round] = [*samples, _read_attributes(model, stored)]
@@ -81,25 +80,22 @@ class ResetWatch:
         return {"switched": name} if (name := self._switched.get(client)) else {}
 
     def _find_accumulation(self, parameters: list[tuple[str, Any]]) -> None:
-        for name, one in parameters if self._accumulated is None else ():
+        if self._accumulated is not None:
+            return
+        for name, one in parameters:
             if is_dense(one.grad):
                 is_same = one.grad is self._gradient() and count_writes(one.grad) > self._writes
-                self._gradient, self._writes = ref(one.grad), count_writes(one.grad)
+                self._gradient = ref(one.grad)
+                self._writes = count_writes(one.grad)
                 self._accumulated = name if is_same else None
 
     def _compare_samples(self) -> None:
         """Warn of attributes that change during `train` and start over in the next round."""
-        for name, last in [*self._samples.values()][1][-1].items():
-            first, second = ([one.get(name, 0) for one in own] for own in self._samples.values())
-            if isinstance(last, tuple):
-                # A cache has the same values whenever it has the same shape.
-                is_state = first[-1] != last and first[0] == second[0]
-                is_state = is_state and isinstance(first[-1], tuple) and first[-1][0] == last[0]
-            else:
-                is_state = first[:2] == second[:2] and (
-                    len({*first}) == 3 or first == [last - 1, last]
-                )
-            if is_state:
+        first_round, second_round = self._samples.values()
+        for name in second_round[-1]:
+            first = [sample.get(name, 0) for sample in first_round]
+            second = [sample.get(name, 0) for sample in second_round]
+            if _is_restarted_state(first, second):
                 self._warn_of_reset(name)
 
     def _compare_trained(self, model: nn.Module, call: HookCall, before: dict[str, bool]) -> None:
@@ -143,6 +139,20 @@ class ResetWatch:
             yield
 
 
+def _is_restarted_state(first: list[Any], second: list[Any]) -> bool:
+    """Return whether an attribute evolves during training but starts over in the next round.
+
+    `first` and `second` hold its values in two rounds: before each of the first two batches, and
+    after `train`. A tensor is represented by the pair (shape, norm).
+    """
+    last = second[-1]
+    if isinstance(last, tuple):
+        # A cache has the same values whenever it has the same shape.
+        is_restarted = first[-1] != last and first[0] == second[0]
+        return is_restarted and isinstance(first[-1], tuple) and first[-1][0] == last[0]
+    return first[:2] == second[:2] and (len({*first}) == 3 or first == [last - 1, last])
+
+
 def _read_attributes(model: nn.Module, stored: Container[str]) -> dict[str, Any]:
     """Return the numbers of a model, and the shape and norm of each tensor that may be a state."""
     sent = model.state_dict()
@@ -159,7 +169,8 @@ def _read_attributes(model: nn.Module, stored: Container[str]) -> dict[str, Any]
         if type(value) in (int, float):
             found[name] = value
         elif is_dense(value) and (name in buffers or _is_updated_in_forward(layer, key)):
-            found[name] = value.shape, repr((widen_to_float32(value.detach()) * 1.0).norm().item())
+            norm = (widen_to_float32(value.detach()) * 1.0).norm().item()
+            found[name] = value.shape, repr(norm)
     return {name: found[name] for name in omit_metric_state(model, found, keeps_aggregates=True)}
 
 

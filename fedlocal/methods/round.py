@@ -59,29 +59,53 @@ def run_round(
     after, columns, record = _train(sim, server, state)
     server.objective_column.observe_logs(columns, after.round_index)
     trained = read_synchronized_time(sim.device)
+
     measured: Columns = {}
     is_last = is_early_stop(after, sim.max_steps, sim.goal)
     if is_last or is_evaluation_due(sim.evaluate, after.round_index, sim.rounds):
         after, measured = evaluate_state(sim, server, after)
     ended = read_synchronized_time(sim.device)
+
     after = after._replace(
         training_seconds=state.training_seconds + trained - began,
         evaluation_seconds=state.evaluation_seconds + ended - trained,
         wall_seconds=state.wall_seconds + ended - began,
     )
-    row = {
-        "round": after.round_index,
-        "local_steps": after.steps,
-        "period": after.steps - state.steps,
+    row = _create_metrics_row(
+        sim,
+        after,
+        period=after.steps - state.steps,
+        training_columns=columns,
+        evaluation_columns=measured,
+    )
+    return after, row, record
+
+
+def _create_metrics_row(
+    sim: MethodSimulation,
+    state: MethodState,
+    period: int,
+    training_columns: Columns,
+    evaluation_columns: Columns,
+) -> Row:
+    """Return the metrics of the round that led to `state` and took `period` local steps.
+
+    The standard columns have a fixed order, and hold None if the round did not measure them.
+    """
+    return {
+        "round": state.round_index,
+        "local_steps": state.steps,
+        "period": period,
         **dict.fromkeys(["lr", "answered", LOCAL_LOSS, "train_loss"]),
         **({TRAIN_OBJECTIVE: None} if sim.protocol.coupled_decay else {}),
         **dict.fromkeys(["test_loss", "test_accuracy"]),
-        **measured,
-        **{name: getattr(after, name) for name in ("uplink_bytes", "downlink_bytes")},
-        **{name: getattr(after, name) for name in ("sim_seconds", "wall_seconds")},
-        **columns,
+        **evaluation_columns,
+        "uplink_bytes": state.uplink_bytes,
+        "downlink_bytes": state.downlink_bytes,
+        "sim_seconds": state.sim_seconds,
+        "wall_seconds": state.wall_seconds,
+        **training_columns,
     }
-    return after, row, record
 
 
 def evaluate_state(
@@ -105,7 +129,8 @@ def _score_models(
         honest = [*filter(sim.protocol.is_honest, range(len(sim.clients)))]
         scores = sim.population.score(sim, state, honest, None)
         means = average_client_scores(sim, scores)
-        columns |= {"personal_" * server.is_global + name: value for name, value in means.items()}
+        prefix = "personal_" if server.is_global else ""
+        columns |= {prefix + name: value for name, value in means.items()}
     elif sim.client_test is not None:
         load_global()
         scores = sim.population.score(sim, state, sim.client_ids.tolist(), server.pack_model())
@@ -119,46 +144,61 @@ def _score_models(
 def _train(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns, RoundRecord]:
-    """Return the state after the server's step, the columns of training, and the ledger record."""
-    index = state.round_index
-    number = state.round_index + 1
-    count = len(sim.clients)
-    carried = _load_protocol_state(sim, state)
+    """Run a round without evaluation; return the next state, training metrics and ledger record."""
+    round_index = state.round_index
+    round_number = round_index + 1
+    num_clients = len(sim.clients)
+    protocol_state = _load_protocol_state(sim, state)
     availability = sim.protocol.availability
-    now = sim.seed, index, state.sim_seconds
-    available = availability.available(carried.availability, np.arange(count), *now)
+    available = availability.available(
+        protocol_state.availability,
+        np.arange(num_clients),
+        sim.seed,
+        round_index,
+        state.sim_seconds,
+    )
+
+    # Select, broadcast, train and aggregate.
     server.load(state.server)
     server.watch.begin_round()
-    messages = server.broadcast(number, _select_clients(sim, available, index))
-    inbox = _exchange(sim, server, state, messages, carried)
+    selected = _select_clients(sim, available, round_index)
+    messages = server.broadcast(round_number, selected)
+    inbox = _exchange(sim, server, state, messages=messages, protocol_state=protocol_state)
+
+    # Record the round's costs and metrics.
     record = _create_record(sim, messages, inbox)
     if not len(available):
-        record = record._replace(duration_bounds=(availability.wait(count, state.sim_seconds), inf))
+        wait_seconds = availability.wait(num_clients, state.sim_seconds)
+        record = record._replace(duration_bounds=(wait_seconds, inf))
     columns = _collect_columns(sim, server, inbox, is_first=not state.steps)
-    columns |= {} if availability == Availability() else {"available": len(available)}
-    carried = _Carried(
-        carried.first_step + int(inbox.facts.get(SCHEDULED, 0)),
-        availability.advance(carried.availability, sim.seed, number),
-        inbox.attack_state,
+    has_default_availability = availability == Availability()
+    if not has_default_availability:
+        columns["available"] = len(available)
+
+    # Build the state from which the next round starts.
+    protocol_state = _Carried(
+        first_step=protocol_state.first_step + int(inbox.facts.get(SCHEDULED, 0)),
+        availability=availability.advance(protocol_state.availability, sim.seed, round_number),
+        attack=inbox.attack_state,
     )
-    kept = [*carried, *compute_next_positions(sim, state, inbox.taken_batches)]
-    seconds = state.sim_seconds + sim.timer.seconds(record, sim.seed)
-    after = state._replace(
-        round_index=number,
-        server=server.save(
-            HookCall("aggregate", number), kept if _has_protocol_state(sim) else None
-        ),
+    batch_positions = compute_next_positions(sim, state, inbox.taken_batches)
+    sim_seconds = state.sim_seconds + sim.timer.seconds(record, sim.seed)
+    protocol_entries = [*protocol_state, *batch_positions] if _has_protocol_state(sim) else None
+    next_state = state._replace(
+        round_index=round_number,
+        server=server.save(HookCall("aggregate", round_number), protocol_entries),
         clients=sim.population.commit(state.clients, inbox.stored),
         steps=state.steps + int(record.steps.max(initial=0)),
         uplink_bytes=state.uplink_bytes + int(record.uplink_bytes.sum()),
         downlink_bytes=state.downlink_bytes + int(record.downlink_bytes.sum()),
-        sim_seconds=seconds,
+        sim_seconds=sim_seconds,
         divergence=_describe_divergence(sim, server, inbox),
         client_scores=None,
     )
-    if not after.divergence and number < sim.rounds and not has_spent_budget(sim.goal, after):
-        after = after._replace(divergence=availability.end(count, seconds))
-    return after, columns, record
+    has_next_round = not next_state.divergence and round_number < sim.rounds
+    if has_next_round and not has_spent_budget(sim.goal, next_state):
+        next_state = next_state._replace(divergence=availability.end(num_clients, sim_seconds))
+    return next_state, columns, record
 
 
 def _has_protocol_state(sim: MethodSimulation) -> bool:
@@ -170,18 +210,19 @@ def _has_protocol_state(sim: MethodSimulation) -> bool:
 def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _Carried:
     if _has_protocol_state(sim) and (stored := read_protocol_state(state.server, sim.device)):
         return _Carried(*stored[: len(_Carried._fields)])
-    return _Carried(state.steps, sim.protocol.availability.init(len(sim.clients), sim.seed), ())
+    availability = sim.protocol.availability.init(len(sim.clients), sim.seed)
+    return _Carried(first_step=state.steps, availability=availability, attack=())
 
 
 def _select_clients(sim: MethodSimulation, available: IntArray, round_index: int) -> list[int]:
     candidates = Candidates(
-        available,
-        len(sim.clients),
-        sim.participation,
-        sim.seed,
-        round_index,
-        sim.clients.counts,
-        lambda ids: sim.weights[ids] / sim.weights[ids].sum(),
+        clients=available,
+        num_clients=len(sim.clients),
+        participation=sim.participation,
+        seed=sim.seed,
+        round_index=round_index,
+        counts=sim.clients.counts,
+        weigh=lambda ids: sim.weights[ids] / sim.weights[ids].sum(),
     )
     return ours(sim.protocol.sampling).choose((), candidates).tolist() if len(available) else []
 
@@ -191,16 +232,23 @@ def _exchange(
     server: ServerRunner,
     state: MethodState,
     messages: dict[int, Packed],
-    carried: _Carried,
+    protocol_state: _Carried,
 ) -> Inbox:
     """Let the clients that do not fail train on their messages, and aggregate their replies."""
     index = state.round_index
-    members = sim.faults.answering(np.array([*messages], np.int64), sim.seed, index).tolist()
+    selected = np.array([*messages], np.int64)
+    members = sim.faults.answering(selected, sim.seed, index).tolist()
     scheduled = members if isinstance(sim.lr, Rate) else ()
     longest = max((sim.data.count_steps(k, index, sim.seed) for k in scheduled), default=1)
-    steps = RoundSteps(index, carried.first_step, longest)
+    steps = RoundSteps(index, protocol_state.first_step, longest)
     broadcast = view(messages[members[0]], sim.constants) if sim.link and members else None
-    inbox = Inbox(sim, server.watch, index, broadcast, carried.attack)
+    inbox = Inbox(
+        sim=sim,
+        watch=server.watch,
+        round_index=index,
+        broadcast=broadcast,
+        attack_state=protocol_state.attack,
+    )
     ids, updates = sim.population.train(sim, state, {k: messages[k] for k in members}, steps)
     pairs = inbox.receive(ids, updates)
     if sim.guard.mode == "skip":
@@ -253,14 +301,15 @@ def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inb
     if bad and len(bad) == len(inbox.steps):
         return "no client's reply and loss are finite; a smaller lr usually helps"
     if bad and sim.guard.mode == "stop":
-        more = f" and {len(bad) - NAMED} more" * (len(bad) > NAMED)
+        more = f" and {len(bad) - NAMED} more" if len(bad) > NAMED else ""
+        listed = ", ".join(map(str, bad[:NAMED]))
         return (
-            f"the reply or loss of client {', '.join(map(str, bad[:NAMED]))}{more} is not finite;"
+            f"the reply or loss of client {listed}{more} is not finite;"
             " check lr and that client's data, or leave such replies out with guard=skip"
         )
-    parameters = (
-        () if server.model is None or sim.guard.mode == "off" else server.model.parameters()
-    )
+    if server.model is None or sim.guard.mode == "off":
+        return ""
+    parameters = server.model.parameters()
     if all(read_flags(check_finite(one.detach()) for one in parameters if one.requires_grad)):
         return ""
     return "the replies are finite, but server.model is not; check aggregate"

@@ -11,10 +11,7 @@ from torch import Tensor
 from fedlocal.methods.errors import MethodError
 from fedlocal.objective.widening import call_widened, widen_to_float32
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
-from fedlocal.rounds.evaluations.scoring import (
-    ClientScore,
-    Scores,
-)
+from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
 
 
 @dataclass
@@ -32,6 +29,7 @@ class DefaultEvaluation:
     score: ClientScore | None = None
 
 
+# The context of the `evaluate` call that is running.
 EVALUATION = ContextVar[DefaultEvaluation]("evaluation")
 
 

@@ -39,7 +39,8 @@ class ServerRunner:
         self._sizes = tuple(sim.clients.sizes.tolist())
         self._state = dict[Any, Any]()
         self._logs = Logs()
-        self.model = given = None if sim.model is None else sim.create_model(0)
+        given = None if sim.model is None else sim.create_model(0)
+        self.model = given
         self._eval_layers: list[nn.Module] = []
         call = HookCall("setup_server")
         server = self._create_view(0, [])
@@ -48,21 +49,20 @@ class ServerRunner:
             self.model = _check_model(server.model, sim)
             if sim.link is not None and self.model is not None:
                 sim.link.check_model(self.model)
-            self.is_global = self.model is not None and (
-                self.model is not given or not sim.keeps_models
-            )
+            is_replaced = self.model is not given
+            self.is_global = self.model is not None and (is_replaced or not sim.keeps_models)
             self._store = StateStore(sim, "server", self._state, self.model)
             self._access = None if self.model is None else ModuleValues(self.model)
         self._eval_layers = list_eval_layers(self.model)
         self.protocol_watch = ProtocolWatch(sim)
         self.objective_column = ObjectiveColumn()
-        self.watch = ServerWatch(
-            sim, cast(nn.Module, self.model) if self.is_global else nn.Module()
-        )
+        watched_model = cast(nn.Module, self.model) if self.is_global else nn.Module()
+        self.watch = ServerWatch(sim, watched_model)
 
     def load(self, stored: Packed) -> dict[Any, Any]:
         """Give the model and the state their stored values; return the state."""
-        self._state, self._logs = self._store.load(stored), Logs()
+        self._state = self._store.load(stored)
+        self._logs = Logs()
         return self._state
 
     def save(self, call: HookCall, carried: Any = None) -> Packed:
@@ -75,7 +75,8 @@ class ServerRunner:
         if self.is_global or self.model is None or self._sim.model is None:
             return self.is_global
         initial = self._sim.model.state_dict()
-        tensors = (pair for pair in self.model.state_dict().items() if torch.is_tensor(pair[1]))
+        entries = self.model.state_dict().items()
+        tensors = ((name, value) for name, value in entries if torch.is_tensor(value))
         return not all(are_equal(tensor, initial.get(name)) for name, tensor in tensors)
 
     def pack_model(self) -> Packed:
@@ -99,8 +100,11 @@ class ServerRunner:
         messages = {}
         is_plain = self.model is None or has_plain_state(self.model)
         is_shared = is_plain and not overrides(sim.method, "broadcast")
-        for client in selected[:1] if is_shared else selected:
-            with sim.hooks.locate(call := HookCall("broadcast", number, client)):
+        # If all clients get the same message, one call of the hook is enough.
+        receivers = selected[:1] if is_shared else selected
+        for client in receivers:
+            call = HookCall("broadcast", number, client)
+            with sim.hooks.locate(call):
                 message = sim.hooks.run(call, server, client)
                 messages[client] = outbox.keep(pack(message, "the message", sim.constants))
             self.watch.check_message("broadcast", messages[client])
@@ -127,16 +131,16 @@ class ServerRunner:
         if model is not None:
             enter_train_mode(model, self._eval_layers)
         return Server(
-            model,
-            number,
-            self._state,
-            [*selected],
-            self._sizes,
-            sim.device,
-            sim.public,
-            sim.new_model,
-            sim.weights,
-            self._logs,
+            model=model,
+            round=number,
+            state=self._state,
+            selected=[*selected],
+            num_examples=self._sizes,
+            device=sim.device,
+            public=sim.public,
+            _create_model=sim.new_model,
+            _weights=sim.weights,
+            _logs=self._logs,
         )
 
 

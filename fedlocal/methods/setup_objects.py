@@ -22,6 +22,7 @@ from fedlocal.methods.participants import Client, Server
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.utils.user_code import is_user_module
 
+# Pairs (path, object).
 Named = Iterable[tuple[str, Any]]
 # Elements of an array that are compared to find a change.
 _COMPARED = 1 << 12
@@ -52,7 +53,8 @@ class SetupObjects:
                 continue
             while path in self.by_path:
                 path += "'"
-            self.by_path[path], self.paths[id(one)] = one, path
+            self.by_path[path] = one
+            self.paths[id(one)] = path
             if id(one) not in self.fixed:
                 queue.extend(_list_children(one, path))
                 if isinstance(one, Tensor):
@@ -116,7 +118,8 @@ def list_named_items(container: Any, path: str) -> Iterator[tuple[str, Any]]:
     keys = container if isinstance(container, dict) else range(len(container))
     values = container.values() if isinstance(container, dict) else container
     for at, (key, value) in enumerate(zip(keys, values, strict=True)):
-        yield f"{path}[{key if type(key) in PLAIN else at!r}]", value
+        label = key if type(key) in PLAIN else at
+        yield f"{path}[{label!r}]", value
 
 
 def list_named_hooks(owner: Any, path: str) -> list[tuple[str, Any]]:
@@ -128,7 +131,8 @@ def list_named_hooks(owner: Any, path: str) -> list[tuple[str, Any]]:
 def list_captured(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Yield the objects that a closure, bound method or partial captures, with their paths."""
     if isinstance(value, MethodType):
-        yield from ((f"{path}.__self__", value.__self__), (f"{path}.__func__", value.__func__))
+        yield f"{path}.__self__", value.__self__
+        yield f"{path}.__func__", value.__func__
     elif isinstance(value, partial):
         yield from list_named_items((value.func, *value.args, *value.keywords.values()), path)
     elif isinstance(value, FunctionType) and not _is_library_code(value):

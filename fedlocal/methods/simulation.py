@@ -202,7 +202,9 @@ class MethodSimulation:
     @cached_property
     def hooks(self) -> HookRunner:
         """The runner of the method's hooks."""
-        return HookRunner(self.method, self.seed, self.device, self.public, self.model)
+        return HookRunner(
+            self.method, seed=self.seed, device=self.device, public=self.public, model=self.model
+        )
 
     @cached_property
     def client_loss(self) -> Callable[..., Tensor]:
@@ -224,17 +226,15 @@ class MethodSimulation:
     @cached_property
     def updated_names(self) -> list[str]:
         """The names of the trained parameters if replies are models, and otherwise none."""
-        model = (
-            self.model if self.model is not None and has_model_replies(self.method) else nn.Module()
-        )
-        return [name for name, one in model.named_parameters() if one.requires_grad]
+        if self.model is None or not has_model_replies(self.method):
+            return []
+        return [name for name, one in self.model.named_parameters() if one.requires_grad]
 
     @cached_property
     def trained_size(self) -> int:
         """The number of trained parameters of the initial model, or of the first client's."""
-        return count_trainable_parameters(
-            self.create_model(0) if self.model is None else self.model
-        )
+        model = self.create_model(0) if self.model is None else self.model
+        return count_trainable_parameters(model)
 
     @cached_property
     def timer(self) -> Clock:

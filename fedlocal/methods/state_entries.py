@@ -20,10 +20,9 @@ def needs_setup(value: Any) -> bool:
         return describe_container(value) is None
     if is_client_data(value):
         return True
-    is_helper = (
-        isinstance(value, FunctionType | RemovableHandle) or read_rng_state(value) is not None
-    )
-    return is_helper or (not isinstance(value, tuple) and read_attributes(value) is not None)
+    if isinstance(value, FunctionType | RemovableHandle) or read_rng_state(value) is not None:
+        return True
+    return not isinstance(value, tuple) and read_attributes(value) is not None
 
 
 def select_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -44,7 +43,6 @@ def list_values(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, An
     if id(value) not in seen:
         seen.add(id(value))
         yield path, value
-        for place, part in (
-            list_named_items(value, path) if isinstance(value, MUTABLE | tuple) else ()
-        ):
-            yield from list_values(part, place, seen)
+        if isinstance(value, MUTABLE | tuple):
+            for item_path, item in list_named_items(value, path):
+                yield from list_values(item, item_path, seen)

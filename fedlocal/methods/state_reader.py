@@ -53,7 +53,8 @@ class StateReader:
         """Return the value of a reference; raise MissingObject if a part of it is absent."""
         if not isinstance(reference, list):
             return reference
-        if (at := reference[0]) not in self._values:
+        at = reference[0]
+        if at not in self._values:
             try:
                 self._values[at] = self._build(at, self.nodes[at])
             except MissingObject:
@@ -109,14 +110,19 @@ class StateReader:
         if target is None or not target.is_leaf:
             target = nn.Parameter(data, False) if "is_parameter" in node else data.detach()
         else:
-            target.grad, target.data = None, data
-        target.requires_grad_("grad" in node).grad = self.read(node.get("grad"))
+            target.grad = None
+            target.data = data
+        grad = self.read(node.get("grad"))
+        target.requires_grad_("grad" in node)
+        target.grad = grad
         return target
 
     def _build_array(self, node: Node, target: Any) -> Any:
         array = self.unpack(node["data"]).cpu().numpy()
-        if target is None or node["is_scalar"]:
-            return array[()] if node["is_scalar"] else array
+        if node["is_scalar"]:
+            return array[()]
+        if target is None:
+            return array
         if target.flags.writeable:
             target[...] = array
         return target

@@ -5,6 +5,7 @@ resumed one, and no state shares memory with a model that another client trains.
 """
 
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -27,10 +28,7 @@ from fedlocal.methods.packing import (
     rebuild,
 )
 from fedlocal.methods.protocol_state import add_protocol_state
-from fedlocal.methods.setup_objects import (
-    SetupObjects,
-    list_named_hooks,
-)
+from fedlocal.methods.setup_objects import SetupObjects, list_named_hooks
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.state_entries import list_values, needs_setup, select_objects
 from fedlocal.methods.state_reader import MissingObject, StateReader, load_format_5
@@ -62,8 +60,10 @@ class StateStore:
         self._modules = dict(self._kept)
         self._added = {}
         if isinstance(model, WorkingModel):
-            self._modules["client.model"], self._added = model.module, model.added
-        roots = [*self._objects.items(), *(pair for pair in entries if needs_setup(pair[1]))]
+            self._modules["client.model"] = model.module
+            self._added = model.added
+        roots: list[tuple[str, Any]] = [*self._objects.items()]
+        roots += ((path, value) for path, value in entries if needs_setup(value))
         if isinstance(model, WorkingModel) and not roots:
             model.known = model.known or self._find_known(roots)
             self._known, self._roots = model.known
@@ -91,7 +91,8 @@ class StateStore:
         if is_empty and self._empty:
             return self._empty
         graph, tensors, self._unstored = self._describe(state)
-        tensors = add_protocol_state(graph := graph | notes, tensors, carried)
+        graph = graph | notes
+        tensors = add_protocol_state(graph, tensors, carried)
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
         if self._unstored.keys() - self._is_lost.keys():
             self._find_lost(state, stored)
@@ -121,8 +122,27 @@ class StateStore:
     def _load(self, stored: Packed) -> dict[Any, Any]:
         graph = json.loads(stored.structure)
         unpack = self._create_unpacker(stored)
-        is_format_5 = isinstance(graph, list)
-        contents = graph[1][1:] if is_format_5 else graph["objects"]
+        if isinstance(graph, list):
+            # Format 5 is a packed sequence: the state, followed by the contents of each object.
+            parts = graph[1]
+            self._load_objects(parts[1:], unpack, is_format_5=True)
+            return unpack(parts[0])
+        self._load_objects(graph["objects"], unpack, is_format_5=False)
+        if stored is not self._latest:
+            self._latest = None
+            self._load_state_dicts(stored)
+        is_alive = stored is self._latest or graph.get("id") == self._id
+        unstored = self._unstored if is_alive else {}
+        return self._read_graph(graph, StateReader(graph["nodes"], self._known, unpack, unstored))
+
+    def _load_objects(
+        self, contents: list[Any], unpack: Callable[[Any], Any], is_format_5: bool
+    ) -> None:
+        """Load the modules and trained tensors, and in legacy format 5 the other objects too.
+
+        Raises:
+            MissingObject: `contents` does not have one packed structure for each object.
+        """
         if len(contents) != len(self._objects):
             raise MissingObject
         for (path, one), content in zip(self._objects.items(), contents, strict=True):
@@ -130,18 +150,14 @@ class StateStore:
                 self._access[path].write(unpack(content), path)
             elif isinstance(one, Tensor):
                 if content is not None:
-                    one.grad, one.data = None, unpack(content)
+                    data = unpack(content)
+                    one.grad = None
+                    one.data = data
             elif is_format_5:
                 load_format_5(one, unpack(content))
-        if is_format_5:
-            return unpack(graph[1][0])
-        if stored is not self._latest:
-            self._latest = None
-            self._load_state_dicts(stored)
-        is_alive = stored is self._latest or graph.get("id") == self._id
-        reader = StateReader(
-            graph["nodes"], self._known, unpack, self._unstored if is_alive else {}
-        )
+
+    def _read_graph(self, graph: dict[str, Any], reader: StateReader) -> dict[Any, Any]:
+        """Restore the attributes and gradients of the setup objects, and return the state dict."""
         for reference in graph["roots"]:
             with suppress(MissingObject):
                 reader.read(reference)
@@ -203,7 +219,12 @@ class StateStore:
         """Restore what an object keeps outside its attributes."""
         graph = json.loads(stored.structure)
         reader = StateReader(
-            graph["nodes"], self._known, self._create_unpacker(stored), {}, True, True
+            nodes=graph["nodes"],
+            known=self._known,
+            unpack=self._create_unpacker(stored),
+            unstored={},
+            is_copy=True,
+            accepts_base=True,
         )
         for one, content in zip(self._objects.values(), graph["objects"], strict=True):
             if not isinstance(one, nn.Module | Tensor):
@@ -213,7 +234,8 @@ class StateStore:
     def _find_lost(self, state: dict[Any, Any], stored: Packed) -> None:
         """Record which unstored objects are not rebuilt by the `load_state_dict` of their owner."""
         self._load_state_dicts(stored)
-        after = {*map(id, self._describe(state)[2].values())}
+        still_unstored = self._describe(state)[2]
+        after = {*map(id, still_unstored.values())}
         for path, one in self._unstored.items():
             # Some optimizers keep the closure or the loss function of their last step.
             is_closure = callable(one) and not (isinstance(one, nn.Module) and one.state_dict())
@@ -235,11 +257,12 @@ class StateStore:
         parts = []
         for path, module in self._modules.items():
             for name, one in (*module.named_modules(), *list_tensors(module)):
-                parts.append((f"{path}.{name}".rstrip("."), one))
-                roots += list_named_hooks(one, parts[-1][0])
+                part_path = f"{path}.{name}".rstrip(".")
+                parts.append((part_path, one))
+                roots += list_named_hooks(one, part_path)
         for path, module in self._kept.items():
             values = ((f"{path}.{name}", table[key]) for name, table, key in list_entries(module))
-            roots += (pair for pair in values if not isinstance(pair[1], (*PLAIN, Tensor)))
+            roots += ((name, one) for name, one in values if not isinstance(one, (*PLAIN, Tensor)))
         fixed = {id(one) for _, one in parts} - {id(one) for _, one in added if is_dense(one)}
         return SetupObjects([*parts, *roots, *added], fixed | shared), roots
 

@@ -8,7 +8,7 @@ import random
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from io import IOBase
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -28,6 +28,22 @@ from fedlocal.objective.network.quantized import is_quantized
 Node = dict[str, Any]
 
 
+class _TensorRecord(NamedTuple):
+    """A tensor that may share memory with another one.
+
+    Attributes:
+        tensor: The tensor.
+        node_index: The index of its node; -1 for a model's tensor, which is stored elsewhere.
+        path: Its name in messages.
+        is_entry: Whether only containers lie between the state dict and the tensor.
+    """
+
+    tensor: Tensor
+    node_index: int = -1
+    path: str = ""
+    is_entry: bool = False
+
+
 class StateWriter:
     """Collects the nodes of one state.
 
@@ -43,7 +59,7 @@ class StateWriter:
         self.unstored = dict[str, Any]()
         # The values are kept so that their ids stay unique.
         self._seen: dict[int, tuple[int, Any]] = {}
-        self._tensors: list[tuple[Tensor, int, str, bool]] = []
+        self._tensors: list[_TensorRecord] = []
 
     def add(self, value: Any, path: str, is_entry: bool = False, key: Any = None) -> Any:
         """Return the reference to a value.
@@ -76,7 +92,7 @@ class StateWriter:
             if "path" in node and id(value) in self._known.fixed:
                 node["kind"] = "reference"
             elif is_dense(value):
-                self._tensors.append((value, at, path, is_entry))
+                self._tensors.append(_TensorRecord(value, at, path, is_entry))
                 node |= self._describe_tensor(value, path, is_entry, key)
             else:
                 node |= self._describe(value, path, is_entry)
@@ -90,9 +106,15 @@ class StateWriter:
         """
         if not self._tensors:
             return []
-        found = [(one, -1, "", False) for one in of_models] + self._tensors
-        spans = [(*_find_address_range(one[0]), one) for one in found if one[0].numel()]
-        spans.sort(key=lambda span: (span[0], -span[1], id(span[2][0]) not in self._known.paths))
+
+        def rank_span(span: tuple[int, int, _TensorRecord]) -> tuple[int, int, bool]:
+            """Sort a base before its views; among equal ranges, a setup object comes first."""
+            start, end, record = span
+            return start, -end, id(record.tensor) not in self._known.paths
+
+        records = [_TensorRecord(one) for one in of_models] + self._tensors
+        spans = [(*_find_address_range(one.tensor), one) for one in records if one.tensor.numel()]
+        spans.sort(key=rank_span)
         base = None
         base_end = 0
         is_model = False
@@ -127,7 +149,8 @@ class StateWriter:
         # A fused optimizer needs its state in the layout of the parameters.
         if not (is_entry or tensor.is_contiguous()):
             node["stride"] = torch.empty_like(tensor).stride()
-        if (memory := self._known.memory.get(self._known.paths.get(id(tensor), ""))) is not None:
+        setup_path = self._known.paths.get(id(tensor), "")
+        if (memory := self._known.memory.get(setup_path)) is not None:
             node["is_in_place"] = _get_memory_key(memory) == _get_memory_key(tensor)
         return node
 
@@ -140,9 +163,8 @@ class StateWriter:
             and id(value.default_factory) in self._known.paths
         ):
             factory = self.add(value.default_factory, path)
-            return self._describe_items(value, path, is_entry) | Node(
-                form=["defaultdict"], factory=factory
-            )
+            items = self._describe_items(value, path, is_entry)
+            return items | Node(form=["defaultdict"], factory=factory)
         if form or (is_known and isinstance(value, MUTABLE)):
             return self._describe_items(value, path, is_entry) | {"form": form}
         if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufc":
@@ -184,9 +206,8 @@ class StateWriter:
         inner = (*list_captured(value, path), *list_named_hooks(value, path))
         node = Node(kind="reference", inner=[self.add(one, at) for at, one in inner])
         if (attributes := self._known.read_stored(value)) is not None:
-            return node | Node(
-                kind="object", attributes=self._describe_attributes(attributes, path)
-            )
+            references = self._describe_attributes(attributes, path)
+            return node | Node(kind="object", attributes=references)
         # The position of an iterator cannot be read.
         return None if isinstance(value, Iterator) and not isinstance(value, IOBase) else node
 

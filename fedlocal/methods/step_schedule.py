@@ -80,11 +80,12 @@ class StepSchedule:
         self.lr = self.protocol.rate or self.method_lr
         # A hook may create an optimizer, or a model, in every step.
         self.records = WeakKeyDictionary[Any, OptimizerRecord]()
-        self._by_parameter, self._latest = WeakIdKeyDictionary(), OptimizerRecord(0)
+        self._by_parameter = WeakIdKeyDictionary()
+        self._latest = OptimizerRecord(position=0)
         self.has_optimizer = False
         self.has_given_rate = False
         self.has_overflow = False
-        # For the optimizers of each set of parameters: the used and the run's rate of each step.
+        # By the id of an optimizer's first parameter: (actual lr, scheduled lr) of each step.
         self._used = dict[int, list[tuple[float, float]]]()
 
     @contextmanager
@@ -125,8 +126,9 @@ class StepSchedule:
         """Return the learning rate of a step of the round."""
         if not isinstance(self.lr, Rate):
             return self.lr
-        if position >= (known := len(self._rates)):
-            longer = self.lr.at(*self.steps[:2], 2 * position)
+        known = len(self._rates)
+        if position >= known:
+            longer = self.lr.at(self.steps.round_index, self.steps.first_step, 2 * position)
             if not np.array_equal(longer[:known], self._rates):
                 # The schedule spreads its rates over the round, so further steps keep the last.
                 longer = np.pad(self._rates, (0, 2 * position - known), "edge")
@@ -140,7 +142,8 @@ class StepSchedule:
         # A hook may take its batches in advance, or use one for several steps.
         if self.stepped or (self.records and at - 1 not in self.read):
             at = min(max(at, taken - 1), taken)
-        return self.read.setdefault(max(at, 0), self.get_rate(max(at, 0)))
+        at = max(at, 0)
+        return self.read.setdefault(at, self.get_rate(at))
 
     def report(self) -> dict[str, float]:
         """Return the entries for `Update.logs`."""
@@ -157,16 +160,15 @@ class StepSchedule:
     def count(self) -> int:
         """The steps to advance the schedule by: at least FedAvg's, and at most one per batch."""
         drawer = self.drawer
-        return min(max(len(self.stepped) or drawer.drawn, self.steps.longest), drawer.steps)
+        steps_taken = len(self.stepped) or drawer.drawn
+        return min(max(steps_taken, self.steps.longest), drawer.steps)
 
     def compute_mean_rate(self) -> float:
         """Return the mean of the run's rates for the hook's steps; NaN if they are no numbers."""
         rates = [*(self.stepped or self.read).values()] or [self.lr]
-        return (
-            average_learning_rates(np.array(rates, np.float64))
-            if isinstance(rates[0], Real)
-            else nan
-        )
+        if not isinstance(rates[0], Real):
+            return nan
+        return average_learning_rates(np.array(rates, np.float64))
 
     def _holds_rate(self) -> bool:
         """Return whether the hook read `client.lr` for one step only, although it varies."""
@@ -182,7 +184,7 @@ class StepSchedule:
 
     @cached_property
     def _rates(self) -> FloatArray:
-        return self.lr.at(*self.steps)
+        return self.lr.at(self.steps.round_index, self.steps.first_step, self.steps.longest)
 
 
 def find_schedule() -> StepSchedule | None:

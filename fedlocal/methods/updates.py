@@ -21,6 +21,7 @@ from fedlocal.slots.compress import Identity
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import ParamSpec, Tree
 
+# How error messages name the settings that need updates.
 _SETTINGS = "uplink= and attacks on updates"
 
 
@@ -60,7 +61,9 @@ class UpdateLink:
             k for k, one in entries.items() if isinstance(one, nn.Parameter) and k not in keys
         ]
         start = spec.flat(named, like if like.dtype in DTYPES else like.float())
-        return cls(uplink.bind(spec), spec, keys, frozen, start, seed)
+        return cls(
+            uplink=uplink.bind(spec), spec=spec, keys=keys, frozen=frozen, start=start, seed=seed
+        )
 
     @property
     def compresses(self) -> bool:
@@ -69,9 +72,8 @@ class UpdateLink:
 
     def check_model(self, model: nn.Module) -> None:
         """Raise MethodError if the global model trains other parameters than the initial one."""
-        if (
-            spec := ParamSpec.of(model)
-        ).names != self.spec.names or spec.shapes != self.spec.shapes:
+        spec = ParamSpec.of(model)
+        if spec.names != self.spec.names or spec.shapes != self.spec.shapes:
             raise MethodError(
                 f"{_SETTINGS} act on the trained parameters of the given model, and server.model"
                 " has others; change the model before the run"
@@ -139,13 +141,14 @@ class UpdateLink:
 
     def _draw_noise(self, client: int, round_index: int) -> Tensor:
         ids = np.array([client])
-        return draw_link_noise(
+        noise = draw_link_noise(
             self.uplink, Purpose.UPLINK, ids, round_index, self.seed, self.start
-        )[0]
+        )
+        return noise[0]
 
     @cached_property
     def _format(self) -> Format:
         uplink = self.uplink
         x = self.start
         sample, _ = uplink.encode(torch.zeros_like(x), uplink.init(x), self._draw_noise(0, 0))
-        return Format(sample, uplink.layout(len(x)), 0, 0)
+        return Format(sample, uplink.layout(len(x)), nbytes=0, shortest=0)

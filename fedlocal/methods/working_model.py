@@ -32,7 +32,8 @@ class WorkingModel:
         self.is_plain = has_plain_state(module) and not is_expanded
         for name, tensor in self._tensors.items():
             # A wrapper, such as an adapter, gives the tensors of its layer other names.
-            known = initial.get(base._names.get(tensor.data_ptr(), name) if base else name)
+            initial_name = base._names.get(tensor.data_ptr(), name) if base else name
+            known = initial.get(initial_name)
             self._tensors[name] = known if are_equal(tensor, known) else tensor.clone()
         self.added: dict[str, tuple[dict[str, Any], str]] = {}
         self.known: Any = None
