@@ -129,12 +129,12 @@ def announce_end() -> Iterator[None]:
             sys.stdout.write(f"{os.environ[MARK]} {' '.join(outcome.split())}\n")
 
 
-def _parse_app_reference(given: str) -> dict[str, str]:
+def _parse_app_reference(reference: str) -> dict[str, str]:
     """Split "module:attribute" into a dict with the keys `module` and `attribute`."""
-    found = re.fullmatch(r"(?P<module>[\w.]+):(?P<attribute>\w+)", given)
-    if found is None:
-        raise ValueError(f'an app is given as "module:attribute", got {given!r}')
-    return found.groupdict()
+    match = re.fullmatch(r"(?P<module>[\w.]+):(?P<attribute>\w+)", reference)
+    if match is None:
+        raise ValueError(f'an app is given as "module:attribute", got {reference!r}')
+    return match.groupdict()
 
 
 def _to_plain_value(key: str, value: Value) -> Value:

@@ -45,17 +45,19 @@ def _reply(kind: str, message: Message, context: Context) -> Message:
     folder = find_worker_folder(context)
     is_inline = restore_payloads(message.content)
     try:
-        asked = node_request(kind, message, context)
+        request = node_request(kind, message, context)
     except Refused as error:
         return Message(add_sender(write_refusal(BROKEN, str(error)), site.name), reply_to=message)
     # The worker reports on the node's data and on the models that it has written.
     with echo_worker_log(folder), collect_warnings() as collected:
-        content, kept = call(folder, ANSWER, asked, site, read_limits(context.node_config))
+        content, stored_records = call(
+            folder, ANSWER, request, site, read_limits(context.node_config)
+        )
     if collected.messages and (outbox := find_warnings_folder(context)):
         from fedlocal.utils.warnings_file import append_warnings
 
         append_warnings(outbox, collected.messages, is_private=True)
-    context.state = RecordDict(dict(kept))
+    context.state = RecordDict(dict(stored_records))
     if is_inline:
         inline_payloads(content)
     return Message(content, reply_to=message)

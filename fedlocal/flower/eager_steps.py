@@ -26,10 +26,10 @@ def report_trace_status(node: Node, request: RecordDict, reply: RecordDict) -> N
         mark_eager(reply, node.sim.tracing)
 
 
-def adopt_server_trace_status(node: Node, request: RecordDict, number: int) -> None:
+def adopt_server_trace_status(node: Node, request: RecordDict, round_number: int) -> None:
     """Begin a round on a node, with eager steps if the request says that tracing has stopped."""
-    of_server = "a node has stopped tracing" if _EAGER in request else ""
-    node.sim.tracing.begin_round(number, number == node.sim.rounds, of_server)
+    server_reason = "a node has stopped tracing" if _EAGER in request else ""
+    node.sim.tracing.begin_round(round_number, round_number == node.sim.rounds, server_reason)
 
 
 def adopt_node_trace_status(status: TraceStatus, reply: RecordDict, site: str) -> None:

@@ -99,8 +99,8 @@ class PlacedEngine(Engine):
 
     def federation_config(self) -> str:
         """Return the value of `flwr run --federation-config`, including the number of GPUs."""
-        cards = f" init-args-num-gpus={self.cards}" if self.cards else ""
-        return _format_federation_config(self, self.actors) + cards
+        gpu_option = f" init-args-num-gpus={self.cards}" if self.cards else ""
+        return _format_federation_config(self, self.actors) + gpu_option
 
 
 def count_actors(engine: Engine) -> int:
@@ -167,9 +167,9 @@ def _run(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
     env = build_isolated_env(home) | {MARK: mark}
     if isinstance(engine, PlacedEngine):
         env |= engine.environment
-    own = {"address": f"127.0.0.1:{port}", "insecure": True}
+    connection = {"address": f"127.0.0.1:{port}", "insecure": True}
     with process_group(home) as start, open(home / "engine.log", "w", encoding="utf-8") as log:
-        settings = tomli_w.dumps({"superlink": {"own": own}})
+        settings = tomli_w.dumps({"superlink": {"own": connection}})
         (home / "config.toml").write_text(settings, encoding="utf-8")
         options = {"stdout": log, "stderr": STDOUT, "env": env}
         link = start(_superlink(port), **options)
@@ -181,9 +181,9 @@ def _run(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
 
 
 def _superlink(port: int) -> list[str]:
-    where = ["--host", "127.0.0.1", "--port", str(port), "--insecure"]
+    address_options = ["--host", "127.0.0.1", "--port", str(port), "--insecure"]
     # The SuperLink's own SuperExec would leave the process group.
-    return ["flower-superlink", "--simulation", *where, "--isolation", "process"]
+    return ["flower-superlink", "--simulation", *address_options, "--isolation", "process"]
 
 
 def _superexec(port: int) -> list[str]:
@@ -226,7 +226,7 @@ def _follow_run_output(lines: Iterable[str], mark: str, on_line: Callable[[str],
     tail: deque[str] = deque(maxlen=TAIL)
     outcome = "failed: its processes have ended before the ServerApp did"
     for line in lines:
-        text, marked, behind = COLOUR.sub("", line.rstrip("\n")).partition(f"{mark} ")
+        text, marked, after_marker = COLOUR.sub("", line.rstrip("\n")).partition(f"{mark} ")
         if RAY_LATE in text:
             raise TooBusy(
                 "Ray, on which Flower's engine runs, has not started in 30 seconds, twice; the"
@@ -236,7 +236,7 @@ def _follow_run_output(lines: Iterable[str], mark: str, on_line: Callable[[str],
             tail.append(text)
             on_line(text)
         if marked:
-            outcome = behind
+            outcome = after_marker
             break
     if outcome != "completed":
         raise EngineError("\n".join([f"the Flower run has {outcome}", *tail]))

@@ -63,11 +63,11 @@ def record_site_warnings(folder: str, is_new_run: bool) -> Iterator[None]:
     if is_new_run:
         collected.clear()
     with collect_warnings(collected, is_private=True):
-        known = len(collected.messages)
+        num_logged = len(collected.messages)
         try:
             yield
         finally:
-            for message in [*collected.messages][known:]:
+            for message in [*collected.messages][num_logged:]:
                 append_event(folder, f"warning: {message}")
 
 

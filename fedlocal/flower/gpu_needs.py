@@ -30,7 +30,7 @@ class GpuNeeds(NamedTuple):
     others: int
 
 
-def estimate_needs(sim: AnySimulation, nodes: int) -> GpuNeeds | None:
+def estimate_needs(sim: AnySimulation, num_nodes: int) -> GpuNeeds | None:
     """Estimate the GPU memory that a run needs with this many nodes; None on CPU and MPS.
 
     Every process builds the job as this process did, and so holds the same data and models.
@@ -38,21 +38,27 @@ def estimate_needs(sim: AnySimulation, nodes: int) -> GpuNeeds | None:
     device = get_device(sim)
     if not count_gpus(device):
         return None
-    held = CONTEXT_BYTES + torch.get_device_module(device).memory_allocated(device)
-    cohort = ceil(sim.participation * len(sim.clients))
-    members = min(cohort, ceil(len(sim.clients) / nodes))
+    base_bytes = CONTEXT_BYTES + torch.get_device_module(device).memory_allocated(device)
+    cohort_size = ceil(sim.participation * len(sim.clients))
+    clients_per_node = min(cohort_size, ceil(len(sim.clients) / num_nodes))
     if isinstance(sim, MethodSimulation):
         # The batches and states of the user's hooks are unknown before they run.
-        model = sim.trained_size * sim.like.element_size()
-        state = 0
-        step = 0
+        model_bytes = sim.trained_size * sim.like.element_size()
+        state_bytes = 0
+        step_bytes = 0
     else:
-        state = sum(one.nbytes for one in leaves(sim.fresh_client()))
-        model = sim.start.nbytes
-        step = _measure_step(sim)
+        state_bytes = sum(one.nbytes for one in leaves(sim.fresh_client()))
+        model_bytes = sim.start.nbytes
+        step_bytes = _measure_step(sim)
     # The pool of a CUDA graph holds the activations of a step a second time.
-    worker = held + estimate_round_bytes(model, members, members * state) + 2 * step
-    return GpuNeeds(worker, 2 * held + estimate_round_bytes(model, cohort, 0) + step)
+    worker = (
+        base_bytes
+        + estimate_round_bytes(model_bytes, clients_per_node, clients_per_node * state_bytes)
+        + 2 * step_bytes
+    )
+    return GpuNeeds(
+        worker, 2 * base_bytes + estimate_round_bytes(model_bytes, cohort_size, 0) + step_bytes
+    )
 
 
 def _measure_step(sim: Simulation) -> int:

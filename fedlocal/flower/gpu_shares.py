@@ -27,14 +27,14 @@ ALL_VISIBLE = {
 
 
 def assign_gpus(
-    engine: Engine, setting: str, device: torch.device, needs: GpuNeeds | None = None
+    engine: Engine, device_setting: str, device: torch.device, needs: GpuNeeds | None = None
 ) -> PlacedEngine:
     """Return the engine with the share of a GPU for each actor.
 
     Args:
         engine: The nodes; where its `gpus` is None, the actors divide the GPUs equally.
-        setting: The run's `device`. With an index, all actors use that one GPU, as they do in a
-            parallel job of a sweep.
+        device_setting: The run's `device`. With an index, all actors use that one GPU, as they do
+            in a parallel job of a sweep.
         device: The device that the setting gives in this process, and so in the server's.
         needs: The memory of the processes, which limits the actors on a GPU; None for no limit.
 
@@ -42,45 +42,51 @@ def assign_gpus(
         ConfigError: The nodes cannot run with the given `gpus`.
     """
     actors = count_actors(engine)
-    cards = count_gpus(device)
+    num_gpus = count_gpus(device)
     gpus = engine.gpus
-    own = float(os.environ.get(MEMORY_SHARE, "1"))
-    if not cards or gpus == 0:
-        _check_without_gpus(gpus, setting, device)
+    process_share = float(os.environ.get(MEMORY_SHARE, "1"))
+    if not num_gpus or gpus == 0:
+        _check_without_gpus(gpus, device_setting, device)
         # On a Mac all actors and the server use its one GPU.
-        shared = {MEMORY_SHARE: str(own / (actors + 1))} if device.type == "mps" else {}
+        shared = {MEMORY_SHARE: str(process_share / (actors + 1))} if device.type == "mps" else {}
         return PlacedEngine(engine.supernodes, engine.cpus, 0.0, actors, 0, shared)
-    is_assigned = ":" not in setting and read_assigned_gpu() is not None
-    is_pinned = is_assigned or ":" in setting
-    usable = [device] if is_pinned else [torch.device(device.type, at) for at in range(cards)]
+    is_assigned = ":" not in device_setting and read_assigned_gpu() is not None
+    is_pinned = is_assigned or ":" in device_setting
+    usable = (
+        [device] if is_pinned else [torch.device(device.type, index) for index in range(num_gpus)]
+    )
     # Ray gives all GPUs the same number of actors, and does not say which has the server.
-    total = min(map(get_gpu_memory_budget, usable)) if needs else 0
+    total_bytes = min(map(get_gpu_memory_budget, usable)) if needs else 0
     if gpus is None:
-        gpus = _compute_share(_fit_actors(ceil(actors / len(usable)), total, needs))
-    _check_available(gpus, cards)
+        gpus = _compute_share(_fit_actors(ceil(actors / len(usable)), total_bytes, needs))
+    _check_available(gpus, num_gpus)
     if is_pinned:
         gpus = _limit_to_one_gpu(gpus, str(device))
-        cards = 1
+        num_gpus = 1
     # A share lies within one GPU. Flower would start more actors, and wait for them forever.
-    per_card = int(1 / gpus)
-    actors = min(actors, cards * per_card if per_card else cards // int(gpus))
-    sharing = min(actors, per_card or 1)
+    actors_per_gpu = int(1 / gpus)
+    actors = min(actors, num_gpus * actors_per_gpu if actors_per_gpu else num_gpus // int(gpus))
+    sharing = min(actors, actors_per_gpu or 1)
     # The server takes a share of the first GPU, too.
-    memory = min(gpus, 1 / (sharing + 1))
+    memory_share = min(gpus, 1 / (sharing + 1))
     if needs is not None:
-        memory = min(memory, _find_share_for_batches(sharing, total, needs))
-        if engine.gpus is not None and sharing > (most := _count_fitting_actors(total, needs)):
+        memory_share = min(memory_share, _find_share_for_batches(sharing, total_bytes, needs))
+        if engine.gpus is not None and sharing > (
+            max_actors := _count_fitting_actors(total_bytes, needs)
+        ):
             log.warning(
                 "runtime.gpus=%s puts %d workers on a GPU whose memory may hold only %d;"
                 " runtime.gpus=null starts as many as fit",
                 engine.gpus,
                 sharing,
-                most,
+                max_actors,
             )
-    environment = {MEMORY_SHARE: str(own * memory)} | (ALL_VISIBLE if is_pinned else {})
+    environment = {MEMORY_SHARE: str(process_share * memory_share)} | (
+        ALL_VISIBLE if is_pinned else {}
+    )
     if is_assigned:
-        environment |= GpuShare(device.index, own * memory).to_environment()
-    return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, cards, environment)
+        environment |= GpuShare(device.index, process_share * memory_share).to_environment()
+    return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, num_gpus, environment)
 
 
 def _count_fitting_actors(total: int, needs: GpuNeeds) -> int:
@@ -90,17 +96,17 @@ def _count_fitting_actors(total: int, needs: GpuNeeds) -> int:
 
 def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
     """Limit the `wanted` actors to the number that fit on a GPU of `total` bytes; warn if fewer."""
-    if needs is None or wanted <= (most := _count_fitting_actors(total, needs)):
+    if needs is None or wanted <= (max_actors := _count_fitting_actors(total, needs)):
         return wanted
     log.warning(
         "Flower's engine starts %s on each GPU instead of %d: a worker needs about %.1f GB of"
         " the %.1f GB; runtime.gpus sets another share",
-        format_count(most, "worker"),
+        format_count(max_actors, "worker"),
         wanted,
         needs.worker / 1e9,
         total / 1e9,
     )
-    return most
+    return max_actors
 
 
 def _find_share_for_batches(actors: int, total: int, needs: GpuNeeds) -> float:
@@ -124,7 +130,7 @@ def _compute_share(actors: int) -> float:
     return 1 / actors if actors.bit_count() == 1 else (UNITS - 1) // actors / UNITS
 
 
-def _check_without_gpus(gpus: float | None, setting: str, device: torch.device) -> None:
+def _check_without_gpus(gpus: float | None, device_setting: str, device: torch.device) -> None:
     """Check `runtime.gpus` against the run's device when the nodes will get no GPU.
 
     A contradiction causes a warning, or a ConfigError if the nodes would fail.
@@ -133,32 +139,32 @@ def _check_without_gpus(gpus: float | None, setting: str, device: torch.device) 
         log.warning(
             "runtime.gpus=%s has no effect: with device=%s the nodes train on %s",
             gpus,
-            setting,
+            device_setting,
             device.type,
         )
-    elif count_gpus(device) and setting == "auto":
+    elif count_gpus(device) and device_setting == "auto":
         log.warning(
             "runtime.gpus=0 hides the GPUs from the nodes, which train on the CPU;"
             " runtime.gpus=null gives each node a share"
         )
     elif count_gpus(device):
         raise ConfigError(
-            f"runtime.gpus=0 hides the GPUs from the nodes, and device={setting} needs one; use"
-            " runtime.gpus=null or device=cpu"
+            f"runtime.gpus=0 hides the GPUs from the nodes, and device={device_setting} needs one;"
+            " use runtime.gpus=null or device=cpu"
         )
 
 
-def _check_available(gpus: float, cards: int) -> None:
+def _check_available(gpus: float, num_gpus: int) -> None:
     """Raise ConfigError unless `gpus` is a fraction of one GPU, or a count that the machine has."""
-    if not 1 / UNITS < gpus <= cards or (gpus > 1 and gpus != int(gpus)):
+    if not 1 / UNITS < gpus <= num_gpus or (gpus > 1 and gpus != int(gpus)):
         raise ConfigError(
             f"runtime.gpus must be a fraction of one GPU above {1 / UNITS}, or a whole number up to"
-            f" this machine's {cards}, got {gpus}; runtime.gpus=null gives each node a share"
+            f" this machine's {num_gpus}, got {gpus}; runtime.gpus=null gives each node a share"
         )
 
 
-def _limit_to_one_gpu(gpus: float, setting: str) -> float:
+def _limit_to_one_gpu(gpus: float, device_name: str) -> float:
     """Cap an actor's GPU share at 1, with a warning, since all actors use the same device."""
     if gpus > 1:
-        log.warning("runtime.gpus=%s counts as 1: all nodes use device=%s", gpus, setting)
+        log.warning("runtime.gpus=%s counts as 1: all nodes use device=%s", gpus, device_name)
     return min(gpus, 1.0)

@@ -106,7 +106,7 @@ def write_greeting(
     machine: Machine, device: str, data_version: int, keeps_models: bool
 ) -> RecordDict:
     """Encode a node's reply to the handshake; the node id of `machine` is not sent."""
-    about: dict[str, ConfigRecordValues] = {
+    fields: dict[str, ConfigRecordValues] = {
         "partition-id": machine.partition,
         "num-partitions": machine.num_partitions,
         "examples": machine.examples,
@@ -116,7 +116,7 @@ def write_greeting(
         "keeps-models": keeps_models,
     }
     software = ConfigRecord({"code": digest_code()})
-    return RecordDict({"machine": ConfigRecord(about), _SOFTWARE: software})
+    return RecordDict({"machine": ConfigRecord(fields), _SOFTWARE: software})
 
 
 def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
@@ -130,26 +130,26 @@ def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
             reason = _describe_versions(version or "0.4 or earlier", __version__)
         return Objection(visible(reason), cause == DIFFERENT, name, version)
     try:
-        about = content.config_records["machine"]
-        machine = _read_machine(node, about)
-        data_version = operator.index(about.get("data-version", 0))  # type: ignore[arg-type]
+        fields = content.config_records["machine"]
+        machine = _read_machine(node, fields)
+        data_version = operator.index(fields.get("data-version", 0))  # type: ignore[arg-type]
     except (KeyError, TypeError, ValueError) as error:
         reason = f"its first reply (the handshake) cannot be read: {error}"
         return Objection(visible(reason), False, name, version)
-    device = _line(about, "device") or UNKNOWN_DEVICE
-    keeps_models = bool(about.get("keeps-models"))
+    device = _line(fields, "device") or UNKNOWN_DEVICE
+    keeps_models = bool(fields.get("keeps-models"))
     name = name or str(machine.partition)
     return Greeting(machine, name, version, device, data_version, keeps_models)
 
 
-def _describe_versions(at_site: str, at_server: str) -> str:
+def _describe_versions(site_version: str, server_version: str) -> str:
     return (
-        f"it has fedlocal {at_site}, and the server has {at_server};"
+        f"it has fedlocal {site_version}, and the server has {server_version};"
         " install the same version on all machines, and restart their services"
     )
 
 
-def _read_machine(node: int, about: Mapping[str, Any]) -> Machine:
+def _read_machine(node: int, fields: Mapping[str, Any]) -> Machine:
     """Parse and validate the partition, example count and data summary in a handshake reply.
 
     Raises:
@@ -157,11 +157,11 @@ def _read_machine(node: int, about: Mapping[str, Any]) -> Machine:
         TypeError, ValueError: A value is no whole number, or outside its range.
     """
     partition, count, examples = (
-        operator.index(about[key]) for key in ("partition-id", "num-partitions", "examples")
+        operator.index(fields[key]) for key in ("partition-id", "num-partitions", "examples")
     )
     if not (0 <= partition < count <= MOST_PARTITIONS and examples >= 0):
         raise ValueError(f"partition {partition} of {count} with {examples} examples is invalid")
-    outline = str(about.get("outline", ""))
+    outline = str(fields.get("outline", ""))
     read_outline(outline)
     read_noise_report(outline)
     return Machine(node, partition, count, examples, outline)

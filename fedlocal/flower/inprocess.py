@@ -171,10 +171,10 @@ class InProcessGrid(Grid):
         """
         sent = self.push_messages(messages)
         limit = inf if timeout is None else timeout
-        slow = {one for one in sent if self._seconds.get(one, 0.0) > limit}
+        slow = {message_id for message_id in sent if self._seconds.get(message_id, 0.0) > limit}
         if slow:
             log.warning("%d nodes took longer than the timeout of %g s", len(slow), limit)
-        return self.pull_messages(one for one in sent if one not in slow)
+        return self.pull_messages(message_id for message_id in sent if message_id not in slow)
 
     def _push(self, message: Message) -> str:
         """Deliver a message and store the reply; return the message id ("" for an unknown node)."""

@@ -23,15 +23,15 @@ class Mailbox:
     def check(self, message: Message) -> None:
         """Raise ValueError for an instruction that a SuperLink would refuse."""
         metadata = message.metadata
-        wrong = ""
+        problem = ""
         if metadata.run_id != self._run_id:
-            wrong = f"its run is {metadata.run_id}, but the current run is {self._run_id}"
+            problem = f"its run is {metadata.run_id}, but the current run is {self._run_id}"
         elif metadata.reply_to_message_id or metadata.src_node_id != SUPERLINK_NODE_ID:
-            wrong = "it is a reply; a ServerApp sends Message(content, node_id, message_type)"
+            problem = "it is a reply; a ServerApp sends Message(content, node_id, message_type)"
         elif _has_expired(metadata):
-            wrong = f"it has expired, with a ttl of {metadata.ttl:g} s"
-        if wrong:
-            raise ValueError(f"cannot push a message: {wrong}")
+            problem = f"it has expired, with a ttl of {metadata.ttl:g} s"
+        if problem:
+            raise ValueError(f"cannot push a message: {problem}")
 
     def send(self, message: Message) -> bool:
         """Record a sent message; return False if this message is in transit already."""
@@ -43,13 +43,13 @@ class Mailbox:
 
     def receive(self, reply: Message) -> None:
         """Store a reply; log and drop a reply that is late, duplicated, or answers no message."""
-        answered = reply.metadata.reply_to_message_id
-        if answered not in self._sent:
+        request_id = reply.metadata.reply_to_message_id
+        if request_id not in self._sent:
             log.error("Dropped the reply %s: it answers no pending message", reply.metadata)
-        elif answered in self._replies:
+        elif request_id in self._replies:
             log.error("Dropped the reply %s: the message has been answered", reply.metadata)
         else:
-            self._replies[answered] = reply
+            self._replies[request_id] = reply
 
     def pull(self, message_id: str) -> Message | None:
         """Return a message's reply, an error if no reply can arrive, or None while pending."""
@@ -74,8 +74,8 @@ class Mailbox:
 
 def _build_error_reply(error: Error, message_id: str) -> Message:
     """Return an error in place of the reply to a message."""
-    asked = set_message_id(Message(RecordDict(), SUPERLINK_NODE_ID, "system"), message_id)
-    return name_by_content(Message(error, reply_to=asked))
+    request = set_message_id(Message(RecordDict(), SUPERLINK_NODE_ID, "system"), message_id)
+    return name_by_content(Message(error, reply_to=request))
 
 
 def _has_expired(metadata: Metadata) -> bool:

@@ -98,15 +98,15 @@ def nodes(
     """Create the simulated nodes of a run; return them by node id, in partition order."""
     if num_nodes < 1:
         raise ValueError(f"num_supernodes must be >= 1, got {num_nodes}")
-    own = [{}] * num_nodes if node_configs is None else node_configs
-    if len(own) != num_nodes:
-        raise ValueError(f"{len(own)} node_configs for {num_nodes} nodes; give one for each")
-    found = {}
-    for partition, config in enumerate(own):
+    configs = [{}] * num_nodes if node_configs is None else node_configs
+    if len(configs) != num_nodes:
+        raise ValueError(f"{len(configs)} node_configs for {num_nodes} nodes; give one for each")
+    nodes_by_id = {}
+    for partition, config in enumerate(configs):
         config = {"partition-id": partition, "num-partitions": num_nodes, **config}
         context = create_context(run_id, FIRST_NODE_ID + partition, config, run_config)
-        found[context.node_id] = Node(client_app, context, seed)
-    return found
+        nodes_by_id[context.node_id] = Node(client_app, context, seed)
+    return nodes_by_id
 
 
 def create_context(
@@ -159,6 +159,6 @@ def isolate_random_state(*key: int) -> Iterator[None]:
     These are the generators of Python, NumPy and PyTorch on the CPU. Otherwise a client that seeds
     or draws would change which clients a strategy samples next.
     """
-    word = int(np.random.SeedSequence(key).generate_state(1)[0])
-    with seed_globals(word):
+    seed = int(np.random.SeedSequence(key).generate_state(1)[0])
+    with seed_globals(seed):
         yield

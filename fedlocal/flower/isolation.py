@@ -36,8 +36,10 @@ def build_no_proxy_env() -> dict[str, str]:
 
     Flower's programs use a proxy for 127.0.0.1 too, unless that address is excluded.
     """
-    given = os.environ.get("NO_PROXY") or os.environ.get("no_proxy")
-    return dict.fromkeys(("NO_PROXY", "no_proxy"), ",".join(filter(None, [given, "127.0.0.1,::1"])))
+    excluded_hosts = os.environ.get("NO_PROXY") or os.environ.get("no_proxy")
+    return dict.fromkeys(
+        ("NO_PROXY", "no_proxy"), ",".join(filter(None, [excluded_hosts, "127.0.0.1,::1"]))
+    )
 
 
 def build_isolated_env(home: Path) -> dict[str, str]:
@@ -46,11 +48,15 @@ def build_isolated_env(home: Path) -> dict[str, str]:
     The processes of Flower and Ray find the same programs and modules, install nothing, contact no
     outside service, and print unbuffered.
     """
-    given = os.environ
-    programs = [str(Path(sys.executable).parent), sysconfig.get_path("scripts"), given.get("PATH")]
+    current_env = os.environ
+    programs = [
+        str(Path(sys.executable).parent),
+        sysconfig.get_path("scripts"),
+        current_env.get("PATH"),
+    ]
     modules = [RAY_START, *(entry or os.getcwd() for entry in sys.path)]
     return (
-        given
+        current_env
         | QUIET
         | {
             "FLWR_HOME": str(home),

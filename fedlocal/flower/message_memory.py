@@ -36,22 +36,22 @@ def keep_freeing_messages(reuse: bool = False) -> None:
 def _collect_garbage(reuse_seconds: float) -> None:
     """Collect garbage forever; return memory to the system at most once per `reuse_seconds`."""
     process = psutil.Process()
-    lowest = 0
-    due = 0.0
-    released = monotonic()
+    lowest_rss = 0
+    due_cpu_time = 0.0
+    released_at = monotonic()
     while True:
         sleep(0.5)
         size = process.memory_info().rss
         # Garbage in reused memory does not grow the process, so CPU time is a trigger too.
-        if size > lowest + GROWTH_BYTES or process_time() > due:
+        if size > lowest_rss + GROWTH_BYTES or process_time() > due_cpu_time:
             began = thread_time()
             gc.collect()
             pause = (thread_time() - began) / TIME_SHARE
-            if monotonic() - released >= reuse_seconds:
+            if monotonic() - released_at >= reuse_seconds:
                 return_freed()
-                released = monotonic()
-            lowest = process.memory_info().rss
-            due = process_time() + pause
+                released_at = monotonic()
+            lowest_rss = process.memory_info().rss
+            due_cpu_time = process_time() + pause
             sleep(pause)
         else:
-            lowest = min(lowest, size)
+            lowest_rss = min(lowest_rss, size)

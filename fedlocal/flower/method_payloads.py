@@ -35,7 +35,9 @@ NOTHING = Packed("null", ())
 def write_payload(packed: Packed, **about: Any) -> bytes:
     """Serialize a packed value with a checksum; keyword arguments go into the JSON header."""
     header = json.dumps(about | {"structure": packed.structure}).encode()
-    tensors = save(dict(_encode_tensor(at, one) for at, one in enumerate(packed.tensors)))
+    tensors = save(
+        dict(_encode_tensor(index, tensor) for index, tensor in enumerate(packed.tensors))
+    )
     body = b"".join([_WORD.pack(len(header)), header, tensors])
     return _WORD.pack(zlib.crc32(body)) + body
 
@@ -51,21 +53,23 @@ def read_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
             raise ValueError("the message's checksum is wrong: it was damaged in transit")
         start = 2 * _WORD.size
         end = start + _WORD.unpack_from(data, _WORD.size)[0]
-        about = json.loads(data[start:end])
+        metadata = json.loads(data[start:end])
         tensors = load(data[end:])
-        ordered = tuple(_decode_tensor(at, tensors) for at in range(len(tensors)))
-        return Packed(about.pop("structure"), ordered), about
+        ordered = tuple(_decode_tensor(index, tensors) for index in range(len(tensors)))
+        return Packed(metadata.pop("structure"), ordered), metadata
     except _BROKEN as error:
         raise ValueError(f"the message cannot be read: {error!r}") from error
 
 
-def write_update(update: Update, number: int) -> bytes:
+def write_update(update: Update, round_number: int) -> bytes:
     """Serialize a client's update in a round, without the client's stored state."""
-    about = {"steps": update.steps, "logs": update.logs, "has_state": update.stored is not None}
-    return write_payload(update.reply, client=update.client, round=number, **about)
+    metadata = {"steps": update.steps, "logs": update.logs, "has_state": update.stored is not None}
+    return write_payload(update.reply, client=update.client, round=round_number, **metadata)
 
 
-def read_update(data: bytes, client: int, number: int, constants: Mapping[str, Tensor]) -> Update:
+def read_update(
+    data: bytes, client: int, round_number: int, constants: Mapping[str, Tensor]
+) -> Update:
     """Deserialize and validate a client's update in a round.
 
     The result's `stored` only says whether the node keeps a state of the client. `constants` are
@@ -74,19 +78,19 @@ def read_update(data: bytes, client: int, number: int, constants: Mapping[str, T
     Raises:
         ValueError: The payload is damaged, or belongs to another client or round.
     """
-    reply, about = read_payload(data)
+    reply, metadata = read_payload(data)
     try:
-        if (about["client"], about["round"]) != (client, number):
+        if (metadata["client"], metadata["round"]) != (client, round_number):
             raise ValueError("the reply belongs to another client or round")
-        if not (isinstance(steps := about["steps"], int) and 0 <= steps <= _MOST_STEPS):
+        if not (isinstance(steps := metadata["steps"], int) and 0 <= steps <= _MOST_STEPS):
             raise ValueError("the reply has an invalid number of steps")
         view(reply, constants)
-        logs = {name_column(k): convert_metric_to_float(k, v) for k, v in about["logs"].items()}
+        logs = {name_column(k): convert_metric_to_float(k, v) for k, v in metadata["logs"].items()}
         if not 1 <= logs.get(SCHEDULED, 1) <= _MOST_STEPS:
             raise ValueError("the reply has an invalid number of steps")
         if not 0 <= logs.get(TAKEN_BATCHES, 0) <= _MOST_STEPS:
             raise ValueError("the reply has an invalid number of batches")
-        return Update(client, reply, steps, logs, bool(about["has_state"]))
+        return Update(client, reply, steps, logs, bool(metadata["has_state"]))
     except _BROKEN as error:
         raise ValueError(f"the reply cannot be read: {error!r}") from error
 

@@ -36,27 +36,37 @@ def describe_change(rows_before: int, rows: int) -> str:
 class DataHistory:
     """The digests of all versions of its local data that a node has used in a run."""
 
-    def __init__(self, run: str, state: str, kept: RecordDict, used: UsedFiles | None) -> None:
+    def __init__(
+        self,
+        run: str,
+        state_folder: str,
+        stored_records: RecordDict,
+        file_tracker: UsedFiles | None,
+    ) -> None:
         """Load the history.
 
         Args:
             run: The run's token.
-            state: Folder of the node's state; "" if `kept` holds the state.
-            kept: The node's records between messages, which are updated if there is no folder.
-            used: The files of the present data; None if no file may be replaced.
+            state_folder: Folder of the node's state; "" if `stored_records` holds the state.
+            stored_records: The node's records between messages, updated if there is no folder.
+            file_tracker: The files of the present data; None if no file may be replaced.
 
         Raises:
             DamagedState: The node's file is damaged.
         """
-        self._file = Path(state) / f"{run}-{DATA}.npz" if state else None
-        self._kept = kept
-        self._used = used
-        records = load_records(self._file) if self._file else kept
+        self._file = Path(state_folder) / f"{run}-{DATA}.npz" if state_folder else None
+        self._kept = stored_records
+        self._used = file_tracker
+        records = load_records(self._file) if self._file else stored_records
         self._data: dict[str, Any] = {**records.config_records.get(DATA, {})}
         self._stamps = {k: one.numpy() for k, one in records.array_records.get(_STAMPS, {}).items()}
         if self._data.get("run") != run:
             self._data = {"run": run, "digests": [], "last": ""}
-            self._stamps = {used.digest: np.full(len(used.files), UNUSED)} if used else {}
+            self._stamps = (
+                {file_tracker.digest: np.full(len(file_tracker.files), UNUSED)}
+                if file_tracker
+                else {}
+            )
 
     @property
     def is_empty(self) -> bool:

@@ -68,9 +68,9 @@ def _read_records(path: Path) -> RecordDict:
         configs = json.loads(str(archive[CONFIGS]))
         check_format(path, configs.pop(NUMBER, 0))
         arrays: dict[str, ArrayRecord] = {name: ArrayRecord() for name in configs.pop(ARRAYS)}
-        for place in set(archive.files) - {CONFIGS}:
-            name, _, key = place.partition("/")
-            arrays[name][key] = Array(archive[place])
+        for member_name in set(archive.files) - {CONFIGS}:
+            name, _, key = member_name.partition("/")
+            arrays[name][key] = Array(archive[member_name])
     records = RecordDict()
     for name, values in configs.items():
         records[name] = ConfigRecord(values)

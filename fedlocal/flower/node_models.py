@@ -64,7 +64,12 @@ def write_global_model(
 
 
 def keep_models(
-    node: Node, state: NodeState, request: TrainRequest, content: RecordDict, site: str, home: Path
+    node: Node,
+    state: NodeState,
+    request: TrainRequest,
+    content: RecordDict,
+    site: str,
+    node_folder: Path,
 ) -> None:
     """Save the final global model, or the clients' personal models, in the node's folder.
 
@@ -89,7 +94,7 @@ def keep_models(
         )
         for shared, parts in rows
     )
-    write_models(models, is_personalized, node, request, content, site, home)
+    write_models(models, is_personalized, node, request, content, site, node_folder)
 
 
 def write_models(
@@ -99,7 +104,7 @@ def write_models(
     request: TrainRequest,
     content: RecordDict,
     site: str,
-    home: Path,
+    node_folder: Path,
 ) -> None:
     """Write `models/RUN/` in a node's folder; several personalized models get a subfolder each.
 
@@ -111,11 +116,11 @@ def write_models(
         request: The request of the closing message.
         content: All records of that message.
         site: Name of the site.
-        home: The node's folder.
+        node_folder: The node's folder.
     """
     plan = request.delivery.plan
     closing = content.config_records[CLOSING]
-    folder = _folder(home / MODELS, str(closing["name"]), request.run)
+    folder = _folder(node_folder / MODELS, str(closing["name"]), request.run)
     config = _select_prediction_config(describe_run(compose(request.run_spec.overrides))["config"])
     guarantee = None
     if "epsilon" in closing:
@@ -126,7 +131,7 @@ def write_models(
     members = plan.members.tolist()
     is_shared = not is_personalized or len(members) == 1
     for client, model in zip(members, models, strict=True):
-        about_model = SiteModel(
+        metadata = SiteModel(
             run=request.run,
             site=site,
             clients=members if is_shared else [client],
@@ -135,8 +140,8 @@ def write_models(
             is_personalized=is_personalized,
             config=config,
         )
-        place = folder if is_shared else folder / str(client)
-        write_site_model(place, *model, inputs, about_model, guarantee)
+        model_folder = folder if is_shared else folder / str(client)
+        write_site_model(model_folder, *model, inputs, metadata, guarantee)
         if is_shared:
             break
     print(visible(f"the model after round {plan.round_index} is in {folder}"), flush=True)
@@ -181,9 +186,9 @@ def _compute_personal_models(
     return [(row, take(parts, index)) for index, row in enumerate(rows)]
 
 
-def _folder(models: Path, name: str, run: str) -> Path:
+def _folder(models_folder: Path, name: str, run: str) -> Path:
     """Return the folder for a run's model, with a suffix if another run has taken the name."""
-    folder = models / (re.sub(r"[^\w.-]", "_", name).lstrip(".-")[:LONGEST_NAME] or run)
-    stored = (read_site_model(place) for place in (folder, *folder.glob("*/")))
-    is_own = next((one.run == run for one in stored if one is not None), True)
-    return folder if is_own else folder.with_name(f"{folder.name}-{run[:8]}")
+    folder = models_folder / (re.sub(r"[^\w.-]", "_", name).lstrip(".-")[:LONGEST_NAME] or run)
+    stored = (read_site_model(candidate) for candidate in (folder, *folder.glob("*/")))
+    is_available = next((one.run == run for one in stored if one is not None), True)
+    return folder if is_available else folder.with_name(f"{folder.name}-{run[:8]}")

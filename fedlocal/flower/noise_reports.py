@@ -15,9 +15,11 @@ BUDGET = "budget_left"
 MOST_RAISE = 2
 
 
-def add_noise_report(outline: str, site: SiteNoise, left: RemainingBudget | None) -> str:
+def add_noise_report(
+    outline: str, site_noise: SiteNoise, remaining_budget: RemainingBudget | None
+) -> str:
     """Add a site's DP-SGD noise and remaining privacy budget to its handshake's JSON `outline`."""
-    return json.dumps(json.loads(outline or "{}") | {NOISE: site, BUDGET: left})
+    return json.dumps(json.loads(outline or "{}") | {NOISE: site_noise, BUDGET: remaining_budget})
 
 
 def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget | None]:
@@ -27,18 +29,20 @@ def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget |
         TypeError, ValueError: A value is invalid.
     """
     report = json.loads(outline or "{}")
-    site = SiteNoise(*map(float, report[NOISE])) if NOISE in report else None
-    if site is not None and not (0 <= site.noise < inf and 0 < site.rate <= 1):
-        raise ValueError(f"noise {site.noise} at sampling rate {site.rate} is invalid")
-    left = RemainingBudget(*report[BUDGET]) if report.get(BUDGET) else None
-    if left is not None and not (left.order in ORDERS and abs(left.divergence) < 1e300):
-        raise ValueError(f"the budget {left} is invalid")
-    return site, left
+    site_noise = SiteNoise(*map(float, report[NOISE])) if NOISE in report else None
+    if site_noise is not None and not (0 <= site_noise.noise < inf and 0 < site_noise.rate <= 1):
+        raise ValueError(f"noise {site_noise.noise} at sampling rate {site_noise.rate} is invalid")
+    remaining_budget = RemainingBudget(*report[BUDGET]) if report.get(BUDGET) else None
+    if remaining_budget is not None and not (
+        remaining_budget.order in ORDERS and abs(remaining_budget.divergence) < 1e300
+    ):
+        raise ValueError(f"the budget {remaining_budget} is invalid")
+    return site_noise, remaining_budget
 
 
-def write_expected_noise(content: RecordDict, site: SiteNoise) -> None:
+def write_expected_noise(content: RecordDict, site_noise: SiteNoise) -> None:
     """Add to a request the noise multiplier and sampling rate that the server accounts for."""
-    content[NOISE] = ConfigRecord(site._asdict())
+    content[NOISE] = ConfigRecord(site_noise._asdict())
 
 
 def read_expected_noise(content: RecordDict) -> SiteNoise:

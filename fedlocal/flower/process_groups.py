@@ -40,8 +40,8 @@ def process_group(folder: Path) -> Iterator[Start]:
     started: list[Popen[Any]] = [guard]
 
     def start(command: list[str], **options: Any) -> Popen[str]:
-        given = {"stdin": DEVNULL, "encoding": "utf-8", "errors": "replace"} | options
-        started.append(Popen(command, process_group=guard.pid, **given))
+        popen_options = {"stdin": DEVNULL, "encoding": "utf-8", "errors": "replace"} | options
+        started.append(Popen(command, process_group=guard.pid, **popen_options))
         return started[-1]
 
     try:
@@ -57,8 +57,8 @@ def _kill_group(guard: Popen[bytes]) -> None:
     """Tell the guard process to kill its process group, and wait until the group has ended."""
     assert guard.stdin and guard.stdout
     # Written and not only closed: a forked child of this process may hold the pipe open.
-    with suppress(BrokenPipeError), guard.stdin as line:
-        line.write(b".")
+    with suppress(BrokenPipeError), guard.stdin as pipe:
+        pipe.write(b".")
     guard.stdout.read()
     # In case the guard was killed: its id stays reserved until it is waited for. On a Mac a
     # group of dead processes is an error.

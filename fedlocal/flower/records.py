@@ -175,11 +175,11 @@ def read_request_positions(content: RecordDict, order: BatchOrder) -> IntArray |
     if order == "round":
         return None
     head = content.config_records["pact"]
-    given: Any = head.get(POSITIONS)
-    has_all = isinstance(given, list) and np.shape(given) == np.shape(head["members"])
-    if not (has_all and all(isinstance(one, int) and 0 <= one < 1 << 62 for one in given)):
-        raise ValueError(f"batch_order={order} needs each client's position, got {given!r:.80}")
-    return np.array(given, dtype=np.int64)
+    positions: Any = head.get(POSITIONS)
+    has_all = isinstance(positions, list) and np.shape(positions) == np.shape(head["members"])
+    if not (has_all and all(isinstance(one, int) and 0 <= one < 1 << 62 for one in positions)):
+        raise ValueError(f"batch_order={order} needs each client's position, got {positions!r:.80}")
+    return np.array(positions, dtype=np.int64)
 
 
 def checksum(*records: Mapping[str, Any]) -> str:
@@ -190,8 +190,8 @@ def checksum(*records: Mapping[str, Any]) -> str:
 
 def write_answer(payloads: Sequence[bytes]) -> RecordDict:
     """Encode a node's reply from one payload per requested client, in the request's order."""
-    about = MetricRecord({"version": VERSION, "sizes": [len(payload) for payload in payloads]})
-    return RecordDict({"uploads": _join_payloads(payloads), "about": about})
+    metadata = MetricRecord({"version": VERSION, "sizes": [len(payload) for payload in payloads]})
+    return RecordDict({"uploads": _join_payloads(payloads), "about": metadata})
 
 
 def write_score(score: ClientScore) -> bytes:
@@ -212,17 +212,17 @@ def read_score(
             f"scores of {MAX_SCORE_BYTES} bytes at most were expected, got {len(data)}"
         )
     try:
-        read = json.loads(data)
-        values = read["values"]
-        states = read["states"]
+        parsed = json.loads(data)
+        values = parsed["values"]
+        states = parsed["states"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise ValueError(f"the scores cannot be read: {error}") from error
-    numbers = isinstance(values, dict) and all(
+    has_numbers = isinstance(values, dict) and all(
         value is None or isinstance(value, int | float) for value in values.values()
     )
-    has_names = numbers and all(map(is_optional, {*values} ^ {*names}))
+    has_names = has_numbers and all(map(is_optional, {*values} ^ {*names}))
     if not has_names or not isinstance(states, dict):
-        raise ValueError(f"scores of {', '.join(names)} were expected, got {str(read)[:200]}")
+        raise ValueError(f"scores of {', '.join(names)} were expected, got {str(parsed)[:200]}")
     return ClientScore(values, states)
 
 
@@ -232,10 +232,12 @@ def read_answer(content: RecordDict, count: int) -> Iterator[bytes]:
     Raises:
         ValueError: Another version, another number of payloads, or an array of another length.
     """
-    about = content.metric_records.get("about", {})
-    if about.get("version") != VERSION:
-        raise ValueError(f"a reply of version {VERSION} was expected, got {about.get('version')}")
-    sizes = about.get("sizes")
+    metadata = content.metric_records.get("about", {})
+    if metadata.get("version") != VERSION:
+        raise ValueError(
+            f"a reply of version {VERSION} was expected, got {metadata.get('version')}"
+        )
+    sizes = metadata.get("sizes")
     if not isinstance(sizes, list) or len(sizes) != count:
         raise ValueError(f"{count} payloads were expected, got the lengths {str(sizes)[:80]}")
     return _split(content.array_records.get("uploads", {}), sizes)
@@ -277,7 +279,7 @@ def read_array_bytes(array: Array, size: int, shortest: int | None = None) -> by
 
 def write_state(run: str, state: NodeState) -> RecordDict:
     """Return a node's state as records, for Flower's Context or a file."""
-    kept = {
+    arrays = {
         f"{i:03}": _to_flower_array(leaf)
         for i, leaf in enumerate(leaves((state.states, state.anchor)))
     }
@@ -287,7 +289,7 @@ def write_state(run: str, state: NodeState) -> RecordDict:
         "newer": state.rounds[1].tolist(),
         "anchor": state.anchor_rounds.tolist(),
     }
-    return RecordDict({"kept": ArrayRecord(kept), "rounds": ConfigRecord(rounds)})
+    return RecordDict({"kept": ArrayRecord(arrays), "rounds": ConfigRecord(rounds)})
 
 
 def read_state(records: RecordDict, run: str, like: NodeState) -> NodeState:

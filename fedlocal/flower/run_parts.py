@@ -54,7 +54,7 @@ def describe_parts(sim: AnySimulation) -> str:
 
 
 def explain_mismatch(
-    sim: AnySimulation, digests: list[str], content: RecordDict, kept: RecordDict
+    sim: AnySimulation, digests: list[str], content: RecordDict, stored_records: RecordDict
 ) -> str:
     """Return why a node's run is not the server's; "" if they differ at most by rounding.
 
@@ -62,27 +62,37 @@ def explain_mismatch(
         sim: The node's run.
         digests: The digests of that run and of the server's.
         content: The server's message; only a handshake has the parts.
-        kept: The node's records, which remember a successful comparison.
+        stored_records: The node's records, which remember a successful comparison.
     """
-    own, other = digests
-    if own == other or kept.config_records.get(PARTS, {}).get(PARTS) == digests:
+    node_digest, server_digest = digests
+    if (
+        node_digest == server_digest
+        or stored_records.config_records.get(PARTS, {}).get(PARTS) == digests
+    ):
         return ""
     advice = "both need the same fedlocal, the same overrides, the same torch and the same files"
     if PARTS not in content:
-        return f"this machine's run has the digest {own[:12]}, the server's {other[:12]}; {advice}"
+        return (
+            f"this machine's run has the digest {node_digest[:12]},"
+            f" the server's {server_digest[:12]}; {advice}"
+        )
     if names := find_differences(sim, str(content.config_records[PARTS][PARTS])):
         more = f" and {len(names) - _NAMED} more" * (len(names) > _NAMED)
         return f"its run differs from the server's in {', '.join(names[:_NAMED])}{more}; {advice}"
-    kept[PARTS] = ConfigRecord({PARTS: digests})
+    stored_records[PARTS] = ConfigRecord({PARTS: digests})
     return ""
 
 
-def find_differences(sim: AnySimulation, described: str) -> list[str]:
+def find_differences(sim: AnySimulation, remote_json: str) -> list[str]:
     """Name the settings and tensors that differ from another machine's `describe_parts` JSON."""
-    own = _list_parts(sim)
-    other = json.loads(described)
-    shared = own.keys() & other.keys()
-    return [x for x in own | other if x not in shared or not _is_close(own[x], *other[x])]
+    local_parts = _list_parts(sim)
+    remote_parts = json.loads(remote_json)
+    shared = local_parts.keys() & remote_parts.keys()
+    return [
+        name
+        for name in local_parts | remote_parts
+        if name not in shared or not _is_close(local_parts[name], *remote_parts[name])
+    ]
 
 
 def _list_parts(sim: AnySimulation) -> dict[str, Any]:
@@ -140,9 +150,9 @@ def _draw_directions() -> Tensor:
 
 def _is_close(part: Any, digest: str, sketch: list[list[float]]) -> bool:
     """Return whether a part matches another machine's digest and, up to rounding, its sketch."""
-    own_digest, own = _describe_part(part)
-    if own_digest != digest or not own:
-        return own_digest == digest
-    differences = abs(np.subtract(own, sketch))
-    block_norms = np.array(own)[:, :1]
+    local_digest, local_sketch = _describe_part(part)
+    if local_digest != digest or not local_sketch:
+        return local_digest == digest
+    differences = abs(np.subtract(local_sketch, sketch))
+    block_norms = np.array(local_sketch)[:, :1]
     return bool((differences <= _TOLERANCES[part.itemsize] * block_norms).all())

@@ -115,10 +115,10 @@ class FlowerEngine(Engine, PlansDevices):
             "nodes": str(folder.absolute() / CHECKPOINT / NODE_STATES),
         }
         # The first output line of a single run has already listed these devices.
-        named = describe_devices(job.simulation, self) if sweep is None else ""
+        shown_devices = describe_devices(job.simulation, self) if sweep is None else ""
         is_private = job.simulation.account is not None
         with (
-            TemporaryDirectory() as place,
+            TemporaryDirectory() as app_folder,
             TemporaryDirectory() as keys,
             _merge_warnings(folder, self.supernodes, is_private) as outboxes,
         ):
@@ -126,16 +126,16 @@ class FlowerEngine(Engine, PlansDevices):
             if self.secure_aggregation:
                 write_throwaway_keys(Path(keys), self.supernodes)
                 config["keys"] = keys
-            app = write_app(Path(place), "fedlocal", SERVER_APP, CLIENT_APP, config)
+            app = write_app(Path(app_folder), "fedlocal", SERVER_APP, CLIENT_APP, config)
             try:
-                run_app(app, engine, partial(_show, named))
+                run_app(app, engine, partial(_show, shown_devices))
             except TooBusy as error:
                 raise ConfigError(str(error)) from error
             except EngineError as error:
                 # The server's traceback would only hide the line about the user's hook.
-                found = _ONE_LINE.match(str(error))
-                if found and isinstance(job.simulation, MethodSimulation):
-                    raise ConfigError(found[1]) from error
+                explanation = _ONE_LINE.match(str(error))
+                if explanation and isinstance(job.simulation, MethodSimulation):
+                    raise ConfigError(explanation[1]) from error
                 raise
         return read_rows(folder)
 
@@ -174,14 +174,14 @@ def is_masked(job: Job) -> bool:
     return isinstance(job.engine, FlowerEngine) and job.engine.secure_aggregation
 
 
-def _show(named: str, line: str) -> None:
+def _show(shown_devices: str, line: str) -> None:
     """Print a line of Flower's log if it reports a round, site attendance, a warning or an error.
 
-    Also print a new list of devices, unless it equals `named`.
+    Also print a new list of devices, unless it equals `shown_devices`.
     """
     if line.startswith(ROUND) or _SHARE.match(line) or "WARNING" in line or "ERROR" in line:
         print(line, flush=True)
         return
     devices = WITH_NODES.search(line)
-    if devices and devices[0] != named and NOTICES.is_new(devices[0]):
+    if devices and devices[0] != shown_devices and NOTICES.is_new(devices[0]):
         print(devices[0], flush=True)

@@ -55,33 +55,33 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
         # Marks the folder of an earlier version as a sweep, whose new lines read their data alike.
         record_first_version(folder)
     for index, line in enumerate(lines):
-        own = folder
+        job_folder = folder
         name = folder.name
         if len(lines) > 1:
-            own = folder / str(index)
+            job_folder = folder / str(index)
             name = f"{name}-{index}"
-        own.mkdir(parents=True, exist_ok=True)
+        job_folder.mkdir(parents=True, exist_ok=True)
         # Composing the line reports unbalanced quotes.
         with collect_warnings() as collected, suppress(ValueError):
-            if (given := select_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
-                line = shlex.join(given)
-        place = RunLocation(own, name, sweep, sites, is_simulated="nodes" in config)
+            if (resolved := select_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
+                line = shlex.join(resolved)
+        location = RunLocation(job_folder, name, sweep, sites, is_simulated="nodes" in config)
         # The line is not composed yet, and may select privacy.
         with (
             collect_warnings(collected, is_private=True),
-            record_problems(None if place.is_simulated else own),
+            record_problems(None if location.is_simulated else job_folder),
         ):
-            if not serve_run(grid, line, place):
+            if not serve_run(grid, line, location):
                 break
 
 
 def _show_warnings() -> None:
     """Print warnings with a level, as Flower does, in a process without handlers."""
-    ours = logging.getLogger("fedlocal")
-    if not has_output_handler(ours):
+    logger = logging.getLogger("fedlocal")
+    if not has_output_handler(logger):
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter("%(levelname)s :   %(message)s"))
-        ours.addHandler(handler)
+        logger.addHandler(handler)
 
 
 def _in_one_line(record: logging.LogRecord) -> bool:
@@ -96,6 +96,6 @@ def _in_one_line(record: logging.LogRecord) -> bool:
     return True
 
 
-def _folder(given: str) -> Path:
+def _folder(path: str) -> Path:
     """Return the absolute run folder; an empty path selects a timestamped folder in outputs/."""
-    return Path(given or strftime("outputs/%Y-%m-%d/%H-%M-%S")).absolute()
+    return Path(path or strftime("outputs/%Y-%m-%d/%H-%M-%S")).absolute()

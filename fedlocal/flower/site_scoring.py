@@ -36,27 +36,31 @@ def read_decision(outline: str) -> Decision | None:
         raise ValueError("the scoring in its handshake cannot be read") from error
 
 
-def check_site_scoring(sim: AnySimulation, stated: Scoring, outlines: Mapping[str, str]) -> None:
+def check_site_scoring(
+    sim: AnySimulation, configured: Scoring, outlines: Mapping[str, str]
+) -> None:
     """Warn if the machines infer different values for a scoring setting that the user left open.
 
     Args:
         sim: The server's run.
-        stated: The scoring settings in the configuration.
+        configured: The scoring settings in the configuration.
         outlines: The JSON data summary from each site's handshake, by site name.
 
     Raises:
         ConfigError: The values differ, and the run would average the sites' scores.
     """
     decisions = _list_decisions(sim, outlines)
-    for key in (key for key, value in asdict(stated).items() if value is None):
+    for key in (key for key, value in asdict(configured).items() if value is None):
         machines = {getattr(one.scoring, key): name for name, one in reversed(decisions.items())}
         if key != "task":
             # A site that lacks an ignored value cannot infer it, and does not need to.
             machines.pop(None, None)
         if len(machines) < 2:
             continue
-        found = ", and ".join(sorted(f"{name} {key}={value}" for value, name in machines.items()))
-        message = f"the machines infer different scoring: {found}; set scoring.{key} for the run"
+        conflict = ", and ".join(
+            sorted(f"{name} {key}={value}" for value, name in machines.items())
+        )
+        message = f"the machines infer different scoring: {conflict}; set scoring.{key} for the run"
         if sim.client_test is not None:
             raise ConfigError(f"{message}, and repeat the command")
         log.warning("%s", message)
@@ -64,20 +68,20 @@ def check_site_scoring(sim: AnySimulation, stated: Scoring, outlines: Mapping[st
 
 
 def adopt_site_scoring(
-    sim: AnySimulation, stated: Scoring, outlines: Mapping[str, str]
+    sim: AnySimulation, configured: Scoring, outlines: Mapping[str, str]
 ) -> AnySimulation:
     """Return the run with the scoring that its sites infer, if the server has no evaluation set."""
     decisions = _list_decisions(sim, outlines).values()
-    agreeing = [one for one in decisions if _has_stated_values(one.scoring, stated)]
+    agreeing = [one for one in decisions if _has_stated_values(one.scoring, configured)]
     if _has_examples(sim) or not agreeing:
         return sim
     adopted = max(agreeing, key=lambda one: one.scoring.ignore_index is not None)
     return replace_decision(sim, adopted)
 
 
-def _has_stated_values(scoring: Scoring, stated: Scoring) -> bool:
+def _has_stated_values(scoring: Scoring, configured: Scoring) -> bool:
     """Return whether `scoring` has all configured values; an absent site's may be out of date."""
-    return all(value in (None, getattr(scoring, key)) for key, value in asdict(stated).items())
+    return all(value in (None, getattr(scoring, key)) for key, value in asdict(configured).items())
 
 
 def _has_examples(sim: AnySimulation) -> bool:
@@ -86,7 +90,7 @@ def _has_examples(sim: AnySimulation) -> bool:
 
 def _list_decisions(sim: AnySimulation, outlines: Mapping[str, str]) -> dict[str, Decision]:
     """Return the scoring settings inferred by each site and by the server, by display name."""
-    found = {f"site {name}": read_decision(outline) for name, outline in outlines.items()}
+    decisions = {f"site {name}": read_decision(outline) for name, outline in outlines.items()}
     if _has_examples(sim) and not get_decision(sim).is_open:
-        found["the server"] = get_decision(sim)
-    return {name: decision for name, decision in found.items() if decision is not None}
+        decisions["the server"] = get_decision(sim)
+    return {name: decision for name, decision in decisions.items() if decision is not None}

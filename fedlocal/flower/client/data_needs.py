@@ -16,15 +16,15 @@ def check_data_needs(sim: AnySimulation, client: int) -> None:
     if isinstance(sim, Simulation):
         _check_buffers(sim)
         period = sim.strategy.period
-        size = sim.batch_size
+        batch_size = sim.batch_size
     else:
         period = sim.period
-        size = sim.data.batch_size
+        batch_size = sim.data.batch_size
     if isinstance(clients := sim.clients, LoaderClients):
-        plain = Clients(clients.x, clients.y, clients.chunks, clients.counts)
-        own = period.steps(period.init(), 0, clients.epochs(size))
-        planned = period.steps(period.init(), 0, plain.epochs(size))
-        if own[client] != planned[client]:
+        plain_clients = Clients(clients.x, clients.y, clients.chunks, clients.counts)
+        actual_steps = period.steps(period.init(), 0, clients.epochs(batch_size))
+        planned_steps = period.steps(period.init(), 0, plain_clients.epochs(batch_size))
+        if actual_steps[client] != planned_steps[client]:
             raise Refused(
                 "drop_last or the sampler of its DataLoader changes the length of an epoch, which"
                 " the server computes from the row count; give H in place of epochs"
@@ -33,9 +33,9 @@ def check_data_needs(sim: AnySimulation, client: int) -> None:
 
 def _check_buffers(sim: Simulation) -> None:
     """With structured inputs, raise Refused unless exactly the BatchNorm buffers are updated."""
-    found = sim.objective.layout.buffers.names
-    assumed = list_running_statistics(sim.objective.model)
-    if sim.origin.is_structured and {*found} != {*assumed}:
+    updated_buffers = sim.objective.layout.buffers.names
+    assumed_buffers = list_running_statistics(sim.objective.model)
+    if sim.origin.is_structured and {*updated_buffers} != {*assumed_buffers}:
         raise Refused(
             "with dataset.structured=true, training must change the running statistics of all"
             " BatchNorm layers and no other buffer; give model.buffers=frozen, or use a"

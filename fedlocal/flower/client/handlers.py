@@ -131,16 +131,16 @@ def answer_as(
     Returns:
         The content of the reply, and the records that the node stores until the next message.
     """
-    kept = RecordDict(dict(node_request.kept))
+    stored_records = RecordDict(dict(node_request.kept))
     try:
         digests = [digest, read_run_spec(node_request.content).digest]
-        if reason := explain_mismatch(node.sim, digests, node_request.content, kept):
+        if reason := explain_mismatch(node.sim, digests, node_request.content, stored_records):
             reply = write_refusal(DIFFERENT, reason)
             # After any other message, the server sends a handshake, which may still succeed.
             if node_request.kind == "query":
                 _log_refusal(site, node_request, reason)
         else:
-            reply = _reply(node, node_request._replace(kept=kept), site, limits, split)
+            reply = _reply(node, node_request._replace(kept=stored_records), site, limits, split)
     except StaleError as error:
         reply = write_refusal(STALE, str(error))
     except (LostError, DamagedState) as error:
@@ -160,7 +160,7 @@ def answer_as(
             _mark_read_error(reply, error)
     if node_request.kind == "query":
         reply = add_sender(reply, site.name)
-    return reply, kept
+    return reply, stored_records
 
 
 def _log_refusal(site: OwnSite, node_request: NodeRequest, reason: str) -> None:
@@ -200,61 +200,61 @@ def _reply(
 ) -> RecordDict:
     """Handle a message and return the reply; `node_request.kept` is updated in place."""
     content = node_request.content
-    kept = node_request.kept
+    stored_records = node_request.kept
     masker = load_run_masker(node, node_request, site)
     history = None
-    rows = 0
-    version = 0
+    num_rows = 0
+    data_version = 0
     outline = node.outline
     report = partial(_log, site)
     if node.data_digest:
         history = _load_history(node, node_request)
-        rows = _held(node.sim, node_request.partition)
+        num_rows = _held(node.sim, node_request.partition)
         if split is not None and node_request.kind == "query":
             status = split.greet(node_request, node.data_digest, not history.is_empty, report)
             outline = add_split_status(outline, status)
         # A history started here would later be mistaken for proof that the data are unchanged.
         if split is None or split.status == RECORDED or not history.is_empty:
-            version = history.find_version(node.data_digest, rows, report)
+            data_version = history.find_version(node.data_digest, num_rows, report)
     if node_request.kind == "query":
         if read_code_digest(content) != digest_code():
             report(f"warning: this site {OTHER_CODE}")
-        machine = Machine(0, node_request.partition, node_request.num_partitions, rows, outline)
+        machine = Machine(0, node_request.partition, node_request.num_partitions, num_rows, outline)
         device = describe_device(get_device(node.sim))
-        return write_greeting(machine, device, version, keeps_models=bool(site.folder))
+        return write_greeting(machine, device, data_version, keeps_models=bool(site.folder))
     if masker is not None and NEW_OFFER in content:
-        return write_masked([], new_offer(masker, kept))
+        return write_masked([], new_offer(masker, stored_records))
     is_closing = CLOSING in content
     if (
-        rows
+        num_rows
         and not is_closing
-        and content.config_records[DATA] != write_expected_data(rows, version)
+        and content.config_records[DATA] != write_expected_data(num_rows, data_version)
     ):
-        return write_refusal(OTHER_DATA, f"its data have changed, and now have {rows} rows")
+        return write_refusal(OTHER_DATA, f"its data have changed, and now have {num_rows} rows")
     if split is not None and not is_closing:
         if not split.is_usable(node_request, node.data_digest):
             return write_refusal(OTHER_DATA, "it cannot tell which of its rows are held out")
         split.save(node_request, report)
         if history is not None and history.is_empty:
-            history.find_version(node.data_digest, rows, report)
+            history.find_version(node.data_digest, num_rows, report)
     request = read_train_request(content)
     file = Path(node_request.state) / f"{request.run}.npz" if node_request.state else None
-    before = load_records(file) if file else kept
-    task = SiteTask(node_request, request, before, masker, site, limits)
+    old_records = load_records(file) if file else stored_records
+    task = SiteTask(node_request, request, old_records, masker, site, limits)
     responder = SlotResponder(node) if isinstance(node, Node) else node
     if is_closing and site.folder:
         responder.keep_models(task)
         return write_answer([b"\1"] * len(request.delivery.plan.members))
-    reply, after, losses, scores = responder.respond(task)
+    reply, new_records, losses, scores = responder.respond(task)
     if history is not None:
-        history.record_reply(version)
-    if after is not None and file is not None:
-        save_records(after, file)
-    elif after is not None:
-        kept.update(after)
-    if after is not None and len(request.delivery.plan.members) and (site.folder or rows):
+        history.record_reply(data_version)
+    if new_records is not None and file is not None:
+        save_records(new_records, file)
+    elif new_records is not None:
+        stored_records.update(new_records)
+    if new_records is not None and len(request.delivery.plan.members) and (site.folder or num_rows):
         _log(site, _describe_round(request, node.sim, losses))
-    if rows:
+    if num_rows:
         for score in scores:
             append_event(site.folder, _describe_score(request, score))
     return reply
@@ -262,7 +262,9 @@ def _reply(
 
 def _describe_score(request: TrainRequest, score: ClientScore) -> str:
     """Format a client's test scores as a line for the site's log."""
-    values = ", ".join(f"{name} {one:.4g}" for name, one in score.values.items() if one is not None)
+    values = ", ".join(
+        f"{name} {value:.4g}" for name, value in score.values.items() if value is not None
+    )
     plan = request.delivery.plan
     return f"run {request.run[:8]}  test set after round {plan.round_index}: {values}"
 
@@ -284,9 +286,9 @@ def _log(site: OwnSite, text: str) -> None:
 def _load_history(node: Node | MethodNode, node_request: NodeRequest) -> DataHistory:
     """Load the history of the versions of local data that the node has used in this run."""
     # Masked and private runs refuse all changed data.
-    used = None if node.is_masked or node.sim.account is not None else track_files(node.sim)
+    file_tracker = None if node.is_masked or node.sim.account is not None else track_files(node.sim)
     run = read_token(node_request.content)
-    return DataHistory(run, node_request.state, node_request.kept, used)
+    return DataHistory(run, node_request.state, node_request.kept, file_tracker)
 
 
 def _held(sim: AnySimulation, client: int) -> int:

@@ -56,25 +56,25 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
         return None
     if node.sim.batch_order != "round":
         raise Refused(explain_repeated_batches(node.sim.batch_order))
-    is_asked = request.content.config_records["pact"].get("scores")
-    if (is_asked or node.sim.client_test is not None) and not site.allows_scores:
+    requests_scores = request.content.config_records["pact"].get("scores")
+    if (requests_scores or node.sim.client_test is not None) and not site.allows_scores:
         raise Refused(
             "the run would send its scores unmasked, which its rule allow.scores forbids; give"
             " evaluate.clients=false, or set scores = true under [allow] in its node.toml"
         )
     run = read_token(request.content)
-    first, lost = read_continuation(request.content)
-    remaining = [name for partition, name in enumerate(first) if partition not in lost]
+    original_sites, lost = read_continuation(request.content)
+    remaining = [name for partition, name in enumerate(original_sites) if partition not in lost]
     try:
         return load_masker(site.keys, request.partition, request.num_partitions, run, remaining)
     except (ValueError, OSError) as error:
         raise Refused(str(error)) from error
 
 
-def new_offer(masker: Masker, kept: RecordDict) -> bytes:
+def new_offer(masker: Masker, stored_records: RecordDict) -> bytes:
     """Generate a one-time key pair; store the private key and return the signed public key."""
     secret, offer = masker.new_offer()
-    kept[SECRET] = ConfigRecord({"secret": secret, "offer": offer})
+    stored_records[SECRET] = ConfigRecord({"secret": secret, "offer": offer})
     return offer
 
 
@@ -131,37 +131,39 @@ def accept_sum_request(
         StaleError: The request is late or repeated, or the node has restarted since its offer.
     """
     plan = request.delivery.plan
-    kept = message.kept
+    stored_records = message.kept
     if message.kind != "train" or not np.array_equal(plan.members, node.clients):
         raise Refused("it sends only masked sums of the updates or gradients of all its clients")
     _, lost = read_continuation(message.content)
     clients = list_remaining_clients(len(node.sim.clients), message.num_partitions, lost)
     terms = read_terms(message.content, len(masker.roster.keys), len(clients))
-    own: Any = kept.config_records.get(SECRET, {})
-    if own.get("offer") != terms.offers[masker.partition]:
+    secret_record: Any = stored_records.config_records.get(SECRET, {})
+    if secret_record.get("offer") != terms.offers[masker.partition]:
         raise StaleError("its mask key is used up, or was lost in a restart")
     # Two messages under one mask would reveal their difference.
-    del kept[SECRET]
+    del stored_records[SECRET]
     # Masks cancel only between sites that have received the same settings, model and weights.
     settings = *request.run_spec, read_restart_seed(message.content), lost
-    about = repr((settings, plan.round_index, plan.first_step, plan.gradients_only)).encode()
-    context = b"".join([about, terms.to_bytes(), *request.delivery.payloads])
-    pair_keys = masker.pair_keys(own["secret"], terms.offers, context)
+    round_description = repr(
+        (settings, plan.round_index, plan.first_step, plan.gradients_only)
+    ).encode()
+    context = b"".join([round_description, terms.to_bytes(), *request.delivery.payloads])
+    pair_keys = masker.pair_keys(secret_record["secret"], terms.offers, context)
     weights = terms.weights[:, clients.searchsorted(node.clients)]
-    return AgreedSum(masker, terms, weights, pair_keys, node, kept)
+    return AgreedSum(masker, terms, weights, pair_keys, node, stored_records)
 
 
-def check_weights(agreed: AgreedSum, request: TrainRequest, limits: Limits) -> None:
+def check_weights(session: AgreedSum, request: TrainRequest, limits: Limits) -> None:
     """Raise Declined if a masked sum's aggregation weights are known to expose a site's update."""
-    sim = agreed.node.sim
+    sim = session.node.sim
     delivery = request.delivery
-    weights = agreed.terms.weights
+    weights = session.terms.weights
     is_reset = is_optimizer_state_reset(sim.strategy) or (delivery.counted == FRESH).any()
     is_unequal = np.ptp(weights[OF_METHOD]) > 0
     if (
         is_unequal
         and is_reset
-        and not has_site_noise(agreed.node)
+        and not has_site_noise(session.node)
         and has_sign_updates(sim, delivery.plan)
     ):
         raise Declined(
@@ -170,23 +172,29 @@ def check_weights(agreed: AgreedSum, request: TrainRequest, limits: Limits) -> N
             " give strategy.weights=uniform or privacy=example"
         )
     if limits.fixed_weights:
-        check_same_weights(limits.folder, agreed.masker.roster, weights)
+        check_same_weights(limits.folder, session.masker.roster, weights)
 
 
 def begin_masked_round(
-    agreed: AgreedSum, state: NodeState, request: TrainRequest, content: RecordDict, home: str
+    session: AgreedSum,
+    state: NodeState,
+    request: TrainRequest,
+    content: RecordDict,
+    node_folder: str,
 ) -> NodeState:
     """Record a round in the node's folder; return the state from which its clients train.
 
     Raises:
         Declined: Together with a sum over other sites, this one would reveal a lost site.
     """
-    node = agreed.node
-    roster = agreed.masker.roster
-    first, lost = read_continuation(content)
+    node = session.node
+    roster = session.masker.roster
+    original_sites, lost = read_continuation(content)
     if lost and has_full_batch_client(node.sim, node.clients):
         raise Declined(FULL_BATCHES)
-    last = record_round(home, node, request, roster, first or roster.keys, int(state.rounds.max()))
+    last_round_with_others = record_round(
+        node_folder, node, request, roster, original_sites or roster.keys, int(state.rounds.max())
+    )
     # Control variates that were computed with other sites do not add up to the server's.
-    is_outdated = lost and request.delivery.counted.max() <= last
+    is_outdated = lost and request.delivery.counted.max() <= last_round_with_others
     return node.reset_corrections(state) if is_outdated else state

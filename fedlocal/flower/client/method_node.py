@@ -95,28 +95,34 @@ class MethodNode(Responder):
             payloads.append(write_update(update, index + 1))
             if LOCAL_LOSS in update.logs:
                 losses.append(update.logs[LOCAL_LOSS])
-            before = states.get(client, {})
-            states[client] = {} if counted == FRESH else {counted: before[counted]}
+            old_states = states.get(client, {})
+            states[client] = {} if counted == FRESH else {counted: old_states[counted]}
             if update.stored is not None:
                 states[client][index] = Array(np.frombuffer(write_payload(update.stored), np.uint8))
-        arrays = {f"{k} {at}": one for k, own in states.items() for at, one in own.items()}
-        kept = RecordDict({STATES: ArrayRecord(arrays), RUN: ConfigRecord({RUN: request.run})})
-        return Response(write_answer(payloads), kept, losses)
+        arrays = {
+            f"{client_id} {round_index}": array
+            for client_id, by_round in states.items()
+            for round_index, array in by_round.items()
+        }
+        new_records = RecordDict(
+            {STATES: ArrayRecord(arrays), RUN: ConfigRecord({RUN: request.run})}
+        )
+        return Response(write_answer(payloads), new_records, losses)
 
     def _score(self, request: TrainRequest, records: RecordDict) -> Response:
         """Score each requested client with the received model, or else with its personal model."""
-        number = request.delivery.plan.round_index
+        round_number = request.delivery.plan.round_index
         payloads = []
-        own = []
+        client_scores = []
         for client, _, model, stored in self._open(request, _read_states(records, request.run)):
             with self._report_errors():
                 scores = self._runner.score(
-                    client, number, None if model == NOTHING else model, stored
+                    client, round_number, None if model == NOTHING else model, stored
                 )
             payloads.append(write_set_scores(scores))
             if "client" in scores:
-                own.append(scores["client"])
-        return Response(write_answer(payloads), scores=own)
+                client_scores.append(scores["client"])
+        return Response(write_answer(payloads), scores=client_scores)
 
     def keep_models(self, task: SiteTask) -> None:
         request = task.request
@@ -164,13 +170,13 @@ class MethodNode(Responder):
         except Exception as error:
             if is_read_error(error):
                 raise
-            place, reason = _split_error_location(error)
+            location, reason = _split_error_location(error)
             if self.data_digest:
                 reason = log_and_redact_error(error)
             elif not isinstance(error, MethodError):
                 print_exception(error)
                 reason = describe_user_code_error(error) or f"{type(error).__name__}: {reason}"
-            raise HookFailed(f"{place}: {reason}" if place else reason) from error
+            raise HookFailed(f"{location}: {reason}" if location else reason) from error
 
 
 def _split_error_location(error: Exception) -> tuple[str, str]:
@@ -178,8 +184,8 @@ def _split_error_location(error: Exception) -> tuple[str, str]:
     if not getattr(error, "is_located", False):
         return "", str(error)
     if isinstance(error, MethodError):
-        place, _, reason = str(error).partition(": ")
-        return f"in {place}", reason
+        location, _, reason = str(error).partition(": ")
+        return f"in {location}", reason
     return error.__notes__[-1], str(error)
 
 

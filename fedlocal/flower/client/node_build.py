@@ -85,9 +85,13 @@ def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
         forget_nodes()
     try:
         overrides = read_run_spec(request.content).overrides
-        record = locate_record(request) if request.data else None
-        if record is not None and reads_data and is_new_site(request.content, request.partition):
-            record.unlink(missing_ok=True)
+        split_file = locate_record(request) if request.data else None
+        if (
+            split_file is not None
+            and reads_data
+            and is_new_site(request.content, request.partition)
+        ):
+            split_file.unlink(missing_ok=True)
         built = _node(
             overrides,
             request.partition,
@@ -96,7 +100,7 @@ def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
             classes,
             columns,
             limits,
-            record,
+            split_file,
         )
     except Refused:
         raise
@@ -109,7 +113,7 @@ def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
             raise
         raise Refused(reason) from error
     if reads_data:
-        job, _, _ = _job(overrides, request.partition, data, classes, columns, limits, record)
+        job, _, _ = _job(overrides, request.partition, data, classes, columns, limits, split_file)
         if overview := job.overview:
             for line in overview.lines():
                 print(visible(line), flush=True)
@@ -130,7 +134,7 @@ def _job(
     classes: str,
     columns: str,
     limits: Limits,
-    record: Path | None,
+    split_file: Path | None,
 ) -> tuple[Job, Dataset | None, SiteSplit | None]:
     """Build and cache a run's job, after checking its settings against the site's limits.
 
@@ -141,7 +145,7 @@ def _job(
         classes: Path of the file with all class names; "" for none.
         columns: Path of the table preprocessing file; "" for none.
         limits: The site's limits.
-        record: File that stores the site's train/test split; None without local data.
+        split_file: File that stores the site's train/test split; None without local data.
 
     Returns:
         The job, the site's table (None without a privacy budget), and the train/test split, if any.
@@ -164,12 +168,12 @@ def _job(
         check_budget_order(cfg.batch_order)
         table = read_budget_table(data, limits)
         return _build_on_placeholders(cfg, partition, table, limits), table, None
-    if record is None:
+    if split_file is None:
         return build(cfg), None, None
     files = {"own": data, "own_classes": classes or None, "columns": columns or None}
     options = {"own_options": select_opening_options(cfg)} if is_function else {}
     build_job = partial(_build_at_site, cfg, own_client=partition, **files, **options)
-    job, split = build_with_split(build_job, partition, record, limits.least_rows)
+    job, split = build_with_split(build_job, partition, split_file, limits.least_rows)
     return job, None, split
 
 
@@ -204,9 +208,9 @@ def _build_at_site(cfg: DictConfig, **dataset: object) -> Job:
         cfg.checkpoint.best = None
     if cfg.get("metrics") and not cfg.evaluate.clients:
         # The test set is the server's. Only a node that tests its client needs the metrics.
-        plain = deepcopy(cfg)
-        plain.metrics = {}
-        if (job := build(plain)).simulation.client_test is None:
+        cfg_without_metrics = deepcopy(cfg)
+        cfg_without_metrics.metrics = {}
+        if (job := build(cfg_without_metrics)).simulation.client_test is None:
             return job
     return build(cfg)
 
@@ -220,12 +224,12 @@ def _node(
     classes: str,
     columns: str,
     limits: Limits,
-    record: Path | None,
+    split_file: Path | None,
 ) -> BuiltNode:
     """Build and cache a partition's node, and check its run against the site's limits."""
     # Nodes in one process share the dataset, except data of their own.
     owner = partition if data else 0
-    job, table, split = _job(overrides, owner, data, classes, columns, limits, record)
+    job, table, split = _job(overrides, owner, data, classes, columns, limits, split_file)
     sim = job.simulation
     if data:
         check_data_needs(sim, partition)
@@ -244,8 +248,8 @@ def _node(
         node = replace(node, outline=_outline_data(job, partition, data), data_digest=digest)
     if isinstance(node, Node) and isinstance(sim.account, SiteAccount):
         node = add_site_noise(node, partition, table, limits)
-    private = get_site_gradients(node)
-    check_value(NOISE, 0 if private is None else private.noise, limits)
+    dp_gradients = get_site_gradients(node)
+    check_value(NOISE, 0 if dp_gradients is None else dp_gradients.noise, limits)
     # A node that cannot keep its split sends no score, and its handshake stops the run.
     if limits.least_rows and not (split and split.has_failed):
         check_scored_rows(sim, clients, limits.least_rows)
@@ -262,11 +266,11 @@ def _outline_data(job: Job, client: int, data: str) -> str:
     clients = job.simulation.clients
     tests = job.simulation.client_test
     is_random_share = clients.ties is None and clients.sizes.sum() < len(clients.x)
-    tested = None if tests is None or is_random_share else len(tests.rows[client])
+    num_test_rows = None if tests is None or is_random_share else len(tests.rows[client])
     reading = job.images and job.images.reading
     has_images = Path(data).expanduser().is_dir() or bool(reading and reading.scaling == IMAGENET)
     scoring = describe_decision(job.simulation)
-    facts = outline(job.preparation, tested, has_images=has_images, scoring=scoring)
+    facts = outline(job.preparation, num_test_rows, has_images=has_images, scoring=scoring)
     return add_schema(facts, job.schema)
 
 
@@ -284,17 +288,19 @@ def _explain_without_data(error: Exception, request: NodeRequest, columns: str) 
         return f"{CANNOT_BUILD}{error}"
     if not (data := parse_function_path(request.data)[0]).exists():
         return f"{CANNOT_READ}no local data at {data}"
-    beside = str(data.parent / COLUMNS) if (data.parent / COLUMNS).is_file() else None
+    default_columns_file = str(data.parent / COLUMNS) if (data.parent / COLUMNS).is_file() else None
     try:
         cfg = compose(read_run_spec(request.content).overrides).cfg
         if cause is not None and not cfg.runtime.get("secure_aggregation"):
             print(visible(str(cause)), flush=True)
-            place = f"{data}{cause.where}"
-            return f"{CANNOT_READ}{place} cannot be used; this machine's own log gives the reason"
-        _build_at_site(cfg, own=None, columns=columns or beside)
-    except Exception as other:
+            location = f"{data}{cause.where}"
+            return (
+                f"{CANNOT_READ}{location} cannot be used; this machine's own log gives the reason"
+            )
+        _build_at_site(cfg, own=None, columns=columns or default_columns_file)
+    except Exception as error_without_data:
         # An error that also occurs without the data says nothing about them.
-        if str(other) == str(error):
+        if str(error_without_data) == str(error):
             return f"{CANNOT_BUILD}{error}"
     for one in causes:
         if is_read_error(one) or LOADING_NOTE in getattr(one, "__notes__", ()):

@@ -58,23 +58,23 @@ class OwnSite(NamedTuple):
 
 def read_site_settings(context: Context) -> OwnSite:
     """Read the site's name, folders and rules from the node's configuration."""
-    own = context.node_config
-    name = str(own.get("site-name", ""))
-    folder = str(own.get("site-folder", ""))
-    if not (folder or "data" in own) and (keys := _find_simulated_folder(context, "keys")):
+    node_config = context.node_config
+    name = str(node_config.get("site-name", ""))
+    folder = str(node_config.get("site-folder", ""))
+    if not (folder or "data" in node_config) and (keys := _find_simulated_folder(context, "keys")):
         return OwnSite(name, keys=keys, allows_scores=True)
     return OwnSite(
         name,
         folder,
         keys=folder,
-        requires_masks=bool(own.get("requires-secure-aggregation")),
-        allows_scores=bool(own.get("allows-scores")),
+        requires_masks=bool(node_config.get("requires-secure-aggregation")),
+        allows_scores=bool(node_config.get("allows-scores")),
     )
 
 
 def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
     """Combine a message with the node's settings; raise Refused if the site is not in the run."""
-    own = context.node_config
+    node_config = context.node_config
     partition, num_partitions = _resolve_partition(message, context)
     return NodeRequest(
         kind=kind,
@@ -82,10 +82,10 @@ def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
         kept=context.state,
         partition=partition,
         num_partitions=num_partitions,
-        data=str(own.get("data", "")),
-        classes=str(own.get("classes", "")),
-        columns=str(own.get("columns", "")),
-        state=str(own.get("state", "")) or _find_simulated_folder(context, "nodes"),
+        data=str(node_config.get("data", "")),
+        classes=str(node_config.get("classes", "")),
+        columns=str(node_config.get("columns", "")),
+        state=str(node_config.get("state", "")) or _find_simulated_folder(context, "nodes"),
     )
 
 
@@ -102,13 +102,15 @@ def read_continuation(content: RecordDict) -> tuple[list[str], list[int]]:
 
 def _resolve_partition(message: Message, context: Context) -> tuple[int, int]:
     """Return the node's partition id and the number of partitions."""
-    own = context.node_config
+    node_config = context.node_config
     sites = str(context.run_config.get("sites", "")).split()
-    first, lost = read_continuation(message.content)
-    sites = ["" if partition in lost else name for partition, name in enumerate(first)] or sites
-    if not (own.get("server-assigns") and sites):
-        return int(own["partition-id"]), int(own["num-partitions"])
-    if (name := str(own["site-name"])) not in sites:
+    original_sites, lost = read_continuation(message.content)
+    sites = [
+        "" if partition in lost else name for partition, name in enumerate(original_sites)
+    ] or sites
+    if not (node_config.get("server-assigns") and sites):
+        return int(node_config["partition-id"]), int(node_config["num-partitions"])
+    if (name := str(node_config["site-name"])) not in sites:
         raise Refused("it is not among the sites with which this run began")
     return sites.index(name), len(sites)
 

@@ -91,28 +91,30 @@ def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limit
     sim = node.sim
     account = sim.account
     objective = sim.objective
-    seeded = sim.objective.private
-    assert isinstance(account, SiteAccount) and seeded is not None
-    site = account.calibrate(client)
+    seeded_gradients = sim.objective.private
+    assert isinstance(account, SiteAccount) and seeded_gradients is not None
+    site_noise = account.calibrate(client)
     reader = objective.reader
     rows = sim.clients.examples(client)
-    left = None if table is None else read_budget(limits)
+    remaining_budget = None if table is None else read_budget(limits)
     if table is not None:
         x = place_like(table.x_train, sim.start, "x")
         y = place_like(table.y_train, sim.start, "y")
         reader = replace(reader, x=x, y=y)
         rows = np.arange(len(y))
     private = SiteGradients(
-        seeded.clip,
-        site.noise,
-        seeded.has_float64,
-        rate=site.rate,
+        seeded_gradients.clip,
+        site_noise.noise,
+        seeded_gradients.has_float64,
+        rate=site_noise.rate,
         reader=reader,
         rows=rows,
         allowance=None if table is None else Allowance(),
     )
     sim = replace(sim, objective=replace(objective, private=private), runtime=Loop())
-    return replace(node, sim=sim, outline=add_noise_report(node.outline, site, left))
+    return replace(
+        node, sim=sim, outline=add_noise_report(node.outline, site_noise, remaining_budget)
+    )
 
 
 def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node:

@@ -89,8 +89,8 @@ class SiteSplit:
 
     def is_usable(self, request: NodeRequest, digest: str) -> bool:
         """Return whether the split is recorded, or the server has accepted it at a handshake."""
-        greeted = request.kept.config_records.get(SPLIT, {}).get(self.file.name)
-        return self.status == RECORDED or (self.status == UNRECORDED and greeted == digest)
+        handshake_digest = request.kept.config_records.get(SPLIT, {}).get(self.file.name)
+        return self.status == RECORDED or (self.status == UNRECORDED and handshake_digest == digest)
 
     def save(self, request: NodeRequest, report: Callable[[str], None]) -> None:
         """Write the split to `file` unless it is already saved; `report` writes to the log."""
@@ -142,19 +142,21 @@ def build_with_split(
         if tests is None or not examples:
             return job, None
         data = examples[0]
-        trained = clients.examples(client)
-        tested = tests.rows[client]
+        train_rows = clients.examples(client)
+        test_rows = tests.rows[client]
         if _has_test_set(job):
-            drawn = np.repeat([TRAIN, TEST], [len(trained), len(tested)])
+            drawn_sides = np.repeat([TRAIN, TEST], [len(train_rows), len(test_rows)])
         else:
             data = replace(data, x_test=None, y_test=None, test_client_ids=None)
-            drawn = np.where(np.isin(np.union1d(trained, tested), tested), TEST, TRAIN)
+            drawn_sides = np.where(
+                np.isin(np.union1d(train_rows, test_rows), test_rows), TEST, TRAIN
+            )
         keys = identify_rows(data)
         if (stored := _load_record(file)) is None:
-            return job, SiteSplit(file, create_record(keys, drawn), UNRECORDED)
+            return job, SiteSplit(file, create_record(keys, drawn_sides), UNRECORDED)
         try:
             sides, record = assign_sides(stored, keys, data.ties, isinstance(data, FunctionDataset))
-            if np.array_equal(sides, drawn):
+            if np.array_equal(sides, drawn_sides):
                 return job, SiteSplit(file, record, RECORDED)
             counts = np.bincount(sides, minlength=3)
             if 0 < counts[TEST] < least_rows:
@@ -164,9 +166,9 @@ def build_with_split(
             return job, SiteSplit(file, stored, str(error))
         del job, clients, tests, data
         job = build()
-    news = "the run keeps its split: {} rows train, {} are held out, and {} are not used"
+    notice = "the run keeps its split: {} rows train, {} are held out, and {} are not used"
     status = RECORDED if _has_test_set(job) else IMMOVABLE
-    return job, SiteSplit(file, record, status, news.format(*counts))
+    return job, SiteSplit(file, record, status, notice.format(*counts))
 
 
 def _has_test_set(job: Job) -> bool:
@@ -183,9 +185,9 @@ def _load_record(file: Path) -> NDArray[Any] | None:
             file.open("rb") as raw,
             np.load(raw) as archive,
         ):
-            number = int(archive["format"])
+            format_version = int(archive["format"])
             record = archive["rows"]
     except (FileRefused, OSError):
         return None
-    check_format(file, number)
+    check_format(file, format_version)
     return record if record.dtype == ENTRY and record.size else None

@@ -58,8 +58,8 @@ class SlotResponder(Responder):
         if is_training := not (plan.scores or task.message.kind == "evaluate"):
             check_requested_values(node.sim, plan, task.limits)
         # An evaluation has the index of the next round.
-        number = find_schedule_round(node.sim, plan) + 1 if is_training else plan.round_index
-        adopt_server_trace_status(node, content, number)
+        round_number = find_schedule_round(node.sim, plan) + 1 if is_training else plan.round_index
+        adopt_server_trace_status(node, content, round_number)
         response = _compute_response(node, task)
         report_trace_status(node, content, response.reply)
         return response
@@ -87,38 +87,40 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     if delivery.plan.scores:
         scores = [*node.scores(state, delivery)]
         return Response(write_answer([*map(write_score, scores)]), scores=scores)
-    agreed = masker and accept_sum_request(masker, node, node_request, request)
+    masked_sum = masker and accept_sum_request(masker, node, node_request, request)
     if node_request.kind == "evaluate":
         return Response(_write_vector_reply(node, request, node.models(state, delivery)))
     positions = read_request_positions(node_request.content, node.sim.batch_order)
     if limits.least_rows and get_site_gradients(node) is None:
         check_trained_rows(node.sim, delivery.plan, positions, limits.least_rows)
-    if agreed:
-        check_weights(agreed, request, limits)
-    if agreed and site.folder:
-        state = begin_masked_round(agreed, state, request, node_request.content, site.folder)
+    if masked_sum:
+        check_weights(masked_sum, request, limits)
+    if masked_sum and site.folder:
+        state = begin_masked_round(masked_sum, state, request, node_request.content, site.folder)
     if delivery.plan.gradients_only:
         gradients = node.gradients(state, delivery)
-        if agreed:
-            return Response(agreed.mask_gradients(gradients))
+        if masked_sum:
+            return Response(masked_sum.mask_gradients(gradients))
         return Response(_write_vector_reply(node, request, gradients))
     with charge_steps(node, state, request, limits):
-        after, uploads = node.train(state, delivery, positions)
-    reply = agreed.mask_uploads(uploads) if agreed else _uploads(node, request, uploads)
+        new_state, uploads = node.train(state, delivery, positions)
+    reply = masked_sum.mask_uploads(uploads) if masked_sum else _uploads(node, request, uploads)
     losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()
-    return Response(reply, write_state(request.run, after), losses)
+    return Response(reply, write_state(request.run, new_state), losses)
 
 
 def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
     """Read a node's state; version 0.4 also stored optimizer state that every round resets."""
-    like = node.init()
+    initial = node.init()
     sim = node.sim
-    stored = len(records.array_records.get("kept", ()))
-    expected_count = len([*leaves((like.states, like.anchor))])
-    if stored <= expected_count or not is_optimizer_state_reset(sim.strategy):
-        return read_state(records, run, like)
-    states = fill_optimizer_states(like.states, sim.strategy, sim.start.cpu(), like.rounds.size)
-    state = read_state(records, run, like._replace(states=states))
+    stored_count = len(records.array_records.get("kept", ()))
+    expected_count = len([*leaves((initial.states, initial.anchor))])
+    if stored_count <= expected_count or not is_optimizer_state_reset(sim.strategy):
+        return read_state(records, run, initial)
+    states = fill_optimizer_states(
+        initial.states, sim.strategy, sim.start.cpu(), initial.rounds.size
+    )
+    state = read_state(records, run, initial._replace(states=states))
     return state._replace(states=drop_optimizer_state(state.states))
 
 

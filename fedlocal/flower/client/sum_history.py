@@ -26,17 +26,22 @@ MASKED_SUMS = "masked-sums"
 
 
 def record_round(
-    home: str, node: Node, request: TrainRequest, roster: Roster, first: Collection[str], last: int
+    node_folder: str,
+    node: Node,
+    request: TrainRequest,
+    roster: Roster,
+    original_sites: Collection[str],
+    last_round: int,
 ) -> int:
     """Record in the node's folder that the site contributes to a round's masked sum.
 
     Args:
-        home: The node's folder.
+        node_folder: The node's folder.
         node: The node.
         request: The request of the round.
         roster: The sites of the sum.
-        first: The sites with which the run began.
-        last: Last round in the node's state, for a run that has no record.
+        original_sites: The sites with which the run began.
+        last_round: Last round in the node's state, for a run that has no record.
 
     Returns:
         The last round in which the sum covered a different set of sites; `FRESH` for none.
@@ -45,13 +50,17 @@ def record_round(
         Declined: The site has answered this round, or an equivalent round, in a sum over a
             different set of sites.
     """
-    path = Path(home, MASKED_SUMS, f"run-{request.run}.json")
+    path = Path(node_folder, MASKED_SUMS, f"run-{request.run}.json")
     index = request.delivery.plan.round_index
     if path.exists():
         record = _load(path)
     else:
-        record = {"start": _identify_start(node), "first": [*first], "sites": [*first]}
-        record |= {"last": last, "last_with_others": FRESH}
+        record = {
+            "start": _identify_start(node),
+            "first": [*original_sites],
+            "sites": [*original_sites],
+        }
+        record |= {"last": last_round, "last_with_others": FRESH}
         if index == 0 and not has_site_noise(node):
             _check_first_round(path.parent, record["start"], roster)
     if record["sites"] != [*roster.keys]:
@@ -62,24 +71,27 @@ def record_round(
     return record["last_with_others"]
 
 
-def check_same_weights(home: str, roster: Roster, weights: FloatArray) -> None:
+def check_same_weights(node_folder: str, roster: Roster, weights: FloatArray) -> None:
     """Raise Declined if the aggregation weights differ from the first recorded for this roster."""
-    path = Path(home, MASKED_SUMS, f"weights-{roster.fingerprint}.json")
+    path = Path(node_folder, MASKED_SUMS, f"weights-{roster.fingerprint}.json")
     if not path.exists():
         _save(path, {"weights": weights.tolist()})
-    first = np.array(_load(path)["weights"])
+    first_weights = np.array(_load(path)["weights"])
     # The tolerance is for weights in float32.
-    if first.shape != weights.shape or not np.allclose(first, weights, rtol=1e-6, atol=0):
+    if first_weights.shape != weights.shape or not np.allclose(
+        first_weights, weights, rtol=1e-6, atol=0
+    ):
         raise Declined(
             "its rule allow.fixed_weights refuses a second weighting of these sites, whose first"
-            f" was {first[0].round(3).tolist()}; give strategy.weights as in the earlier run"
+            f" was {first_weights[0].round(3).tolist()};"
+            " give strategy.weights as in the earlier run"
         )
 
 
-def _check_first_round(folder: Path, start: str, roster: Roster) -> None:
+def _check_first_round(folder: Path, start_digest: str, roster: Roster) -> None:
     """Raise Declined if an earlier run with the same start included a site that is now absent."""
     for earlier in map(_load, folder.glob("run-*.json")):
-        if earlier["start"] == start and (lost := {*earlier["first"]} - {*roster.keys}):
+        if earlier["start"] == start_digest and (lost := {*earlier["first"]} - {*roster.keys}):
             raise Declined(
                 f"it has answered the same first round together with site {min(lost)}, whose"
                 " update the two sums would reveal; a new run needs another seed, or with full"

@@ -52,9 +52,9 @@ def process(pid: int) -> Process | None:
     return Process(pid, int(fields[19])) if fields and fields[0] not in "ZX" else None
 
 
-def is_process_alive(one: Process) -> bool:
+def is_process_alive(target: Process) -> bool:
     """Return whether the process with this id and start time is still running."""
-    return process(one.pid) == one
+    return process(target.pid) == target
 
 
 def node_process() -> Process:
@@ -62,21 +62,21 @@ def node_process() -> Process:
 
     Under `--isolation process` the SuperExec does not descend from the SuperNode.
     """
-    line = [(one, _words(one.pid)) for one in _walk_ancestors()]
+    ancestors = [(ancestor, _words(ancestor.pid)) for ancestor in _walk_ancestors()]
     for program in PROGRAMS:
-        for one, words in line:
+        for ancestor, command_line in ancestors:
             # The interpreter, its options, the program.
-            if any(Path(word).name == program for word in words[:4]):
-                return one
+            if any(Path(word).name == program for word in command_line[:4]):
+                return ancestor
     # The first process of a container has no parent.
-    return line[min(1, len(line) - 1)][0]
+    return ancestors[min(1, len(ancestors) - 1)][0]
 
 
 def _walk_ancestors() -> Iterator[Process]:
     """Yield this process, its parent, and so on."""
     pid = os.getpid()
-    while (one := process(pid)) is not None:
-        yield one
+    while (ancestor := process(pid)) is not None:
+        yield ancestor
         fields = _read_proc_stat(pid)
         pid = int(fields[1]) if fields else 0
 
@@ -152,13 +152,13 @@ def call(
     """
     if folder is None or not PROC.is_dir():
         return resolve_name(entry)(*args)
-    path = tuple(os.path.abspath(place) for place in sys.path)
+    path = tuple(os.path.abspath(directory) for directory in sys.path)
     worker = Worker(node or node_process(), path, idle_seconds)
     request = pickle_in_parts((entry, args))
     with _lock_worker(_private(folder)):
         with _connect_to_worker(folder, worker) or _start_worker(folder, worker) as connection:
-            returned, value = _answer(connection, request, folder)
-    if not returned:
+            has_succeeded, value = _answer(connection, request, folder)
+    if not has_succeeded:
         raise value
     return value
 
@@ -195,11 +195,11 @@ def receive_pickle(connection: Connection) -> Any:
 def echo_worker_log(folder: Path | None) -> Iterator[None]:
     """Print the output that the folder's worker logs during the block, once the block ends."""
     log = None if folder is None else folder / LOG
-    before = log.stat().st_size if log is not None and log.is_file() else 0
+    start_offset = log.stat().st_size if log is not None and log.is_file() else 0
     yield
     if log is not None and log.is_file():
         with log.open("rb") as file:
-            file.seek(before)
+            file.seek(start_offset)
             print(file.read().decode(errors="replace"), end="", flush=True)
 
 
@@ -211,11 +211,11 @@ def _private(folder: Path) -> Path:
             f" because socket paths are limited; give a shorter path than {folder}"
         )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    found = folder.stat()
-    if found.st_uid != os.getuid() or found.st_mode & 0o077:
+    stat = folder.stat()
+    if stat.st_uid != os.getuid() or stat.st_mode & 0o077:
         raise PermissionError(
             f"the worker's folder must be accessible to its user alone, but {folder} belongs to"
-            f" user {found.st_uid} with mode {found.st_mode & 0o777:o}; chmod 700 it or give"
+            f" user {stat.st_uid} with mode {stat.st_mode & 0o777:o}; chmod 700 it or give"
             " another folder"
         )
     return folder
@@ -266,24 +266,24 @@ def _launch(folder: Path, worker: Worker) -> None:
     """Start the worker process, and wait until it listens or has exited."""
     module = "fedlocal.flower.client.worker_process"
     env = os.environ | build_huge_pages_env() | {"PYTHONPATH": os.pathsep.join(worker.path)}
-    ready, tell = os.pipe()
-    with open(ready, "rb") as answer:
+    read_fd, write_fd = os.pipe()
+    with open(read_fd, "rb") as ready_pipe:
         try:
             with open(folder / LOG, "ab") as log:
                 # The worker leaves this session and forks, so this process ends at once.
                 subprocess.run(
-                    [sys.executable, "-P", "-m", module, str(folder), worker.ticket, str(tell)],
+                    [sys.executable, "-P", "-m", module, str(folder), worker.ticket, str(write_fd)],
                     env=env,
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    pass_fds=[tell],
+                    pass_fds=[write_fd],
                     start_new_session=True,
                     check=False,
                 )
         finally:
-            os.close(tell)
-        answer.read(1)
+            os.close(write_fd)
+        ready_pipe.read(1)
 
 
 def _answer(connection: Connection, request: list[bytes], folder: Path) -> tuple[bool, Any]:

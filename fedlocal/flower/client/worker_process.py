@@ -108,12 +108,12 @@ def _watch(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
     `ticket` holds the node's process and the timeout. `served` is set after every call.
     """
     node, _, idle_seconds, *_ = json.loads(ticket)
-    since = monotonic()
+    idle_since = monotonic()
     while is_process_alive(Process(*node)):
         if served.wait(WATCH_SECONDS):
             served.clear()
-            since = monotonic()
-        if monotonic() - since > idle_seconds and _try_lock_worker(folder):
+            idle_since = monotonic()
+        if monotonic() - idle_since > idle_seconds and _try_lock_worker(folder):
             break
     _remove_socket_and_key(folder, key)
     os._exit(0)

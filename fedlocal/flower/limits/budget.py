@@ -51,13 +51,15 @@ class RemainingBudget(NamedTuple):
         cost = _compute_divergence(self.order, noise, rate)
         return int(min(max(self.divergence, 0) / cost, _MOST_STEPS))
 
-    def find_least_noise(self, rate: float, steps: int) -> float:
+    def find_least_noise(self, sampling_rate: float, steps: int) -> float:
         """Return the smallest noise multiplier (to 0.01) at which the steps fit; inf if none."""
-        place = bisect_left(_HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, rate))
-        return _HUNDREDTHS[place] / 100 if place < len(_HUNDREDTHS) else inf
+        index = bisect_left(
+            _HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, sampling_rate)
+        )
+        return _HUNDREDTHS[index] / 100 if index < len(_HUNDREDTHS) else inf
 
 
-def charge_budget(limits: Limits, run: str, noise: float, rate: float, steps: int) -> None:
+def charge_budget(limits: Limits, run: str, noise: float, sampling_rate: float, steps: int) -> None:
     """Charge DP-SGD steps at a noise multiplier and sampling rate to the site's budget file.
 
     Raises:
@@ -67,15 +69,17 @@ def charge_budget(limits: Limits, run: str, noise: float, rate: float, steps: in
     folder = Path(limits.folder)
     with _refuse_on_failure(), _lock(folder) as descriptor:
         record = _load_record(limits)
-        cost = steps * _compute_divergence(record["order"], noise, rate)
-        spent = _compute_epsilon(record, limits, 0)
-        after = _compute_epsilon(record, limits, cost)
-        if not (cost > 0 and after <= limits.epsilon):
+        cost = steps * _compute_divergence(record["order"], noise, sampling_rate)
+        epsilon_before = _compute_epsilon(record, limits, 0)
+        epsilon_after = _compute_epsilon(record, limits, cost)
+        if not (cost > 0 and epsilon_after <= limits.epsilon):
             raise BudgetSpent(
                 f"its budget allow.epsilon={limits.epsilon:g} does not cover {steps} more steps,"
-                f" which would raise its epsilon from {spent:.3g} to {after:.3g}"
+                f" which would raise its epsilon from {epsilon_before:.3g} to {epsilon_after:.3g}"
             )
-        _add_charge(record, {"run": run, "noise": noise, "sampling_rate": rate}, steps, cost)
+        _add_charge(
+            record, {"run": run, "noise": noise, "sampling_rate": sampling_rate}, steps, cost
+        )
         text = json.dumps(record | {"checksum": _compute_checksum(record)}, indent=1)
         for name, content in ((RECORD, text), (COUNTER, record["requests"])):
             write_atomically(folder / name, f"{content}\n", SECRET)
@@ -95,13 +99,13 @@ def describe_budget(limits: Limits) -> str:
     with _lock(Path(limits.folder)):
         record = _load_record(limits)
     charges = record["charges"]
-    used = fsum(one["divergence"] for one in charges)
-    left = _compute_remainder(record, limits)
+    used = fsum(charge["divergence"] for charge in charges)
+    remaining = _compute_remainder(record, limits)
     return (
-        f"{100 * used / (used + left) if left > 0 else 100:.1f} % used;"
+        f"{100 * used / (used + remaining) if remaining > 0 else 100:.1f} % used;"
         f" epsilon {_compute_epsilon(record, limits):.4g} of {limits.epsilon:g} is spent at delta"
-        f" {limits.delta:g} (runs: {len({one['run'] for one in charges})}, steps:"
-        f" {sum(one['steps'] for one in charges)}, Renyi order: {record['order']})"
+        f" {limits.delta:g} (runs: {len({charge['run'] for charge in charges})}, steps:"
+        f" {sum(charge['steps'] for charge in charges)}, Renyi order: {record['order']})"
     )
 
 
@@ -118,20 +122,20 @@ def choose_order(epsilon: float, delta: float) -> int:
     return int(accountant.get_epsilon_and_optimal_order(delta)[1])
 
 
-def _compute_divergence(order: int, noise: float, rate: float) -> float:
+def _compute_divergence(order: int, noise: float, sampling_rate: float) -> float:
     """Return the Rényi divergence of one step; infinity if rounding has made it meaningless."""
     from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, rdp
 
     accountant = rdp.RdpAccountant([order])
-    accountant.compose(PoissonSampledDpEvent(rate, GaussianDpEvent(noise)))
+    accountant.compose(PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(noise)))
     return float(accountant.rdp[0]) if accountant.rdp[0] > 0 else inf
 
 
-def _compute_epsilon(record: Record, limits: Limits, further: float = 0.0) -> float:
-    """Return the epsilon of all recorded charges plus the Rényi divergence `further`."""
+def _compute_epsilon(record: Record, limits: Limits, extra_divergence: float = 0.0) -> float:
+    """Return the epsilon of all recorded charges plus the Rényi divergence `extra_divergence`."""
     from dp_accounting import rdp
 
-    total = fsum([further, *(one["divergence"] for one in record["charges"])])
+    total = fsum([extra_divergence, *(charge["divergence"] for charge in record["charges"])])
     return float(rdp.compute_epsilon([record["order"]], [total], limits.delta)[0])
 
 
@@ -141,13 +145,13 @@ def _compute_remainder(record: Record, limits: Limits) -> float:
     return limits.epsilon - (_compute_epsilon(record, limits, 1.0) - 1.0)
 
 
-def _add_charge(record: Record, kind: Record, steps: int, cost: float) -> None:
+def _add_charge(record: Record, entry_key: Record, steps: int, divergence: float) -> None:
     """Add a request to the record, which has one entry for each run, noise and rate."""
-    entry = next((one for one in record["charges"] if kind.items() <= one.items()), None)
+    entry = next((one for one in record["charges"] if entry_key.items() <= one.items()), None)
     if entry is None:
-        record["charges"].append(entry := kind | {"steps": 0, "divergence": 0.0})
+        record["charges"].append(entry := entry_key | {"steps": 0, "divergence": 0.0})
     entry["steps"] += steps
-    entry["divergence"] += cost
+    entry["divergence"] += divergence
     record["requests"] += 1
 
 

@@ -16,55 +16,59 @@ from fedlocal.utils.arrays import IntArray
 _LARGEST_RATIO = 100
 
 
-def check_loss_weights(loss: DictConfig, least: int) -> None:
+def check_loss_weights(loss: DictConfig, min_rows: int) -> None:
     """Raise Declined if the loss ignores or nearly ignores classes, and may cover too few rows.
 
-    The remaining rows are not counted against `least`, because that would reveal the labels.
+    The remaining rows are not counted against `min_rows`, because that would reveal the labels.
     """
     ignored = loss.get("ignore_index")
     weights = loss.get("class_weights")
     if isinstance(ignored, int) and ignored >= 0:
-        _refuse(least, "a loss that ignores a class may have", "omit loss.ignore_index")
+        _refuse(min_rows, "a loss that ignores a class may have", "omit loss.ignore_index")
     if (positive := loss.get("pos_weight")) is not None:
         weights = [1, *positive] if isinstance(positive, ListConfig) else [1, positive]
     if isinstance(weights, list | ListConfig) and max(weights) > _LARGEST_RATIO * min(weights):
         advice = f"keep the class weights within a factor of {_LARGEST_RATIO}"
-        _refuse(least, "a loss with these weights may in effect have", advice)
+        _refuse(min_rows, "a loss with these weights may in effect have", advice)
 
 
-def check_scoring(sim: AnySimulation, stated: Scoring, least: int) -> None:
+def check_scoring(sim: AnySimulation, configured: Scoring, min_rows: int) -> None:
     """Raise Declined if scores ignore a class or target value, and so may cover too few rows."""
-    if stated.ignore_index is None:
+    if configured.ignore_index is None:
         return
-    if stated.ignore_index >= 0 or not get_decision(sim).has_classes:
-        _refuse(least, "a score that ignores a target may have", "omit scoring.ignore_index")
+    if configured.ignore_index >= 0 or not get_decision(sim).has_classes:
+        _refuse(min_rows, "a score that ignores a target may have", "omit scoring.ignore_index")
 
 
-def check_scored_rows(sim: AnySimulation, clients: IntArray, least: int) -> None:
+def check_scored_rows(sim: AnySimulation, clients: IntArray, min_rows: int) -> None:
     """Refuse a run whose evaluations of these clients have too few rows."""
     tests = sim.client_test
-    if tests is not None and any(0 < len(tests.rows[client]) < least for client in clients):
+    if tests is not None and any(0 < len(tests.rows[client]) < min_rows for client in clients):
         advice = "raise evaluate.client_fraction, or give evaluate.clients=false"
-        _refuse(least, "its held-out set has", advice)
+        _refuse(min_rows, "its held-out set has", advice)
     if isinstance(sim, MethodSimulation):
         # Its hooks decide how many batches a loss covers.
-        if (sim.data.widths[clients] < least).any():
-            _refuse(least, "a batch of this method has", "raise batch_size")
-        if sim.batch_order == "replacement" and least > 1:
-            _refuse(least, "a batch of batch_order=replacement may have", "use batch_order=epoch")
-        if 0 < sim.evaluate.train_examples < least * len(sim.clients):
-            _refuse(least, "its train_loss may have", "give evaluate.train_examples=0")
+        if (sim.data.widths[clients] < min_rows).any():
+            _refuse(min_rows, "a batch of this method has", "raise batch_size")
+        if sim.batch_order == "replacement" and min_rows > 1:
+            _refuse(
+                min_rows, "a batch of batch_order=replacement may have", "use batch_order=epoch"
+            )
+        if 0 < sim.evaluate.train_examples < min_rows * len(sim.clients):
+            _refuse(min_rows, "its train_loss may have", "give evaluate.train_examples=0")
 
 
 def check_trained_rows(
-    sim: Simulation, plan: RoundPlan, positions: IntArray | None, least: int
+    sim: Simulation, plan: RoundPlan, positions: IntArray | None, min_rows: int
 ) -> None:
     """Refuse a round whose training loss would cover too few rows."""
-    if len(plan.members) and min(count_loss_rows(sim, plan, positions)) < least:
+    if len(plan.members) and min(count_loss_rows(sim, plan, positions)) < min_rows:
         advice = "raise H or batch_size, or give privacy=example, which sends no loss"
-        _refuse(least, "the loss of this round has", advice)
+        _refuse(min_rows, "the loss of this round has", advice)
 
 
-def _refuse(least: int, subject: str, advice: str) -> NoReturn:
+def _refuse(min_rows: int, subject: str, advice: str) -> NoReturn:
     """Raise Declined for `allow.least_rows`; `subject` is a phrase such as "a batch has"."""
-    raise Declined(f"its rule allow.least_rows needs {least} rows, and {subject} fewer; {advice}")
+    raise Declined(
+        f"its rule allow.least_rows needs {min_rows} rows, and {subject} fewer; {advice}"
+    )

@@ -39,8 +39,8 @@ def check_required_settings(composed: Composed, limits: Limits) -> None:
 
 def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> None:
     """Raise Declined unless the batch size of each of the site's clients is as required."""
-    given = sim.batch_size if isinstance(sim, Simulation) else sim.data.batch_size
-    for size in {get_client_size(given, client) for client in clients}:
+    batch_size = sim.batch_size if isinstance(sim, Simulation) else sim.data.batch_size
+    for size in {get_client_size(batch_size, client) for client in clients}:
         check_value("batch_size", size or 0, limits)
 
 
@@ -55,9 +55,9 @@ def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) 
         check_value("rounds", plan.round_index + 1, limits)
     if isinstance(sim, Simulation):
         requested = {"H": plan.steps, "lr": sim.step_sizes(plan)}
-    elif (rate := sim.protocol.rate) is not None:
+    elif (lr_schedule := sim.protocol.rate) is not None:
         max_steps = int(plan.steps.max(initial=1))
-        requested = {"lr": rate.at(plan.round_index, plan.first_step, max_steps)}
+        requested = {"lr": lr_schedule.at(plan.round_index, plan.first_step, max_steps)}
     else:
         return
     for key, values in requested.items():
@@ -79,15 +79,15 @@ def check_value(key: str, value: Any, limits: Limits) -> None:
     """Raise Declined if a setting's value violates the site's rule `allow.require`."""
     for _, relation, wanted in (one for one in _parse_requirements(limits) if one[0] == key):
         if relation == "=":
-            holds = value == OmegaConf.from_dotlist([f"value={wanted}"]).value or value == wanted
+            is_met = value == OmegaConf.from_dotlist([f"value={wanted}"]).value or value == wanted
         else:
             # A full batch is larger than any other.
             number = inf if key == "batch_size" and not value else value
-            holds = type(number) in (int, float) and _BOUNDS[relation](number, float(wanted))
-        if not holds:
-            found = f"no value for {key}" if value is None else f"{key}={value}"
+            is_met = type(number) in (int, float) and _BOUNDS[relation](number, float(wanted))
+        if not is_met:
+            actual = f"no value for {key}" if value is None else f"{key}={value}"
             raise Declined(
-                f"its rule allow.require needs {key}{relation}{wanted}, and the run has {found}"
+                f"its rule allow.require needs {key}{relation}{wanted}, and the run has {actual}"
             )
 
 
@@ -110,8 +110,10 @@ def check_preparation(dataset: DictConfig, limits: Limits) -> None:
         if dataset.preparation is not None:
             raise Declined(f"{rule} needs a copy of the site's pinned file as dataset.columns")
         return
-    given = dataset.preparation and replace(read_public_file(dataset.preparation), name=pinned.name)
-    if given != pinned:
+    requested = dataset.preparation and replace(
+        read_public_file(dataset.preparation), name=pinned.name
+    )
+    if requested != pinned:
         raise Declined(f"{rule} needs a copy of the site's pinned file as dataset.preparation")
 
 
@@ -135,4 +137,4 @@ def _is_off(key: str, value: object) -> bool:
 
 def _parse_requirements(limits: Limits) -> Iterator[tuple[str, ...]]:
     """Yield the key, relation and value of each requirement."""
-    return (found.groups() for text in limits.require if (found := REQUIREMENT.fullmatch(text)))
+    return (match.groups() for text in limits.require if (match := REQUIREMENT.fullmatch(text)))

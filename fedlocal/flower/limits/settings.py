@@ -57,24 +57,24 @@ def read_limits(node_config: Mapping[str, Any]) -> Limits:
 
 def parse_limits(section: Mapping[str, Any], folder: Path) -> Limits:
     """Return the limits in the [allow] section of a node's folder; raise ValueError if invalid."""
-    given = {key: section[key] for key in KEYS if key in section}
-    if not given:
+    values = {key: section[key] for key in KEYS if key in section}
+    if not values:
         return NO_LIMITS
-    for key, value in given.items():
+    for key, value in values.items():
         is_valid, wanted = _CHECKS[key]
         if not is_valid(value):
             raise ValueError(f"allow.{key} must be {wanted}, got {value!r}")
-    if given.keys() & {"epsilon", "delta"} and {"epsilon", "delta", "preparation"} - given.keys():
+    if values.keys() & {"epsilon", "delta"} and {"epsilon", "delta", "preparation"} - values.keys():
         raise ValueError(
             "a budget needs three keys under [allow], such as epsilon = 8, delta = 1e-5 and"
             ' preparation = "public.json"'
         )
-    if given.get("fixed_weights") and not section.get("secure_aggregation"):
+    if values.get("fixed_weights") and not section.get("secure_aggregation"):
         raise ValueError("allow.fixed_weights needs secure_aggregation = true")
-    if "preparation" in given:
-        given["preparation"] = str(folder.absolute() / Path(given["preparation"]).expanduser())
-    given["require"] = tuple(given.get("require", ()))
-    return Limits(str(folder.absolute()), **given)
+    if "preparation" in values:
+        values["preparation"] = str(folder.absolute() / Path(values["preparation"]).expanduser())
+    values["require"] = tuple(values.get("require", ()))
+    return Limits(str(folder.absolute()), **values)
 
 
 def _are_requirements(value: object) -> bool:

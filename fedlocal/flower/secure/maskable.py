@@ -41,16 +41,16 @@ def check_maskable(sim: Simulation) -> None:
     _try_server_step(sim)
 
 
-def check_sites(sim: Simulation, count: int, min_nodes: int | None) -> None:
+def check_sites(sim: Simulation, num_sites: int, min_nodes: int | None) -> None:
     """Raise ConfigError unless there are enough sites to mask, and all take part in every sum."""
-    if count < FEWEST_SITES:
+    if num_sites < FEWEST_SITES:
         raise refusal(
-            f"it needs at least {FEWEST_SITES} sites, got {count}; on Flower's engine, give"
+            f"it needs at least {FEWEST_SITES} sites, got {num_sites}; on Flower's engine, give"
             f" runtime.supernodes={FEWEST_SITES}"
         )
-    if len(sim.clients) < count:
-        raise refusal(f"each of the {count} sites needs a client, got K={len(sim.clients)}")
-    if min_nodes is not None and min_nodes < count:
+    if len(sim.clients) < num_sites:
+        raise refusal(f"each of the {num_sites} sites needs a client, got K={len(sim.clients)}")
+    if min_nodes is not None and min_nodes < num_sites:
         raise refusal(f"runtime.min_nodes={min_nodes} can leave sites out, and {_PARTIAL}")
 
 
@@ -101,9 +101,9 @@ def _try_server_step(sim: Simulation) -> None:
     if strategy.correction.needs_gradient_exchange:
         gradients = OnlySum(torch.zeros_like(start), weights[OF_ROUND])
         strategy.correction.combine_gradients(server.correction, gradients, weights[OF_ROUND])  # type: ignore[arg-type]
-    nobody = np.zeros(len(sim.clients), np.bool_)
+    no_failures = np.zeros(len(sim.clients), np.bool_)
     answers = build_summed_answers(
-        sim, plan.members, build_upload_summands(sim).filled(0.0, start), weights, nobody
+        sim, plan.members, build_upload_summands(sim).filled(0.0, start), weights, no_failures
     )
     received = build_received_updates(sim, state, plan, answers)
     assert received is not None

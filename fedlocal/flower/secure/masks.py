@@ -72,12 +72,12 @@ class Masker:
         Raises:
             Refused: An offer is not signed with the pinned key of its site.
         """
-        own = X25519PrivateKey.from_private_bytes(secret)
+        private_key = X25519PrivateKey.from_private_bytes(secret)
         keys = {}
         info = b"fedlocal mask stream " + sha256(context).digest()
         for partition, (name, offer) in enumerate(zip(self.roster.keys, offers, strict=True)):
             if partition != self.partition:
-                shared = own.exchange(self._verified(partition, name, offer))
+                shared = private_key.exchange(self._verified(partition, name, offer))
                 keys[partition] = HKDF(hashes.SHA256(), KEY_BYTES, None, info).derive(shared)
         return keys
 
@@ -111,5 +111,5 @@ class Masker:
 
     def _statement(self, partition: int, public: bytes) -> bytes:
         """Return the bytes to sign, which bind a mask key to the roster, run and partition."""
-        about = f"fedlocal mask key {self.roster.fingerprint} {self.run} {partition} "
-        return about.encode() + public
+        prefix = f"fedlocal mask key {self.roster.fingerprint} {self.run} {partition} "
+        return prefix.encode() + public

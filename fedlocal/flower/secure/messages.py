@@ -60,7 +60,9 @@ def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> Terms:
     weights = np.frombuffer(data[end:], _WEIGHT).reshape(2, num_clients)
     if not ((weights > 0).all() and np.allclose(weights.sum(1), 1)):
         raise Refused("the weights of a masked sum must be positive and add up to 1")
-    return Terms([data[at : at + OFFER_BYTES] for at in range(0, end, OFFER_BYTES)], weights)
+    return Terms(
+        [data[offset : offset + OFFER_BYTES] for offset in range(0, end, OFFER_BYTES)], weights
+    )
 
 
 def write_offer_request(run_spec: RunSpec, run: str) -> RecordDict:
@@ -101,11 +103,11 @@ def read_masked(
     if data[-CHECKSUM_BYTES:] != _compute_checksum(terms, memoryview(data)[:-CHECKSUM_BYTES]):
         raise ValueError(f"{CHANGED}, or answers another request")
     parts = []
-    at = 0
+    offset = 0
     for words, n in shapes:
-        parts.append(np.frombuffer(data, WORD, words * n, at).reshape(words, n))
-        at += parts[-1].nbytes
-    return parts, data[at:-CHECKSUM_BYTES]
+        parts.append(np.frombuffer(data, WORD, words * n, offset).reshape(words, n))
+        offset += parts[-1].nbytes
+    return parts, data[offset:-CHECKSUM_BYTES]
 
 
 def _compute_checksum(*pieces: bytes | memoryview) -> bytes:

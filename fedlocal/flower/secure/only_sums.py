@@ -67,16 +67,16 @@ def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> 
         raise refusal(left_out)
     info = build_round_info(sim, state, plan, plan.members, lazy=True)
     ids = torch.as_tensor(plan.members, device=sim.start.device)
-    wanted = sum_weights(sim.strategy, state.server._replace(buffers=()), ids, info)
+    weightings = sum_weights(sim.strategy, state.server._replace(buffers=()), ids, info)
     # A round with a learning rate of 0 may have weights that are all 0.
-    of_method, *others = distinct([one for one in wanted if one.any()]) or [info.weights]
+    strategy_weights, *others = distinct([one for one in weightings if one.any()]) or [info.weights]
     # An update is about a gradient times the number of steps, which acts as a second weighting.
     _, (inner, correction, *_) = sim.messages.upload.sample
     reported_tensors = [*leaves((inner, correction))]
     has_gradients = reported_tensors or sim.strategy.correction.needs_gradient_exchange
     if others or (has_gradients and np.ptp(plan.steps)):
         raise refusal(TWO_WEIGHTINGS)
-    weights = torch.stack([of_method, info.weights])
+    weights = torch.stack([strategy_weights, info.weights])
     if not (weights > 0).all():
         raise refusal(left_out)
     return weights

@@ -17,20 +17,22 @@ def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
 
     An example is one step of Adam. The test assumes that the optimizer state has been reset.
     """
-    rates = sim.step_sizes(plan)[sim.personal_steps : plan.steps.min()]
-    if sim.strategy.sends_gradients or not rates.any():
+    lrs = sim.step_sizes(plan)[sim.personal_steps : plan.steps.min()]
+    if sim.strategy.sends_gradients or not lrs.any():
         return False
-    probed = rates[rates != 0][:_PROBED_STEPS].tolist()
-    known = sim.once(_create_cache)
+    probed = lrs[lrs != 0][:_PROBED_STEPS].tolist()
+    cache = sim.once(_create_cache)
     key = len(probed)
-    if key not in known:
+    if key not in cache:
         ones = torch.ones_like(sim.start)
         rng = torch.Generator().manual_seed(0)
         small = (0.02 + 0.1 * torch.rand(len(ones), generator=rng)).to(ones)
-        one, other = (_take_steps(sim, probed, first) for first in (ones, small))
-        is_same = torch.isclose(one, other, rtol=_TOLERANCE, atol=0) & (one != 0)
-        known[key] = bool(is_same.sum() > len(one) / 2)
-    return known[key]
+        unit_update, small_update = (_take_steps(sim, probed, first) for first in (ones, small))
+        is_same = torch.isclose(unit_update, small_update, rtol=_TOLERANCE, atol=0) & (
+            unit_update != 0
+        )
+        cache[key] = bool(is_same.sum() > len(unit_update) / 2)
+    return cache[key]
 
 
 def _create_cache(sim: Simulation) -> dict[int, bool]:
@@ -38,7 +40,7 @@ def _create_cache(sim: Simulation) -> dict[int, bool]:
     return {}
 
 
-def _take_steps(sim: Simulation, rates: list[float], gradient: Tensor) -> Tensor:
+def _take_steps(sim: Simulation, learning_rates: list[float], gradient: Tensor) -> Tensor:
     """Return the update of a new local optimizer after one step with each learning rate.
 
     The first step uses `gradient`, and later steps use gradients of 1.
@@ -46,7 +48,7 @@ def _take_steps(sim: Simulation, rates: list[float], gradient: Tensor) -> Tensor
     inner = sim.strategy.inner
     x = torch.zeros_like(sim.start)
     state = inner.begin(inner.init(x), inner.control(x))
-    for rate in rates:
-        x, state = inner.step(x, gradient, state, x.new_tensor(rate))
+    for lr in learning_rates:
+        x, state = inner.step(x, gradient, state, x.new_tensor(lr))
         gradient = torch.ones_like(x)
     return x

@@ -40,20 +40,20 @@ def load_masker(
             f"secure aggregation needs at least {FEWEST_SITES} sites, and it has pinned only"
             f" {', '.join(names)}"
         )
-    place = names.index(roster.name_of(key))
+    roster_index = names.index(roster.name_of(key))
     if remaining and names != [*remaining]:
         raise ValueError(
             f"it has pinned the sites {', '.join(names)}; the run continues once it has pinned the"
             f" roster of {', '.join(remaining)}"
         )
-    if not remaining and (place, len(names)) != (partition, num_partitions):
+    if not remaining and (roster_index, len(names)) != (partition, num_partitions):
         raise ValueError(
             f"every sum must cover exactly the sites that it has pinned ({', '.join(names)}), and"
             f" the run's {num_partitions} sites differ. For a new run, pin the coordinator's"
             " current roster (and restart the node before `flwr run`); for a resumed run, pin the"
             " roster with which it began"
         )
-    return Masker(roster, key, place, run)
+    return Masker(roster, key, roster_index, run)
 
 
 def write_throwaway_keys(folder: Path, num_sites: int) -> None:

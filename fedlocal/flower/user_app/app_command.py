@@ -41,10 +41,10 @@ def _new(options: argparse.Namespace) -> None:
     (folder / name).mkdir(parents=True, exist_ok=False)
     (folder / name / "__init__.py").touch()
     for file in ("pyproject.toml", "task.py", "apps.py"):
-        place = folder if file == "pyproject.toml" else folder / name
+        destination = folder if file == "pyproject.toml" else folder / name
         text = (TEMPLATE / f"{file}.txt").read_text(encoding="utf-8").replace("NAME", name)
         text = text.replace("DASHED", name.replace("_", "-"))
-        (place / file).write_text(text, encoding="utf-8")
+        (destination / file).write_text(text, encoding="utf-8")
     shown = visible(str(folder))
     print(
         f"{shown}: task.py has the method, the model and the training loop. Run it with\n"
@@ -58,12 +58,12 @@ def _run(options: argparse.Namespace) -> None:
     from fedlocal.flower.inprocess import run_in_process
 
     settings = read_app(options.folder)
-    given = dict(one.partition("=")[::2] for one in options.set)
-    unknown = given.keys() - settings["config"].keys()
+    overrides = dict(one.partition("=")[::2] for one in options.set)
+    unknown = overrides.keys() - settings["config"].keys()
     if unknown:
         known = ", ".join(settings["config"])
         raise ValueError(f"the app has no setting {', '.join(sorted(unknown))}; it has {known}")
-    values = {key: _value(key, text, settings["config"][key]) for key, text in given.items()}
+    values = {key: _value(key, text, settings["config"][key]) for key, text in overrides.items()}
     sys.path.insert(0, str(options.folder.absolute()))
     server, client = (_load(settings[kind]) for kind in ("serverapp", "clientapp"))
     run_in_process(server, client, options.nodes, settings["config"] | values)

@@ -45,29 +45,31 @@ class StepLog:
         # Holds references to the optimizers, since Python reuses the id of a deleted object.
         self._velocities: dict[int, tuple[Optimizer, list[float]]] = {}
 
-    def knows(self, optimiser: Optimizer) -> bool:
+    def knows(self, optimizer: Optimizer) -> bool:
         """Return whether the optimizer has taken a step in this round."""
-        return id(optimiser) in self._velocities
+        return id(optimizer) in self._velocities
 
-    def add(self, optimiser: Optimizer) -> None:
+    def add(self, optimizer: Optimizer) -> None:
         """Record an optimizer's next step, with its current learning rate and momentum."""
-        group = optimiser.param_groups[0]
-        rate = float(group["lr"])
+        group = optimizer.param_groups[0]
+        lr = float(group["lr"])
         momentum = float(group.get("momentum", 0.0))
         # Without and with the proximal term.
         grads = [1.0, 1.0 - self._mu * self.length]
         velocities = grads
-        if momentum and self.knows(optimiser):
-            before = self._velocities[id(optimiser)][1]
-            taken = 1 - group.get("dampening", 0.0)
-            velocities = [momentum * v + taken * g for v, g in zip(before, grads, strict=True)]
-        self._velocities[id(optimiser)] = optimiser, velocities
-        moved = velocities
+        if momentum and self.knows(optimizer):
+            previous = self._velocities[id(optimizer)][1]
+            grad_weight = 1 - group.get("dampening", 0.0)
+            velocities = [
+                momentum * v + grad_weight * g for v, g in zip(previous, grads, strict=True)
+            ]
+        self._velocities[id(optimizer)] = optimizer, velocities
+        directions = velocities
         if group.get("nesterov"):
-            moved = [g + momentum * v for v, g in zip(velocities, grads, strict=True)]
-        self.rates.append(rate)
-        self.reaches.append(rate * moved[0])
-        self.length += rate * moved[1]
+            directions = [g + momentum * v for v, g in zip(velocities, grads, strict=True)]
+        self.rates.append(lr)
+        self.reaches.append(lr * directions[0])
+        self.length += lr * directions[1]
 
 
 class CorrectedSteps:
@@ -81,25 +83,30 @@ class CorrectedSteps:
     """
 
     def __init__(
-        self, method: Strategy, model: nn.Module, spec: ParamSpec, start: RoundStart, control: Tree
+        self,
+        strategy: Strategy,
+        model: nn.Module,
+        spec: ParamSpec,
+        start: RoundStart,
+        control: Tree,
     ) -> None:
         """Add the hooks.
 
         Args:
-            method: The strategy, bound to the model.
+            strategy: The strategy, bound to the model.
             model: The user's model, with the parameters from which the round starts.
             spec: Its trained parameters.
             start: The client's parameters and correction state at the start of the round.
             control: The server's broadcast for the correction.
         """
-        correction = method.correction
+        correction = strategy.correction
         self.taken = StepLog(correction.mu if isinstance(correction, Proximal) else 0.0)
-        self._method = method
+        self._method = strategy
         self._model = model
         self._spec = spec
         self._start = start
         self._control = control
-        self._linear = requires(method, Guarantee.LINEAR_STEPS)
+        self._linear = requires(strategy, Guarantee.LINEAR_STEPS)
         # If several optimizers share the model, the one with this parameter counts the steps.
         self._counted = ""
         # Parameters and the user's gradients, while a step takes the corrected ones.
@@ -149,89 +156,92 @@ class CorrectedSteps:
         return named
 
     def _put_hook_last(
-        self, optimiser: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         """Register `_before_step` as the optimizer's last pre-step hook, after the user's hooks."""
-        if id(optimiser) in self._last:
-            self._last[id(optimiser)].remove()
-        self._last[id(optimiser)] = optimiser.register_step_pre_hook(self._before_step)
+        if id(optimizer) in self._last:
+            self._last[id(optimizer)].remove()
+        self._last[id(optimizer)] = optimizer.register_step_pre_hook(self._before_step)
 
     def _before_step(
-        self, optimiser: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
         """Correct the model's gradients before an optimizer step.
 
         If the step has a closure, return new (args, kwargs) whose closure applies the correction.
         """
-        named, held = self._held(optimiser)
-        if not held:
+        params, optimized_names = self._held(optimizer)
+        if not optimized_names:
             return None
-        if self._linear and len(held) < len(self._spec.names):
+        if self._linear and len(optimized_names) < len(self._spec.names):
             raise ValueError(
                 f"{self._method.correction} needs one optimizer for the whole model, and this"
-                f" {type(optimiser).__name__} has {len(held)} of {len(self._spec.names)} trained"
-                " tensors; freeze others with requires_grad_(False) before local_round"
+                f" {type(optimizer).__name__} has {len(optimized_names)} of"
+                f" {len(self._spec.names)} trained tensors;"
+                " freeze others with requires_grad_(False) before local_round"
             )
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is None:
-            self._correct(optimiser, named, held)
+            self._correct(optimizer, params, optimized_names)
             return None
 
         def corrected() -> Any:
             # The gradients are computed within the step, as Lightning does it.
             loss = closure()
-            self._correct(optimiser, named, held)
+            self._correct(optimizer, params, optimized_names)
             return loss
 
         return args[:1], {**kwargs, "closure": corrected}
 
-    def _held(self, optimiser: Optimizer) -> tuple[dict[str, Tensor], set[str]]:
+    def _held(self, optimizer: Optimizer) -> tuple[dict[str, Tensor], set[str]]:
         """Return all parameters by name, and the names of the trainable ones in this optimizer."""
-        theirs = {id(p) for group in optimiser.param_groups for p in group["params"]}
+        param_ids = {id(p) for group in optimizer.param_groups for p in group["params"]}
         named = self._named()
-        return named, {name for name in self._spec.names if id(named[name]) in theirs}
+        return named, {name for name in self._spec.names if id(named[name]) in param_ids}
 
-    def _correct(self, optimiser: Optimizer, named: dict[str, Tensor], held: set[str]) -> None:
+    def _correct(
+        self, optimizer: Optimizer, params: dict[str, Tensor], optimized_names: set[str]
+    ) -> None:
         """Count the next step, and replace the optimizer's gradients with the corrected ones."""
         # A GradScaler skips a step if gradients are infinite, within the step of some optimizers.
-        infinite = getattr(optimiser, "found_inf", None)
+        infinite = getattr(optimizer, "found_inf", None)
         if infinite is not None and float(infinite):
             return
-        check_optimizer(self._method, optimiser, not self.taken.knows(optimiser))
-        self._counted = self._counted or min(held)
-        if self._counted in held:
-            self.taken.add(optimiser)
-        plain = type(self._method.correction) is NoCorrection
-        if plain and not self._linear:
+        check_optimizer(self._method, optimizer, not self.taken.knows(optimizer))
+        self._counted = self._counted or min(optimized_names)
+        if self._counted in optimized_names:
+            self.taken.add(optimizer)
+        is_uncorrected = type(self._method.correction) is NoCorrection
+        if is_uncorrected and not self._linear:
             return
-        x = self.flat(named)
+        x = self.flat(params)
         self._check_unchanged(x)
         self._after = None
-        if self._linear and has_step_post_hooks(optimiser):
+        if self._linear and has_step_post_hooks(optimizer):
             raise ValueError(
                 f"{self._method.correction} needs parameters that the optimizer alone changes, and"
-                f" this {type(optimiser).__name__} has a hook that runs after each step; remove it"
+                f" this {type(optimizer).__name__} has a hook that runs after each step; remove it"
             )
-        if plain:
+        if is_uncorrected:
             return
-        if getattr(optimiser, "grad_scale", None) is not None:
+        if getattr(optimizer, "grad_scale", None) is not None:
             raise ValueError(
                 f"{self._method.correction} needs gradients that are not scaled; call"
                 " scaler.unscale_(optimizer) before scaler.step(optimizer)"
             )
-        grads = {name: _gradient(name, named[name]) for name in self._spec.names}
+        grads = {name: _gradient(name, params[name]) for name in self._spec.names}
         start, control = tree_map(lambda t: t.to(x.device), (self._start, self._control))
         view = View(start.start, control, no_other_point)
         grad = self._spec.flat(grads, x)
         corrected = self._method.correction.correct(grad, x, start.correction, view)
         assert isinstance(corrected, Tensor)  # `strategy_of` refuses those with a state
-        for name, new in self._spec.named(corrected).items():
-            if name not in held:
+        for name, new_grad in self._spec.named(corrected).items():
+            if name not in optimized_names:
                 continue
-            if named[name].grad is not None and named[name].requires_grad:
-                self._own.append((named[name], named[name].grad))
-                named[name].grad = new.to(named[name].dtype)
-            elif bool(new.any()):
+            if params[name].grad is not None and params[name].requires_grad:
+                self._own.append((params[name], params[name].grad))
+                params[name].grad = new_grad.to(params[name].dtype)
+            elif bool(new_grad.any()):
                 # The loop does not update this parameter, so only the correction would move it.
                 raise ValueError(
                     f"{name} has no gradient in this step or is frozen, and"
@@ -240,11 +250,11 @@ class CorrectedSteps:
                 )
 
     def _after_step(
-        self, optimiser: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         """Restore the user's uncorrected gradients, which another step may use."""
-        own, self._own = self._own, []
-        for parameter, grad in own:
+        user_gradients, self._own = self._own, []
+        for parameter, grad in user_gradients:
             parameter.grad = grad
         if self._after is None:
             self._after = self.flat(self._named())

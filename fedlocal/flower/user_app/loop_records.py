@@ -58,11 +58,11 @@ class Task(NamedTuple):
             ValueError: The message has no task, or the task or the corrections were changed in
                 transit.
         """
-        start = f"{RECORD}."
+        prefix = f"{RECORD}."
         for config in content.config_records.values():
-            found = {k.removeprefix(start): v for k, v in config.items() if k.startswith(start)}
-            if found:
-                task = _read(cls, found)
+            fields = {k.removeprefix(prefix): v for k, v in config.items() if k.startswith(prefix)}
+            if fields:
+                task = _read(cls, fields)
                 if task.controls != digest_arrays(content.array_records.get(CONTROLS)):
                     raise ValueError(CHANGED)
                 return task
@@ -166,7 +166,7 @@ def store_client_state(
     context.state[f"{key}-round"] = ConfigRecord({"round": task.round_index})
 
 
-def load_client_state(context: Context, task: Task, fresh: ClientState) -> ClientState:
+def load_client_state(context: Context, task: Task, initial_state: ClientState) -> ClientState:
     """Return the client's state after its last round that the server counted.
 
     Raises:
@@ -175,20 +175,20 @@ def load_client_state(context: Context, task: Task, fresh: ClientState) -> Clien
     """
     key = f"{STATE}-{task.run}"
     if key not in context.state:
-        if task.counted >= 0 and next(leaves(fresh), None) is not None:
+        if task.counted >= 0 and next(leaves(initial_state), None) is not None:
             raise RuntimeError(
                 f"the state of client {task.client} after round {task.counted + 1} is lost because"
                 " its SuperNode was restarted; start the run again"
             )
-        return fresh
-    before, after = read_tree(context.state.array_records[key], (fresh, fresh))
-    if [leaf.shape for leaf in leaves(after)] != [leaf.shape for leaf in leaves(fresh)]:
+        return initial_state
+    before, after = read_tree(context.state.array_records[key], (initial_state, initial_state))
+    if [leaf.shape for leaf in leaves(after)] != [leaf.shape for leaf in leaves(initial_state)]:
         raise ValueError(
             "the model trains other layers than in the client's last round, and its state belongs"
             " to the earlier layers; freeze the same layers in every round"
         )
-    about = context.state.config_records[f"{key}-round"]
-    return after if about["round"] == task.counted else before
+    round_record = context.state.config_records[f"{key}-round"]
+    return after if round_record["round"] == task.counted else before
 
 
 def select_common_metrics(metrics: list[RecordDict]) -> list[RecordDict]:
@@ -203,17 +203,21 @@ def select_common_metrics(metrics: list[RecordDict]) -> list[RecordDict]:
         return {(key, len(v) if isinstance(v, list) else -1) for key, v in values}
 
     counts = Counter(form for one in metrics for form in forms(one))
-    usual = {form for form, count in counts.items() if 2 * count > len(metrics)}
-    kept = [one for one in metrics if usual <= forms(one)]
-    if len(kept) < len(metrics) or counts.keys() > usual:
-        names = ", ".join(sorted(key for key, _ in usual))
+    common = {form for form, count in counts.items() if 2 * count > len(metrics)}
+    complete = [one for one in metrics if common <= forms(one)]
+    if len(complete) < len(metrics) or counts.keys() > common:
+        names = ", ".join(sorted(key for key, _ in common))
         log.warning(
             "clients report different metrics; the means are of %s over %d of %d clients",
-            names, len(kept), len(metrics),
+            names, len(complete), len(metrics),
         )  # fmt: skip
     return [
         RecordDict(
-            {"metrics": MetricRecord({key: one.metric_records["metrics"][key] for key, _ in usual})}
+            {
+                "metrics": MetricRecord(
+                    {key: one.metric_records["metrics"][key] for key, _ in common}
+                )
+            }
         )
-        for one in kept
+        for one in complete
     ]

@@ -27,27 +27,27 @@ from fedlocal.vectors.trees import is_absent, is_present, leaves
 PLAIN = SGD(1.0, "reset")
 
 
-def check_loop_strategy(method: Strategy) -> None:
+def check_loop_strategy(strategy: Strategy) -> None:
     """Raise ValueError if a strategy does not support a user's training loop."""
-    if not isinstance(method, Strategy):
+    if not isinstance(strategy, Strategy):
         raise ValueError(
-            f"the method must be what a function of `strategies` returns, got {method!r}; write"
+            f"the method must be what a function of `strategies` returns, got {strategy!r}; write"
             " strategies.vrl_sgd() after import strategies"
         )
-    correction = method.correction
-    hooks = Hooks(method)
-    if method.companion is not None:
+    correction = strategy.correction
+    hooks = Hooks(strategy)
+    if strategy.companion is not None:
         raise ValueError(
-            f"{method.companion} trains or evaluates a personalized model on each client, which"
+            f"{strategy.companion} trains or evaluates a personalized model on each client, which"
             " your training loop does not support; use fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
         )
     if hooks.reads_losses or hooks.clients_choose:
         raise ValueError(
-            f"{method.mixing} needs the loss over all examples of a client; use fedlocal's"
+            f"{strategy.mixing} needs the loss over all examples of a client; use fedlocal's"
             " ClientApp (fedlocal.flower.client_app)"
         )
-    if is_batch_weighted(method.mixing):
+    if is_batch_weighted(strategy.mixing):
         raise ValueError(
             "weights=batch_size needs the batch sizes, which your loop does not report; use"
             " weights=examples, or fedlocal's ClientApp (fedlocal.flower.client_app)"
@@ -58,25 +58,25 @@ def check_loop_strategy(method: Strategy) -> None:
             " tell which step of your loop is the last; use delay=0, or fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
         )
-    if isinstance(method.uplink, Shifted) or isinstance(method.downlink, Shifted):
+    if isinstance(strategy.uplink, Shifted) or isinstance(strategy.downlink, Shifted):
         raise ValueError(
             "shifted compression needs the same learning rates on the server and the clients, and"
             " your loop sets its own learning rate; use fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
         )
-    if method.sends_gradients:
+    if strategy.sends_gradients:
         raise ValueError(
-            f"with {method.mixing} clients send gradients, and your loop takes steps; use"
+            f"with {strategy.mixing} clients send gradients, and your loop takes steps; use"
             " fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
     if hooks.exchanges is not None:
         raise ValueError(
-            f"with {method.mixing} clients exchange features in place of their models, which your"
+            f"with {strategy.mixing} clients exchange features in place of their models, which your"
             " loop does not collect; use fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
     if hooks.learns_from is not None:
         raise ValueError(
-            f"with {method.mixing} the server trains on server-side examples, which your app does"
+            f"with {strategy.mixing} the server trains on server-side examples, which your app does"
             " not provide; use fedlocal's ServerApp (fedlocal.flower.server_app)"
         )
     if correction.reads_all_data or correction.needs_gradient_exchange:
@@ -95,10 +95,10 @@ def check_loop_strategy(method: Strategy) -> None:
             " app does not know; use weights='uniform', or fedlocal's ServerApp"
             " (fedlocal.flower.server_app)"
         )
-    learns = next(leaves(hooks.init_sampling(1)), None) is not None
+    has_sampling_state = next(leaves(hooks.init_sampling(1)), None) is not None
     for part, has_state in (
         (correction, hooks.updates_state),
-        (method.sampling, learns),
+        (strategy.sampling, has_sampling_state),
     ):
         if has_state:
             raise ValueError(
@@ -106,89 +106,89 @@ def check_loop_strategy(method: Strategy) -> None:
                 " them; use fedlocal's ServerApp and ClientApp (fedlocal.flower.server_app,"
                 " .client_app)"
             )
-    if method.timing is Timing.ASYNCHRONOUS or method.mixing.polls:
+    if strategy.timing is Timing.ASYNCHRONOUS or strategy.mixing.polls:
         raise ValueError(
-            f"{method.mixing} does not have the synchronous rounds that a Flower strategy runs;"
+            f"{strategy.mixing} does not have the synchronous rounds that a Flower strategy runs;"
             " use the `fedlocal` command"
         )
-    if not find_custom_components(correction) and not find_custom_components(method.mixing):
+    if not find_custom_components(correction) and not find_custom_components(strategy.mixing):
         # Built-in components take a vector of any length, so they are refused before any round.
-        check_states(method, torch.zeros(1))
-    period = method.period
+        check_states(strategy, torch.zeros(1))
+    period = strategy.period
     fixed = isinstance(period, SwitchPeriod) and period.at == 0
-    if method.rounds is not None or not (fixed or isinstance(period, ConstantPeriod | Epochs)):
+    if strategy.rounds is not None or not (fixed or isinstance(period, ConstantPeriod | Epochs)):
         raise ValueError(
             f"{period} decides the number of local steps, but here your training loop sets that"
             " number; use a method with a constant period, such as local_sgd"
         )
 
 
-def check_states(method: Strategy, x: Tensor) -> None:
+def check_states(strategy: Strategy, x: Tensor) -> None:
     """Raise ValueError if a user's app cannot hold the strategy's states for the model x [P]."""
-    correction = method.correction
+    correction = strategy.correction
     if has_per_client_part(correction.control(x)):
         raise ValueError(
             f"{correction} sends each client its own control variate, and your app sends the same"
             " one to all clients; use fedlocal's ServerApp and ClientApp"
             " (fedlocal.flower.server_app, .client_app)"
         )
-    named = type(method.mixing).consensus is not Mixing.consensus
-    if is_present(method.mixing.memory(x)) and not named:
+    overrides_consensus = type(strategy.mixing).consensus is not Mixing.consensus
+    if is_present(strategy.mixing.memory(x)) and not overrides_consensus:
         raise ValueError(
-            f"with {method.mixing} the result is the mean of models that clients keep, and the"
+            f"with {strategy.mixing} the result is the mean of models that clients keep, and the"
             " server of your app does not have them; use fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
         )
 
 
-def digest_strategy(method: Strategy) -> str:
+def digest_strategy(strategy: Strategy) -> str:
     """Digest a strategy without its period and optimizer; server and clients must agree on it."""
-    agreed = replace(method, inner=PLAIN, period=ConstantPeriod(1))
+    agreed = replace(strategy, inner=PLAIN, period=ConstantPeriod(1))
     return sha256(repr(agreed).encode()).hexdigest()
 
 
-def can_send_state_dict(method: Strategy, x: Tensor) -> bool:
+def can_send_state_dict(strategy: Strategy, x: Tensor) -> bool:
     """Return whether clients may send their state dict, as Flower's mods expect.
 
     Clients may do so if the model is sent without compression, and only the server needs the
     reference from which the update is computed.
     """
-    return type(method.uplink) is Identity and is_absent(method.mixing.memory(x))
+    return type(strategy.uplink) is Identity and is_absent(strategy.mixing.memory(x))
 
 
-def requires(method: Strategy, guarantee: Guarantee) -> bool:
+def requires(strategy: Strategy, guarantee: Guarantee) -> bool:
     """Return whether a component of the strategy requires this guarantee."""
-    return any(guarantee in part.requires for _, part in method.components())
+    return any(guarantee in part.requires for _, part in strategy.components())
 
 
-def check_optimizer(method: Strategy, optimiser: Optimizer, is_new: bool) -> None:
+def check_optimizer(strategy: Strategy, optimizer: Optimizer, is_first_step: bool) -> None:
     """Raise ValueError if the strategy cannot use the optimizer's next step.
 
     Args:
-        method: The strategy.
-        optimiser: Optimizer of the user's loop, with its present settings.
-        is_new: Whether the optimizer has taken no step in this round.
+        strategy: The strategy.
+        optimizer: Optimizer of the user's loop, with its present settings.
+        is_first_step: Whether the optimizer has taken no step in this round.
     """
     reason = ""
-    groups = optimiser.param_groups
-    if is_new and groups[0].get("momentum") and optimiser.state:
+    groups = optimizer.param_groups
+    if is_first_step and groups[0].get("momentum") and optimizer.state:
         needed = (Guarantee.FRESH_BUFFERS, Guarantee.EQUAL_BUFFERS, Guarantee.LINEAR_STEPS)
         reason = (
-            f"the momentum of this {type(optimiser).__name__} is left over from an earlier round"
+            f"the momentum of this {type(optimizer).__name__} is left over from an earlier round"
         )
     else:
         needed = (Guarantee.LINEAR_STEPS,)
         keys = ("momentum", "dampening", "nesterov", "maximize")
         settings = {(float(g["lr"]), *(g.get(key) for key in keys)) for g in groups}
-        if type(optimiser) is not torch.optim.SGD:
-            reason = f"{type(optimiser).__name__} does not take plain SGD steps"
+        if type(optimizer) is not torch.optim.SGD:
+            reason = f"{type(optimizer).__name__} does not take plain SGD steps"
         elif len(settings) > 1:
             reason = "this SGD has several learning rates"
         elif groups[0]["maximize"]:
             reason = "this SGD has maximize=True"
     if not reason:
         return
-    for _, part in method.components():
+    for _, part in strategy.components():
         for guarantee in part.requires.intersection(needed):
             raise ValueError(
                 f"{part} needs: {guarantee.value}; {reason}. Create a torch.optim.SGD with one"
