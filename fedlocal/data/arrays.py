@@ -22,7 +22,9 @@ _WHOLE = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.i
 
 
 def as_inputs(values: Any, label: str, allows_nan: bool = False) -> Tensor:
-    """Return inputs [n, ...] as float32, float64 or, for token indices, int64.
+    """Validate inputs [n, ...], and convert them to float32, float64 or, for tokens, int64.
+
+    `label` names the values in error messages.
 
     Raises:
         ValueError: Bytes or bools, whose meaning is not known; NaN or inf, unless `allows_nan`;
@@ -45,7 +47,9 @@ def as_inputs(values: Any, label: str, allows_nan: bool = False) -> Tensor:
 
 
 def as_targets(values: Any, label: str) -> Tensor:
-    """Return targets [n, ...] as float32 or float64; bools and integers become int64.
+    """Validate targets [n, ...], and convert them to float32, float64 or int64 (also for bools).
+
+    `label` names the values in error messages.
 
     Raises:
         ValueError: NaN or inf; non-numeric values.
@@ -213,5 +217,5 @@ def _explain_non_numeric(array: NDArray[Any]) -> str:
 
 
 def short(dtype: torch.dtype) -> str:
-    """Return the short name of a dtype: float32."""
+    """Return a dtype's name without the "torch." prefix, such as "float32"."""
     return str(dtype).removeprefix("torch.")

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from fedlocal.data.tables.overview import Overview
     from fedlocal.data.tables.preparation import Preparation
 
-# Required and optional fields of a user's own object.
+# Required and optional fields of a custom dataset object.
 _NEEDED = ("x_train", "y_train", "x_test", "y_test", "num_classes")
 _OPTIONAL = (
     "client_ids", "optimum", "here", "num_tokens", "pixels", "x_val", "y_val", "test_client_ids",
@@ -163,9 +163,8 @@ class Dataset:
                     f"but {list(x.shape[1:])} in x_{part}"
                 )
         self._check_owners("client_ids", len(self.x_train), "training")
-        self._check_owners(
-            "test_client_ids", len(() if self.x_test is None else self.x_test), "test"
-        )
+        num_test = 0 if self.x_test is None else len(self.x_test)
+        self._check_owners("test_client_ids", num_test, "test")
         ids = self.client_ids
         names = self.client_names
         if names is not None and (ids is None or not 0 <= ids.min() <= ids.max() < len(names)):
@@ -260,6 +259,7 @@ class Dataset:
         self._check_positions(part, y, num_classes, "class")
 
     def _check_positions(self, part: str, y: Tensor, num_classes: int, kind: str) -> None:
+        """Raise ValueError unless each token's or pixel's target is a class or `NO_TOKEN`."""
         low = int(y.amin())
         high = int(y.amax())
         if low == NO_TOKEN:
@@ -288,11 +288,10 @@ class Dataset:
         if len(outside):
             row = int(outside[0])
             from_one = int(y.min()) > 0 and int(y.max()) == num_classes
+            hint = "; they seem to count from 1: subtract 1 everywhere" if from_one else ""
             raise ValueError(
                 f"dataset {self.name}: y_{part} has {len(outside)} labels outside "
-                f"0..{num_classes - 1}, the first is {int(y[row])} in row {row}"
-                + "; they seem to count from 1: subtract 1 everywhere"
-                * from_one
+                f"0..{num_classes - 1}, the first is {int(y[row])} in row {row}{hint}"
             )
 
     @property
@@ -386,6 +385,7 @@ def list_client_ids(ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[
 
 
 def _as_ids(name: str, field: str, ids: NDArray[np.int64] | Tensor) -> NDArray[np.int64]:
+    """Validate the client ids in a `field` of the dataset `name`, and return them as int64 [n]."""
     array = ids.cpu().numpy() if isinstance(ids, Tensor) else np.asarray(ids)
     if array.ndim != 1 or array.dtype.kind not in "iu":
         raise ValueError(

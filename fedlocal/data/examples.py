@@ -67,8 +67,10 @@ def examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tenso
     (torch.Size([2, 3]), torch.float64, [1, 0])
     """
     x, y = pair(given, name)
-    inputs = as_tensor(x, f"{name}: x") if pixels is not None else as_inputs(x, f"{name}: x")
-    if pixels is not None:
+    if pixels is None:
+        inputs = as_inputs(x, f"{name}: x")
+    else:
+        inputs = as_tensor(x, f"{name}: x")
         pixels.check(inputs)
     targets = as_targets(y, f"{name}: y")
     if len(inputs) != len(targets) or len(inputs) == 0:
@@ -118,7 +120,8 @@ def report_columns(given: Any, name: str) -> None:
     """Log the input and target columns of a Hugging Face `Dataset`; ignore other datasets."""
     if not is_hugging_face(given):
         return
-    log.warning("columns of the clients: %s", columns := columns_of(given, name))
+    columns = columns_of(given, name)
+    log.warning("columns of the clients: %s", columns)
     if "attention_mask" in columns.others:
         log.warning(
             "the model does not get attention_mask; to keep all columns, pass DataLoaders, or a"
@@ -127,7 +130,7 @@ def report_columns(given: Any, name: str) -> None:
 
 
 def check_alike(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) -> None:
-    """Raise ValueError if two sets have examples of different shapes, dtypes or devices."""
+    """Raise ValueError if datasets (x, y) differ in example shape, dtype or device."""
     for part, tensors in zip("xy", zip(*pairs, strict=True), strict=True):
         first = _describe_tensor(tensors[0])
         for name, tensor in zip(names, tensors, strict=True):
@@ -142,7 +145,7 @@ def check_alike(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) ->
 def place_examples(
     inputs: Tensor, targets: Tensor, x: Tensor, y: Tensor, name: str
 ) -> tuple[Tensor, Tensor]:
-    """Move examples to the device and dtype of the clients' examples."""
+    """Return `inputs` and `targets` on the device and in the dtypes of the clients' `x` and `y`."""
     if targets.dim() == 1 and targets.is_floating_point() and y.shape[1:] == (1,):
         targets = targets[:, None]
     inputs = place_like(inputs, x, f"{name}: x")
@@ -235,10 +238,12 @@ def _value(value: Any, label: str) -> Tensor:
 
 
 def _stack(values: list[Tensor], label: str) -> Tensor:
+    """Stack per-example tensors; raise ValueError for the first of another shape or dtype."""
     forms = [(short(value.dtype), list(value.shape)) for value in values]
     odd = next((row for row, form in enumerate(forms) if form != forms[0]), None)
     if odd is not None:
-        raise (ValueError if forms[odd][1] == forms[0][1] else UnequalShapes)(
+        error_type = ValueError if forms[odd][1] == forms[0][1] else UnequalShapes
+        raise error_type(
             f"{label} of example {odd} is {forms[odd][0]} {forms[odd][1]}, and of example 0"
             f" {forms[0][0]} {forms[0][1]}; all examples must have one shape and dtype, or come"
             " from a DataLoader whose collate_fn joins them"
@@ -247,6 +252,7 @@ def _stack(values: list[Tensor], label: str) -> Tensor:
 
 
 def _describe_tensor(tensor: Tensor) -> str:
+    """Format a tensor's dtype, per-example shape and any non-CPU device for a message."""
     device = "" if tensor.device.type == "cpu" else f" on {tensor.device}"
     return f"{short(tensor.dtype)} {list(tensor.shape[1:])}{device}"
 

@@ -22,6 +22,8 @@ class Fold:
     The folds are stratified by client and class, and never split a group.
 
     Attributes:
+        folds: Number of folds.
+        fold: Index of the fold that becomes the test set.
         seed: Random seed. The same seed gives the same folds.
     """
 
@@ -39,7 +41,7 @@ class Fold:
             raise ValueError(f"dataset.fold counts from 0 to {self.folds - 1}, got {self.fold}")
 
     def rows(self, dataset: Dataset, by_place: bool = False) -> IntArray:
-        """Return the training examples of a dataset that are in this fold.
+        """Return the indices of the dataset's training examples that are in this fold.
 
         Args:
             dataset: The full dataset.
@@ -78,7 +80,10 @@ class Fold:
         return chosen if ties is None else ties.examples(chosen)[0]
 
     def _dealt(self, labels: IntArray, owners: IntArray, by_place: bool) -> IntArray:
-        """Return the fold of each example, assigned round-robin in order of client and class."""
+        """Return the fold of each example, assigned round-robin in order of client and class.
+
+        With `by_place`, the folds of a client's examples do not depend on other clients.
+        """
         order = np.argsort(owners, kind="stable")
         folds = np.empty_like(labels)
         ids, starts = np.unique(owners[order], return_index=True)
@@ -91,12 +96,12 @@ class Fold:
 
 @dataclass(frozen=True)
 class Site:
-    """All examples of one natural client, given by its name or its number."""
+    """The natural client to hold out in leave-one-client-out validation, by name or id."""
 
     client: str | int
 
     def rows(self, dataset: Dataset, by_place: bool = False) -> IntArray:
-        """Return the training examples of a dataset that this client holds.
+        """Return the indices of this client's training examples; `by_place` has no effect.
 
         Raises:
             ValueError: The data have no such client, or no other client.

@@ -66,6 +66,9 @@ def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, Hel
         clients: The clients with all of their examples.
         fraction: Share of a client's examples that it holds out, in (0, 1), rounded up.
         seed: Seed of the order.
+
+    Returns:
+        The clients with only their training examples, and the held-out test examples.
     """
     held = [*map(_list_unique_rows, clients.chunks)]
     out = _draw_held_out_mask(clients, held, fraction, seed)
@@ -73,11 +76,11 @@ def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, Hel
     for rows in held:
         holders[rows] += 1
     tests = tuple(rows[out[rows]] for rows in held)
+    test_counts = [float(np.divide(1, holders[rows], dtype=float).sum()) for rows in tests]
     trained = replace(
         clients,
         chunks=tuple(_drop_held_out(chunks, out) for chunks in clients.chunks),
-        counts=clients.counts
-        - [float(np.divide(1, holders[rows], dtype=float).sum()) for rows in tests],
+        counts=clients.counts - test_counts,
     )
     return trained, HeldOut(clients.x, clients.y, tests)
 

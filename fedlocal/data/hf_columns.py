@@ -29,10 +29,13 @@ IN_PYTHON = (
 
 
 class Columns(NamedTuple):
-    """Names of the target, input and unused columns, and the kind of the inputs.
+    """The roles of the columns of a Hugging Face `Dataset`.
 
-    kind: "image", "text", "numbers" for one column of arrays, "number" for columns of
-    numbers.
+    Attributes:
+        target: Name of the target column.
+        inputs: Names of the input columns.
+        kind: "image", "text", "numbers" for one column of arrays, or "number" for scalar columns.
+        others: Names of the unused columns.
     """
 
     target: str
@@ -102,6 +105,7 @@ def list_scalar_columns(given: Any, target: str | None) -> list[str]:
 
 
 def _classify_columns(given: Any) -> dict[str, str]:
+    """Map each visible column's name to its kind, such as "number", "text" or "image"."""
     shown = given.format["columns"]
     return {key: _kind(value) for key, value in given.features.items() if key in shown}
 

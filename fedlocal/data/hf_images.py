@@ -38,7 +38,10 @@ def read_image_column(given: Any, column: str, label: str, size: int | None) -> 
 
 
 def order_channels(x: Tensor, channels_last: bool | None, label: str) -> Tensor:
-    """Return arrays [n, H, W, C] as [n, C, H, W] if `channels_last`; None warns of such a shape."""
+    """Permute images [n, H, W, C] to [n, C, H, W] if `channels_last` is True.
+
+    If it is None and the shape looks channels-last, log a warning and change nothing.
+    """
     if channels_last is None and is_channels_last(x.shape):
         log.warning(
             "%s is %s, like channels-last images, but image models take [C, H, W]; set"
@@ -50,7 +53,11 @@ def order_channels(x: Tensor, channels_last: bool | None, label: str) -> Tensor:
 
 
 def _loss(file: dict[str, Any] | None, label: str) -> str | None:
-    """Describe any information loss in RGB; reject grayscale values that would be clipped."""
+    """Return a notice if an image file loses information as 8-bit RGB; otherwise None.
+
+    Raises:
+        ValueError: The image has grayscale values above 255, which would be clipped.
+    """
     from PIL import Image
 
     if file is None or not (file["bytes"] or Path(file["path"]).is_file()):
@@ -72,6 +79,7 @@ def _explain_bad_image(label: str, found: str) -> str:
 
 
 def _stack_images(decoded: Iterable[Any], label: str, size: int | None) -> Tensor:
+    """Stack PIL images as float32 [n, C, H, W] in 0..1, resized to a square of `size` if given."""
     images = []
     for row, image in enumerate(decoded):
         if image is None or image.mode not in _MODES or _is_transparent(image):

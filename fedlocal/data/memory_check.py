@@ -15,7 +15,7 @@ class DataTooLarge(ValueError):
 
 
 def check_data_fit(name: str, count: int, bytes_each: int) -> None:
-    """Raise DataTooLarge unless `count` examples fit, at the bytes that loading takes for each."""
+    """Raise DataTooLarge unless `count` examples of `bytes_each` bytes fit into free memory."""
     if (needed := count * bytes_each) <= _SMALL:
         return
     if needed > (available := free_memory_with_swap()):
@@ -27,7 +27,7 @@ def check_data_fit(name: str, count: int, bytes_each: int) -> None:
 
 @contextmanager
 def explain_full_device(nbytes: int) -> Iterator[None]:
-    """Add the remedy to an error for lack of memory while examples are joined or moved."""
+    """Add a note that suggests streaming to an out-of-memory error; `nbytes` is the data's size."""
     try:
         yield
     except (MemoryError, RuntimeError) as error:

@@ -10,7 +10,7 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 
 @dataclass(frozen=True, eq=False)
 class Ties:
-    """Group and time of each example.
+    """Constraints on data splits: the group and, optionally, the time of each example.
 
     Attributes:
         groups: Examples of one group, such as the visits of a patient, stay on one side of every
@@ -50,7 +50,9 @@ class Ties:
         return first
 
     def cut(self, fraction: float) -> float:
-        """Return the time at which the latest `fraction` of groups begins; ties stay together.
+        """Return the time at which the latest `fraction` of groups begins.
+
+        Groups that begin at the same time fall on the same side of this cutoff.
 
         >>> Ties(np.arange(5), np.array([1.0, 2, 3, 3, 4])).cut(0.4)
         3.0
@@ -63,7 +65,7 @@ class Ties:
         return float(later[0]) if len(later) else np.inf
 
     def examples(self, *chosen: IntArray) -> list[IntArray]:
-        """Return the sorted examples of each set of groups.
+        """Return, for each given array of group ids, the sorted indices of the groups' examples.
 
         >>> [rows.tolist() for rows in Ties(np.array([1, 0, 1])).examples(np.array([1]))]
         [[0, 2]]

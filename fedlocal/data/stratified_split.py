@@ -15,7 +15,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# Examples that natural clients have on average, at least; partitions have the same minimum.
+# Minimum average number of examples per natural client; partitions have the same minimum.
 _OF_EACH = 10
 
 
@@ -159,7 +159,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
 
 
 def select_training_rows(dataset: Dataset, rows: Rows) -> dict[str, Any]:
-    """Return the fields that have a value per training example, for some of these examples."""
+    """Return a dataset's per-example training fields at `rows`, for `dataclasses.replace`."""
     columns = {"client_ids": dataset.client_ids, "categories": get_categories(dataset)}
     return {
         "x_train": subset_of(dataset.x_train, rows),
@@ -182,7 +182,7 @@ def limited(
     train_only: bool = False,
     by_client: bool = True,
 ) -> Dataset:
-    """Subsample the dataset to this number of examples, the same in every run.
+    """Subsample the dataset to `limit` examples, the same in every run.
 
     The train set, the test set and the validation set share them in proportion, and within each set
     the natural clients, or else the classes; all of these keep an example where the number
@@ -206,8 +206,10 @@ def limited(
     if dataset.here is not None:
         raise ValueError(f"{key} cannot be taken from examples on other machines")
     owners = {"train": dataset.client_ids, "test": dataset.test_client_ids, "val": None}
-    owners = {"train": dataset.client_ids} if train_only else owners
-    owners = owners if by_client else dict.fromkeys(owners)
+    if train_only:
+        owners = {"train": dataset.client_ids}
+    if not by_client:
+        owners = dict.fromkeys(owners)
     sets = {part: y for part in owners if (y := getattr(dataset, f"y_{part}")) is not None}
     total = sum(map(len, sets.values()))
     if limit >= total:

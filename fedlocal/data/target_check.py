@@ -183,6 +183,10 @@ def iterate_target_blocks(targets: Tensor) -> Iterator[Tensor]:
 
 
 def _check_range(targets: Tensor, outputs: int, classes: int, name: str, skip: str) -> None:
+    """Raise ValueError, with a likely fix, if a label is outside 0..classes-1.
+
+    `skip` is a message template that explains how to make the loss ignore a negative label.
+    """
     low = int(targets.amin())
     high = int(targets.amax())
     if 0 <= low and high < classes:

@@ -9,7 +9,12 @@ MISSING = "(missing)"
 class Term(NamedTuple):
     """One input feature: an indicator of a column's `level`, or else (value - mean) / scale.
 
-    filled: Number of training examples whose missing value in the column was imputed.
+    Attributes:
+        column: Name of the table's column.
+        level: The category that the feature indicates; None for a numeric feature.
+        mean: Value subtracted from a numeric column.
+        scale: Divisor of a numeric column.
+        filled: Number of training examples whose missing value in the column was imputed.
     """
 
     column: str

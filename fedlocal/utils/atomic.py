@@ -68,7 +68,7 @@ def sync_folder(folder: Path) -> None:
 
 
 def apply_umask(drafts: Path) -> None:
-    """Give all files in a private folder of drafts the permissions of any new file there.
+    """Reset all files in a private temporary folder to the default permissions of a new file.
 
     Libraries such as safetensors rename a temporary file, which only its owner may read.
     """
@@ -84,7 +84,7 @@ def apply_umask(drafts: Path) -> None:
 
 
 def _write(content: Callable[[Path], Any], path: Path) -> None:
-    """Call a function that writes a file.
+    """Call a function that writes `path`, and report its failure on a full disk as ENOSPC.
 
     Raises:
         OSError: The disk is full, for which some libraries have errors of their own.

@@ -36,7 +36,7 @@ _ACTIVE: list["BufferPool"] = []
 
 
 class BufferPool:
-    """Buffers that are reused once no tensor refers to them, so no tensor is ever overwritten."""
+    """A pool of memory blocks for large CPU tensors; a block is reused once no tensor uses it."""
 
     def __init__(self) -> None:
         self._mapped = 0
@@ -51,7 +51,7 @@ class BufferPool:
 
     @contextmanager
     def activate(self) -> Iterator[None]:
-        """Serve `allocate_tensor` while the context lasts."""
+        """Make `allocate_tensor` allocate from this pool inside the context."""
         _ACTIVE.append(self)
         try:
             yield
@@ -64,7 +64,7 @@ class BufferPool:
         return tensor if is_own and tensor.is_contiguous() else self.copy(tensor)
 
     def copy(self, tensor: Tensor) -> Tensor:
-        """Return a contiguous copy of a tensor, on the same device."""
+        """Return a contiguous copy on the same device; a large CPU tensor uses pooled memory."""
         if not tensor.is_cpu or tensor.nbytes < SMALLEST:
             return tensor.clone(memory_format=torch.contiguous_format)
         return self.allocate(tensor.shape, tensor.dtype).copy_(tensor)
@@ -84,17 +84,22 @@ class BufferPool:
         return tensor
 
     def trim_heap(self, trained: int) -> None:
-        """Release free heap memory if the heap has grown; `trained` is the model bytes trained."""
+        """Release free heap memory if the heap has grown.
+
+        `trained` is the size of the models trained since the last call; it paces the measurements.
+        """
         self._trained += trained
         if self._trained < MEASURED_AFTER:
             return
         self._trained = 0
         used = self._process.memory_info().rss - self._mapped
         if self._settling:
-            self._settling, self._limit = self._settling - 1, max(self._limit, used + SLACK)
+            self._settling -= 1
+            self._limit = max(self._limit, used + SLACK)
         elif used > self._limit:
             return_freed()
-            self._settling, self._limit = SETTLING, 0
+            self._settling = SETTLING
+            self._limit = 0
 
     def give_back(self, buffer: mmap.mmap) -> None:
         """Keep an unused buffer for reuse, or release it to the system."""
@@ -128,5 +133,6 @@ def _map_zero_pages(nbytes: int) -> mmap.mmap:
 
 
 def _give_back(pool: "weakref.ref[BufferPool]", buffer: mmap.mmap) -> None:
+    """Return a freed buffer to its pool, unless the pool has been garbage collected."""
     if (alive := pool()) is not None:
         alive.give_back(buffer)

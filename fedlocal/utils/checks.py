@@ -43,8 +43,8 @@ def check_number(
         key: Name of the option.
         value: Its value.
         advice: End of the message about a number outside its range.
-        above: Open lower bound; None for none.
-        least: Lower bound; None for none.
+        above: Exclusive lower bound, if any.
+        least: Inclusive lower bound, if any.
         infinite: Whether a bounded number may be infinite.
 
     >>> check_number("lr", "0.1")
@@ -67,7 +67,7 @@ def check_number(
 
 
 def check_types(**given: tuple[Any, type]) -> None:
-    """Raise ValueError unless each value is None or an instance of its class.
+    """Raise ValueError unless each `name=(value, class)` has None or an instance as its value.
 
     >>> check_types(clock=(1.0, dict))
     Traceback (most recent call last):
@@ -82,7 +82,7 @@ def check_types(**given: tuple[Any, type]) -> None:
 
 
 def _guess_intended_class(given: Any, kind: type) -> type:
-    """Return the class of this kind that was passed uninstantiated, or by its name."""
+    """Return the subclass of `kind` that a user passed uninstantiated or by name; else `kind`."""
     name = getattr(given, "__name__", str(given)).replace("_", "").lower()
     found = [kind]
     for each in found:

@@ -25,7 +25,8 @@ def use_cudnn_mode(deterministic: bool | None) -> Iterator[None]:
     if not isinstance(deterministic, bool):
         raise ValueError(f"deterministic must be true, false or null (None), got {deterministic!r}")
     before = cudnn.deterministic, cudnn.benchmark
-    cudnn.deterministic, cudnn.benchmark = deterministic, not deterministic
+    cudnn.deterministic = deterministic
+    cudnn.benchmark = not deterministic
     try:
         yield
     finally:

@@ -59,7 +59,7 @@ def has_lock_of_other_version(folder: Path) -> bool:
 
 
 def read_lock_version(folder: Path) -> str:
-    """Return the `identify_code` of the process that took the lock; "" if it is unknown."""
+    """Return the fedlocal version and code digest in a folder's lock file; "" if unknown."""
     try:
         owner = (folder / LOCK).read_text(encoding="utf-8", errors="replace")
     except FileNotFoundError:
@@ -93,7 +93,7 @@ def is_in_use(folder: Path) -> bool:
 
 
 def _open_and_lock(path: Path) -> int | None:
-    """Return the open file after locking it; None where the system has no locks."""
+    """Open and exclusively lock a file; return its descriptor, or None if locks are unsupported."""
     while fcntl is not None:
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:

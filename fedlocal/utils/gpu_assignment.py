@@ -12,7 +12,12 @@ ASSIGNED_GPU = "FEDLOCAL_ASSIGNED_GPU"
 
 
 class GpuShare(NamedTuple):
-    """The GPU of a process whose `device` has no index, and its fraction of that GPU's memory."""
+    """A job's share of a GPU, which applies if its `device` has no index.
+
+    Attributes:
+        gpu: Index of the GPU.
+        memory: Fraction of the GPU's memory that the job may use.
+    """
 
     gpu: int
     memory: float
@@ -41,7 +46,7 @@ class GpuPool:
     """
 
     def __init__(self, free: Sequence[float], at_once: int) -> None:
-        """Take the fraction of each GPU's memory that other programs leave free."""
+        """Plan `at_once` concurrent jobs, given the `free` fraction of each GPU's memory."""
         self._free = free if any(free) else [1.0] * len(free)
         gpus = list[int]()
         for _ in range(at_once):
@@ -55,6 +60,7 @@ class GpuPool:
         return left[self._find_least_busy(sorted(left), Counter(one.gpu for one in running))]
 
     def _find_least_busy(self, gpus: Iterable[int], jobs: Counter[int]) -> int:
+        """Return the GPU with the most memory for one more job, given each GPU's job count."""
         return max(gpus, key=lambda gpu: self._free[gpu] / (jobs[gpu] + 1))
 
 

@@ -8,7 +8,7 @@ _SETTING = "glibc.malloc.hugetlb"
 
 
 def build_huge_pages_env() -> dict[str, str]:
-    """Return the environment variable for a new process; the user's own setting is kept."""
+    """Return `GLIBC_TUNABLES` with huge pages on for a new process; a user's setting is kept."""
     given = os.environ.get(_VARIABLE, "")
     return {_VARIABLE: given if _SETTING in given else f"{given}:{_SETTING}=1".lstrip(":")}
 

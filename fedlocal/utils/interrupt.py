@@ -30,7 +30,7 @@ class Interrupted(KeyboardInterrupt):
 
 @contextmanager
 def defer_signals(signals: Sequence[signal.Signals] = SIGNALS) -> Iterator[list[int]]:
-    """Record a signal in the list instead of acting on it; a second one ends the run at once.
+    """Collect signals in the yielded list instead of acting; a second one ends the run at once.
 
     A signal in `ANNOUNCED` is passed on to its previous handler afterwards.
 

@@ -23,9 +23,14 @@ SPECIAL_STEPS = 0xFFFFFFF0
 
 
 class Tasks(NamedTuple):
-    """The tasks of one srun or submitit job, as one of them sees them.
+    """The tasks of one srun or submitit job, and this process's rank among them.
 
-    name: Equal in all tasks, and different for other groups. host: Address of rank 0.
+    Attributes:
+        name: Identifies the group; equal in all of its tasks.
+        rank: Index of this task in the group.
+        size: Number of tasks.
+        local_rank: Index of this task on its machine.
+        host: Address of rank 0.
     """
 
     name: str
@@ -46,7 +51,7 @@ def count_ranks() -> int:
 
 
 def find_tasks() -> Tasks | None:
-    """Return the tasks that this process is one of; None under torchrun or in a batch script."""
+    """Return this process's srun or submitit task group; None under torchrun or a batch script."""
     env = os.environ
     if RANK in env:
         return None

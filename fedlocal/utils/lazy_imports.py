@@ -21,10 +21,7 @@ def lazy(
 
     def load(name: str) -> Any:
         if name not in homes:
-            if (
-                name.islower()
-                and Path(sys.modules[package].__path__[0], name, "__init__.py").is_file()
-            ):
+            if name.islower() and _has_subpackage(package, name):
                 return import_module(f"{package}.{name}")
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         return getattr(import_module(f"{package}.{homes[name]}"), name)
@@ -33,3 +30,7 @@ def lazy(
         return sorted({*vars(sys.modules[package]), *homes})
 
     return load, names
+
+
+def _has_subpackage(package: str, name: str) -> bool:
+    return Path(sys.modules[package].__path__[0], name, "__init__.py").is_file()

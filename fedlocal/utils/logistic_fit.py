@@ -16,7 +16,13 @@ GROWING = 1e-2
 
 
 class Sums(NamedTuple):
-    """Log-likelihood of some examples, its gradient [d], and their information matrix [d, d]."""
+    """The sums over examples that a Newton step of logistic regression needs.
+
+    Attributes:
+        likelihood: The log-likelihood.
+        gradient: Gradient of the log-likelihood, [d].
+        information: The Fisher information matrix, [d, d].
+    """
 
     likelihood: float
     gradient: FloatArray
@@ -24,7 +30,13 @@ class Sums(NamedTuple):
 
 
 class Fit(NamedTuple):
-    """Coefficients [d], their covariance [d, d], and which have no finite estimate, [d]."""
+    """A fitted logistic regression.
+
+    Attributes:
+        coefficients: Maximum-likelihood estimates, [d].
+        covariance: Covariance of the estimates, [d, d].
+        separating: Whether each coefficient has no finite estimate, due to separation, [d].
+    """
 
     coefficients: FloatArray
     covariance: FloatArray

@@ -100,6 +100,7 @@ def free_memory_with_swap() -> int:
 
 
 def _read_ulimit_headroom() -> Iterator[int]:
+    """Yield the bytes left under each finite `ulimit` on address space or data size."""
     try:
         import resource
     except ImportError:  # Windows
@@ -112,6 +113,7 @@ def _read_ulimit_headroom() -> Iterator[int]:
 
 
 def _read_cgroup_headroom() -> Iterator[int]:
+    """Yield the bytes left under each cgroup memory limit; inactive file cache counts as free."""
     if not _OWN_GROUPS.exists():
         return
     for line in _OWN_GROUPS.read_text(encoding="utf-8").splitlines():
@@ -126,14 +128,7 @@ def _read_cgroup_headroom() -> Iterator[int]:
             if group.is_relative_to(top) and (group / limit).exists():
                 most = (group / limit).read_text(encoding="utf-8").strip()
                 if most != "max":
-                    stat = dict(
-                        map(
-                            str.split,
-                            (group / "memory.stat").read_text(encoding="utf-8").splitlines(),
-                        )
-                    )
-                    yield (
-                        int(most)
-                        - int((group / usage).read_text(encoding="utf-8"))
-                        + int(stat.get(cache, 0))
-                    )
+                    stat_text = (group / "memory.stat").read_text(encoding="utf-8")
+                    stat = dict(map(str.split, stat_text.splitlines()))
+                    unused_bytes = int(most) - int((group / usage).read_text(encoding="utf-8"))
+                    yield unused_bytes + int(stat.get(cache, 0))

@@ -22,18 +22,20 @@ def check_model_fits(nbytes: int, copies: int = 1) -> None:
 
 @contextmanager
 def refusing_huge_models() -> Iterator[None]:
-    """Raise MemoryError once the new parameters exceed the available memory.
+    """Raise MemoryError once the parameters created in the context exceed the available memory.
 
     A layer registers a parameter before it writes to it, so the memory is not yet in use.
     """
-    available, total = free_memory_with_swap(), 0
+    available = free_memory_with_swap()
+    total = 0
     alive: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
 
     def count(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
         nonlocal total
         if not parameter.is_cpu or nn.parameter.is_lazy(parameter):
             return
-        alive[id(parameter)], total = parameter, total + parameter.nbytes
+        total += parameter.nbytes
+        alive[id(parameter)] = parameter
         if total > available:
             # Tied and replaced parameters have been counted more than once.
             total = sum(each.nbytes for each in alive.values())

@@ -6,7 +6,7 @@ Hook = TypeVar("Hook")
 
 
 def opted_in(value: object, method: str, hook: type[Hook]) -> type[Hook] | None:
-    """Return the class that defines a method, if it names `hook` among its own bases; else None.
+    """Return the class that defines `method` for `value` if `hook` is its direct base; else None.
 
     A subclass that overrides the method does not inherit the hook, which describes the code that
     the subclass has replaced.

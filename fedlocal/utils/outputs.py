@@ -16,7 +16,7 @@ class LastingFile(io.FileIO):
     """File that ignores write errors and discards the unwritten data."""
 
     def write(self, data: Any) -> int:
-        """See `io.FileIO.write`."""
+        """Write data, and report all bytes as written if that fails."""
         try:
             return super().write(data)
         except OSError:
@@ -27,13 +27,13 @@ class OneLine(logging.Formatter):
     """Formatter that keeps a fedlocal log message on one line, even if it quotes users' text."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        """See `logging.Formatter`."""
+        """Format a record, escaping control characters if it comes from fedlocal."""
         text = super().formatMessage(record)
         return visible(text) if record.name.startswith("fedlocal") else text
 
 
 class Notices:
-    """Messages that a sweep has already logged, in a file that its forked processes share."""
+    """A logging filter that shows each message once per sweep, across its forked processes."""
 
     def __init__(self) -> None:
         self._file: IO[bytes] | None = None
@@ -45,7 +45,7 @@ class Notices:
             yield
 
     def is_new(self, text: str) -> bool:
-        """Return whether a text has not been logged yet; always True outside of `once_each`."""
+        """Record a text, and return whether it is new; always True outside of `once_each`."""
         if self._file is None or self._file.closed:
             return True
         digest = sha256(text.encode(errors="replace")).digest()

@@ -338,6 +338,7 @@ def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
 
 
 def _validate_array(member: Any) -> "NDArray[Any]":
+    """Return a loaded value as an array; raise ValueError if it has rows but no data."""
     import numpy as np
 
     # A member that is no array comes as bytes.

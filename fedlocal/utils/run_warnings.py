@@ -74,6 +74,7 @@ class WarningLog:
         self._similar.clear()
 
     def _add(self, message: str, category: str) -> None:
+        """Store a new message, or an overflow notice past the total or similarity limit."""
         if message in self.messages:
             return
         pattern = _NUMBERS.sub("0", message)
@@ -104,6 +105,7 @@ class _ThreadRouter:
         self._private = set[WarningLog]()
 
     def enter(self, block: _Block, is_private: bool) -> None:
+        """Register a `collect_warnings` context; `is_private` marks differential privacy."""
         with LOG_LOCK:
             if not self._blocks:
                 self._outside.update(set(threading.enumerate()).difference(self._inside))
@@ -114,6 +116,7 @@ class _ThreadRouter:
             self._blocks.append(block)
 
     def leave(self, block: _Block) -> None:
+        """Unregister a `collect_warnings` context, and remember the threads started inside it."""
         with LOG_LOCK:
             self._blocks.remove(block)
             self._inside.update(set(threading.enumerate()).difference(self._outside))
@@ -130,18 +133,21 @@ class _ThreadRouter:
 
 
 def _record_logged(record: logging.LogRecord) -> None:
+    """Add a logging record's message to the current warning log."""
     # The handler that shows a record reports arguments that do not fit its format.
     with suppress(TypeError, ValueError, KeyError):
         record_warning(record.getMessage())
 
 
 class _Collector(logging.Handler):
+    """A logging handler that copies warnings into the current `WarningLog`."""
+
     def emit(self, record: logging.LogRecord) -> None:
         _record_logged(record)
         # Python prints a record by itself only if it finds no handler, and it has found this one.
-        if logging.lastResort is not None and not has_output_handler(
-            logging.getLogger(record.name)
-        ):
+        if logging.lastResort is None:
+            return
+        if not has_output_handler(logging.getLogger(record.name)):
             logging.lastResort.handle(record)
 
 
@@ -149,13 +155,13 @@ class RecordingLogger(logging.LoggerAdapter[logging.Logger]):
     """A logger whose warnings are recorded even if a level or a filter of logging hides them."""
 
     def warning(self, msg: object, *args: object, stacklevel: int = 1, **kwargs: Any) -> None:
-        """See `logging.Logger.warning`."""
+        """Add a warning to the current `WarningLog`, and log it as `logging.Logger` does."""
         _record_logged(logging.LogRecord(self.name, logging.WARNING, "", 0, msg, args, None))
         self.logger.warning(msg, *args, stacklevel=stacklevel + 1, **kwargs)
 
 
 def get_logger(name: str) -> RecordingLogger:
-    """Return the logger of a module."""
+    """Return a module's logger, whose warnings are also recorded for the current run."""
     return RecordingLogger(logging.getLogger(name))
 
 
@@ -167,6 +173,7 @@ _is_suppressed = ContextVar("warnings_suppressed", default=False)
 
 
 def _add_collector() -> None:
+    """Attach the handler that records warnings to the loggers of fedlocal's packages."""
     for package in _PACKAGES:
         logging.getLogger(package).addHandler(_COLLECTOR)
 
@@ -215,6 +222,7 @@ def get_warning_log() -> WarningLog:
 
 
 def _find_log() -> WarningLog | None:
+    """Return the warning log of this context, or else of this thread's run; None without one."""
     with LOG_LOCK:
         return _current.get() or _router.find_log()
 
@@ -272,12 +280,13 @@ def log_once(logger: RecordingLogger, message: str) -> None:
 
 @lru_cache(maxsize=MAX_MESSAGES)
 def _log_new(logger: logging.Logger, message: str) -> None:
+    """Log a warning; `lru_cache` suppresses repeats of the same message."""
     logger.warning("%s", message)
 
 
 @contextmanager
 def suppress_warnings() -> Iterator[None]:
-    """Neither show nor record the Python warnings of a trial."""
+    """Neither show nor record Python warnings inside the context, such as a trial step."""
     token = _is_suppressed.set(True)
     try:
         with warnings.catch_warnings(action="ignore"):

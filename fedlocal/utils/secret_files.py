@@ -25,9 +25,19 @@ SECRET = 0o600
 SUBMITIT = ".submitit"
 # What may hold the seed in the folder of a run or a sweep; the curves show the run's name.
 WITH_SEED = (
-    *(HYDRA_RECORDS, ORIGIN, RECORD, SUMMARY, CURVES, ERROR, WARNINGS),
-    *(CHECKPOINT, TENSORBOARD, "wandb"),
-    *(SWEEP, FAILED, SUBMITIT),
+    HYDRA_RECORDS,
+    ORIGIN,
+    RECORD,
+    SUMMARY,
+    CURVES,
+    ERROR,
+    WARNINGS,
+    CHECKPOINT,
+    TENSORBOARD,
+    "wandb",
+    SWEEP,
+    FAILED,
+    SUBMITIT,
 )
 
 
@@ -38,7 +48,10 @@ def is_private(config: Mapping[Any, Any]) -> bool:
 
 
 def hide_seed(folder: Path, names: Iterable[str] = WITH_SEED) -> None:
-    """Give these files mode 600; a subfolder gets 700, which also hides its later files."""
+    """Make the files that may reveal a private run's seed accessible to their owner only.
+
+    Files get mode 600. Subfolders get 700, which also protects files that are added later.
+    """
     for place in (folder / name for name in names):
         for path in (place, *place.rglob("*")):
             # It may be absent, and file systems without permissions may refuse chmod.
@@ -48,14 +61,14 @@ def hide_seed(folder: Path, names: Iterable[str] = WITH_SEED) -> None:
 
 
 def inherit_mode(*records: Path) -> int | None:
-    """Return `SECRET` if one of these files has that mode; else None, for the usual mode."""
+    """Return mode 600 if any of these files has it; otherwise None, for the default permissions."""
     modes = (S_IMODE(path.stat().st_mode) for path in records if path.exists())
     return SECRET if SECRET in modes else None
 
 
 @contextmanager
 def hide_new_files() -> Iterator[None]:
-    """Create files with mode 600. This affects all threads, so it suits commands alone."""
+    """Give new files mode 600 in the context. All threads are affected, so use it only in a CLI."""
     before = os.umask(0o077)
     try:
         yield

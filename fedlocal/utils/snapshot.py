@@ -21,14 +21,21 @@ _LEVELS = 12
 
 
 class _Record(NamedTuple):
-    """One mutable object: `find` returns the path of a change, or ""; `undo` reverts changes."""
+    """Detects and reverts changes to one mutable object.
+
+    Attributes:
+        find: Returns the attribute path of a change; "" if nothing has changed.
+        undo: Reverts the changes.
+    """
 
     find: Callable[[], str]
     undo: Callable[[], object]
 
 
 class Snapshot:
-    """The attributes of an object, with the containers, arrays and generators that they hold.
+    """A record of an object's mutable state, to detect and undo later changes.
+
+    It covers the attributes, and the containers, arrays and random generators that they hold.
 
     Cached properties are no part of it, nor are globals and the variables of closures.
 
@@ -65,12 +72,13 @@ class Snapshot:
         return next(filter(None, (record.find() for record in self._records)), "")
 
     def restore(self) -> None:
-        """Undo the changes."""
+        """Undo the changes made to the object since the snapshot."""
         for record in self._records:
             if record.find():
                 record.undo()
 
     def _add(self, value: Any, path: str, levels: int) -> None:
+        """Track a mutable value at an attribute `path`, and its contents up to `levels` deep."""
         if isinstance(value, _PLAIN) or id(value) in self._seen or levels == 0:
             return
         self._seen.add(id(value))
@@ -85,6 +93,7 @@ class Snapshot:
             self._add_attributes(value, path, levels - 1)
 
     def _add_attributes(self, owner: Any, path: str, levels: int) -> None:
+        """Track the attributes of an object or class, and their values up to `levels` deep."""
         before = _read_attributes(owner)
 
         def find() -> str:
@@ -97,7 +106,10 @@ class Snapshot:
 
 
 def _record_contents(value: Any, path: str, largest: int) -> _Record | None:
-    """Return the record of a container, an array or a generator; None for other values."""
+    """Return a change tracker for a container, array or generator; None for other values.
+
+    A value with more than `largest` elements is only sampled, and cannot be restored.
+    """
 
     def record(read: Callable[[], Any], write: Callable[[Any], object], same: Any) -> _Record:
         before = read()
@@ -130,7 +142,7 @@ def _record_contents(value: Any, path: str, largest: int) -> _Record | None:
 
 
 def _record_array(array: Any, path: str, largest: int) -> _Record:
-    """Return the record of a tensor or a NumPy array; of a large one it holds a sample."""
+    """Return a change tracker for a tensor or array; above `largest` elements it keeps a sample."""
     is_tensor = isinstance(array, Tensor)
     if is_tensor and (array.layout != torch.strided or array.is_meta or array.is_nested):
         return _Record(lambda: "", lambda: None)
@@ -155,6 +167,7 @@ def _record_array(array: Any, path: str, largest: int) -> _Record:
 
 
 def _has_same_values(a: Any, b: Any) -> bool:
+    """Return whether two tensors or arrays are identical in shape, dtype and values, even NaN."""
     if (a.shape, a.dtype) != (b.shape, b.dtype):
         return False
     if not isinstance(a, Tensor):
@@ -164,6 +177,7 @@ def _has_same_values(a: Any, b: Any) -> bool:
 
 
 def _refill(container: Any, fill: Callable[[Any], object], items: Any) -> None:
+    """Clear a container in place, and add `items` with its method `fill`."""
     container.clear()
     fill(items)
 
@@ -189,7 +203,10 @@ def _list_differences(before: Mapping[Any, Any], now: Mapping[Any, Any]) -> list
 
 @cache
 def _has_own_attributes(kind: type) -> bool:
-    """Return False for loggers, files, functions and other objects of the standard library."""
+    """Return whether to track the attributes of a type's instances.
+
+    Loggers, files, functions and other objects of the standard library are not tracked.
+    """
     is_standard = kind.__module__.partition(".")[0] in sys.stdlib_module_names
     return kind is SimpleNamespace or not (is_standard or issubclass(kind, type))
 
@@ -206,6 +223,7 @@ def _read_attributes(owner: Any) -> dict[str, Any]:
 
 
 def _write_attributes(owner: Any, values: dict[str, Any]) -> None:
+    """Set an object's attributes to `values`, and delete attributes that are not among them."""
     # The methods of the base type also change frozen dataclasses.
     base: Any = type if isinstance(owner, type) else object
     for name in _list_differences(values, _read_attributes(owner)):
@@ -217,7 +235,7 @@ def _write_attributes(owner: Any, values: dict[str, Any]) -> None:
 
 @cache
 def _classify_members(kind: type) -> tuple[list[str], set[str]]:
-    """Return the names of a class's `__slots__`, and those of attributes that are no state."""
+    """Return a class's `__slots__` names, and the names to ignore, such as cached properties."""
     members = [item for base in kind.__mro__ for item in vars(base).items()]
     slots = [n for n, v in members if isinstance(v, MemberDescriptorType) and n[:2] != "__"]
     ignored = {name for name, value in members if isinstance(value, cached_property)}

@@ -1,4 +1,4 @@
-"""Identify the code of fedlocal itself, which many commits of one version do not share."""
+"""Identify fedlocal's exact source code, since many commits share one version number."""
 
 import hashlib
 import os
@@ -57,10 +57,10 @@ def list_edited_files() -> set[str]:
 
     The set is empty if fedlocal does not run from a clone, or if git cannot be run.
     """
+    if not is_fedlocal_project(HOME):
+        return set()
     options = "--porcelain", "-z", "--no-renames", "--untracked-files=all"
-    status = (
-        run_git(HOME, "status", *options, "--", *OWN_PACKAGES) if is_fedlocal_project(HOME) else ""
-    )
+    status = run_git(HOME, "status", *options, "--", *OWN_PACKAGES)
     # An entry is two letters, a space and a path.
     return {entry[3:] for entry in status.split("\0") if entry.endswith(".py")}
 

@@ -25,6 +25,8 @@ T = TypeVar("T")
 
 
 class _AliasedFunction(Protocol[P, R]):
+    """The type of a function that also accepts `optimizer=` for its British keyword."""
+
     @overload
     def __call__(self, *args: Any, optimizer: str, **named: Any) -> R: ...
     @overload
@@ -48,7 +50,7 @@ def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
 
 
 def accept_field_aliases(kind: type[T]) -> type[T]:
-    """Apply `accept_aliases` to the constructor of a dataclass."""
+    """Let a dataclass's constructor also take British field names in the American spelling."""
     kind.__init__ = accept_aliases(kind.__init__)  # pyright: ignore[reportAttributeAccessIssue]
     ACCEPTED[kind] = ACCEPTED[kind.__init__]
     return kind
@@ -60,10 +62,10 @@ def describe_clash(first: str, second: str) -> str:
 
 
 def respell(text: str) -> str:
-    """Replace every alias in a text by its stored word."""
+    """Replace American aliases in a text by the British spellings under which they are stored."""
     return ALIAS.sub(lambda found: STORED[found[0]], text)
 
 
 def match_spelling(name: str, known: Collection[str]) -> str:
-    """Return the stored spelling of a name if only that is known, and otherwise the name."""
+    """Return a name's British spelling if only that is in `known`; otherwise the name itself."""
     return respell(name) if name not in known and respell(name) in known else name

@@ -23,7 +23,7 @@ def stable_repr(self: Any) -> str:
 
 
 def stored_as(name: str) -> Callable[[type[Value]], type[Value]]:
-    """Return a decorator that keeps the name of a renamed dataclass in its repr."""
+    """Return a decorator that makes a renamed dataclass show its legacy `name` in its repr."""
 
     def decorate(kind: type[Value]) -> type[Value]:
         _STORED_NAMES[kind] = name

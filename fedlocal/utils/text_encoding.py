@@ -9,7 +9,12 @@ _MARKS = {"\ufeff".encode(name): name for name in ("utf-8", "utf-32-le", "utf-16
 
 
 class Encoding(NamedTuple):
-    """The length of a file's byte order mark, and the codec of the bytes after it."""
+    """The detected encoding of a text file.
+
+    Attributes:
+        mark: Length of the byte order mark, in bytes.
+        name: Codec of the bytes after the mark.
+    """
 
     mark: int
     name: str

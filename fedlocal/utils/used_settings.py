@@ -1,14 +1,14 @@
-"""The settings that a run actually used, since some methods override the given values."""
+"""The settings that a run actually used, since some strategies override the given values."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-# Methods whose learning rate is not the top-level one. Runs of 0.3 and before do not store `used`.
+# Strategies whose learning rate is not the top-level one. Runs up to 0.3 do not store `used`.
 OWN_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 
 def read_used_settings(about: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values that a run used instead of settings that it ignored; None for no value.
+    """Return the effective value of each setting that a run overrode; None if it used no value.
 
     Args:
         about: Metadata from the run's folder: the summary, or the origin.

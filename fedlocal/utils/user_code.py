@@ -20,7 +20,7 @@ _method_packages = set[str]()
 
 
 def register_method_package(module: str) -> None:
-    """Count the package of a module that defines a method as the user's."""
+    """Treat the package of a module that defines a `fedlocal.Method` as user code."""
     _method_packages.add(get_package(module))
 
 
@@ -43,7 +43,10 @@ def is_user_file(file: str | Path, packages: Collection[str] | None = None) -> b
 
 
 def is_user_module(name: str, packages: Collection[str] | None = None) -> bool:
-    """Return `is_user_file` of a loaded module; scripts and notebooks are always the user's."""
+    """Return whether a loaded module is user code, as scripts and notebooks always are.
+
+    `packages` are installed packages that count as user code; see `is_user_file`.
+    """
     if name in SCRIPT_NAMES:
         return True
     if is_core_library(name):

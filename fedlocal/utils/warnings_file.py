@@ -55,7 +55,7 @@ def write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) 
 
 
 def _omit_folder(message: str, folder: Path) -> str:
-    """Replace the folder at a message's beginning, so that the jobs of a sweep share the text."""
+    """Replace a message's leading run folder by "the run", so that sweep jobs share the text."""
     absolute = str(folder.absolute())
     for name in (absolute, absolute.removeprefix(os.getcwd() + os.sep)):
         if message.startswith((f"{name} ", f"{name}:")):

@@ -32,7 +32,7 @@ class PreparedClients(list[Any]):
     """The examples of each client, with the statistics that their preprocessing used.
 
     Attributes:
-        learnt: See `Dataset.learnt`.
+        learnt: Exact statistics of the examples that preprocessing used; see `Dataset.learnt`.
         ties: Groups and times of the examples of all clients, client by client; or None.
     """
 
@@ -172,8 +172,8 @@ class Clients:
         self, client: int, steps: int, batch_size: BatchSize, seed: int, round_index: int
     ) -> IntArray:
         """Return the pool indices of the mini-batches of one client's round, [steps, b]."""
-        members = np.array([client]), np.array([steps])
-        return self.cohort_batches(*members, batch_size, seed, round_index)[0]
+        members = np.array([client])
+        return self.cohort_batches(members, np.array([steps]), batch_size, seed, round_index)[0]
 
     def cohort_batches(
         self,
@@ -183,7 +183,11 @@ class Clients:
         seed: int,
         round_index: int,
     ) -> list[IntArray]:
-        """Return the `batches` of each client in `members`, for its number of `steps`, [S]."""
+        """Draw a round's mini-batches for each client in `members` [S], with its `steps` [S].
+
+        Returns:
+            For each member, indices into the pool of examples, [steps, b].
+        """
         return [
             draw_batches(self.chunks[client], count, get_client_size(batch_size, client), rng)
             for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
@@ -198,7 +202,10 @@ class Clients:
         round_index: int,
         least: int = 1,
     ) -> list[IntArray]:
-        """Return two disjoint mini-batches for each step; see `draw_pairs`."""
+        """Draw two disjoint mini-batches per step for each client in `members`, [steps, 2 b].
+
+        `least` is the minimum size of a disjoint batch; see `draw_pairs`.
+        """
         return [
             draw_pairs(self.chunks[client], count, get_client_size(batch_size, client), rng, least)
             for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
@@ -212,7 +219,12 @@ class Clients:
         seed: int,
         round_index: int,
     ) -> list[tuple[IntArray, IntArray]]:
-        """Return mini-batches drawn by Poisson sampling; see `draw_poisson`."""
+        """Draw a round's mini-batches by Poisson sampling, as DP-SGD requires.
+
+        Returns:
+            For each client in `members`, padded example indices [steps, b], and the actual and
+            expected batch size of each step [steps, 2]; see `draw_poisson`.
+        """
         return [
             draw_poisson(self.examples(client), count, get_client_size(batch_size, client), rng)
             for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
@@ -239,7 +251,7 @@ def are_all_remote(local_clients: Sequence[int] | None) -> bool:
 
 
 def held_mask(clients: Clients) -> NDArray[np.bool_]:
-    """Return whether any client holds each example of the pool, [n]."""
+    """Return a mask [n] of the pool's examples that are assigned to at least one client."""
     # Marking is faster than sorting, and several clients may hold the same examples.
     marked = np.zeros(len(clients.x), dtype=bool)
     for part in iterate_indices(clients.chunks):

@@ -39,7 +39,7 @@ def check_batch_size(given: Any) -> None:
 
 
 def assign_sizes(given: Any, count: int) -> BatchSize:
-    """Return the batch size of a run with `count` clients; a short list repeats, as in `Clock`.
+    """Resolve `batch_size` for `count` clients; a short list repeats cyclically, as in `Clock`.
 
     >>> assign_sizes([8, 32], 3), assign_sizes([8, 8], 3)
     ((8, 32, 8), 8)

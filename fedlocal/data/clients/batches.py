@@ -64,7 +64,11 @@ def draw_pairs(
 
 
 def plan_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
-    """Return each pool with the number of examples that it gives to either batch of a step."""
+    """Plan two disjoint mini-batches per step for one client.
+
+    Returns:
+        For each pool of examples, its indices and the number that it contributes to each batch.
+    """
     if batch_size is None or 2 * batch_size > len(chunks[0]):
         every = np.concatenate(chunks)
         return [(every, len(every) // 2)]
@@ -73,7 +77,10 @@ def plan_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, i
 
 
 def interleave_pairs(columns: list[IntArray]) -> IntArray:
-    """Join the draws of the pools, [steps, 2 quota] each, into the rows of `draw_pairs`."""
+    """Concatenate each pool's draws [steps, 2 quota] into batch pairs [steps, 2 b].
+
+    In each row, the first batch has the even positions and the second batch the odd positions.
+    """
     steps = len(columns[0])
     both = np.concatenate([column.reshape(steps, 2, -1) for column in columns], axis=2)
     return both.swapaxes(1, 2).reshape(steps, -1)
@@ -96,6 +103,7 @@ def merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntAr
 
 
 def _draw_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
+    """Draw batches [steps, quota] of indices in 0..size-1; full batches are not shuffled."""
     if quota == size:
         return np.broadcast_to(np.arange(size), (steps, size))
     return _draw_shuffled_batches(rng, size, quota, steps)

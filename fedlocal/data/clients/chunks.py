@@ -13,7 +13,13 @@ Chunks = Sequence[IntArray]
 
 
 def check_chunks(clients: Sequence[Chunks], num_counts: int, pool_size: int) -> None:
-    """Raise ValueError unless each client has a count, an example, and valid indices."""
+    """Raise ValueError unless each client has a weight, an example, and in-range indices.
+
+    Args:
+        clients: Each client's arrays of indices into the pool of examples.
+        num_counts: Length of `Clients.counts`, the clients' weights.
+        pool_size: Number of examples in the pool.
+    """
     if len(clients) == 0 or num_counts != len(clients):
         raise ValueError(
             f"there are {num_counts} counts for {len(clients)} clients; one for each"

@@ -19,10 +19,11 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, eq=False)
 class LoaderClients(Clients):
-    """Clients of which some have a loader, whose batch size replaces that of the run.
+    """`Clients` that follow their `DataLoader`s' batch sizes and samplers, where they have one.
 
     Attributes:
-        options: The options of each client, or None. Their weights follow `Clients.examples`.
+        options: Each client's loader options; None for a client without a loader. Sampling weights
+            are in the order of `Clients.examples`.
     """
 
     options: tuple[LoaderOptions | None, ...] = ()
@@ -81,7 +82,7 @@ class LoaderClients(Clients):
         return get_client_size(batch_size, client)
 
     def count_draws(self, client: int) -> int:
-        """Return the number of examples that an epoch draws."""
+        """Return the number of examples that a client samples in one epoch."""
         options = self.options[client]
         size = int(self.sizes[client])
         if options is None:
@@ -138,6 +139,7 @@ def draw_client_batches(
 
 
 def _select_options(clients: Clients, client: int) -> LoaderOptions | None:
+    """Return a client's loader options, with sampler weights for its examples only; or None."""
     inputs = cast(StreamedInputs, clients.x)
     examples = inputs.stream.examples
     rows = inputs.rows[clients.examples(client)]

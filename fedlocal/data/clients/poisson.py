@@ -45,5 +45,6 @@ def _pad_batches(step: IntArray, joined: IntArray, sizes: IntArray, width: int) 
     others = np.argsort(joins, axis=1, kind="stable")
     order = np.empty_like(others)
     is_real = np.arange(width) < sizes[:, None]
-    order[is_real], order[~is_real] = joined, others[~is_real[:, ::-1]]
+    order[is_real] = joined
+    order[~is_real] = others[~is_real[:, ::-1]]
     return order

@@ -39,7 +39,9 @@ def check_batch_order(given: Any) -> None:
 
 @dataclass(eq=False)
 class _Pool:
-    """Examples that fill some columns of a client's batches.
+    """A subset of a client's examples that contributes a fixed number to each mini-batch.
+
+    Draws are generated in blocks of consecutive steps, and the last block is cached.
 
     Attributes:
         rows: Indices of the examples.
@@ -55,7 +57,10 @@ class _Pool:
     def draw(
         self, position: int, steps: int, create_rng: Callable[[int], np.random.Generator]
     ) -> IntArray:
-        """Return the examples of consecutive steps; `create_rng` takes the number of a block."""
+        """Return example indices [steps, columns], starting at the step `position`.
+
+        `create_rng` returns the random generator for a block's index.
+        """
         parts = list[IntArray]()
         number, offset = divmod(position, self.block_steps)
         while steps > 0 or not parts:
@@ -75,9 +80,10 @@ class BatchSequences:
     Attributes:
         clients: Assignment of the examples to clients.
         batch_size: The run's batch size.
-        order: "epoch" or "replacement".
+        order: "epoch" for shuffled epochs, or "replacement" for sampling with replacement.
         seed: The run's seed.
-        smallest_half: The `least` of `draw_pairs` if a step has two batches; otherwise 0.
+        smallest_half: Minimum size of each batch if a step has two disjoint batches (see
+            `draw_pairs`); 0 if a step has one batch.
     """
 
     clients: Clients
@@ -88,7 +94,7 @@ class BatchSequences:
     _pools: dict[int, list[_Pool]] = field(default_factory=dict, init=False, repr=False)
 
     def draw(self, client: int, position: int, steps: int) -> IntArray:
-        """Return the indices of a client's batches from a position on, [steps, b]."""
+        """Return example indices [steps, b] for a client that has taken `position` batches."""
         pools = self._find_pools(client)
         if not pools:
             rows = np.repeat(self.clients.examples(client), 2 if self.smallest_half else 1)
@@ -105,6 +111,7 @@ class BatchSequences:
         return generator(self.seed, Purpose.BATCH_SEQUENCE, client, block, pool * _POOL_STRIDE)
 
     def _find_pools(self, client: int) -> list[_Pool]:
+        """Return a client's sampling pools, from the cache if possible."""
         pools = self._pools.get(client)
         if pools is None:
             pools = self._create_pools(client)
@@ -113,7 +120,7 @@ class BatchSequences:
         return pools
 
     def _create_pools(self, client: int) -> list[_Pool]:
-        """Return the pools of a client; none if each of its batches has all of its examples."""
+        """Create the pools from which a client samples its batches; [] if it uses full batches."""
         clients = self.clients
         chunks = clients.chunks[client]
         size = get_client_size(self.batch_size, client)
@@ -133,28 +140,35 @@ class BatchSequences:
 
 
 def _create_shuffled_pool(rows: IntArray, width: int) -> _Pool:
+    """Create a pool that samples `width` of the `rows` per step, reshuffling every epoch."""
     passes = ceil(_BLOCK / len(rows))
     steps = passes * (len(rows) // width)
     return _Pool(rows, steps, partial(_draw_passes, len(rows), passes, width))
 
 
 def _draw_passes(size: int, passes: int, width: int, rng: np.random.Generator) -> IntArray:
-    """Cut permutations into whole batches. The smallest dtype keeps the cache small."""
+    """Cut `passes` permutations of 0..size-1 into batches of `width`, dropping incomplete ones.
+
+    The result has the smallest possible dtype, to keep the cache small.
+    """
     orders = np.tile(np.arange(size, dtype=np.min_scalar_type(size)), (passes, 1))
     rng.permuted(orders, axis=1, out=orders)
     return orders[:, : size - size % width].reshape(-1, width)
 
 
 def _create_independent_pool(rows: IntArray, width: int) -> _Pool:
+    """Create a pool that samples `width` of the `rows` per step, with replacement."""
     steps = ceil(_BLOCK / width)
     return _Pool(rows, steps, partial(_draw_independently, len(rows), steps, width))
 
 
 def _draw_independently(size: int, steps: int, width: int, rng: np.random.Generator) -> IntArray:
+    """Draw uniform indices in 0..size-1 with replacement, [steps, width]."""
     return rng.integers(size, size=(steps, width)).astype(np.min_scalar_type(size))
 
 
 def _create_weighted_pool(rows: IntArray, epoch: Epoch) -> _Pool:
+    """Create a pool that samples the `rows` like the client's `WeightedRandomSampler`."""
     assert epoch.options is not None
     steps = epoch.length // epoch.batch_size
     if epoch.options.replacement:
@@ -165,4 +179,5 @@ def _create_weighted_pool(rows: IntArray, epoch: Epoch) -> _Pool:
 
 
 def _draw_weighted(block: Epoch, rng: np.random.Generator) -> IntArray:
+    """Draw one block of mini-batches by the sampler's weights, as indices [steps, b]."""
     return block.draw_order(rng).reshape(-1, block.batch_size)

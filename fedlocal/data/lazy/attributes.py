@@ -17,19 +17,19 @@ log = get_logger(__name__)
 
 
 def walk_sets(sets: Iterable[Any]) -> Iterator[Any]:
-    """Yield these sets, and all sets behind their loaders, subsets and concatenations."""
+    """Yield each dataset and, recursively, the contents of loaders, subsets and concatenations."""
     for given in sets:
         yield given
         yield from walk_sets(_list_parts(given))
 
 
 def has_attribute(sets: Iterable[Any], key: str) -> bool:
-    """Return whether any of these sets, or a set behind them, has the attribute."""
+    """Return whether any dataset, or a dataset that it wraps, has the attribute `key`."""
     return any(_get_attribute(one, key) is not None for one in walk_sets(sets))
 
 
 def read_attribute(named: Mapping[str, Any], x: Tensor, key: str) -> NDArray[Any]:
-    """Return the attribute's value for each opened example, as integers or strings, [n].
+    """Read a per-example attribute of datasets, such as `client_ids`, as integers or strings [n].
 
     Args:
         named: The user's sets, by their names in messages.
@@ -69,6 +69,7 @@ class _Reader:
         return self._known[id(given)]
 
     def _collect(self, given: Any, name: str) -> NDArray[np.object_]:
+        """Read the attribute from a dataset, or else assemble it from the datasets it wraps."""
         if (listed := _get_attribute(given, self._key)) is not None:
             if getattr_static(given, self._key, None) is None:
                 log_once(
@@ -89,12 +90,14 @@ class _Reader:
 
 
 def _list_parts(given: Any) -> Sequence[Any]:
+    """Return the datasets directly inside a `Subset`, `DataLoader` or `ConcatDataset`."""
     if isinstance(given, Subset | DataLoader):
         return [given.dataset]
     return given.datasets if isinstance(given, ConcatDataset) else ()
 
 
 def _get_attribute(given: Any, key: str) -> Any:
+    """Return a dataset's attribute; None if it is missing, or only forwarded by a torch wrapper."""
     # A wrapper's `__getattr__` would give the values of the wrapped set, in that set's order.
     if _list_parts(given) and getattr_static(given, key, None) is None:
         return None
@@ -104,6 +107,7 @@ def _get_attribute(given: Any, key: str) -> Any:
 
 
 def _list_values(listed: Any, where: str) -> NDArray[np.object_]:
+    """Convert a list, array or tensor to an array of Python objects; `where` names it in errors."""
     values = _convert_array(listed)
     if isinstance(values, str | bytes | Mapping | Set | Iterator) or not np.iterable(values):
         raise ValueError(
@@ -114,10 +118,12 @@ def _list_values(listed: Any, where: str) -> NDArray[np.object_]:
 
 
 def _convert_array(value: Any) -> Any:
+    """Convert an array or a tensor to a Python list or scalar; return other values unchanged."""
     return value.tolist() if hasattr(value, "tolist") else value
 
 
 def _convert_values(values: NDArray[np.object_], where: str) -> NDArray[Any]:
+    """Convert objects to int64 or strings; raise ValueError for mixed, empty or other values."""
     are_texts = isinstance(values[0], str)
     for row, value in enumerate(values):
         is_whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())

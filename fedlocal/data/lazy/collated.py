@@ -40,15 +40,18 @@ LAST_READ = ContextVar("last_read", default="an unknown example")
 
 
 class CollatedStream(Stream):
-    """A stream of batches of any structure. Without labels, `targets` holds zeros.
+    """Batches of any structure, read on demand and left as their `collate_fn` returns them.
+
+    If the examples have no labels, `targets` holds zeros.
 
     Attributes:
         input_shape: The shape of an example in the first entry of a batch; () if it has none.
         is_repeatable: Whether two reads of the hashed batches were equal.
-        is_random: Whether they differed under other seeds.
-        is_accumulating: Whether they then differed under their first seeds too.
-        refusal: Why examples that look like pairs (x, y) cannot be stacked, or None. It explains a
-            failure of the model better than that failure does.
+        is_random: Whether those batches changed when read with other seeds.
+        is_accumulating: Whether the change persisted under the original seeds, as it does when a
+            transform modifies stored values in place.
+        refusal: Why examples that look like pairs (x, y) cannot be stacked, or None. If the model
+            fails on a batch, this error explains the cause better than the model's error.
     """
 
     refusal: ValueError | None = None
@@ -56,13 +59,14 @@ class CollatedStream(Stream):
     def __init__(
         self, prefetcher: Prefetcher, sample: Sequence[Example], is_single: bool, has_forward: bool
     ) -> None:
-        """Open sets, and read the labels of all examples unless the sets list them.
+        """Probe the datasets, and read all examples for their labels unless these are listed.
 
         Args:
             prefetcher: Reads the sets.
-            sample: The examples of `select_sample`.
+            sample: Metadata of the examples that `select_sample` chooses.
             is_single: Whether the run has batches of one example, whose shapes may differ.
-            has_forward: Whether the last entry of an example need not be its target.
+            has_forward: Whether a user's `forward` function reads the batches, so the last entry
+                of an example need not be its target.
 
         Raises:
             ValueError: Some examples cannot be joined into a batch.
@@ -75,9 +79,8 @@ class CollatedStream(Stream):
         requests = [*map(self._request_pair, select_sample(count, _HASHED).tolist())]
         digests = []
         shapes = set[tuple[int, ...]]()
-        for batch in prefetcher.iterate(
-            requests * 2 + [Request(rows, rows) for rows, _ in requests]
-        ):
+        reseeded_requests = [Request(rows, seeds=rows) for rows, _ in requests]
+        for batch in prefetcher.iterate(requests * 2 + reseeded_requests):
             first = batch[0] if isinstance(batch, tuple | list) and batch else batch
             shapes.add(tuple(first.shape[1:]) if isinstance(first, Tensor) else ())
             digests.append(digest_values(batch))
@@ -112,12 +115,18 @@ class CollatedStream(Stream):
         return Request(min(row, end - size) + np.arange(size))
 
     def _has_single_batches(self, owner: int) -> bool:
+        """Return whether the dataset at this index is read in batches of one example."""
         options = self.examples.sets[owner].options
         return options.batch_size == 1 if options else self._is_single
 
     def _find_labels(
         self, sample: Sequence[Example], count: int, has_forward: bool
     ) -> Tensor | None:
+        """Return the scalar label of each example, [count]; None if there are no such labels.
+
+        The labels that the datasets list are preferred. All examples are read if the `sample` has
+        labels, and the list is missing or, without `has_forward`, contradicts the sample.
+        """
         listed = join_labels([one.items for one in self.examples.sets], {})
         found = stack_labels([one.label for one in sample])
         if found is None or (has_forward and listed is not None):
@@ -136,7 +145,10 @@ class CollatedStream(Stream):
     def _check_shapes(
         self, rows: IntArray, examples: Sequence[Example], firsts: dict[int, Example]
     ) -> None:
-        """Refuse an example that the default collation cannot join with the first of its set."""
+        """Raise ValueError if default collation cannot stack an example with its dataset's first.
+
+        `firsts` maps each dataset's index to the first example seen, and is updated in place.
+        """
         for owner, one in zip(self.examples.find_sets(rows).tolist(), examples, strict=True):
             first = firsts.setdefault(owner, one)
             is_stacked = self.examples.sets[owner].collate is default_collate
@@ -148,8 +160,12 @@ class CollatedStream(Stream):
                 )
 
     def _check(self, request: Request, batch: Any) -> Any:
-        """Return a batch; warn of the first evaluated one with NaN, which a model may handle."""
-        LAST_READ.set(name := self.examples.name_item(request.rows[0]))
+        """Return a batch, after naming it in `LAST_READ`.
+
+        The first evaluation batch with NaN only causes a warning, since a model may handle NaN.
+        """
+        name = self.examples.name_item(request.rows[0])
+        LAST_READ.set(name)
         values = () if self._has_warned or request.seeds is not None else iterate_values(batch)
         dense = (one for one in values if isinstance(one, Tensor) and one.layout == torch.strided)
         if any(one.is_floating_point() and one.isnan().any() for one in dense):
@@ -159,7 +175,9 @@ class CollatedStream(Stream):
 
 
 class CollatedInputs(StreamedInputs):
-    """Some examples of a `CollatedStream`, [n]. Batches get this tensor's device and dtype.
+    """A placeholder tensor [n] for examples of a `CollatedStream`, which `collate` reads.
+
+    Batches get this tensor's device and dtype.
 
     An index selects examples without reading them, and no operation reads values.
 
@@ -172,7 +190,7 @@ class CollatedInputs(StreamedInputs):
 
     @staticmethod
     def of(stream: CollatedStream) -> "CollatedInputs":  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Return all examples, on the CPU."""
+        """Return a CPU placeholder for all examples of a stream, without reading them."""
         return CollatedInputs.create(stream, np.arange(len(stream.targets)), torch.empty(0))
 
     def collate(self) -> Any:
@@ -195,6 +213,7 @@ class CollatedInputs(StreamedInputs):
         return batch
 
     def read(self, rows: Any = slice(None), device: torch.device | None = None) -> Tensor:
+        """Raise HookError, since collated examples cannot be read as one tensor."""
         raise HookError(
             f"a component of the run reads the inputs as one tensor, but {self.stream.name} has no"
             " plain pairs (x, y)"

@@ -45,7 +45,7 @@ def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> Stre
 
 
 class _StreamWithNan(ExampleStream):
-    """Warns of the first input that is NaN or inf, which a model may handle."""
+    """A stream that warns once about NaN or inf inputs, since a model may handle them."""
 
     _has_warned = False
 
@@ -60,7 +60,14 @@ class _StreamWithNan(ExampleStream):
 
 
 class _Item(NamedTuple):
-    """An item of a user's set, with its origin and its name in messages."""
+    """An item of a user's dataset, with its origin for error messages.
+
+    Attributes:
+        value: The item as the dataset returned it.
+        owner: Name of the dataset.
+        row: Index of the item in the dataset.
+        name: Name of the item in messages.
+    """
 
     value: Any
     owner: str
@@ -83,7 +90,7 @@ class _PairSet(LazySet):
 def _collate(items: Sequence[_Item], allows_nan: bool) -> Pairs:
     """Validate items like in-memory examples and stack them; name the first invalid item."""
     try:
-        examples = [read_example(*item[:3]) for item in items]
+        examples = [read_example(item.value, item.owner, item.row) for item in items]
         if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
             with suppress(ValueError):
                 # In a worker, this stacks directly into shared memory.
@@ -98,6 +105,7 @@ def _collate(items: Sequence[_Item], allows_nan: bool) -> Pairs:
 
 
 def _convert(x: Tensor, y: Tensor, name: str, allows_nan: bool) -> Pairs:
+    """Validate a batch's inputs and targets, and convert them to plain CPU tensors."""
     # A subclass, such as MONAI's, may lack operations of a tensor.
     x = x.as_subclass(Tensor)
     y = y.as_subclass(Tensor)

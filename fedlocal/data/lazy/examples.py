@@ -25,9 +25,12 @@ _COLLATING = "while collating"
 
 
 class Request(NamedTuple):
-    """The examples of a batch [b], and the seeds of their random transforms [b].
+    """A request to read one batch.
 
-    Without seeds, each example gets its fixed transforms, which are the same in every run.
+    Attributes:
+        rows: Indices of the examples, [b].
+        seeds: Seed of each example's random transforms, [b]. None selects the *fixed transforms*,
+            whose seeds are the same in every run.
     """
 
     rows: IntArray
@@ -43,7 +46,10 @@ class Request(NamedTuple):
 def draw_transform_seeds(
     seed: int, client: int, round_index: int, batches: IntArray, skip: int = 0
 ) -> IntArray:
-    """Return a seed for each position in the batches [steps, b] of a client's round."""
+    """Draw a data augmentation seed for each example in a client's `batches`, [steps, b].
+
+    `skip` advances the generator by that many blocks of random numbers.
+    """
     rng = generator(seed, Purpose.TRANSFORMS, client, round_index, skip)
     return _as_seeds(rng.bit_generator.random_raw(batches.shape))
 
@@ -110,6 +116,7 @@ class LazySet:
         return OwnGenerators([one for one in found if one not in self.generators.generators])
 
     def _collate(self, items: list[Any], first: int) -> Any:
+        """Collate examples into a batch; errors name the example at the index `first`."""
         try:
             return self.collate(items)
         except FileRefused:
@@ -127,18 +134,18 @@ class LazySet:
 
 @dataclass(frozen=True, eq=False)
 class LazyExamples:
-    """Several sets, whose examples are numbered consecutively."""
+    """A concatenation of lazily read datasets, whose examples are indexed consecutively."""
 
     sets: Sequence[LazySet]
 
     @property
     def name(self) -> str:
-        """The name of all sets in messages."""
+        """The name in messages, such as "client 0 to client 7"."""
         return " to ".join(dict.fromkeys([self.sets[0].name, self.sets[-1].name]))
 
     @cached_property
     def starts(self) -> IntArray:
-        """The number of each set's first example, followed by the total, [sets + 1]."""
+        """The index of each dataset's first example, followed by the total, [datasets + 1]."""
         return np.cumsum([0, *(len(one.items) for one in self.sets)])
 
     @cached_property
@@ -147,7 +154,7 @@ class LazyExamples:
         return [one.options.loader for one in self.sets if one.options]
 
     def find_sets(self, rows: IntArray) -> IntArray:
-        """Return the index of each example's set."""
+        """Return the index of the dataset that contains each of these examples."""
         return np.searchsorted(self.starts, rows, side="right") - 1
 
     def name_item(self, row: int) -> str:
@@ -157,7 +164,10 @@ class LazyExamples:
 
     @contextmanager
     def locate(self, request: Request) -> Iterator[list[tuple[LazySet, int, int]]]:
-        """Yield the set, the row and the seed of each example; then restore all generators."""
+        """Provide (dataset, index in the dataset, transform seed) for each requested example.
+
+        The global and the datasets' random generators are restored when the context exits.
+        """
         rows, seeds = request
         if seeds is None:
             seeds = _as_seeds(derive_client_keys(0, Purpose.EVALUATION, rows, 0))
@@ -169,7 +179,7 @@ class LazyExamples:
             yield [*zip(sets, (rows - self.starts[owners]).tolist(), seeds.tolist(), strict=True)]
 
     def digest_listings(self) -> bytes:
-        """Return a digest of the files that the sets list, and of their loaders' options."""
+        """Hash the names and sizes of the datasets' files, and the options of their loaders."""
         listing = (one.items for one in self.sets if find_file(one.items, 0))
         files = (find_file(items, row) for items in listing for row in range(len(items)))
         return digest_files(filter(None, files)) + self.digest_options()
@@ -181,7 +191,7 @@ class LazyExamples:
 
 
 def open_set(given: Any, name: str) -> LazySet:
-    """Return a `DataLoader`, a map-style `Dataset`, a list of examples or arrays as a lazy set.
+    """Wrap a `DataLoader`, map-style `Dataset`, list of examples or arrays for lazy reading.
 
     Raises:
         ValueError: The examples cannot be read by index, or there are none.
@@ -209,12 +219,13 @@ def is_read_error(error: Exception) -> bool:
 
 
 def is_arrays(given: Any) -> bool:
-    """Return whether a set is given as arrays [n, ...], and not as a sequence of examples."""
+    """Return whether a dataset is given as whole arrays [n, ...] rather than example by example."""
     is_pair = isinstance(given, list) and len(given) == 2 and is_array(given[0])
     return is_pair or isinstance(given, tuple)
 
 
 def _check_indexed(items: Any, name: str) -> None:
+    """Raise ValueError unless a dataset has a length and can be read by index."""
     is_indexed = hasattr(items, "__len__") and hasattr(items, "__getitem__")
     if not is_indexed or isinstance(items, IterableDataset | Mapping | str):
         raise ValueError(
@@ -224,7 +235,7 @@ def _check_indexed(items: Any, name: str) -> None:
 
 
 class _Rows:
-    """The examples of nested arrays, each of which is [n, ...]."""
+    """A map-style dataset over nested arrays [n, ...]; item i holds row i of every array."""
 
     def __init__(self, arrays: Any, name: str) -> None:
         lengths = set[int | None]()

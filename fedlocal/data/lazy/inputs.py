@@ -41,11 +41,11 @@ _LARGE_READ = 1 << 28
 
 
 class StreamedInputs(TensorWithoutMemory):
-    """The inputs of some examples of a stream, [n, ...].
+    """A tensor [n, ...] without storage, which reads its examples from a stream on demand.
 
     Attributes:
-        stream: The examples.
-        rows: The stream's example in each row, [n].
+        stream: The stream from which the examples are read.
+        rows: Index in the stream of each row's example, [n].
     """
 
     stream: ExampleStream
@@ -53,7 +53,7 @@ class StreamedInputs(TensorWithoutMemory):
 
     @staticmethod
     def of(stream: ExampleStream) -> "StreamedInputs":
-        """Return the inputs of all examples, on the CPU."""
+        """Return a lazy CPU tensor of the inputs of all examples in a stream."""
         return StreamedInputs.create(stream, np.arange(len(stream.targets)), stream.first.x)
 
     @classmethod
@@ -63,20 +63,21 @@ class StreamedInputs(TensorWithoutMemory):
         """Create a view of a stream's rows, with the example shape of `like`, [m, ...]."""
         layout = torch.empty(len(rows), *like.shape[1:], dtype=dtype or like.dtype, device="meta")
         view = cls.laid_out_like(layout, torch.empty(0, device=device or like.device).device)
-        view.stream, view.rows = stream, rows
+        view.stream = stream
+        view.rows = rows
         return view
 
     def select_rows(self, rows: Any) -> "StreamedInputs":
-        """Return some rows without reading them."""
+        """Return a lazy view of the given rows, without reading them."""
         return self.create(self.stream, self.rows[rows], self)
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[tuple[Tensor, Tensor | None]]:
-        """Yield the inputs of each request, with the targets unless the stream `has_labels`."""
+        """Yield (inputs, targets) of each request; targets are None if the stream `has_labels`."""
         for batch in self.stream.iterate([*map(self.translate, requests)]):
             yield batch.x.to(self.device, self.dtype), None if self.stream.has_labels else batch.y
 
     def expect(self, clients: Sequence[Sequence[Request]]) -> None:
-        """See `ExampleStream.expect`."""
+        """Queue each client's upcoming batches for prefetching, replacing the earlier queues."""
         self.stream.expect([[*map(self.translate, requests)] for requests in clients])
 
     def read_batch(
@@ -85,15 +86,17 @@ class StreamedInputs(TensorWithoutMemory):
         """Read the inputs of a batch, [B, ...].
 
         Args:
-            rows: The examples, [B].
+            rows: Indices of the examples, [B].
             draws: One more than the seed of each example's transforms, [B]; zeros at the end mark
                 padding. None takes the fixed transforms.
             targets: If given, the batch's targets are returned, in the shape and dtype of these.
                 Transforms may change them too, as a flip changes a mask.
         """
         like = self if targets is None else targets
-        form = targets is not None, [*like.shape[1:]], like.dtype
-        return READ_EXAMPLES(self._handle, rows, draws, *form)
+        reads_targets = targets is not None
+        return READ_EXAMPLES(
+            self._handle, rows, draws, reads_targets, [*like.shape[1:]], like.dtype
+        )
 
     @property
     def fingerprint(self) -> str:
@@ -102,7 +105,7 @@ class StreamedInputs(TensorWithoutMemory):
         return f"{self.dtype}{tuple(self.shape)} {self.stream.digest} {rows}"
 
     def read(self, rows: Any = slice(None), device: torch.device | None = None) -> Tensor:
-        """Return the rows at a NumPy index, under their fixed transforms.
+        """Read the rows at a NumPy index into an ordinary tensor, with fixed transform seeds.
 
         Raises:
             FileRefused: They do not fit into memory.
@@ -115,8 +118,9 @@ class StreamedInputs(TensorWithoutMemory):
 
     @cached_property
     def _handle(self) -> int:
-        """The number that stands for this tensor in a trace."""
-        _INPUTS[number := next(_NUMBERS)] = self
+        """The integer by which a traced `READ_EXAMPLES` call looks up this tensor."""
+        number = next(_NUMBERS)
+        _INPUTS[number] = self
         return number
 
     def translate(self, request: Request) -> Request:
@@ -124,7 +128,10 @@ class StreamedInputs(TensorWithoutMemory):
         return request._replace(rows=self.rows[request.rows])
 
     def _read_step(self, rows: IntArray, draws: IntArray, targets: bool, values: Tensor) -> None:
-        """Read the batches [G, B] of a group's step into `values` [G, B, ...]; see `read_batch`."""
+        """Read one step's batches of G clients into `values` [G, B, ...].
+
+        `rows` and `draws` are [G, B]; see `read_batch`. `targets` selects targets over inputs.
+        """
         counts = np.count_nonzero(draws, axis=1)
         real = np.flatnonzero(counts).tolist()
         requests = [
@@ -142,6 +149,7 @@ class StreamedInputs(TensorWithoutMemory):
     def _allocate(
         self, count: int, shape: Sequence[int], dtype: torch.dtype, device: torch.device
     ) -> Tensor:
+        """Allocate [count, *shape]; refuse a large CPU tensor above half of the free memory."""
         needed = count * prod(shape) * dtype.itemsize
         if device.type == "cpu" and needed > _LARGE_READ and needed > (free := free_memory()) / 2:
             raise FileRefused(
@@ -215,6 +223,10 @@ _INPUTS: WeakValueDictionary[int, StreamedInputs] = WeakValueDictionary()
 def _read_examples(
     handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
 ) -> Tensor:
+    """Read a batch's inputs, or its targets if `targets`; this implements `READ_EXAMPLES`.
+
+    `handle` identifies the `StreamedInputs`, whose `read_batch` describes `rows` and `draws`.
+    """
     inputs = _INPUTS[handle]
     ids = rows.numpy(force=True)
     if draws is None:
@@ -241,12 +253,13 @@ def _read_for_many(
     """Read the batches of all mapped clients; this is the vmap rule of `READ_EXAMPLES`."""
 
     def lead(values: Tensor, dim: int | None) -> Tensor:
-        return (
-            values.expand(info.batch_size, *values.shape) if dim is None else values.movedim(dim, 0)
-        )
+        if dim is None:
+            return values.expand(info.batch_size, *values.shape)
+        return values.movedim(dim, 0)
 
-    many = lead(rows, dims[1]), None if draws is None else lead(draws, dims[2])
-    return READ_EXAMPLES(handle, *many, *form), 0
+    batched_rows = lead(rows, dims[1])
+    batched_draws = None if draws is None else lead(draws, dims[2])
+    return READ_EXAMPLES(handle, batched_rows, batched_draws, *form), 0
 
 
 # The read is a custom operator, so it is opaque to torch's compiler.

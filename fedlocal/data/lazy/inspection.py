@@ -37,16 +37,16 @@ ACCUMULATING = (
 
 
 class Example(NamedTuple):
-    """Facts about one example.
+    """The shapes, label and reproducibility of one example.
 
     Attributes:
-        name: Its name in messages.
+        name: The example's name in messages.
         shapes: The shapes of its arrays.
         label: The last entry of a tuple, if that is one number; otherwise None.
-        is_pair: Whether it is (x, y).
+        is_pair: Whether the example is a plain pair (x, y).
         is_converted: Whether stacking such pairs gives other dtypes or shapes than a loader does.
         is_random: Whether another seed changes it. Only an `Inspection` sets this and `fault`.
-        fault: `UNREPEATABLE`, `OVERWRITTEN`, `ACCUMULATING` or "".
+        fault: Message template of a defect: `UNREPEATABLE`, `OVERWRITTEN`, `ACCUMULATING` or "".
     """
 
     name: str
@@ -59,7 +59,7 @@ class Example(NamedTuple):
 
 
 class Survey(Request):
-    """A request for the `Example` of each row, in place of a batch."""
+    """A request that returns each example's metadata instead of a collated batch."""
 
     def serve(self, examples: LazyExamples) -> list[Example]:
         with examples.locate(self) as places:
@@ -70,7 +70,7 @@ class Survey(Request):
 
 
 class Inspection(Survey):
-    """A survey that tests reproducibility by reading each example under seeds A, A, B and A."""
+    """A metadata request that tests reproducibility by reading examples with seeds A, A, B, A."""
 
     def _read(self, source: LazySet, row: int, seed: int) -> Example:
         item = source.read_item(row, seed)
@@ -87,7 +87,7 @@ class Inspection(Survey):
 
 
 def select_sample(count: int, size: int = _SAMPLE) -> IntArray:
-    """Return evenly spaced rows of a set with `count` examples."""
+    """Return up to `size` evenly spaced indices into a dataset of `count` examples."""
     return np.unique(np.linspace(0, count - 1, size).astype(np.int64))
 
 
@@ -110,6 +110,7 @@ def warn_of_full_pass(name: str, count: int) -> None:
 
 
 def _describe(item: Any, name: str) -> Example:
+    """Return the shapes, scalar label and structure of a dataset item."""
     shapes = tuple([*one.shape] for one in iterate_values(item) if is_array(one) and one.ndim)
     last = item[-1] if isinstance(item, tuple | list) and len(item) > 1 else None
     label = np.asarray(last.tolist() if isinstance(last, Tensor) and not last.ndim else None)

@@ -18,19 +18,19 @@ from fedlocal.vectors.global_rng import seed_globals
 
 
 class ItemReader(ABC):
-    """Some examples of a run. A reader holds no GPU memory and no workers, so it can be forked."""
+    """Reads individual examples on the CPU; it can be forked, having no GPU memory or workers."""
 
     @abstractmethod
     def read(self, request: Request) -> list[Any]:
         """Return the examples at the requested positions."""
 
     def collate(self, items: list[Any], seed: int) -> Any:
-        """Join examples into a batch; `seed` decides the draws of the user's function."""
+        """Collate examples into a batch; `seed` fixes any randomness in a user's `collate_fn`."""
         return default_collate(items)
 
 
 def create_reader(x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> ItemReader:
-    """Return a reader of some rows of a `Source`."""
+    """Create a reader for `rows` of loaded or lazy examples; `scale` normalizes uint8 images."""
     scale = scale and Scale(scale.mean.cpu(), scale.std.cpu())
     if not isinstance(x, StreamedInputs):
         return _LoadedPairs(x, y, scale, rows)
@@ -43,6 +43,8 @@ def create_reader(x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> 
 
 
 class _LoadedPairs(ItemReader):
+    """Reads (x, y) examples from tensors in memory."""
+
     def __init__(self, x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> None:
         self._ids = torch.tensor(rows, device="cpu")
         if not x.is_cpu:
@@ -60,6 +62,8 @@ class _LoadedPairs(ItemReader):
 
 
 class _StreamedPairs(ItemReader):
+    """Reads (x, y) examples on demand from a streamed dataset."""
+
     def __init__(self, x: StreamedInputs, y: Tensor, scale: Scale | None, rows: IntArray) -> None:
         self._examples = x.stream.examples
         self._has_labels = x.stream.has_labels
@@ -77,7 +81,7 @@ class _StreamedPairs(ItemReader):
 
 
 class _UserItems(ItemReader):
-    """Examples as the user's `Dataset` returns them."""
+    """Reads examples of any structure, exactly as the user's `Dataset` returns them."""
 
     def __init__(self, x: CollatedInputs, rows: IntArray) -> None:
         self._examples = x.stream.examples
@@ -97,4 +101,5 @@ class _UserItems(ItemReader):
 
 
 def _split_pairs(x: Tensor, y: Tensor, scale: Scale | None) -> list[Any]:
+    """Split a batch into (x, y) examples; `scale`, if given, normalizes uint8 images."""
     return [*zip(x if scale is None else scale.numbers(x), y, strict=True)]

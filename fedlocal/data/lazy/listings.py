@@ -17,11 +17,11 @@ from fedlocal.data.hf_columns import column_of, find_target, is_hugging_face
 
 
 def join_labels(sets: Sequence[Any], known: dict[int, Tensor | None]) -> Tensor | None:
-    """Return the class labels that sets list, [n]; None unless all do.
+    """Concatenate the class labels that datasets list, as in `targets`; None unless all do.
 
     Args:
-        sets: The sets.
-        known: The labels of the sets that were visited, by `id`; many clients may share one.
+        sets: The datasets.
+        known: Cache of each visited dataset's labels, by `id`; clients may share a dataset.
     """
     for given in sets:
         if id(given) not in known:
@@ -31,6 +31,10 @@ def join_labels(sets: Sequence[Any], known: dict[int, Tensor | None]) -> Tensor 
 
 
 def _find_labels(given: Any, known: dict[int, Tensor | None]) -> Tensor | None:
+    """Return a dataset's class labels [n] from its `targets`, `labels` or target column; or None.
+
+    `known` caches the labels of wrapped datasets by `id`.
+    """
     if isinstance(given, ConcatDataset):
         return join_labels(given.datasets, known)
     if isinstance(given, Subset):
@@ -68,7 +72,7 @@ def find_file(given: Any, index: int) -> str | None:
 
 
 def digest_files(files: Iterable[str]) -> bytes:
-    """Return a digest of names and sizes; folders and times change when the files are copied."""
+    """Hash the files' names and sizes, but not folders and times, which change in a copy."""
     digest = hashlib.sha256()
     for file in map(Path, files):
         # A set may list names that are no paths.

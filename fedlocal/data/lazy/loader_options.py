@@ -43,7 +43,7 @@ class LoaderOptions:
         loader: The loader itself.
         batch_size: Examples in a batch.
         drop_last: Whether an epoch has only whole batches.
-        weights: The relative probability of each example, [n]; None for passes over all.
+        weights: The relative probability of each example, [n]; None for shuffled epochs.
         epoch_share: Examples that an epoch draws, divided by n.
         replacement: Whether an epoch with `weights` may draw an example twice.
     """
@@ -57,7 +57,7 @@ class LoaderOptions:
 
 
 def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]:
-    """Return the examples that a loader's sampler selects, and its options.
+    """Return the dataset restricted to what a loader's sampler selects, and the loader's options.
 
     Raises:
         ValueError: A run cannot draw batches as this loader does.
@@ -72,9 +72,8 @@ def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]
     count = len(items)  # type: ignore[arg-type]
     if type(batches) is not BatchSampler:
         rows, size, share = _survey_sampler(lambda: batches, count)
-        return _select(items, rows, name), LoaderOptions(
-            loader, size, drop_last=False, epoch_share=share
-        )
+        options = LoaderOptions(loader, size, drop_last=False, epoch_share=share)
+        return _select(items, rows, name), options
     sampler: Any = batches.sampler
     options = LoaderOptions(loader, batches.batch_size, batches.drop_last)
     if type(sampler) is SubsetRandomSampler:
@@ -95,7 +94,12 @@ def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]
 
 
 def warn_of_unused_options(loaders: Mapping[str, LoaderOptions], is_evaluated: bool) -> None:
-    """Warn once for each option of these loaders, given by their sets, that has no effect."""
+    """Warn once about each `DataLoader` option that the run ignores.
+
+    Args:
+        loaders: The options of each loader, by the name of its dataset.
+        is_evaluated: Whether the loaders are for evaluation rather than training.
+    """
     found = dict[str, str]()
     for name, options in loaders.items():
         for unused in _list_unused(options, is_evaluated):
@@ -105,6 +109,7 @@ def warn_of_unused_options(loaders: Mapping[str, LoaderOptions], is_evaluated: b
 
 
 def _list_unused(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
+    """Yield each `DataLoader` option that the run ignores, with the reason or a remedy."""
     loader: Any = options.loader
     batches = loader.batch_sampler
     sampler = batches.sampler if type(batches) is BatchSampler else batches
@@ -131,6 +136,7 @@ def _list_unused(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
 
 
 def _select(items: Any, rows: list[int], name: str) -> Subset[Any]:
+    """Return the `Subset` that a sampler selects; warn if it repeats examples."""
     if len({*rows}) < len(rows):
         log.warning(
             "%s: the sampler repeats examples. Each copy adds to the client's weight, and held-out"
@@ -141,6 +147,7 @@ def _select(items: Any, rows: list[int], name: str) -> Subset[Any]:
 
 
 def _check_weights(sampler: WeightedRandomSampler, count: int, name: str) -> FloatArray:
+    """Return a sampler's weights; raise ValueError unless they are valid for `count` examples."""
     weights = sampler.weights.numpy(force=True)
     needed = 1 if sampler.replacement else len(sampler)
     is_valid = np.isfinite(weights).all() and (weights >= 0).all()
@@ -153,9 +160,9 @@ def _check_weights(sampler: WeightedRandomSampler, count: int, name: str) -> Flo
 
 
 def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[list[int], int, float]:
-    """Return the examples of a custom sampler, its median batch size, and its `epoch_share`.
+    """Run a custom sampler; return its example indices, median batch size and `epoch_share`.
 
-    If its epochs differ or never end, these are all examples that it draws in many epochs.
+    If the epochs differ or never end, the indices are the union over many epochs.
 
     Args:
         start: Returns the batches of indices of a new epoch.
@@ -175,12 +182,15 @@ def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[lis
         return sorted(rows)
 
     with seed_globals(0):
-        length = len(rows := list_epoch())
+        rows = list_epoch()
+        length = len(rows)
         if length > limit or rows != list_epoch():
             seen = {*rows}
             drawn = len(rows)
             while rows and len(seen) < count and drawn < _ENDLESS * len(seen):
-                seen.update(rows := list_epoch())
+                rows = list_epoch()
+                seen.update(rows)
                 drawn += len(rows)
             rows = sorted(seen)
-    return rows, median_high(sizes or [1]), length / len(rows) if 0 < length <= limit else 1.0
+    epoch_share = length / len(rows) if 0 < length <= limit else 1.0
+    return rows, median_high(sizes or [1]), epoch_share

@@ -27,9 +27,17 @@ _REREAD = 2
 def load_pairs(
     named: Mapping[str, Any], seed: int | None, cleanup: ExitStack, note_draw: Callable[[], None]
 ) -> tuple[list[tuple[Any, Any]], bool]:
-    """Return the unchecked inputs and targets of each set, and whether their transforms are random.
+    """Load datasets of (x, y) pairs into memory, applying their transforms once.
 
-    The list is empty if a first example is no pair. `SetOpener` describes the arguments.
+    Args:
+        named: The datasets, by their names in messages.
+        seed: Seed of the random transforms; None leaves the global generators alone.
+        cleanup: Receives callbacks that restore the datasets' generators after the last dataset.
+        note_draw: Called if loading draws random numbers that only the seed makes reproducible.
+
+    Returns:
+        The unvalidated (inputs, targets) of each dataset, and whether any transform is random. The
+        list is empty if the first example of any dataset is not a pair.
 
     Raises:
         ValueError: The pairs of a set cannot be stacked.
@@ -59,7 +67,8 @@ def load_pairs(
                 note_draw()
                 if seed is not None:
                     # Read each remaining set's first item, to match the draws of stored runs.
-                    started, _ = None, [unseen.pop(later)[0] for later in [*unseen]]
+                    _ = [unseen.pop(later)[0] for later in [*unseen]]
+                    started = None
             pairs.append(pair(started or given, name))
         if read_global_states() != before:
             note_draw()
@@ -71,7 +80,10 @@ def load_pairs(
 
 
 def _inspect(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
-    """Warn of examples that are not reproducible; return whether any has a random transform."""
+    """Warn of examples that are not reproducible; return whether any has a random transform.
+
+    More examples are probed if loading drew random numbers (`has_drawn`).
+    """
     lazy = LazyExamples([open_set(one, name) for name, one in datasets.items()])
     count = lazy.starts[-1]
     rows = select_sample(count) if has_drawn else select_sample(count, _REREAD)

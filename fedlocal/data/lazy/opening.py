@@ -61,20 +61,20 @@ class JoinedSets(NamedTuple):
 
 @dataclass
 class SetOpener:
-    """Opens the sets of one run.
+    """Turns the user's datasets into a run's tensors, by loading, streaming or collating them.
 
     Attributes:
         stream: Whether a `Dataset` of pairs stays lazy.
         workers: Number of processes that read lazy examples.
         seed: Fixes the transforms of loaded examples; None leaves the global generators alone.
-        pixels: See `Clients`.
+        pixels: Normalization of uint8 images; None for other inputs.
         has_forward: Whether a user's function reads the batches, so every `Dataset` is collated.
-        has_hooks: Whether a user's hooks read them, so every lazy set is collated.
+        has_hooks: Whether a user's hooks read the batches, so every lazy set is collated.
         is_single: Whether batches have one example.
-        is_eager: Whether no step is traced, so that loaders are collated, and lazy examples that no
-            seed repeats, or that have NaN, only warn.
-        cleanup: Restores the sets' own generators; close it after the last set.
-        has_drawn: Whether `note_draw` has been called.
+        is_eager: Whether no step is traced. Loaders are then collated, and lazy examples that are
+            not reproducible or contain NaN cause a warning instead of an error.
+        cleanup: Restores the datasets' random generators; close it after the last dataset.
+        has_drawn: Whether loading drew random numbers that only the seed makes reproducible.
     """
 
     stream: bool = False
@@ -89,7 +89,9 @@ class SetOpener:
     has_drawn: bool = False
 
     def open_sets(self, named: Mapping[str, Any], is_evaluated: bool = False) -> JoinedSets:
-        """Return the examples of sets, which are given by their names in messages.
+        """Open and concatenate datasets, which `named` holds by their names in messages.
+
+        `is_evaluated` marks test or validation data.
 
         Raises:
             ValueError: A set cannot be read by index, or an example that is read is invalid.
@@ -111,6 +113,7 @@ class SetOpener:
         return joined
 
     def _needs_collation(self, given: Any) -> bool:
+        """Return whether a dataset's batches must reach the model as `collate_fn` returns them."""
         if is_arrays(given):
             return not is_plain_pair(given)
         if isinstance(given, DataLoader):
@@ -119,7 +122,10 @@ class SetOpener:
         return self.has_forward or (isinstance(given, TensorDataset) and len(given.tensors) != 2)
 
     def _load(self, named: Mapping[str, Any], seed: int | None, may_collate: bool) -> JoinedSets:
-        """Load pairs; with `may_collate`, those that fail a check reach the model as they are."""
+        """Load datasets of (x, y) pairs into memory, or else open them lazily.
+
+        With `may_collate`, pairs that fail validation are collated and reach the model unchanged.
+        """
         try:
             found, is_random = load_pairs(named, seed, self.cleanup, self.note_draw)
         except ValueError as error:
@@ -152,13 +158,19 @@ class SetOpener:
         self.has_drawn = True
 
     def check_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
-        """Return loaded inputs and targets as checked tensors."""
+        """Convert a dataset's loaded (inputs, targets) to validated tensors."""
         return examples(given, name, self.pixels)
 
     def _open_lazily(
         self, named: Mapping[str, Any], may_stack: bool = False, refusal: ValueError | None = None
     ) -> JoinedSets:
-        """Stream pairs if possible, and else collate the examples; see `CollatedStream.refusal`."""
+        """Open datasets for reading on demand: as (x, y) pairs if possible, and else collated.
+
+        Args:
+            named: The datasets, by their names in messages.
+            may_stack: Whether to try streaming the examples as pairs of one shape.
+            refusal: The error from loading the datasets, which is raised if this fails too.
+        """
         try:
             lazy = self._open_examples(named)
         except ValueError as error:
@@ -191,7 +203,8 @@ class SetOpener:
                 self._report_fault(UNREPEATABLE, f"a batch of {lazy.name}")
             elif stream.is_accumulating:
                 accumulating.append(f"a batch of {lazy.name}")
-            stream.refusal, x = refusal, CollatedInputs.of(stream)
+            x = CollatedInputs.of(stream)
+            stream.refusal = refusal
             is_random = is_random or stream.is_random
         if accumulating and faulty is None:
             log.warning("%s", ACCUMULATING.format(accumulating[0]))
@@ -202,11 +215,16 @@ class SetOpener:
         return LazyExamples([self._open_set(given, name) for name, given in named.items()])
 
     def _open_set(self, given: Any, name: str) -> LazySet:
+        """Wrap one dataset for lazy reading; a user's `forward` gets Hugging Face tensors."""
         if self.has_forward and is_hugging_face(given) and given.format["type"] is None:
             given = given.with_format("torch", columns=given.format["columns"])
         return open_set(given, name)
 
     def _report_fault(self, fault: str, name: str) -> None:
+        """Raise ValueError with the message template `fault`, filled with an example's name.
+
+        An eager run only warns, unless reading overwrites the stored values.
+        """
         if not self.is_eager or fault == OVERWRITTEN:
             raise ValueError(fault.format(name))
         log.warning("%s", fault.format(name))

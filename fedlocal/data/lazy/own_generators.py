@@ -42,11 +42,11 @@ class OwnGenerators:
         return any(isinstance(seed, int) and seed > _LARGEST_SEED for seed in seeds)
 
     def read_states(self) -> list[bytes]:
-        """Return the states in a form that can be compared."""
+        """Return each generator's pickled state, for comparisons."""
         return [pickle.dumps(_get_state(one)) for one in self.generators]
 
     def seed(self, seed: int) -> None:
-        """Give the generators seeds that follow from `seed`."""
+        """Reseed each generator with a seed derived from `seed`."""
         for number, generator in zip(self._numbers, self.generators, strict=True):
             own = int(np.random.SeedSequence([seed, number]).generate_state(1)[0])
             if isinstance(generator, np.random.Generator):
@@ -60,7 +60,7 @@ class OwnGenerators:
 
     @contextmanager
     def restore_after(self) -> Iterator[None]:
-        """Restore the states after the block, so that the next run finds the same ones."""
+        """Restore the generators' states on exit, so that the next run finds them unchanged."""
         states = [*map(_get_state, self.generators)]
         try:
             yield
@@ -75,7 +75,7 @@ def find_generators(dataset: Any) -> list[Any]:
 
 
 def find_used_generators(function: Any) -> list[Any]:
-    """Return `find_generators` of a callable, and of the variables and arguments that it reads."""
+    """Find the random generators in a callable's attributes, closure, globals and arguments."""
     of_python = getattr(random.random, "__self__", None)
     return [one for one in _search_generators(function, _list_used) if one is not of_python]
 
@@ -87,15 +87,19 @@ def read_global_states() -> list[bytes]:
 
 
 def _search_generators(root: Any, list_parts: Callable[[Any], Sequence[Any]]) -> list[Any]:
-    seen, level = {id(root): root}, [root]
+    """Search breadth-first for random generators; `list_parts` returns an object's children."""
+    seen = {id(root): root}
+    level = [root]
     for _ in range(_DEPTH):
         new = {id(part): part for one in level for part in list_parts(one) if id(part) not in seen}
-        seen, level = seen | new, [*new.values()]
+        seen = seen | new
+        level = [*new.values()]
     found = (one for one in seen.values() if isinstance(one, _GENERATORS))
     return [one for one in found if not isinstance(one, random.SystemRandom)]
 
 
 def _list_parts(value: Any) -> Sequence[Any]:
+    """Return a small container's items or an instance's attribute values."""
     if isinstance(value, dict | list | tuple):
         parts = value.values() if isinstance(value, dict) else value
         return [*parts] if len(parts) <= _ENTRIES else ()
@@ -103,6 +107,7 @@ def _list_parts(value: Any) -> Sequence[Any]:
 
 
 def _list_used(value: Any) -> Sequence[Any]:
+    """Return an object's children, including a callable's closure, globals and bound arguments."""
     if isinstance(value, partial):
         return [value.func, value.args, value.keywords]
     if ismethod(value):

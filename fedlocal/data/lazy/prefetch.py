@@ -35,13 +35,13 @@ _PREFETCHERS: "WeakSet[Prefetcher]" = WeakSet()
 
 @dataclass(eq=False)
 class BatchQueue:
-    """Requests that will be taken in their order.
+    """A sequence of batch requests that workers read ahead and that is consumed in order.
 
     Attributes:
-        requests: The requests.
-        is_started: Whether the first request is due.
+        requests: The batches to read.
+        is_started: Whether the consumer has begun to take batches, which gives the queue priority.
         taken: Number of requests whose batches are no longer needed.
-        submitted: Number of requests that are taken or with the workers.
+        submitted: Number of requests that were consumed or sent to the workers.
         batches: The results that have arrived, by index; a `Failure` where a worker has failed.
     """
 
@@ -53,7 +53,7 @@ class BatchQueue:
 
 
 class Prefetcher:
-    """Reads the batches of any number of queues, which share the workers.
+    """Reads batches ahead of time for any number of queues, with shared worker processes.
 
     With workers, this process reads an example only to report its error. A dataset may therefore
     open its files on first use, and each worker gets its own handles.
@@ -65,7 +65,7 @@ class Prefetcher:
     was_taken: NDArray[np.bool_] | None = None
 
     def __init__(self, examples: LazyExamples, workers: int) -> None:
-        """Raise ValueError unless `workers` is a count; at most one for each core is started."""
+        """Validate the number of `workers`, and limit it to the number of CPU cores."""
         check_integer("workers", workers, 0, "; 0 reads in the main process")
         self.examples = examples
         self.workers = min(workers, _count_cores())
@@ -95,24 +95,27 @@ class Prefetcher:
         return (self.take(queue, index) for index in range(len(requests)))
 
     def take(self, queue: BatchQueue, index: int) -> Any:
-        """Return the batch of a request; the queue skips all requests before that one."""
+        """Return the batch at `index` of a queue, discarding the queue's earlier requests."""
         batch = self._fetch(queue, index)
         if self.was_taken is not None:
             self.was_taken[queue.requests[index].rows] = True
         return batch
 
     def _fetch(self, queue: BatchQueue, index: int) -> Any:
+        """Wait for a queue's batch from the workers, or read it in this process without workers."""
         request = queue.requests[index]
         with _LOCK:
             if not self.workers:
                 return self._read_here(request)
             if index < queue.taken:
                 return next(self.iterate([request]))
-            queue.is_started, queue.taken = True, index
+            queue.is_started = True
+            queue.taken = index
             queue.submitted = max(queue.submitted, index)
             while index not in queue.batches:
                 self._receive()
-            batch, queue.taken = queue.batches[index], index + 1
+            batch = queue.batches[index]
+            queue.taken = index + 1
             queue.batches = {at: one for at, one in queue.batches.items() if at > index}
             return self._repeat_failed(request, batch) if isinstance(batch, Failure) else batch
 
@@ -121,7 +124,8 @@ class Prefetcher:
         with _LOCK:
             self._running.clear()
             for queue in self._queues.values():
-                queue.submitted, queue.batches = queue.taken, {}
+                queue.submitted = queue.taken
+                queue.batches = {}
 
     def _repeat_failed(self, request: Request, failure: Failure) -> Any:
         """Retry a failed read in this process, so that a user's error has its full traceback."""
@@ -143,7 +147,7 @@ class Prefetcher:
         return batch
 
     def _read_here(self, request: Request) -> Any:
-        """Read on one thread as a worker does, since the rounding of sums depends on that."""
+        """Read a batch in this process, on one thread so that sums round as in a worker."""
         threads = torch.get_num_threads()
         if threads == 1:
             return request.serve(self.examples)
@@ -154,7 +158,10 @@ class Prefetcher:
             torch.set_num_threads(threads)
 
     def _receive(self) -> None:
-        """Wait for the oldest task; the `DataLoader` then draws the next one."""
+        """Wait for the workers' oldest task, and store its batch in its queue.
+
+        The `DataLoader` then submits the next task.
+        """
         if not self._running:
             self._running.append(self._start_workers())
         try:
@@ -162,10 +169,14 @@ class Prefetcher:
         except BaseException:
             self.stop()
             raise
-        if result is not None and (queue := self._queues.get(result[0])) is not None:
-            queue.batches[result[1]] = result[2]
+        if result is None:
+            return
+        queue_id, index, batch = result
+        if (queue := self._queues.get(queue_id)) is not None:
+            queue.batches[index] = batch
 
     def _start_workers(self) -> Iterator[Any]:
+        """Start a `DataLoader` with the user's worker settings, and return its result iterator."""
         users = [one for one in self.examples.loaders if one.num_workers]
         ahead = max((one.prefetch_factor or _AHEAD for one in users), default=_AHEAD)
         contexts = filter(None, (one.multiprocessing_context for one in users))
@@ -187,7 +198,7 @@ class Prefetcher:
 
 @contextmanager
 def stop_workers_after() -> Iterator[None]:
-    """End all workers after a run, whose result would otherwise keep them alive."""
+    """Stop all prefetching workers on exit; a run's result would otherwise keep them alive."""
     try:
         yield
     finally:
@@ -196,12 +207,17 @@ def stop_workers_after() -> Iterator[None]:
 
 
 def _schedule_tasks(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Iterator[Read]:
+    """Yield read tasks for the workers forever, up to `ahead` batches in advance per queue."""
     while True:
         yield _choose_task(queues, ahead)
 
 
 def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Read:
-    """Serve the started queue that is least ahead, or else the queue that starts next."""
+    """Return the next (queue id, request index, request) to prefetch; None if there is none.
+
+    The started queue with the fewest prefetched batches comes first, then the queue that starts
+    next. No queue gets more than `ahead` batches in advance.
+    """
     unfinished = {n: one for n, one in queues.items() if one.submitted < len(one.requests)}
     following = next((n for n, one in queues.items() if not one.is_started), None)
     candidates = [
@@ -211,7 +227,8 @@ def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Re
     ]
     if not candidates:
         return None
-    queue = unfinished[number := min(candidates)[2]]
+    _, _, number = min(candidates)
+    queue = unfinished[number]
     queue.submitted += 1
     return number, queue.submitted - 1, queue.requests[queue.submitted - 1]
 

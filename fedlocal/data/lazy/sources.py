@@ -20,12 +20,12 @@ from fedlocal.utils.arrays import IntArray
 
 @dataclass(frozen=True, eq=False)
 class DataOrigin:
-    """Facts about the user's sets that the tensors of a run do not hold.
+    """Metadata about the user's original datasets that a run's tensors do not carry.
 
     Attributes:
-        lazy: `JoinedSets.lazy` by role: "clients", "client_test", "validation" or "test".
+        lazy: The lazily read datasets by role: "clients", "client_test", "validation" or "test".
         is_random: Whether the training examples have random transforms.
-        is_redrawn: Whether loaded examples follow the seed as they do only since version 0.7.
+        is_redrawn: Whether loading drew random numbers that versions before 0.7 seeded differently.
         is_structured: Whether only the sites of a deployment know the form of the examples.
     """
 
@@ -37,7 +37,13 @@ class DataOrigin:
 
 @dataclass(frozen=True, eq=False)
 class Source:
-    """Inputs x [n, ...] and targets y [n, ...] on the device; `scale` normalizes byte images."""
+    """Loaded or lazy examples on a run's device, from which batches are read.
+
+    Attributes:
+        x: Inputs, [n, ...].
+        y: Targets, [n, ...].
+        scale: Normalization of uint8 images; None for other inputs.
+    """
 
     x: Tensor
     y: Tensor
@@ -57,20 +63,20 @@ class Source:
             yield x if self.scale is None else self.scale.numbers(x), y
 
     def read(self, rows: IntArray) -> Any:
-        """Return one batch under its fixed transforms."""
+        """Read the examples at `rows` as one batch, with fixed seeds for random transforms."""
         return next(self.iterate([Request(rows)]))
 
 
 @dataclass(frozen=True, eq=False)
 class ExampleSet:
-    """Some examples of a source, on which a model is evaluated."""
+    """An evaluation set: the examples of `source` at the indices `rows`."""
 
     source: Source
     rows: IntArray
 
 
 class ExampleDataset(Dataset[Any]):
-    """A set as a map-style `Dataset` on the CPU, under its fixed transforms."""
+    """An `ExampleSet` as a map-style `Dataset` on the CPU, with fixed transform seeds."""
 
     def __init__(self, examples: ExampleSet) -> None:
         self._examples = examples
@@ -106,11 +112,11 @@ class ExampleDataset(Dataset[Any]):
 
 
 class OrderedBatches:
-    """The batches of `split_rows`, with the same random transforms in every pass.
+    """An iterable of unshuffled evaluation batches, with the same random transforms in each pass.
 
     Attributes:
         sizes: The number of examples in each batch.
-        dataset: The examples.
+        dataset: The same examples as a map-style `Dataset`.
     """
 
     def __init__(self, examples: ExampleSet, size: int, is_rowwise: bool = True) -> None:
@@ -127,10 +133,11 @@ class OrderedBatches:
 
 
 def split_rows(x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True) -> list[IntArray]:
-    """Cut examples into the batches of an evaluation.
+    """Split the example indices `rows` of the inputs `x` into evaluation batches.
 
     A `DataLoader` keeps its batch size. Other examples have batches of `size`, or form one batch if
-    the model's outputs depend on the rest of their batch. No batch joins sets that collate apart.
+    the model's outputs depend on the rest of their batch (`is_rowwise` is False). No batch mixes
+    datasets that are collated separately.
     """
     size = size if is_rowwise else max(1, len(rows))
     if not isinstance(x, StreamedInputs) or not len(rows) or not has_own_batches(x):

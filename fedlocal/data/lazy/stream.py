@@ -22,7 +22,13 @@ _BLOCK = 32
 
 
 class Pairs(NamedTuple):
-    """Inputs [b, ...] and targets [b, ...]; `name` names the first example in messages."""
+    """A batch of (x, y) examples.
+
+    Attributes:
+        x: Inputs, [b, ...].
+        y: Targets, [b, ...].
+        name: Name of the first example in messages.
+    """
 
     x: Tensor
     y: Tensor
@@ -30,7 +36,7 @@ class Pairs(NamedTuple):
 
 
 class _LastStep(threading.local):
-    """The batches that a thread has read last.
+    """A per-thread cache of the batches of the most recent training step.
 
     Attributes:
         batches: The batches by their requests; one whose inputs were taken has only its targets.
@@ -43,16 +49,16 @@ class _LastStep(threading.local):
 
 
 class Stream:
-    """Examples that are read on demand.
+    """Base class of datasets whose inputs are read on demand and whose targets are in memory.
 
     Attributes:
-        examples: The sets.
-        prefetcher: Reads them.
-        name: Their name in messages.
+        examples: The concatenated datasets.
+        prefetcher: Reads the batches, possibly in worker processes.
+        name: Name of the datasets in messages.
         targets: The target of each example under its fixed transforms, [n, ...].
         has_labels: Whether these targets are labels, which no transform changes.
-        digest: Changes with the targets, the sampled inputs and the listed files.
-        sample_digest: Changes with the sampled inputs.
+        digest: Hash of the targets, the sampled inputs and the listed files.
+        sample_digest: Hash of the sampled inputs.
         row_digests: A non-negative digest of each example, [n], if `digest` covers them all.
     """
 
@@ -78,13 +84,13 @@ class Stream:
         }
 
     def find_queue(self, request: Request) -> tuple[BatchQueue, int]:
-        """Return the queue that expects a request, or a new one, and the index in it."""
+        """Return a request's prefetch queue, opening one if needed, and its index in that queue."""
         expected = None if request.seeds is None else self._expected.get(_make_request_key(request))
         return expected or (self.prefetcher.open_queue([request]), 0)
 
 
 class ExampleStream(Stream):
-    """Sets whose collation returns `Pairs`.
+    """A stream of (x, y) examples that all have the same shape and dtype.
 
     Attributes:
         first: The first example, as a batch of one.
@@ -93,20 +99,24 @@ class ExampleStream(Stream):
     def __init__(
         self, examples: LazyExamples, workers: int, labels: Tensor | None, identity: bytes = b""
     ) -> None:
-        """Open sets; read all of them once, unless a sample confirms the `labels` [n].
+        """Read all examples once for their targets, unless a sample confirms the `labels` [n].
+
+        `identity` holds extra bytes for the stream's digest, such as a hash of the file names.
 
         Raises:
             ValueError: An example that is read is invalid.
         """
         super().__init__(Prefetcher(examples, workers))
         self._step = _LastStep()
-        rows = select_sample(count := int(examples.starts[-1]))
+        count = int(examples.starts[-1])
+        rows = select_sample(count)
         inputs, targets, name = next(self.prefetcher.iterate([Request(rows)]))
         self.first = Pairs(inputs[:1].clone(), targets[:1].clone(), name)
         self.has_labels = labels is not None and _are_equal(labels[rows], targets)
-        self.targets = (
-            self._read_targets(count) if labels is None or not self.has_labels else labels
-        )
+        if labels is not None and self.has_labels:
+            self.targets = labels
+        else:
+            self.targets = self._read_targets(count)
         digest = hashlib.sha256(identity)
         for part in (inputs, self.targets):
             digest.update(part.contiguous().numpy().data)
@@ -118,7 +128,7 @@ class ExampleStream(Stream):
         return map(self._check, requests, self.prefetcher.iterate(requests))
 
     def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
-        """Yield examples under their fixed transforms in blocks, each with its place in `rows`."""
+        """Read examples in blocks with fixed transform seeds; yield (slice of `rows`, batch)."""
         blocks = self._read_blocks(rows)
         return ((at, self._check(Request(rows[at]), batch)) for at, batch in blocks)
 
@@ -131,7 +141,8 @@ class ExampleStream(Stream):
         key = _make_request_key(request)
         is_repeat = key in step.batches
         was_repeat = step.is_repeat
-        step.is_repeat, batch = is_repeat, self.read_step([request])[0]
+        batch = self.read_step([request])[0]
+        step.is_repeat = is_repeat
         if is_repeat or was_repeat:
             return batch.x.clone()
         step.batches[key] = batch._replace(x=self.first.x[:0])
@@ -158,7 +169,7 @@ class ExampleStream(Stream):
         return [recent[key] for key in keys]
 
     def _read_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
-        """See `iterate_blocks`; these blocks are not checked."""
+        """Read examples in blocks without validating them; yield (slice of `rows`, batch)."""
         size = min(_BLOCK, max(1, -(-len(rows) // max(1, self.prefetcher.workers))))
         places = [slice(start, start + size) for start in range(0, len(rows), size)]
         batches = self.prefetcher.iterate([Request(rows[at]) for at in places])
@@ -211,5 +222,6 @@ def _are_equal(one: Tensor, other: Tensor) -> bool:
 
 
 def _make_request_key(request: Request) -> bytes:
+    """Return a hashable key made of a request's example indices and seeds."""
     assert request.seeds is not None
     return np.stack([request.rows, request.seeds], dtype=np.int64).tobytes()

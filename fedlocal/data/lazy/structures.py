@@ -97,7 +97,7 @@ def iterate_values(value: Any, depth: int = _DEPTH) -> Iterator[Any]:
 
 
 def digest_values(value: Any) -> str:
-    """Return a digest of `iterate_values`, without absolute paths, since data may move."""
+    """Hash the arrays, numbers and strings in a value; skip absolute paths, since data may move."""
     digest = hashlib.sha256()
     for one in iterate_values(value):
         if isinstance(one, Tensor):
@@ -110,6 +110,7 @@ def digest_values(value: Any) -> str:
 
 
 def _read_bytes(tensor: Tensor) -> Any:
+    """Return the raw bytes of a dense, sparse or nested tensor's values as a uint8 array."""
     tensor = tensor.detach().cpu()
     if tensor.is_nested or tensor.layout != torch.strided:
         tensor = (tensor.coalesce() if tensor.is_sparse else tensor).values()
@@ -118,5 +119,6 @@ def _read_bytes(tensor: Tensor) -> Any:
 
 
 def _is_structure(value: Any) -> bool:
+    """Return whether a value is a mapping, or a list or tuple that holds an array."""
     is_sequence = isinstance(value, tuple | list)
     return isinstance(value, Mapping) or (is_sequence and any(map(is_array, value)))

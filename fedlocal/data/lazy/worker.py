@@ -18,7 +18,7 @@ Read = tuple[int, int, Request] | None
 
 
 class Failure(str):
-    """The error of a worker."""
+    """The `repr` of an exception in a worker, which is sent back in place of a batch."""
 
 
 class Reader(Dataset[Any]):
@@ -28,17 +28,21 @@ class Reader(Dataset[Any]):
         self.examples = examples
 
     def __getitem__(self, index: Read) -> bytes:
-        """Return the pickled result: the loader's queue would drop it if shared memory is full."""
+        """Run a read task, and return the pickled (queue id, request index, batch or failure).
+
+        The loader's queue would drop a result that it fails to pickle when shared memory is full.
+        """
         if index is None:
             return bytes(ForkingPickler.dumps(None))
+        queue_id, position, request = index
         try:
-            return bytes(ForkingPickler.dumps((*index[:2], index[2].serve(self.examples))))
+            return bytes(ForkingPickler.dumps((queue_id, position, request.serve(self.examples))))
         except Exception as error:
-            return bytes(ForkingPickler.dumps((*index[:2], Failure(repr(error)))))
+            return bytes(ForkingPickler.dumps((queue_id, position, Failure(repr(error)))))
 
 
 def keep_result(result: Any) -> Any:
-    """Return the result; the loader's default would convert it."""
+    """Return a worker's result unchanged; the default `collate_fn` would convert it."""
     return result
 
 

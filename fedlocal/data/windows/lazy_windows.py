@@ -88,7 +88,7 @@ class LazyWindows(TensorWithoutMemory):
         return func(*args, **kwargs)
 
     def _without_loading(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Return the result of an operation on this tensor if it has a shortcut."""
+        """Run an operation without loading all windows; return NotImplemented if impossible."""
         table = self._table
         columns = self._columns()
         if is_view_operation(func) and func is not aten.view.dtype:
@@ -113,6 +113,7 @@ class LazyWindows(TensorWithoutMemory):
         return NotImplemented
 
     def _equals(self, other: Tensor, columns: range) -> bool:
+        """Compare with another tensor by fingerprint, or else block by block to save memory."""
         if self.shape != other.shape or fingerprint_windows(self) == fingerprint_windows(other):
             return self.shape == other.shape
         blocks = self._table.source.blocks(range(len(self)), columns)
@@ -144,7 +145,7 @@ class LazyWindows(TensorWithoutMemory):
         return self._laid_over(self._table.load())
 
     def _is_copied(self) -> bool:
-        """Return whether `_values` is a copy."""
+        """Return whether reading this view copies its rows instead of sharing the loaded table."""
         return self._table.loaded is None and len(self._rows()) < len(self._table.source)
 
     def _values(self) -> Tensor:
@@ -201,7 +202,7 @@ def _empty(table: WindowTable) -> Tensor:
 
 
 def lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
-    """Return the inputs and the targets of a source, int64 [n, context], as views of one table."""
+    """Return lazy inputs and next-token targets, int64 [n, context], as views of one table."""
     windows = LazyWindows._of(WindowTable(source, range(source.context + 1), torch.device("cpu")))
     return windows[:, :-1], windows[:, 1:]
 

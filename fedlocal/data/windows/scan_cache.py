@@ -15,7 +15,7 @@ LARGE = 1 << 20
 
 
 def cached(key: str, num_tokens: int, compute: Callable[[], Any]) -> Any:
-    """Return the stored result of a pass, or compute and store it.
+    """Return the result of a scan over tokens from the disk cache, or compute and cache it.
 
     A damaged entry is computed again. A folder that cannot be written only costs time.
 

@@ -25,7 +25,14 @@ _COARSE_TICK = 2.0
 
 
 class Stamp(NamedTuple):
-    """Identity of one version of a file. Times are in nanoseconds."""
+    """File metadata that identifies one version of a file.
+
+    Attributes:
+        inode: The inode number.
+        size: Size in bytes.
+        modified: Time of the last write (mtime), in nanoseconds.
+        changed: Time of the last status change (ctime), in nanoseconds.
+    """
 
     inode: int
     size: int
@@ -34,13 +41,19 @@ class Stamp(NamedTuple):
 
     @classmethod
     def of(cls, path: Path) -> "Stamp":
-        """Return the present stamp of a file."""
+        """Read a file's current inode, size and timestamps."""
         stat = path.stat()
         return cls(stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
 
 
 class Scan(NamedTuple):
-    """The digest of all tokens, and the smallest and the largest token of each block."""
+    """The result of one pass over a file's tokens.
+
+    Attributes:
+        digest: SHA-256 hash of all tokens.
+        lows: The smallest token of each block.
+        highs: The largest token of each block.
+    """
 
     digest: str
     lows: list[int]
@@ -48,7 +61,7 @@ class Scan(NamedTuple):
 
 
 class TokenStream:
-    """Tokens [n] in memory.
+    """A sequence of tokens [n] in memory, with a cached digest and token range.
 
     Attributes:
         tokens: The tokens, of any integer type.
@@ -59,7 +72,7 @@ class TokenStream:
 
     @cached_property
     def scan(self) -> Scan:
-        """The result of one pass over all tokens."""
+        """The digest of the tokens and each block's token range, computed on first use."""
         return self._scanned()
 
     def _scanned(self) -> Scan:
@@ -127,7 +140,7 @@ class MappedStream(TokenStream):
             )
 
     def release_pages(self) -> None:
-        """Leave the pages to the system's cache; job schedulers count them as the process's own."""
+        """Release the mapped pages to the OS cache; job schedulers count them as process memory."""
         if hasattr(mmap, "MADV_DONTNEED"):
             self._map.madvise(mmap.MADV_DONTNEED)
 
@@ -139,7 +152,7 @@ _MAPPED = WeakValueDictionary[tuple[Path, Stamp, int | None, str], MappedStream]
 def open_mapped_stream(
     path: Path, most: int | None, layout: str, map_file: Callable[[], np.memmap[Any, Any]]
 ) -> MappedStream:
-    """Return the first `most` tokens of a file, which `map_file` maps unless it is mapped.
+    """Return a stream of a file's first `most` tokens; call `map_file` unless one is open.
 
     `layout` names how `map_file` interprets the bytes; only maps of the same layout are shared.
     """

@@ -13,11 +13,11 @@ from fedlocal.utils.row_indices import Rows
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class WithCopies(WindowSource):
-    """The n rows of a source and m copies; `chosen` are numbers in 0..n+m-1.
+    """A source's n token windows followed by m modified copies; `chosen` indexes all n + m.
 
     Attributes:
-        original: The source.
-        copied: Its rows that are copied, [m].
+        original: The source of the first n rows.
+        copied: Indices of the original rows that are copied, [m].
         labels: The token that replaces each token in a copy, [vocabulary]; None keeps the tokens.
         stored: The tokens of the copies from the column `first` on, [m, T]; None derives them.
         first: The column of the source at which `stored` begins.

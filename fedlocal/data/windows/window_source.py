@@ -37,12 +37,12 @@ class Span(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class WindowSource:
-    """A table [n, context + 1] of windows, each followed by its last target.
+    """Token windows as a lazy table [n, context + 1]; a row is an input and the token after it.
 
     Attributes:
-        spans: Where the windows are, in their order. Each has more than `context` tokens.
+        spans: Token ranges to cut into windows, in order. Each has more than `context` tokens.
         context: Number of tokens from one window to the next.
-        chosen: The windows that are the rows of the table, [n]; None for all.
+        chosen: Index of the window in each row of the table, [n]; None for all.
     """
 
     spans: tuple[Span, ...]
@@ -51,6 +51,7 @@ class WindowSource:
 
     @cached_property
     def _views(self) -> list[Tokens]:
+        """Each span's windows as a strided view of its tokens, [windows, context + 1]."""
         width = self.context + 1
         step = self.context
         return [sliding_window_view(span.tokens, width)[::step] for span in self.spans]
@@ -62,6 +63,7 @@ class WindowSource:
 
     @cached_property
     def _starts(self) -> IntArray:
+        """The index of each span's first window, followed by the total, [spans + 1]."""
         return np.cumsum([0, *self.counts])
 
     def __len__(self) -> int:
@@ -75,11 +77,11 @@ class WindowSource:
         return subset
 
     def spans_of(self, rows: IntArray) -> IntArray:
-        """Return the index of the span of each of these rows, [m]."""
+        """Return the index in `spans` of the token range that contains each row, [m]."""
         return self._starts.searchsorted(self.windows_of(rows), "right") - 1
 
     def windows_of(self, rows: IntArray) -> Rows:
-        """Return the number of the window that each of these rows holds."""
+        """Map row indices of this table, which may be a subset, to indices among all windows."""
         return rows if self.chosen is None else self.chosen[rows]
 
     def read(self, rows: IntArray, columns: range) -> IntArray:
@@ -102,7 +104,7 @@ class WindowSource:
         return result
 
     def _group_by_span(self, rows: IntArray) -> Iterator[tuple[int, slice | np.ndarray]]:
-        """Yield the index of each span that has some of these rows, and their places among them."""
+        """Yield (span index, mask or slice of `rows`) for each span that contains any of them."""
         spans = self.spans_of(rows)
         if len(rows) and spans.min() == spans.max():
             # A slice is written much faster than a mask.
@@ -111,7 +113,7 @@ class WindowSource:
             yield from ((index, spans == index) for index in set(spans.tolist()))
 
     def blocks(self, rows: range, columns: range) -> Iterator[tuple[slice, IntArray]]:
-        """Yield consecutive parts of these rows, each with its place among them."""
+        """Read rows in consecutive blocks; yield (slice of `rows`, tokens [m, columns])."""
         step = max(1, BLOCK // self.context)
         for first in range(0, len(rows), step):
             part = rows[first : first + step]
@@ -131,6 +133,8 @@ class WindowSource:
         return self.extremes_by_reading(columns)
 
     def extremes_by_reading(self, columns: range) -> tuple[int, int]:
+        """Return the smallest and largest token in `columns`, by a cached pass over all rows."""
+
         def compute() -> list[int]:
             each = [(part.min(), part.max()) for _, part in self.blocks(range(len(self)), columns)]
             return [int(np.min(each)), int(np.max(each))]

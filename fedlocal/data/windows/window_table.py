@@ -20,12 +20,12 @@ _LARGE_READ = 1 << 26
 
 
 class WindowTable:
-    """Adjacent columns of the rows of a source.
+    """The storage behind `LazyWindows`: token windows that are read on demand until loaded.
 
     Attributes:
-        source: The rows.
+        source: The token windows, one per row.
         columns: The columns of the source that the table has.
-        device: Where rows are returned.
+        device: The device on which rows are returned.
         width: Number of columns.
         loaded: All rows, int64 [n, width], once they were needed; they may be written to.
     """
@@ -43,7 +43,7 @@ class WindowTable:
         self._handle = torch.tensor([number]).to(device)
 
     def gather(self, rows: Tensor, columns: range) -> Tensor:
-        """Return columns of the source in the rows [...]; vmap, traces and compilers accept it."""
+        """Read the tokens at `rows` and `columns`, also under vmap, tracing and compilation."""
         rows = rows.to(self.device, torch.int64)
         return READ_WINDOWS(self._handle, rows, columns.start, columns.stop)
 
@@ -79,7 +79,7 @@ class WindowTable:
         return self.loaded
 
     def equals_source(self) -> bool:
-        """Return whether no value was overwritten."""
+        """Return whether the table still equals its source, with no loaded token overwritten."""
         if (loaded := self.loaded) is None:
             return True
         blocks = self.source.blocks(range(len(loaded)), self.columns)
@@ -113,6 +113,7 @@ _TABLES: WeakValueDictionary[int, WindowTable] = WeakValueDictionary()
 
 
 def _read_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
+    """Read columns first..stop-1 of `rows` in the table `handle`, as the op `READ_WINDOWS`."""
     return _TABLES[int(handle)]._gathered(rows, range(first, stop))
 
 

@@ -18,9 +18,9 @@ FORMAT = 7
 # Key of the loader version, for files that releases of fedlocal read differently; docs/upgrading.md
 # lists the differences.
 READING = "dataset.reading"
-# Settings by the version that brought them and the `_target_` that takes them, each with the value
-# for what was done before. Runs that an earlier version began keep it. The name of a group stands
-# for parts of the user's own in it.
+# Maps the version that added a setting, then the `_target_` that takes it, to the value that gives
+# the legacy behavior. Runs that an earlier version began keep that value. The name of a config
+# group stands for all custom components in that group.
 FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
     (0, 3): {
         f"fedlocal.data.{name}": {"reading": 1}
@@ -77,7 +77,7 @@ LATER_DEFAULTS: Mapping[str, Any] = {
 KNOWN = ("fedlocal.", "strategies.", "partitions.", "torch.")
 # Key of `partition` that keeps the clients' test examples of a run that began before 0.8.
 FORMER_CLIENT_TESTS = "_former_client_tests_"
-# Names of the settings.
+# Names of all settings that select legacy behavior.
 BROUGHT = frozenset(
     name for parts in FORMER_SETTINGS.values() for settings in parts.values() for name in settings
 ) | {FORMER_CLIENT_TESTS}
@@ -122,7 +122,7 @@ def writing_version(stated: str, number: int) -> str:
 
 
 def with_present_targets(config: Any) -> Any:
-    """Return a stored configuration in which every `_target_` has its present name.
+    """Return a stored configuration with each legacy `_target_` replaced by its current path.
 
     >>> with_present_targets({"law": {"_target_": "fedlocal.clock.Pareto", "shape": 2}})
     {'law': {'_target_': 'fedlocal.rounds.clock.Pareto', 'shape': 2}}
@@ -137,7 +137,7 @@ def with_present_targets(config: Any) -> Any:
 
 
 def with_former_settings(config: Any, version: str) -> Any:
-    """Return a run's stored configuration, completed with the settings added after its version.
+    """Return a stored configuration with the settings that reproduce the behavior of `version`.
 
     >>> with_former_settings({"dataset": {"_target_": "fedlocal.data.npz"}}, "0.2.0")
     {'dataset': {'_target_': 'fedlocal.data.npz', 'reading': 1}}
@@ -150,7 +150,7 @@ def with_former_settings(config: Any, version: str) -> Any:
 
 
 def has_former_client_tests(config: Any, version: str) -> bool:
-    """Return whether a version may have scored the clients of a run on other examples than today.
+    """Return whether a run of `version` may have used other client test sets than it would now.
 
     Before 0.8, only `partition=natural` used the test examples of named clients, and `ri_sgd` added
     those of a client's copies.
@@ -173,7 +173,7 @@ def has_former_client_tests(config: Any, version: str) -> bool:
 def find_lacking_settings(config: Any) -> dict[str, Any]:
     """Return the `FORMER_SETTINGS` that a stored configuration lacks, by their dotted keys.
 
-    Each has the value for what was done before any version had the setting.
+    Each value reproduces the behavior from before the setting was first added.
 
     >>> find_lacking_settings({"dataset": {"_target_": "fedlocal.data.leaf"}})
     {'dataset.reading': 1}
@@ -186,6 +186,13 @@ def find_lacking_settings(config: Any) -> dict[str, Any]:
 def _add_legacy_settings(
     config: Any, later: Sequence[Mapping[str, Mapping[str, Any]]], group: str = ""
 ) -> Any:
+    """Return a configuration with legacy settings added to each component, recursively.
+
+    Args:
+        config: A stored configuration, or a node of it.
+        later: The `FORMER_SETTINGS` of the versions after the run's version, oldest first.
+        group: The node's key in its parent, under which custom components are looked up.
+    """
     if isinstance(config, list):
         return [_add_legacy_settings(each, later) for each in config]
     if not isinstance(config, dict):
