@@ -13,7 +13,7 @@ class ConfDetector(SearchPathPlugin):
     """Extends Hydra if the primary configuration is fedlocal's, and for no other application."""
 
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
-        """See Hydra, which calls this method before it creates its loader."""
+        """Extend Hydra if fedlocal's conf/ is the main path; runs before the loader is created."""
         places = (one.path for one in search_path.get_path() if one.provider == "main")
         # Hydra also finds this plugin if a checkout of an earlier version comes first on the path.
         if any(map(_is_conf, places)) and find_spec("fedlocal.config.hydra_state"):

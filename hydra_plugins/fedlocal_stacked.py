@@ -50,17 +50,19 @@ class StackedLauncher(LocalLauncher):
 
     @property
     def _deterministic(self) -> bool | None:
-        """The setting of the sweep; a job with another one runs by itself, without taking turns."""
+        """The sweep's `deterministic` setting; a job with another value is not interleaved."""
         assert self.config is not None
         from fedlocal.config.keys import read_deterministic_flag
 
         return read_deterministic_flag(self.config)
 
     def _job(self, number: int, overrides: Sequence[str], held: list[int]) -> JobReturn:
+        """Compose and run one job with Hydra's callbacks; `held` collects deferred signals."""
         from fedlocal.cli.hydra_job import prepare_guarded_job
 
         assert self.hydra_context is not None and self.config is not None
-        loader, callbacks = self.hydra_context.config_loader, self.hydra_context.callbacks
+        loader = self.hydra_context.config_loader
+        callbacks = self.hydra_context.callbacks
         try:
             config = loader.load_sweep_config(self.config, list(overrides))
         except (HydraException, OmegaConfBaseException) as error:
@@ -75,8 +77,8 @@ class StackedLauncher(LocalLauncher):
                 cfg, [], held, stacked=cfg.deterministic is self._deterministic
             )
 
-        # It only prepares the job: Hydra's configuration is one for all, and would be that of
-        # another job after a wait. Without callbacks, which it would call now, not at the end.
+        # `run_job` only prepares the job: Hydra's configuration is global, and would be another
+        # job's after a wait. It gets no callbacks, since it would call them before the job ends.
         job = run_job(
             hydra_context=HydraContext(loader, type(callbacks)()),
             task_function=prepare,

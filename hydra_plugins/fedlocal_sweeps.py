@@ -28,12 +28,12 @@ NUMBER = re.compile(r"(?!hydra\.)([a-zA-Z_]\w*(?:\.\w+)*=)(-?(?:0|[1-9]\d*)(\.\d
 BASELINES = "baselines=true"
 # Beginning of the override that gives a job its folder.
 FOLDER = "hydra.sweep.subdir="
-# The first of the numbers that stand for those of a job; nobody gives them.
+# The first placeholder for a job's numbers, chosen so that no real setting has this value.
 FIRST_MARK = 731_904_682_517_000
 
 
 class JobLoader:
-    """Hydra's loader, which composes jobs that differ only in numbers just once.
+    """Wraps Hydra's config loader to compose jobs that differ only in numbers just once.
 
     Composing takes 0.2 s, and filling in the numbers 2 ms.
     """
@@ -44,16 +44,17 @@ class JobLoader:
         self._composed: dict[tuple[str, ...], bytes | None] = {}
 
     def __getattr__(self, name: str) -> Any:
-        """Return anything else of Hydra's loader."""
+        """Delegate all other attributes to Hydra's loader."""
         return getattr(self._loader, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Give other processes Hydra's own loader."""
+        """Pickle as Hydra's plain loader, for other processes."""
         return copy, (self._loader,)
 
     def load_sweep_config(self, master_config: DictConfig, sweep_overrides: list[str]) -> Any:
-        """See Hydra."""
-        given, (folder, sweep_overrides) = sweep_overrides, _apart(sweep_overrides)
+        """Return a job's config, by filling its numbers into a cached template if possible."""
+        given = sweep_overrides
+        folder, sweep_overrides = _apart(sweep_overrides)
         marked, numbers = _mark(sweep_overrides)
         if marked not in self._composed:
             self._composed[marked] = self._compose(master_config, marked, numbers)
@@ -72,46 +73,54 @@ class JobLoader:
         config.hydra.job.override_dirname = dirname
         if folder is not None:
             config.hydra.sweep.subdir = folder
-        # Composing may add some.
+        # Composing may add overrides.
         config.hydra.overrides.task = [*sweep_overrides, *_task(config)[len(marked) :]]
         return config
 
     def _compose(
         self, master: DictConfig, marked: tuple[str, ...], numbers: dict[int, tuple[str, str]]
     ) -> bytes | None:
-        """Compose a job with marks in place of numbers; None if they do not stay where they are."""
+        """Compose and pickle a config with placeholders for numbers; None if it is not reusable.
+
+        `marked` and `numbers` are the two results of `_mark`.
+        """
         from fedlocal.config.protocol import RECORD
 
         try:
             config = self._loader.load_sweep_config(master, [*marked])
         except (HydraException, ValueError):
-            # An error names the number.
+            # The error message must show the real number, not a placeholder.
             return None
         stay = all(OmegaConf.select(config, key) == mark for mark, (key, _) in numbers.items())
         # Numbers other than the seed decide which published results a recipe's run has.
         only_seed = all(key == "seed" for key, _ in numbers.values())
         stay = stay and (only_seed or RECORD not in config.keys())
-        # What a path leads to decides on the partition.
+        # The data at the dataset's path determine the partition.
         data = config.get("dataset") or {}
         stay = stay and not ("path" in data.keys() and OmegaConf.is_interpolation(data, "path"))
         return pickle.dumps(config) if stay and _task(config)[: len(marked)] == [*marked] else None
 
 
 def _apart(overrides: Sequence[str]) -> tuple[int | None, list[str]]:
-    """Return the number of the folder that a job is given, if any, and its other overrides."""
+    """Return the number in a final `hydra.sweep.subdir=` (or None), and the other overrides."""
     *others, last = overrides or [""]
     given = last.startswith(FOLDER) and last.removeprefix(FOLDER).isdecimal()
     return (int(last.removeprefix(FOLDER)), others) if given else (None, [*overrides])
 
 
 def _task(config: DictConfig) -> Any:
-    """Return the overrides of a job as they are written."""
+    """Return a job's task overrides, without resolving interpolations."""
     return OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
 
 
 def _mark(overrides: Sequence[str]) -> tuple[tuple[str, ...], dict[int, tuple[str, str]]]:
-    """Return overrides with marks in place of numbers, and the key and number of each mark."""
-    marked, numbers = [*overrides], dict[int, tuple[str, str]]()
+    """Replace the numeric values of overrides by placeholder integers.
+
+    Returns:
+        The new overrides, and a mapping from each placeholder to its key and original value.
+    """
+    marked = [*overrides]
+    numbers = dict[int, tuple[str, str]]()
     for place, override in enumerate(overrides):
         if found := NUMBER.fullmatch(override):
             numbers[FIRST_MARK + place] = found[1][:-1], found[2]
@@ -120,16 +129,17 @@ def _mark(overrides: Sequence[str]) -> tuple[tuple[str, ...], dict[int, tuple[st
 
 
 class GridSweeper(BasicSweeper):
-    """Hydra's sweeper over all combinations, whose first job does not wait for the others."""
+    """Grid sweeper that starts the first job without composing the configs of all jobs."""
 
     def setup(self, *, hydra_context: HydraContext, **others: Any) -> None:
-        """See Hydra."""
+        """Set up Hydra's sweeper with a caching config loader."""
         loader: Any = JobLoader(hydra_context.config_loader)
         super().setup(hydra_context=HydraContext(loader, hydra_context.callbacks), **others)
-        self._checked, self._lines = set[str](), list[str]()
+        self._checked = set[str]()
+        self._lines = list[str]()
 
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
-        """See Hydra; with baselines, without copies, and each job with its folder."""
+        """Expand a sweep into job batches: add baselines, drop duplicates and assign folders."""
         from fedlocal.cli.sweep_jobs import list_kept_overrides, placed
         from fedlocal.cli.sweep_keys import KeyRouter
         from fedlocal.cli.sweep_ranges import round_ranges
@@ -158,7 +168,8 @@ class GridSweeper(BasicSweeper):
 
             jobs = [[x for x in job if x.lower() != BASELINES] for job in jobs]
             jobs, notes = add_baselines(jobs, self.config, self._composed)
-        lines, unused = list[str](), list[str]()
+        lines = list[str]()
+        unused = list[str]()
         if not has_per_strategy_reference(OmegaConf.to_container(self.config)):
             jobs, unused = route_strategy_settings(jobs)
             COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOGGED))
@@ -191,10 +202,12 @@ class GridSweeper(BasicSweeper):
         return [[*job] for job in product(*axes)]
 
     def _load(self, job: Sequence[str]) -> DictConfig:
+        """Compose the config of a job from its overrides."""
         assert self.hydra_context is not None and self.config is not None
         return self.hydra_context.config_loader.load_sweep_config(self.config, [*job])
 
     def _composed(self, job: Sequence[str]) -> DictConfig | None:
+        """Compose the config of a job; return None if its overrides are invalid."""
         try:
             return self._load(job)
         except (HydraException, OmegaConfBaseException, ValueError):
@@ -251,7 +264,7 @@ class LocalLauncher(BasicLauncher):
     def launch(
         self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int
     ) -> Sequence[JobReturn]:
-        """See Hydra."""
+        """Run the jobs, in up to `n_jobs` processes, and return their results in order."""
         from fedlocal.cli.libraries import import_libraries
 
         import_libraries()
@@ -272,18 +285,18 @@ class LocalLauncher(BasicLauncher):
         return [job for part in done for job in part]
 
     def _assigns_gpus(self) -> bool:
-        """Return whether the sweep leaves the choice of a GPU open; otherwise none is queried."""
+        """Return whether `device` leaves the choice of a GPU open; otherwise no GPU is queried."""
         assert self.config is not None
         # A reference may have a value only in a job.
         device = str(OmegaConf.select(self.config, "device", throw_on_resolution_failure=False))
         return device != "cpu" and ":" not in device
 
     def _size(self, jobs: int) -> int:
-        """Return how many of the jobs run together."""
+        """Return how many of a sweep's jobs run interleaved in one process."""
         return 1
 
     def _run(self, jobs: Sequence[Job], held: list[int] | None = None) -> list[JobReturn]:
-        """Run jobs together; `held` are the signals held back in a process of their own."""
+        """Run one stack of jobs; in a worker process, `held` collects the deferred signals."""
         if held is not None:
             from fedlocal.cli.hydra_job import prepare_guarded_job
 
@@ -309,12 +322,14 @@ class LocalLauncher(BasicLauncher):
         return self._left_out(job, 2, format_error_line(error))
 
     def _lost(self, parts: Sequence[Sequence[Job]], index: int, code: int) -> list[JobReturn]:
+        """Record the jobs of the stack at `index` as failed, after their process has died."""
         reason = f"its process ended with code {code}"
         if code == -signal.SIGKILL:
             reason = "interrupted: its process was killed, perhaps for lack of memory"
         return [self._left_out(job, 1, reason) for job in parts[index]]
 
     def _left_out(self, job: Job, code: int, reason: str) -> JobReturn:
+        """Record a failure in the sweep's folder; report completion, so that Hydra continues."""
         from fedlocal.cli.failures import record_failed_job
 
         assert self.config is not None

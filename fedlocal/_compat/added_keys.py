@@ -1,4 +1,4 @@
-"""Keys that an option gained after its first release, which a user's `_target_` may not expect.
+"""Config keys added to a Hydra option after its release, which a custom `_target_` may not accept.
 
 `fedlocal/config/replaced_options.py` reads both tables. A new key belongs in the second one.
 """
@@ -106,7 +106,7 @@ PASSED_IF_REQUIRED = {
 
 
 def added_keys(option: str, table: dict[str, str]) -> list[str]:
-    """Return the keys that a table lists for an option, each with the name of its group.
+    """Return the dotted config keys that `table` lists for a Hydra option ("group/name").
 
     >>> added_keys("model/cnn", PASSED_IF_REQUIRED)
     ['model.padding']

@@ -17,7 +17,7 @@ TABLE_FIELDS = ("fresh", "blocks", "block", "row")
 
 
 def is_pickled(path: Path) -> bool:
-    """Return whether a checkpoint is of format 1."""
+    """Return whether a checkpoint has the legacy format 1, which pickles class instances."""
     return bool(torch.serialization.get_unsafe_globals_in_checkpoint(path))
 
 
@@ -46,10 +46,12 @@ class _StandIn(tuple[Any, ...]):
 
 
 def _make_stand_in_class(path: str) -> type[_StandIn]:
+    """Create the `_StandIn` subclass to unpickle in place of the class with this dotted name."""
     return type(path.rpartition(".")[2], (_StandIn,), {"path": path})
 
 
 def _resolve_numpy_global(name: str) -> Any:
+    """Return the NumPy constructor that a pickle names; raise ValueError if it is not allowed."""
     found: Any = {"numpy.ndarray": np.ndarray, "numpy.dtype": np.dtype}.get(name)
     if found is None and name.endswith(".multiarray._reconstruct"):
         found = np.zeros(0).__reduce__()[0]
@@ -61,11 +63,12 @@ def _resolve_numpy_global(name: str) -> Any:
 
 
 def _list_allowed_dtypes() -> list[np.dtype[Any]]:
-    """Return one dtype of each kind: numpy gives every kind a class of its own."""
+    """Return the NumPy dtypes that may be unpickled; each has a separate class to allow."""
     return [np.dtype(kind) for kind in ("?", "i8", "i4", "f8", "f4", "U1")]
 
 
 def _to_plain(value: Any) -> Any:
+    """Convert an unpickled value recursively to the [type tag, content] lists of later formats."""
     if isinstance(value, _StandIn):
         if value.path == TABLE:
             return ["clients", [_to_plain(vars(value)[key]) for key in TABLE_FIELDS]]

@@ -1,4 +1,4 @@
-"""Configuration names of release 623e7e8; names added later yield to a user's own names.
+"""Config names of release 623e7e8; a user's names take precedence over any added since.
 
 This list stays as it is. `fedlocal/config/users_names.py` reads it.
 """

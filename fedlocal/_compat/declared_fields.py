@@ -7,7 +7,7 @@ from typing import Any
 
 
 def list_declared_fields(kind: type) -> list[str]:
-    """Return the fields that a class declares itself, in order."""
+    """Return the names of the dataclass fields in a class's body, without inherited ones."""
     return [
         name
         for name, hint in _read_annotations(kind).items()
@@ -16,6 +16,7 @@ def list_declared_fields(kind: type) -> list[str]:
 
 
 def _read_annotations(kind: type) -> dict[str, Any]:
+    """Return the annotations of a class that is still being created, on any Python version."""
     if sys.version_info < (3, 14):
         return inspect.get_annotations(kind)
     from annotationlib import Format, get_annotations

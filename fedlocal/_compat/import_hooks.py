@@ -42,7 +42,7 @@ def present_name(former: str) -> str | None:
     return None
 
 
-# Present modules that legacy names are added to.
+# Current modules that legacy names are added to.
 EXTENDED = {
     *(module for name in NAMES if not present_name(module := name.rpartition(".")[0])),
     *(name.rpartition(".")[0] for name in MEMBERS),
@@ -54,7 +54,7 @@ class Forwarding(MetaPathFinder):
     """Import finder for legacy module names, and for current modules that keep legacy names.
 
     This finder precedes the other finders. Otherwise the submodules of a legacy package would be
-    found in the folder of the present one, and loaded a second time.
+    found in the folder of the current package, and loaded a second time.
     """
 
     def find_spec(
@@ -87,7 +87,7 @@ class FormerLoader(Loader):
 
 
 class ExtendedLoader(SourceFileLoader):
-    """Loader that adds legacy names to a present module and to its classes."""
+    """Module loader that adds deprecated aliases of renamed objects, members and arguments."""
 
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
@@ -96,7 +96,7 @@ class ExtendedLoader(SourceFileLoader):
         space["__getattr__"] = _make_module_getattr(module.__name__, space.get("__getattr__"))
         for name, members in MEMBERS.items():
             kind = space.get(name.rpartition(".")[2])
-            # A user's own package may have the name of ours.
+            # A user's own package may have the name of a bundled package.
             if name.rpartition(".")[0] == module.__name__ and kind is not None:
                 for former, present in members.items():
                     setattr(kind, former, FormerMember(former, present))
@@ -109,14 +109,14 @@ class ExtendedLoader(SourceFileLoader):
 
 
 class FormerMember:
-    """A member of a class under its legacy name."""
+    """Descriptor that forwards a class member's legacy name to its current name, with a warning."""
 
     def __init__(self, former: str, present: str) -> None:
         self._former = former
         self._present = present
 
     def __get__(self, instance: Any, owner: type) -> Any:
-        """Return the present member, or the present function with the object as an argument."""
+        """Return the renamed member; a method that is now a function is bound to the instance."""
         # A class that overrides the legacy name, and has been warned of it, comes here by super().
         own = [base for base in owner.__mro__ if vars(base).get(self._former, self) is not self]
         if own and instance is not None:
@@ -170,7 +170,7 @@ def _make_module_getattr(
 
 
 def _public(former: str, present: str) -> list[str]:
-    """Return the names that `from MODULE import *` gives for a legacy module."""
+    """Return the `__all__` of a legacy module: the current module's names and their aliases."""
     module = import_module(present)
     names = getattr(module, "__all__", [name for name in vars(module) if name[0] != "_"])
     changed = [name for name in NAMES if name.rpartition(".")[0] == former]
@@ -187,7 +187,10 @@ def _spec(name: str) -> ModuleSpec | None:
 
 
 def _import_object(name: str) -> Any:
-    """Return the object of a dotted name, or None; a function wins over a module of its name."""
+    """Import an object by its dotted name; return None if it does not exist.
+
+    An attribute of a package takes precedence over a submodule with the same name.
+    """
     module, _, last = name.rpartition(".")
     found = getattr(import_module(module), last, None)
     return import_module(name) if found is None and _spec(name) else found
@@ -207,7 +210,7 @@ def _method(function: Callable[..., Any], instance: Any) -> Callable[..., Any]:
 
 
 def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) -> None:
-    """Let a method also take its arguments under their legacy names."""
+    """Patch a method to accept legacy keywords; `names` maps them to the current keywords."""
     raw = vars(kind)[method]
     function = getattr(raw, "__func__", raw)
 
@@ -223,6 +226,7 @@ def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) 
 
 
 def _warn(former: str, present: str | None, advice: str = "", stacklevel: int = 3) -> None:
+    """Issue a FutureWarning about a renamed object once per process; only record repetitions."""
     line = f"{former} is now {present}; {advice or 'use that'}"
     # Hydra looks up a name several times, at several places.
     if line in SAID:

@@ -27,8 +27,14 @@ _IS_SHARED = "_fedlocal_shares_fields"
 _RESTORED = "_fedlocal_restored_fields"
 # Generated functions that mention all fields: those of a dataclass, and Python 3.14's annotations.
 _GENERATED = (
-    *("__init__", "__repr__", "__eq__", "__hash__", "__setattr__", "__delattr__"),
-    *("__annotate__", "__annotate_func__"),
+    "__init__",
+    "__repr__",
+    "__eq__",
+    "__hash__",
+    "__setattr__",
+    "__delattr__",
+    "__annotate__",
+    "__annotate_func__",
 )
 
 
@@ -74,15 +80,17 @@ class LaterFields:
                 setattr(kind, name, _ProtectedMember(vars(kind)[name], getattr(self.base, name)))
         if taken.intersection(annotated[1:]):
             # A dataclass takes the order of its arguments from its most distant base.
-            first = [
-                one.name for one in fields(kind) if one.name not in _list_later_fields(self.base)
-            ]
+            later_names = _list_later_fields(self.base)
+            first = [one.name for one in fields(kind) if one.name not in later_names]
             order = [(name, object) for name in dict.fromkeys([*first, *annotated])]
             kind.__bases__ += (make_dataclass("FieldOrder", order, frozen=True),)
 
 
 def share_later_fields(instance: Any) -> Any:
-    """Return an object whose base class and subclass read the same later fields, as in 0.5."""
+    """Return a copy whose base class also reads the fields that its subclass has repurposed.
+
+    This is the behavior of release 0.5. An instance that needs no change is returned itself.
+    """
     if not hasattr(type(instance), _HAS_CLASH) or hasattr(instance, _IS_SHARED):
         return instance
     shared = copy(instance)
@@ -91,7 +99,11 @@ def share_later_fields(instance: Any) -> Any:
 
 
 def list_restored_fields(root: Any) -> list[str]:
-    """Return the non-default fields of nested objects that only release 0.6 ignored."""
+    """List the fields nested in `root` whose values apply now, but were ignored by release 0.6.
+
+    These are later fields (see `LaterFields`) that a user's subclass redeclares and that have
+    non-default values. Each is returned as "Class.field".
+    """
     found = set[str]()
 
     def visit(part: Any) -> Any:
@@ -121,7 +133,10 @@ class _ProtectedMember:
 
 @cache
 def _find_taken_names(later: LaterFields, kind: type) -> frozenset[str]:
-    """Return the redeclared names that a subclass reads, or gives to a method or property."""
+    """Return the later fields that a subclass redeclares for a purpose of its own.
+
+    A field counts if the subclass also reads it, or gives its name to a method or property.
+    """
     subclasses = _list_subclasses(later.base, kind)
     return frozenset(
         name
@@ -131,7 +146,10 @@ def _find_taken_names(later: LaterFields, kind: type) -> frozenset[str]:
 
 
 def _find_redeclared_names(later: LaterFields, kind: type) -> frozenset[str]:
-    """Return the redeclared later fields that a class overriding `methods` defines or uses."""
+    """Return the later fields that a subclass redeclares while replacing the base's computation.
+
+    A field counts only if a class that overrides one of `later.methods` defines or uses it.
+    """
     subclasses = _list_subclasses(later.base, kind)
     computing = [one for one in subclasses if vars(one).keys() & {*later.methods}]
     return frozenset(
@@ -143,14 +161,17 @@ def _find_redeclared_names(later: LaterFields, kind: type) -> frozenset[str]:
 
 
 def _list_later_fields(base: type) -> list[str]:
+    """Return the fields added to a dataclass after its release, which are the keyword-only ones."""
     return [one.name for one in fields(base) if one.kw_only]
 
 
 def _list_subclasses(base: type, kind: type) -> list[type]:
+    """Return the classes in the MRO of `kind` that are neither `base` nor its ancestors."""
     return [one for one in kind.__mro__ if one not in base.__mro__]
 
 
 def _defines_name(kind: type, name: str) -> bool:
+    """Return whether the class body declares an attribute or field with this name."""
     return name in vars(kind) or name in list_declared_fields(kind)
 
 
@@ -159,7 +180,7 @@ def _is_descriptor(kind: type, name: str) -> bool:
 
 
 def _names(kind: type, name: str) -> bool:
-    """Return whether the body of an ordinary method mentions an attribute."""
+    """Return whether a non-dunder method of the class uses the attribute `name`."""
     methods = (one for key, one in vars(kind).items() if isfunction(one) and key[:2] != "__")
     return any(name in one.__code__.co_names for one in methods)
 

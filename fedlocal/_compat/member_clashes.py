@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 else:
 
     class replaceable:
-        """A property that an instance attribute can hide, as a user's field of its name must."""
+        """A property that a subclass's field or instance attribute of the same name can shadow."""
 
         def __init__(self, fget: Callable[[Any], Any]) -> None:
             self.fget = fget
@@ -67,7 +67,7 @@ def ours(component: T) -> T:
 
 @cache
 def later_members(kind: type) -> frozenset[str]:
-    """Return the names that the base classes of a component gained later."""
+    """Return the public members added to a class's fedlocal bases after their first release."""
     bases = _list_released_bases(kind)
     known = {name for base in bases for name in (*_first(base), *_former(base))}
     return frozenset(n for base in bases for n in vars(base) if n[0] != "_" and n not in known)
@@ -75,7 +75,7 @@ def later_members(kind: type) -> frozenset[str]:
 
 @cache
 def meant(kind: type, name: str) -> Any:
-    """Return the class's version of a base-class member, skipping unrelated uses of its name."""
+    """Look up a member along the MRO, skipping user fields and helpers that only share its name."""
     first = _get_base_member(kind, name)
     return next(
         vars(base)[name]
@@ -87,7 +87,9 @@ def meant(kind: type, name: str) -> Any:
 def list_name_clash_warnings(component: Any) -> Iterator[str]:
     """Yield a warning for each clashing user member that may have been intended as an override."""
     kind = type(component)
-    for name in () if _is_plain(kind) else sorted(later_members(kind)):
+    if _is_plain(kind):
+        return
+    for name in sorted(later_members(kind)):
         own = getattr_static(kind, name)
         first = _get_base_member(kind, name)
         if isfunction(first):
@@ -128,6 +130,10 @@ def is_override(value: Any, first: Any, by_name: bool = True) -> bool:
 
 
 def _accepts_arguments(value: Any, wanted: list[str], by_name: bool) -> bool:
+    """Return whether a method can be called with the base method's positional parameters.
+
+    With `by_name`, it must also take `*args` or have one same-named parameter at the same position.
+    """
     if not callable(value):
         return False
     try:
@@ -141,7 +147,7 @@ def _accepts_arguments(value: Any, wanted: list[str], by_name: bool) -> bool:
 
 
 def defines(kind: type, name: str, first: Any, by_name: bool = True) -> bool:
-    """Return whether a new class itself overrides the base class's member of a name.
+    """Return whether the body of the class `kind` overrides the base class's member `name`.
 
     See `is_override` for the arguments.
     """
@@ -174,6 +180,7 @@ def _is_plain(kind: type) -> bool:
 
 
 def _get_base_member(kind: type, name: str) -> Any:
+    """Return a member as defined by the most distant fedlocal base class that has it."""
     return next(
         vars(base)[name] for base in reversed(_list_released_bases(kind)) if name in vars(base)
     )
@@ -184,6 +191,7 @@ def _is_field(kind: type, name: str) -> bool:
 
 
 def _list_released_bases(kind: type) -> list[type]:
+    """Return the fedlocal classes in the MRO whose original members `FIRST_MEMBERS` lists."""
     return [base for base in kind.__mro__ if _path(base) in FIRST_MEMBERS]
 
 

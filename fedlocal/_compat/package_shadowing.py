@@ -25,7 +25,10 @@ PACKAGES = ("strategies", "partitions", "conf")
 
 
 class OwnPackages(MetaPathFinder):
-    """Import finder that prefers a user's packages, and finds our packages below `fedlocal`."""
+    """Import finder for `strategies`, `partitions` and `conf`, which a user's modules may shadow.
+
+    The user's module gets the plain name; the bundled package is always `fedlocal.<package>`.
+    """
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -57,11 +60,12 @@ class OwnPackages(MetaPathFinder):
 
 
 def _make_alias_spec(name: str, known: str) -> ModuleSpec | None:
+    """Return a spec that imports the module `known` under `name`; None if it does not exist."""
     return ModuleSpec(name, SameModule(known)) if find_spec(known) else None
 
 
 class WithOurs(SourceFileLoader):
-    """Loader of a user's module that adds the names of our package of the same name."""
+    """Loader that makes a user's module fall back on the bundled package that it shadows."""
 
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
@@ -97,7 +101,7 @@ class SameModule(Loader):
 
 
 def find_shadowing_module(name: str) -> ModuleSpec | None:
-    """Return the location of a user's module that is named like our package, or None."""
+    """Return the import spec of a user's module that shadows a bundled package, or None."""
     if name in sys.modules:
         spec = sys.modules[name].__spec__
     else:
@@ -141,6 +145,6 @@ def qualify_targets(config: Any) -> Any:
 
 
 def find_own_packages() -> None:
-    """Install the import finder `OwnPackages`."""
+    """Install the import finder that keeps bundled packages importable when they are shadowed."""
     if not any(isinstance(finder, OwnPackages) for finder in sys.meta_path):
         sys.meta_path.insert(0, OwnPackages())

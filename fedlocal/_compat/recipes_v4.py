@@ -1,4 +1,4 @@
-"""Recipes that described another experiment up to fedlocal 0.4; conf/experiment/legacy has them.
+"""Select the versions that three recipes had up to fedlocal 0.4, kept in conf/experiment/legacy.
 
 `stich_speedup` kept its earlier form in 0.5 too.
 """
@@ -28,7 +28,7 @@ def restore_selection(override: str, release: tuple[int, ...]) -> str:
 
 
 def to_legacy_path(path: str) -> str:
-    """Return the file of a repaired recipe's earlier version; any other file as it is.
+    """Map a changed recipe's config path to its legacy version; leave other paths unchanged.
 
     >>> to_legacy_path("experiment/pfl_cifar10")
     'experiment/legacy/pfl_cifar10'

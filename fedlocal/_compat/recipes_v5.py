@@ -1,4 +1,4 @@
-"""Settings with which recipes and FedALA follow their sources since fedlocal 0.6.
+"""Settings of recipes and FedALA that fedlocal 0.6 changed to match their published sources.
 
 These lists serve earlier runs only. A sweep stores its recipes, so later changes need no entry.
 """
@@ -18,15 +18,24 @@ INCOMPARABLE_RECIPES = (
 
 
 class ReplacesDefault(ABC):
-    """A component that a function builds by default, where 0.5 built another one."""
+    """Interface of a default component that can rebuild the different default of release 0.5."""
 
     @abstractmethod
     def restore_former(self) -> Any:
-        """Return the component of 0.5, for a run of `simulate`, which stores no configuration."""
+        """Return the default component of release 0.5.
+
+        A run of `simulate` needs this, since it stores no configuration to rebuild it from.
+        """
 
 
 class ChangedSetting(NamedTuple):
-    """A dotted key, its value for the behavior up to 0.5, and the value that replaced it."""
+    """A setting whose value changed in release 0.6.
+
+    Attributes:
+        key: Dotted config key.
+        former: Value that gives the behavior up to 0.5.
+        present: Value since 0.6.
+    """
 
     key: str
     former: Any
@@ -46,7 +55,10 @@ CHANGED_SETTINGS = {
 
 
 def restore_recipes(texts: Mapping[str, str]) -> dict[str, str]:
-    """Return the files of 0.5 that differ from those of conf/ in more than `CHANGED_SETTINGS`."""
+    """Rebuild the recipes of release 0.5 that `CHANGED_SETTINGS` alone cannot restore.
+
+    Both `texts`, the current files, and the result map paths in conf/ to YAML text.
+    """
     flamby = yaml.safe_load(texts["experiment/flamby_heart.yaml"])
     del flamby["per_strategy"]["fedadagrad"]
     del flamby["published"]["sources"][0]["results"]["strategy=fedadagrad"]

@@ -24,7 +24,7 @@ __getattr__, __dir__ = lazy(__name__, HOMES)
 
 
 def runtime_of(runtime: "str | Runtime") -> "Runtime":
-    """Return a runtime by its name, or the runtime itself."""
+    """Create the runtime with this name; return a runtime instance unchanged."""
     if hasattr(runtime, "runner") and not isinstance(runtime, type):
         return runtime  # type: ignore[return-value]
     if not isinstance(runtime, str) or runtime not in RUNTIMES:

@@ -63,12 +63,12 @@ class Changes:
         self._probed = run_check(_SUBJECT, self._probe_first, self._size, min(2, batch), [])
 
     def _probe_first(self, size: int) -> list[Tensor]:
-        """Return the reference, and keep its batch size for all later probes."""
+        """Compute the reference gradient and step; later probes reuse this batch size."""
         self._size = size
         return self._probe(self._present())
 
     def check(self, runner: Runner) -> None:
-        """Compare the gradient: a change stops tracing and padding in the runner.
+        """Recompute the probe, and stop tracing and padding in the runner if its result changed.
 
         A changed setting of the model warns, since the run trains a copy.
 
@@ -109,7 +109,9 @@ class Changes:
         return is_eager and not isinstance(self._loss, nn.Module)
 
     def _check_settings(self) -> None:
-        before, self._settings = self._settings, settings_of(self._model)
+        """Warn if a number or string attribute of the user's model changed since the last call."""
+        before = self._settings
+        self._settings = settings_of(self._model)
         changed = sorted(name for name, _ in before.items() - self._settings.items())
         if changed:
             warn(
@@ -152,7 +154,7 @@ class Changes:
     @comparable()
     @torch.no_grad()
     def _probe(self, objective: Objective) -> list[Tensor]:
-        """Return the sums of `_probe_batch` over batches that hold all probed examples."""
+        """Return the gradient and local step at the fixed point, summed over the probe batches."""
         rows = self._batch.indices
         first, *others = cover_examples(len(rows), self._size)
         sums = self._probe_batch(objective, rows[first])
@@ -163,6 +165,7 @@ class Changes:
         return sums
 
     def _probe_batch(self, objective: Objective, rows: Tensor) -> list[Tensor]:
+        """Return the tensors of the gradient and of one local step on the examples at `rows`."""
         sim = self._sim
         point = self._sim.start + self._moved
         known = objective.known_in_trials(sim.start, sim.start - self._moved, sim.own)
@@ -190,7 +193,7 @@ class Changes:
 
 
 def settings_of(model: nn.Module) -> dict[str, Any]:
-    """Return the numbers and texts that a model's modules keep as attributes, by name.
+    """Return the number and string attributes of all modules of a model, by dotted name.
 
     >>> settings_of(nn.Sequential(nn.Dropout(0.1)))
     {'0.p': 0.1, '0.inplace': False}

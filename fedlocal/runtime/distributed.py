@@ -107,28 +107,31 @@ class DistributedRunner(TracingRunner):
         ranks = self._join(broadcast.model.device)
         ranks.check_agreement(broadcast.model, plan.clients)
 
-        def of_rows(rows: IntArray) -> Tree:
+        def compute_rows(rows: IntArray) -> Tree:
             ids = torch.from_numpy(rows).to(broadcast.model.device)
             of_process, received = take((states, broadcast), ids)
             return self.inner.run(of_process, received, _select_work_rows(plan, rows))
 
-        return _compute_across_ranks(of_rows, len(plan.clients), ranks)
+        return _compute_across_ranks(compute_rows, len(plan.clients), ranks)
 
     def gradients(
         self, models: Tensor, parts: LocalParts, examples: list[IntArray], keys: IntArray
     ) -> Tensor:
         """See `Runner.gradients`."""
 
-        def of_rows(rows: IntArray) -> Tree:
+        def compute_rows(rows: IntArray) -> Tree:
             ids = torch.from_numpy(rows).to(models.device)
             picked = keys[rows] if keys.size else keys
             held = [examples[row] for row in rows]
             return self.inner.gradients(models[ids], take(parts, ids), held, picked)
 
-        return _compute_across_ranks(of_rows, len(examples), self._join(models.device))
+        return _compute_across_ranks(compute_rows, len(examples), self._join(models.device))
 
     def _join(self, device: torch.device) -> Ranks:
-        """Find the ranks lazily: this waits for all, and rank 0 may build a runner alone."""
+        """Return the process group, which is discovered on first use.
+
+        Discovery waits for all ranks, so `__init__` cannot do it: rank 0 may build a runner alone.
+        """
         self._ranks = self._ranks or find_ranks(device)
         return self._ranks
 
@@ -156,22 +159,24 @@ def list_sharding_obstacles(sim: Simulation) -> list[str]:
     return list_state_readers(sim) if has_cohorts(sim) else ["timing=asynchronous"]
 
 
-def _compute_across_ranks(of_rows: Callable[[IntArray], Tree], count: int, ranks: Ranks) -> Tree:
+def _compute_across_ranks(
+    compute_rows: Callable[[IntArray], Tree], count: int, ranks: Ranks
+) -> Tree:
     """Compute a share of `count` rows in each process, and return all of them in each."""
     shares = np.array_split(np.arange(count), ranks.size)
-    return ranks.gather_rows(of_rows(ranks.select_rows(shares)), shares)
+    return ranks.gather_rows(compute_rows(ranks.select_rows(shares)), shares)
 
 
 def _select_work_rows(plan: CohortWork, rows: IntArray) -> CohortWork:
-    """Return the work of some members of a cohort."""
+    """Return a cohort's work restricted to the clients at these positions."""
 
-    def picked(field: Any) -> Any:
+    def select_rows(field: Any) -> Any:
         if isinstance(field, list):
             return [field[row] for row in rows] if field else field
         return field[rows] if len(field) else field
 
     of_round = {"personal_steps", "is_last"}
     rows_of = {
-        name: picked(field) for name, field in plan._asdict().items() if name not in of_round
+        name: select_rows(field) for name, field in plan._asdict().items() if name not in of_round
     }
     return plan._replace(**rows_of)

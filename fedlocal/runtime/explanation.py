@@ -31,7 +31,7 @@ _WORDINGS = (
 
 
 def explain_execution(about: str) -> str:
-    """Return the console's line for `Runner.about`.
+    """Expand a runner's short description, `Runner.about`, into a line for the console.
 
     >>> explain_execution("sequential: 3 clients; local steps run eagerly")
     'execution: 3 clients train one after another; local steps run without tracing'
@@ -42,7 +42,13 @@ def explain_execution(about: str) -> str:
 
 
 def explain_failure(error: Exception, number: int, trained: int) -> Failure:
-    """Describe an error in the round with this number; a group last finished in round `trained`."""
+    """Return why an error stops tracing, and the rounds that may have used a wrong trace.
+
+    Args:
+        error: The error from tracing a step, or from running or checking its trace.
+        number: The current round, counted from 1.
+        trained: The last round in which a group of clients finished training.
+    """
     if isinstance(error, NotTraceable):
         return f"they cannot be recorded: {error}", range(0)
     if not isinstance(error, TraceMismatch):

@@ -35,7 +35,9 @@ def split_into_fixed_widths(clients: int, widest: int) -> Iterator[tuple[slice, 
 
 
 def build_fixed_width_scan(taken: _Scan, widest: int) -> _Scan:
-    """Return a scan in fixed-width batches, for clients sorted by decreasing number of steps.
+    """Wrap a loop over local steps so that it only sees three fixed numbers of clients.
+
+    The clients must be sorted by decreasing number of steps.
 
     Args:
         taken: Takes steps of one batch. Its tensors are contiguous, and none is masked as finished.
@@ -66,7 +68,7 @@ def build_fixed_width_scan(taken: _Scan, widest: int) -> _Scan:
 
 
 def _batch(taken: _Scan, state: Tree, each: Tree, shared: Tree, rows: slice, width: int) -> Tree:
-    """Return the state of some clients after their steps in a batch of this width."""
+    """Run the steps of the clients at `rows`, padded to `width` clients; return their state."""
     picked = rows
     count = rows.stop - rows.start
     if count < width:
@@ -90,4 +92,5 @@ def _make_contiguous(tree: Tree) -> Tree:
 
 
 def _concatenate_parts(parts: list[Tree]) -> Tree:
+    """Concatenate trees along the first axis; a single tree is not copied."""
     return parts[0] if len(parts) == 1 else concatenate(parts)

@@ -24,7 +24,7 @@ SPLITS = {torch.ops.aten.split_with_sizes.default, torch.ops.aten.split.Tensor}
 
 # On a CPU a step should fit into the caches; more clients at once gain nothing.
 CPU_BYTES = 32 << 20
-# Groups that run side by side: work for some cores, and similar clients in each.
+# Minimum groups in parallel threads: enough for several cores, with similar clients in each.
 FEWEST_GROUPS = 5
 # Mean FLOPs per operation from which the call overhead is negligible.
 ENOUGH_FLOPS = 1e6
@@ -41,7 +41,7 @@ def group_size(executor: Executor, clients: int, need: Callable[[], int], like: 
     Args:
         executor: "vectorised" takes all, "sequential" one after another, "chunked" and "auto" as
             many as fit into memory.
-        clients: Members of a cohort.
+        clients: Number of clients in a cohort.
         need: Function that measures the bytes of one client's step.
         like: A model [P] on the device.
     """
@@ -59,7 +59,7 @@ def width_of_heavy(clients: int, flops: float) -> int | None:
     Threads cannot make these calls at the same time.
 
     Args:
-        clients: Members of a cohort.
+        clients: Number of clients in a cohort.
         flops: FLOPs of a client's step, divided by its number of operations.
 
     >>> width_of_heavy(20, 1e5), width_of_heavy(20, 4e5), width_of_heavy(20, 3e6)
@@ -71,12 +71,15 @@ def width_of_heavy(clients: int, flops: float) -> int | None:
 
 
 def budget(device: torch.device) -> int:
-    """Return the bytes that a group's step may take."""
+    """Return the memory budget in bytes for one local step of a group of clients."""
     return CPU_BYTES if device.type == "cpu" else int(GPU_SHARE * get_gpu_memory_budget(device))
 
 
 def groups(rows: IntArray, most: int) -> list[IntArray]:
-    """Return near-equal groups of rows; each distinct group size is traced separately."""
+    """Split client positions into the fewest groups of at most `most` clients.
+
+    The sizes are nearly equal, since each distinct size is traced separately.
+    """
     return [rows] if len(rows) <= most else np.array_split(rows, -(-len(rows) // most))
 
 
@@ -84,7 +87,7 @@ def describe_groups(size: int, alike: Sequence[int]) -> str:
     """Describe how the clients of a cohort are grouped.
 
     Args:
-        size: Most clients of a group.
+        size: Maximum number of clients in a group.
         alike: Numbers of clients that can share a group.
 
     >>> describe_groups(64, [64]), describe_groups(16, [64]), describe_groups(1, [8])
@@ -114,9 +117,8 @@ def peak_bytes(graph: GraphModule) -> int:
             last[_find_memory_owner(used)] = node
     alive = peak = 0
     ends: dict[Node, int] = {}
-    for owner in {
-        _find_memory_owner(node) for node in nodes if _find_memory_owner(node).op == "call_function"
-    }:
+    owners = {owner for owner in map(_find_memory_owner, nodes) if owner.op == "call_function"}
+    for owner in owners:
         ends[last[owner]] = ends.get(last[owner], 0) + _nbytes(owner)
     for node in nodes:
         alive += _nbytes(node) if _find_memory_owner(node) is node else 0
@@ -140,5 +142,6 @@ def _is_split_view(node: Node) -> bool:
 
 
 def _nbytes(node: Node) -> int:
+    """Return the size in bytes of a node's result; 0 if it is not a tensor."""
     value = node.meta.get("val")
     return value.numel() * value.element_size() if isinstance(value, Tensor) else 0

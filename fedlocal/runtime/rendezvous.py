@@ -16,7 +16,7 @@ from fedlocal.utils.device import MEMORY_SHARE, count_gpus
 from fedlocal.utils.launchers import ADDRESS, LOOPBACK, PORT, TASKS, count_ranks, get_rank
 
 TIMEOUT_SECONDS = 1800.0
-# Wait for the other tasks after which a task says what it waits for.
+# Seconds after which a task prints that it is still waiting for the other tasks.
 NOTICE_SECONDS = 30.0
 # The process groups that this module has made, with their timeouts: gloo's, and then NCCL's.
 _OURS: dict[Any, timedelta] = {}
@@ -31,9 +31,10 @@ def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
     timeout = timedelta(seconds=timeout_seconds)
     if dist.is_initialized():
         # A user's own group keeps its timeout.
-        for group in _OURS if dist.group.WORLD in _OURS else ():
-            group.set_timeout(timeout)
-            _OURS[group] = timeout
+        if dist.group.WORLD in _OURS:
+            for group in _OURS:
+                group.set_timeout(timeout)
+                _OURS[group] = timeout
         return
     has_tasks = TASKS in os.environ
     if has_tasks and count_ranks() == 1:
@@ -75,7 +76,11 @@ def _identify_device(device: torch.device) -> str:
 
 
 def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
-    """Return the rendezvous store of the tasks of srun or submitit, which rank 0 serves."""
+    """Create the TCP store through which the tasks of srun or submitit connect; rank 0 serves it.
+
+    Returns:
+        The arguments `store`, `rank` and `world_size` of `init_process_group`.
+    """
     host = os.environ[ADDRESS]
     port = int(os.environ[PORT])
     rank = get_rank()
@@ -102,9 +107,10 @@ def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
 
 
 def _create_restart_store(timeout: timedelta) -> dict[str, Any]:
-    """Return a rendezvous store without the addresses of processes that torchrun has ended.
+    """Return `init_process_group` arguments with a fresh store after a restart by torchrun.
 
-    On one machine only: several need not count the same number of restarts.
+    The old store holds the addresses of the ended processes. The result is {} without a restart,
+    and on several machines, which need not count the same number of restarts.
     """
     restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
     if restarts == "0" or os.environ.get("GROUP_WORLD_SIZE") != "1":

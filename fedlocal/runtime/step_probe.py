@@ -29,11 +29,13 @@ from fedlocal.vectors.trees import Tree, take, tree_map
 
 @dataclass(frozen=True, eq=False)
 class StepProbe:
-    """The step of the cohort's client with the largest batch.
+    """Traces and measures one local step, on the cohort's client with the largest batch.
 
     Attributes:
         client: The client's part of a round.
-        states, broadcast, plan: The arguments of `Runner.run`.
+        states: States of the cohort's clients.
+        broadcast: What the clients receive.
+        plan: Work of the cohort.
         pads: Returns whether batches of different sizes may be padded.
         recordings: Receives the trace of `single`, which the run can use.
     """
@@ -51,7 +53,7 @@ class StepProbe:
         return self._round[2].batches.indices.shape[-1]
 
     def try_eagerly(self, foreign: list[Any]) -> None:
-        """Compute the step's gradient; raise NotTraceable if these layers or losses count calls."""
+        """Raise NotTraceable if an eager gradient changes a variable of these layers or losses."""
         before = read_numeric_variables(foreign)
         self._compute_gradient()
         for name, value in read_numeric_variables(foreign).items():
@@ -64,6 +66,7 @@ class StepProbe:
 
     @cached_property
     def _start_model(self) -> Tensor:
+        """The parameters [1, P] at which the probed client starts."""
         return compute_start_models(self.client, *self._round)
 
     def _compute_gradient(self) -> Tree:
@@ -120,6 +123,7 @@ class StepProbe:
 
 
 def _try_tracing(step: Callable[..., Tree], arguments: Tree) -> tuple[GraphModule, Tree] | None:
+    """Trace a step; return its graph and the structure of its result, or None if tracing fails."""
     try:
         return trace.record(step, arguments)
     except trace.NotTraceable:

@@ -1,4 +1,4 @@
-"""Number of threads of a run."""
+"""Choose the number of CPU threads that torch uses in a run."""
 
 from functools import cache
 from math import ceil
@@ -15,9 +15,9 @@ SMALL = 4e6
 
 
 def choose_threads(sim: AnySimulation) -> None:
-    """Use one thread for small perceptrons, and torch's own number for everything else.
+    """Set torch's thread count: one for small MLPs, and the process's default otherwise.
 
-    It follows from the configuration, since the rounding of some products depends on it.
+    The count follows from the configuration, since it affects the rounding of matrix products.
     """
     torch.set_num_threads(1 if _has_small_steps(sim) else _threads_of_process())
 
@@ -35,6 +35,7 @@ def _threads_of_process() -> int:
 
 
 def _has_small_steps(sim: AnySimulation) -> bool:
+    """Return whether a run's local steps are too cheap to benefit from several threads."""
     if isinstance(sim, MethodSimulation):
         x = sim.clients.x
         is_flat = x.dim() == 2 and x.is_floating_point()

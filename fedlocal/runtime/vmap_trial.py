@@ -26,7 +26,7 @@ UNBATCHED = (RuntimeError, ValueError, TypeError, AttributeError, AssertionError
 
 
 class NotBatchable(Exception):
-    """Clients of several runs cannot be one batch, though each run can train by itself."""
+    """Raised if the clients of several runs cannot share a batch, though each run works alone."""
 
 
 def why_not_batched(
@@ -37,8 +37,8 @@ def why_not_batched(
     Args:
         client: The client's round.
         states: States of one or two clients, every tensor [G, ...].
-        broadcast: Their inboxes.
-        work: Their work; steps come before clients.
+        broadcast: What the clients receive.
+        work: The clients' work; per-step tensors are [steps, G, ...].
 
     Raises:
         Exception: The round of a single client fails.
@@ -73,6 +73,7 @@ def why_not_batched(
 def _run_short_round(
     client: ClientParts, states: ClientState, broadcast: Broadcast, work: PaddedWork
 ) -> None:
+    """Run a vectorized round with a single local step, only to see whether it raises."""
     at_start, local = vectorize_begin(client)(states, broadcast, work)
     shared = at_start, work.mask, broadcast.correction
     local = vectorize_step(client)(local, take(get_step_inputs(work), 0), shared)

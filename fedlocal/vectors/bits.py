@@ -56,9 +56,11 @@ def unpack_bits(data: bytes, bits: int, length: int) -> NDArray[np.int64]:
 class _Layout(NamedTuple):
     """Layout of integers in words of 64 bits without gaps.
 
-    lane: Bits of the smallest type that holds one integer.
-    width: Packed bits of the integers of one word of lanes.
-    integers, words: Smallest group of integers that fills a whole number of words.
+    Attributes:
+        lane: Bits of the smallest unsigned type that holds one unpacked integer.
+        width: Bits that the integers of one unpacked word take after packing.
+        integers: Size of the smallest group of integers that fills a whole number of words.
+        words: Number of words that such a group fills.
     """
 
     lane: int
@@ -73,6 +75,7 @@ class _Layout(NamedTuple):
 
 
 def _layout(bits: int) -> _Layout:
+    """Return how integers of `bits` bits are packed into 64-bit words."""
     lane = max(8, 1 << (bits - 1).bit_length())
     width = 64 // lane * bits
     common = gcd(width, 64)
@@ -95,10 +98,9 @@ def _join(words: Words, lane: int, bits: int) -> Words:
     """Pack the integers of each word, joining two lanes, then four, then eight."""
     words = words & _make_lane_mask(bits, lane)
     while lane < 64:
-        upper = (words >> np.uint64(lane - bits)) & (
-            _make_lane_mask(bits, 2 * lane) << np.uint64(bits)
-        )
-        words = (words & _make_lane_mask(bits, 2 * lane)) | upper
+        mask = _make_lane_mask(bits, 2 * lane)
+        upper = (words >> np.uint64(lane - bits)) & (mask << np.uint64(bits))
+        words = (words & mask) | upper
         lane = 2 * lane
         bits = 2 * bits
     return words

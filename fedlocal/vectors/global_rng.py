@@ -75,4 +75,5 @@ def select_changed_states(earlier: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _encode(state: Any) -> bytes:
+    """Return a random generator's state as bytes, so that states can be compared."""
     return pickle.dumps(state.numpy() if isinstance(state, torch.Tensor) else state)

@@ -7,13 +7,16 @@ from torch import Tensor, nn
 
 
 class Adapter(NamedTuple):
-    """A layer with an adapter.
+    """The parameter names and scale of one layer's LoRA adapter, W + scale B A.
 
-    layer: Name of its module.
-    a, b, base: Names of A [r, inputs], B [outputs, r] and W.
-    scale: Factor of B A, usually alpha / r.
-    transposed: Whether W is kept as [inputs, outputs], as in GPT-2.
-    merged: Whether W is in the shared vector, where the server changes it and local steps do not.
+    Attributes:
+        layer: Name of the layer's module.
+        a: Name of A [r, inputs].
+        b: Name of B [outputs, r].
+        base: Name of W.
+        scale: Factor of B A, usually alpha / r.
+        transposed: Whether W is kept as [inputs, outputs], as in GPT-2.
+        merged: Whether W is in the shared vector; the server changes it, and local steps do not.
     """
 
     layer: str
@@ -58,6 +61,7 @@ def find_tied_names(model: nn.Module) -> set[str]:
 
 
 def _read_adapter(name: str, module: Any) -> Adapter:
+    """Describe the adapter of a peft layer; raise ValueError unless it is plain LoRA."""
     if other := _explain_unsupported_lora(module):
         raise ValueError(
             f"this method combines one product B A for each linear layer, and {name} {other};"

@@ -10,10 +10,11 @@ from fedlocal.vectors.trees import weighted_mean
 
 
 class Quotients(NamedTuple):
-    """The sum of w_i row_i / d_i as one weighted sum; a row with d_i = 0 counts as zero.
+    """Weights that compute the sum of w_i * row_i / d_i; a row with d_i = 0 counts as zero.
 
-    weights: w_i unit / d_i, [S]. 1 / d_i by itself would overflow in float16.
-    unit: The smallest positive d_i, [].
+    Attributes:
+        weights: w_i / d_i times the smallest divisor, [S]; 1 / d_i would overflow in float16.
+        unit: The smallest positive d_i, [].
 
     >>> Quotients.of(torch.ones(3), torch.tensor([2.0, 0.0, 4.0])).sum(torch.ones(3, 1))
     tensor([0.7500])
@@ -24,10 +25,10 @@ class Quotients(NamedTuple):
 
     @classmethod
     def of(cls, weights: Tensor, divisors: Tensor) -> "Quotients":
-        """Return the sum with the weights w [S] and the divisors d [S]."""
+        """Combine the weights w [S] and the divisors d [S] of S rows."""
         unit = torch.where(divisors > 0, divisors, torch.inf).min()
         return cls(torch.where(divisors > 0, weights * (unit / divisors), 0.0), unit)
 
     def sum(self, rows: Rows) -> Tensor:
-        """Return the sum of these rows [S, P], [P]."""
+        """Return the sum of w_i * row_i / d_i, [S, P] -> [P]."""
         return weighted_mean(rows, self.weights) / self.unit

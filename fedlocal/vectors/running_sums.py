@@ -103,7 +103,10 @@ class RunningSums:
             tensor.zero_()
 
     def start_join(self, start_sum: Callable[[Tensor], Callable[[], Tensor]]) -> None:
-        """Start to add up all sums over the processes; `join` waits for the results."""
+        """Start summing over the processes asynchronously; `join` waits for the results.
+
+        `start_sum` starts the all-reduce of a tensor and returns a function that waits for it.
+        """
         self._waits = [start_sum(total) for total in self._totals]
 
     def join(self, lengths: Tensor, add_up: Callable[[Tensor], Tensor]) -> None:
@@ -121,13 +124,14 @@ class RunningSums:
             self._pending = dict.fromkeys(range(len(self._totals)), add_up)
 
     def reweigh(self, weights: Sequence[Tensor]) -> None:
-        """Continue with other weights [S] of each sum.
+        """Replace the weights [S] of each sum, and rescale what has been accumulated so far.
 
         Raises:
             ValueError: The weights of the rows that were already added have changed by more than a
                 common factor.
         """
-        before, self._shares = self._shares, [_normalize_by_max(one) for one in weights]
+        before = self._shares
+        self._shares = [_normalize_by_max(one) for one in weights]
         for total, old, new in zip(self._totals, before, self._shares, strict=True):
             old = old[self._added]
             new = new[self._added]
@@ -179,6 +183,7 @@ def _normalize_by_max(weights: Tensor) -> Tensor:
 
 
 def _are_proportional(a: Tensor, b: Tensor) -> bool:
+    """Return whether two weight vectors are equal up to a positive factor and rounding."""
     allowed = ROUNDING * torch.finfo(a.dtype).eps
     return torch.allclose(
         _normalize_by_max(a), _normalize_by_max(b).to(a.dtype), allowed, 0, equal_nan=True

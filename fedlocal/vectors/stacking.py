@@ -55,7 +55,7 @@ def gathered(parts: Iterable[tuple[Places, Tree]], count: int) -> Tree:
 
 
 def summed(parts: Iterable[tuple[Places, Tensor]], weights: Tensor) -> RunningSums:
-    """Return the sum of the rows of all parts with the weights [S]; see `gathered` for a part."""
+    """Accumulate (indices [n], rows) parts into a running sum with one weight per row, [S]."""
     sums = RunningSums([weights])
     for places, rows in parts:
         add_rows(sums, torch.from_numpy(places).to(rows.device), rows)
@@ -78,7 +78,7 @@ class Blocks:
     """
 
     def __init__(self, order: Places, width: int) -> None:
-        """Expect the rows with these places, [S], in blocks of `width`; the last may have fewer."""
+        """Expect the row indices `order` [S] in blocks of `width`; the last may be smaller."""
         self._order = order
         self._width = width
         self._rank = np.argsort(order)
@@ -86,7 +86,7 @@ class Blocks:
         self._next = 0
 
     def completed_by(self, places: Places, rows: Tree) -> Iterator[tuple[Places, Tree]]:
-        """Add rows [n, ...] at these indices, and yield the next complete blocks in order."""
+        """Add rows [n, ...], and yield (indices, rows) of the next complete blocks in order."""
         ranks = self._rank[places]
         if self._width == 1 == len(places) and ranks[0] == self._next and not self._waiting:
             # The usual case of large models, whose clients arrive one by one and in order.
@@ -101,7 +101,7 @@ class Blocks:
                 yield complete
 
     def _pop(self) -> tuple[Places, Tree] | None:
-        """Remove and return the next block; None if it is incomplete."""
+        """Remove the next block and return its indices and rows; None if it is incomplete."""
         places = self._order[self._next * self._width :][: self._width]
         parts = self._waiting.get(self._next, [])
         if not parts or sum(len(ranks) for ranks, _ in parts) < len(places):

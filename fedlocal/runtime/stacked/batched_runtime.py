@@ -44,11 +44,15 @@ class BatchedRuntime:
 
 @dataclass(eq=False)
 class BatchedRunner(TracingRunner):
-    """The runner of `BatchedRuntime`. Outside a stacked sweep it uses the inner runtime.
+    """The runner of `BatchedRuntime`, which submits each cohort to the sweep's shared batch.
 
     Attributes:
-        stacked: Whether it has shared a batch.
-        reasons: Reasons why it could not.
+        runtime: The runtime that created this runner.
+        client: The client's part of a round.
+        ahead: Size of the run.
+        alone: Runner for cohorts that are not batched with other runs, as outside a stacked sweep.
+        stacked: Whether the run has shared a batch with other runs.
+        reasons: Reasons why the run could not share a batch.
     """
 
     runtime: BatchedRuntime
@@ -107,7 +111,14 @@ class BatchedRunner(TracingRunner):
 
 
 class CohortTraining(NamedTuple):
-    """Local training of one run's cohort; every tensor of states and broadcast is [S, ...]."""
+    """A run's request to train its cohort of S clients.
+
+    Attributes:
+        runner: The requesting runner.
+        states: The clients' states, every tensor [S, ...].
+        broadcast: What the clients receive, every tensor [S, ...].
+        work: The clients' mini-batches and learning rates.
+    """
 
     runner: BatchedRunner
     states: ClientState

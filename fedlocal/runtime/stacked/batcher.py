@@ -35,7 +35,7 @@ _UNSTACKED = "run one by one, slower but with the same results"
 
 @dataclass(frozen=True, eq=False)
 class StackedClient:
-    """A `Client` whose state includes its run's hyperparameters: (numbers, state).
+    """A `Client` for several runs at once, whose state is (hyperparameters, client state).
 
     Attributes:
         client: Client of one of the runs.
@@ -74,7 +74,7 @@ class StackedClient:
     def end(
         self, state: Tree, at_start: Tree, local: LocalState, control: Tree, work: PaddedWork
     ) -> tuple[ClientState, Upload]:
-        """See `Client.end`; the next state is without the numbers."""
+        """See `Client.end`; the returned state omits the hyperparameters."""
         numbers, begun = at_start
         return self._with(numbers).end(state[1], begun, local, control, work)
 
@@ -90,8 +90,8 @@ class SweepBatcher:
     Attributes:
         runners: Runner of each known kind of batch; None where runs train one by one.
         data: One objective for each distinct dataset.
-        data_of: Index in `data` of each run.
-        said: Messages logged so far.
+        data_of: Index of each run's dataset among these objectives.
+        said: Messages and groupings already reported, which are not logged again.
         unstacked: Names of the runs found in this turn to train by themselves, by reason.
     """
 
@@ -102,7 +102,10 @@ class SweepBatcher:
     unstacked: dict[str, list[str]] = field(default_factory=dict)
 
     def train(self, trainings: list[CohortTraining]) -> list[Outcome]:
-        """Return the result of each training; None where a run must train by itself."""
+        """Train compatible cohorts together, and return one outcome per request.
+
+        An outcome is (states, uploads), an exception, or None if the run must train by itself.
+        """
         groups: dict[GroupKey, list[int]] = {}
         for index, training in enumerate(trainings):
             key = *group_key(training), (DATA, self._data_index(training))
@@ -122,6 +125,7 @@ class SweepBatcher:
         return outcomes
 
     def _train(self, key: GroupKey, trainings: list[CohortTraining]) -> Sequence[Outcome]:
+        """Train the cohorts with one batching key together; see `train` for the outcomes."""
         nothing = [None] * len(trainings)
         if len(trainings) == 1:
             return nothing
@@ -153,11 +157,12 @@ class SweepBatcher:
             # Its runs move to the key of their reason, which later runs must not inherit.
             del self.runners[kind]
         for member in members:
-            member.stacked, member.status.reason = True, status.reason
+            member.stacked = True
+            member.status.reason = status.reason
         return outcomes
 
     def _data_index(self, training: CohortTraining) -> int:
-        """Return the index of the run's data, which are compared once."""
+        """Return the index of a run's dataset among the distinct datasets; cached for each run."""
         runner = training.runner
         objective = training.runner.runtime.objective
         if runner not in self.data_of:
@@ -171,7 +176,8 @@ class SweepBatcher:
         self, key: GroupKey, others: Iterable[GroupKey], trainings: list[CohortTraining]
     ) -> None:
         """Log the settings in which a group differs from the most similar other group."""
-        situation = key, *(others := frozenset(others)), len(trainings) == 1
+        others = frozenset(others)
+        situation = key, *others, len(trainings) == 1
         if not others or situation in self.said:
             return
         self.said.add(situation)
@@ -220,14 +226,14 @@ def group_key(training: CohortTraining) -> GroupKey:
 
 
 def _list_differing_keys(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
-    """Return the names of what differs, without those nested in another difference."""
+    """Return the dotted keys whose values differ, except those nested in another such key."""
     both = [*one, *(name for name in other if name not in one)]
     differ = [name for name in both if name not in one or one[name] != other.get(name)]
     return [name for name in differ if not any(name.startswith(f"{o}.") for o in differ)]
 
 
 def _has_same_data(a: Objective, b: Objective) -> bool:
-    """Return whether both have the same examples, and models with the same fixed tensors.
+    """Return whether two objectives have equal examples and equal frozen model tensors.
 
     Frozen parameters of a random initialization differ between seeds.
     """

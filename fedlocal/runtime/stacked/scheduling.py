@@ -34,7 +34,10 @@ def run_in_lockstep(
             asked: dict[int, Any] = {}
             for index, trained in answers.items():
                 outcome = stacks[index].switch(trained)
-                (results if stacks[index].dead else asked)[index] = outcome
+                if stacks[index].dead:
+                    results[index] = outcome
+                else:
+                    asked[index] = outcome
             answers = dict(zip(asked, answer([*asked.values()]), strict=True))
     finally:
         for stack in stacks:
@@ -53,6 +56,7 @@ def submit_and_wait(question: Any) -> Any:
 
 
 def _create_greenlet(run: Callable[[], Any]) -> greenlet:
+    """Create an unstarted greenlet that calls `run` with a copy of the context variables."""
     # The first switch passes a value too, which the run ignores.
     stack = greenlet(lambda start: run())
     stack.gr_context = copy_context()

@@ -23,7 +23,12 @@ CLIENT_HALF = ("inner", "correction", "uplink", "mixing", "companion")
 
 
 class Split(NamedTuple):
-    """A strategy's client-side fields: `varying` may differ within a batch, `fixed` may not."""
+    """A strategy's client-side fields, by path.
+
+    Attributes:
+        varying: Hyperparameters that may differ between the runs of a batch.
+        fixed: Fingerprints of the values that must be equal in all runs of a batch.
+    """
 
     varying: dict[Path, float]
     fixed: dict[Path, Hashable]
@@ -54,7 +59,7 @@ def with_values(strategy: Strategy, paths: Sequence[Path], values: Sequence[Tens
 
 
 def _fields(owner: Any, path: Path) -> Iterator[tuple[Path, Any, bool]]:
-    """Yield the place of each value, the value, and whether it is declared to vary."""
+    """Yield (path, value, may vary between runs) for a dataclass's type and nested fields."""
     yield path, type(owner), False
     if owner is None:
         return
@@ -69,7 +74,7 @@ def _fields(owner: Any, path: Path) -> Iterator[tuple[Path, Any, bool]]:
 
 
 def _list_attributes(owner: Any) -> list[str]:
-    """Return the names of the fields, and of what a user's own `__init__` has set."""
+    """Return the names of a dataclass's fields, and of attributes set by a custom `__init__`."""
     names = [field.name for field in fields(owner)]
     if is_core(type(owner)):
         return names

@@ -15,7 +15,7 @@ def in_parts(graph: GraphModule) -> None:
     """Apply elementwise operations to the parts of a concatenation [G, P] and join the results.
 
     A compiler then fuses each part's operations with the computation of that part of the gradient.
-    Results are equal to the bit. A graph that writes into a tensor stays as it is.
+    Results are bit-identical. A graph that writes into a tensor stays as it is.
     """
     if writes(graph):
         return
@@ -36,7 +36,7 @@ def in_parts(graph: GraphModule) -> None:
 
 
 def _find_part_sizes(node: Node) -> list[int] | None:
-    """Return the columns of the parts, if the node is elementwise and reads a concatenation."""
+    """Return the part widths of the concatenation that an elementwise node reads, or None."""
     if torch.Tag.pointwise not in getattr(node.target, "tags", ()):
         return None
     shape = node.meta["val"].shape
@@ -61,7 +61,7 @@ def _parts(node: Node) -> list[Node]:
 
 
 def _split(argument: Any, sizes: list[int]) -> list[Any]:
-    """Split an argument of the whole into arguments of its parts."""
+    """Split an operand into column ranges of these sizes; repeat a scalar or broadcast operand."""
     if not isinstance(argument, Node) or argument.meta["val"].shape[-1:] != (sum(sizes),):
         return [argument] * len(sizes)
     if (

@@ -39,7 +39,7 @@ LARGEST = 1 << 20
 def fold(graph: GraphModule) -> None:
     """Precompute small constants, such as the ones and zeros that start each backward pass.
 
-    Results are equal to the bit. A graph that writes into a tensor stays as it is: it might write
+    Results are bit-identical. A graph that writes into a tensor stays as it is: it might write
     into a constant.
     """
     if writes(graph):
@@ -61,6 +61,7 @@ def fold(graph: GraphModule) -> None:
 
 
 def _is_constant(node: Node, values: dict[Node, Tensor]) -> bool:
+    """Return whether a node is small and depends only on shapes or on the folded `values`."""
     value = node.meta.get("val")
     if not isinstance(value, Tensor) or value.nbytes > LARGEST:
         return False

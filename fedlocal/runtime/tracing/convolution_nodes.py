@@ -17,7 +17,14 @@ ConvolutionGradients = tuple[Tensor | None, Tensor | None, Tensor | None]
 
 
 class Geometry(NamedTuple):
-    """Shapes of a convolution's output [B, O, H, W] and weight [O, C, h, w], and its options."""
+    """The shapes and options of a 2D convolution.
+
+    Attributes:
+        output: Shape of the output, [B, O, H, W].
+        weight: Shape of the weight, [O, C, h, w].
+        stride: Vertical and horizontal stride.
+        padding: Vertical and horizontal padding.
+    """
 
     output: torch.Size
     weight: torch.Size
@@ -34,7 +41,7 @@ def replace_convolutions(
     """Replace ordinary convolutions of images; later passes do not recognize them.
 
     Args:
-        graph: It stays as it is if it writes into a tensor or depends on strides.
+        graph: The graph to rewrite; unchanged if it has in-place operations or depends on strides.
         is_faster: Returns whether to replace a convolution.
         convolve: Takes (x, weight, bias, layout, stride, padding).
         differentiate: Takes (grad, x, weight, wanted, layout, stride, padding). Both functions
@@ -72,12 +79,14 @@ def _read_geometry(
         and {*dilation} == {1}
         and not transposed
     )
-    shapes = images.shape, weight.meta["val"].shape
-    return Geometry(*shapes, tuple(stride), tuple(padding)) if is_ordinary else None
+    weight_shape = weight.meta["val"].shape
+    if not is_ordinary:
+        return None
+    return Geometry(images.shape, weight_shape, tuple(stride), tuple(padding))
 
 
 def _choose_layout(x: Node, result: Node) -> torch.memory_format:
-    """Return the layout of torch's own result, on which group normalization relies."""
+    """Return the memory format that torch's convolution would give; group norm relies on it."""
     # The traced values do not show the layout that `lay_out` has chosen.
     is_last = x.kwargs.get("memory_format") == torch.channels_last
     is_last = is_last or not result.meta["val"].is_contiguous()

@@ -35,7 +35,12 @@ def has_cuda_graphs(device: torch.device) -> bool:
 
 
 class _Graph(NamedTuple):
-    """A captured step: its replay, and the buffer of each argument."""
+    """A local step captured as a CUDA graph.
+
+    Attributes:
+        replay: Launches the graph.
+        buffers: The static input tensor of each argument.
+    """
 
     replay: Callable[[], None]
     buffers: list[Tensor]
@@ -97,9 +102,11 @@ class CapturedScan:
         return self._graphs.get(key)
 
     def _capture(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph:
+        """Capture a step as a CUDA graph; raise RuntimeError if a replay gives other results."""
         cuda = self._cuda
         if self._stream is None:
-            self._pool, self._stream = cuda.graph_pool_handle(), cuda.Stream()
+            self._pool = cuda.graph_pool_handle()
+            self._stream = cuda.Stream()
         buffers = [self._buffer(place, like).copy_(like) for place, like in enumerate(arguments)]
         state = buffers[: step.results]
         graph = cuda.CUDAGraph()
@@ -130,7 +137,8 @@ class CapturedScan:
         log.warning(
             "the local step could not be captured as a CUDA graph, and runs without one: %s", reason
         )
-        self._has_failed, self.obstacle = True, reason
+        self._has_failed = True
+        self.obstacle = reason
         self._graphs.clear()
         self._buffers.clear()
 
@@ -149,7 +157,15 @@ def _is_near(found: Tensor, expected: Tensor, before: Tensor) -> bool:
 def _replay_steps(
     graph: _Graph, reads: Sequence[bool], state: Tree, each: Tree, shared: Tree
 ) -> list[Tensor]:
-    """Return the tensors of the state after one replay for each row of `each`."""
+    """Replay a CUDA graph once per local step, and return the tensors of the final state.
+
+    Args:
+        graph: The captured step.
+        reads: Whether the step reads each argument; the other arguments are not copied.
+        state: State before the first step.
+        each: Inputs with one row per step.
+        shared: Inputs that all steps share.
+    """
     first = len([*leaves(state)])
     last = len([*leaves((state, each))])
 

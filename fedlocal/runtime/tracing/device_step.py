@@ -34,7 +34,7 @@ _PLAIN_LINALG = (aten.linalg_vector_norm.default, aten.linalg_cross.default)
 
 @dataclass(frozen=True, eq=False)
 class DeviceStep(InPlaceStep):
-    """A step whose result i is the next value of its argument i.
+    """A traced local step on a GPU; result i is the next value of argument i.
 
     Attributes:
         forward: Returns the results, and changes no argument.
@@ -64,7 +64,7 @@ class DeviceStep(InPlaceStep):
 
 
 def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
-    """Return the step of a recorded graph, which runs by its compiled program if there is one."""
+    """Build a GPU step from a traced graph, using its `compiled` version if there is one."""
     obstacle = _find_capture_obstacle(graph)
     reads = [bool(node.users) for node in graph.graph.find_nodes(op="placeholder")]
     constants = [getattr(graph, str(node.target)) for node in graph.graph.find_nodes(op="get_attr")]
@@ -116,7 +116,8 @@ def _update_in_place(graph: GraphModule) -> None:
         with graph.graph.inserting_before(new):
             out = graph.graph.call_function(aten.view.default, (old, new.meta["val"].shape))
         out.meta["val"] = new.meta["val"]
-        new.target, new.kwargs = WITH_OUT[new.target], {**new.kwargs, "out": out}
+        new.target = WITH_OUT[new.target]
+        new.kwargs = {**new.kwargs, "out": out}
     update_by_layer(graph)
 
 
@@ -137,7 +138,7 @@ def _has_same_flat_layout(node: Node, other: Node) -> bool:
 
 
 def _list_state_updates(graph: GraphModule) -> list[tuple[Node, Node]]:
-    """Return each argument of the state with its next value."""
+    """Return the (input node, output node) pair of each state tensor of a step's graph."""
     results: Any = graph.graph.output_node().args[0]
     return [*zip(graph.graph.find_nodes(op="placeholder"), results, strict=False)]
 

@@ -43,7 +43,7 @@ FUNCTIONS: dict[Any, Any] = {
 def bind(graph: GraphModule) -> None:
     """Replace common ATen operators by torch functions, saving 1 to 2 microseconds per call.
 
-    Results are equal to the bit. This must be the last pass: no other pass knows these functions.
+    Results are bit-identical. This must be the last pass: no other pass knows these functions.
     """
     # Some kernels lay out their results otherwise than the trace says, and a view may need a copy.
     # A copy would miss a write to its source.
@@ -66,6 +66,8 @@ def _bind_by_arguments(node: Node) -> None:
         source, (rows, *others) = cast(Any, node.args)
         # An index without dimensions would give a view.
         if not others and "val" in rows.meta and rows.meta["val"].dim():
-            node.target, node.args = getitem, (source, rows)
+            node.target = getitem
+            node.args = (source, rows)
     elif node.target is LOG_SOFTMAX and node.args[2:] == (False,):
-        node.target, node.args = torch.log_softmax, node.args[:2]
+        node.target = torch.log_softmax
+        node.args = node.args[:2]

@@ -25,7 +25,7 @@ def count_graph_flops(graph: GraphModule) -> int:
 
 
 def _can_have_flops(node: Node) -> bool:
-    """Return whether a node computes from tensors, and is no view and not elementwise."""
+    """Return whether a node may be a matrix product or a convolution, whose FLOPs are counted."""
     is_pointwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
     # Normalizations have no products, and torch takes long to find their shapes.
     is_free = is_pointwise or "_norm" in str(node.target)

@@ -15,7 +15,7 @@ from fedlocal.runtime.tracing.large_updates import InBlocks
 
 
 def reuse_state(graph: GraphModule) -> bool:
-    """Let each result of an `InBlocks` overwrite its previous value, where that is safe.
+    """Let blockwise parameter updates overwrite the previous state, where that is safe.
 
     The graph is a step: output i is the next value of input i. If it has an update in blocks, it
     gains a last argument that switches overwriting on; see `OverwritingStep`.

@@ -24,7 +24,10 @@ _DETERMINANTS = ("linalg_det", "linalg_slogdet")
 
 
 def pin_layouts(graph: GraphModule) -> None:
-    """Keep the inputs of these kernels valid, before other passes change the layout of images."""
+    """Insert nodes that restore the traced strides of the inputs of layout-sensitive kernels.
+
+    This pass must precede the passes that change the memory layout of images.
+    """
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
     has_images = any(get_convolution_groups(node) or node.target in POOLINGS for node in nodes)
     if not has_images or writes(graph) or depends_on_strides(graph):
@@ -80,5 +83,6 @@ def keep_lstm_workspaces(graph: GraphModule) -> None:
 
 
 def _run_rnn_layer(*arguments: Any) -> tuple[Tensor, ...]:
+    """Call oneDNN's LSTM layer in grad mode, so that it returns its workspace."""
     with torch.enable_grad():
         return aten.mkldnn_rnn_layer.default(*arguments)

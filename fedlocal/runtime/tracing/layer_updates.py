@@ -26,7 +26,10 @@ SHARE = 0.1
 
 
 def update_by_layer(graph: GraphModule) -> None:
-    """Split the elementwise operations after a concatenation, if they end in writes to `out`."""
+    """Rewrite in-place updates of the flat parameters to read large layers' gradients directly.
+
+    This applies to elementwise operations after a concatenation that end in writes to `out`.
+    """
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
     written = sum(_nbytes(node) for node in nodes if find_view_source(node) is None)
     for node in nodes:
@@ -39,6 +42,7 @@ def update_by_layer(graph: GraphModule) -> None:
 
 
 def _nbytes(node: Node) -> int:
+    """Return the size in bytes of a node's result; 0 if it is not a tensor."""
     value = node.meta.get("val")
     return value.numel() * value.element_size() if isinstance(value, Tensor) else 0
 
@@ -80,7 +84,7 @@ def _split(gradient: Node, update: list[Node]) -> None:
         sources, sizes = zip(*_pieces(parts, is_large), strict=True)
     pieces: dict[Node, list[Node]] = {gradient: [*sources]}
 
-    def piece(node: Node, place: int) -> Node:
+    def get_segment(node: Node, place: int) -> Node:
         if node in pieces:
             return pieces[node][place]
         if _width(node) != width:
@@ -89,13 +93,13 @@ def _split(gradient: Node, update: list[Node]) -> None:
             aten.narrow.default, (node, -1, sum(sizes[:place]), sizes[place])
         )
 
-    def on_piece(node: Node, place: int) -> Node:
-        args, kwargs = map_arg((node.args, node.kwargs), lambda one: piece(one, place))
+    def apply_to_segment(node: Node, place: int) -> Node:
+        args, kwargs = map_arg((node.args, node.kwargs), lambda one: get_segment(one, place))
         return graph.call_function(node.target, args, kwargs)  # type: ignore[arg-type]
 
     for node in update:
         with graph.inserting_before(node):
-            pieces[node] = [on_piece(node, place) for place in range(len(sizes))]
+            pieces[node] = [apply_to_segment(node, place) for place in range(len(sizes))]
     for node in reversed([gradient, *update]):
         if isinstance(out := node.kwargs.get("out"), Node):
             node.replace_all_uses_with(out)
@@ -103,7 +107,7 @@ def _split(gradient: Node, update: list[Node]) -> None:
 
 
 def _pieces(parts: list[Node], is_large: list[bool]) -> Iterator[tuple[Node, int]]:
-    """Yield each large part and each run of small parts between them, with its width."""
+    """Yield (node, width) for each large layer's gradient and each run of small ones between."""
     call = parts[0].graph.call_function
     small = [part for part, large in zip(parts, is_large, strict=True) if not large]
     joined = call(aten.cat.default, (small, -1)) if small else None

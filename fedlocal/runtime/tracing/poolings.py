@@ -22,7 +22,7 @@ def pool_together(graph: GraphModule, layout: torch.memory_format) -> None:
     """Pool the images of K clients as [B, K C, H, W] instead of [K B, C, H, W].
 
     The grouped convolutions around a pooling have the first form, so nothing is copied between
-    them if they have the same `layout`. Results are equal to the bit.
+    them if they have the same `layout`. Results are bit-identical.
     """
     for node in list(graph.graph.nodes):
         places = POOLINGS.get(node.target, ())
@@ -73,7 +73,7 @@ def _unmerge_clients(pooled: Node, clients_and_size: torch.Size) -> None:
 
 
 def _node(function: Any, source: Node, *args: Any, **kwargs: Any) -> Node:
-    """Add a node that calls a function of one tensor."""
+    """Add and return a node for `function(source, ...)`, with its inferred result as metadata."""
     node = source.graph.call_function(function, (source, *args), kwargs)
     value: Tensor = function(source.meta["val"], *args, **kwargs)
     node.meta["val"] = value

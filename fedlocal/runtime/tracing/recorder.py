@@ -30,10 +30,10 @@ _Memory = tuple[torch.UntypedStorage, torch.dtype, torch.Size, tuple[int, ...], 
 
 
 class Recorder(OperationMode):
-    """Writes every operation on tensors into a graph.
+    """Dispatch mode that records every tensor operation in an FX graph.
 
-    Tensors that the function holds have values. They become constants of the graph, and operations
-    get tensors without values in their place.
+    Real tensors that the traced function holds become constants of the graph, and operations get
+    fake tensors, which have no values, in their place.
     """
 
     def __init__(self, inputs: Sequence[Tensor]) -> None:
@@ -98,7 +98,7 @@ class Recorder(OperationMode):
         return result
 
     def _empty(self, argument: Any) -> Any:
-        """Return a tensor without values in place of a constant."""
+        """Register a real tensor as a constant and return its fake tensor; pass on other values."""
         if not is_tensor(argument) or is_fake_tensor(argument):
             return argument
         if argument.layout != torch.strided:
@@ -114,16 +114,18 @@ class Recorder(OperationMode):
         """Register a node as the producer of a tensor."""
         # This also keeps the tensor alive, so that its id is not reused.
         node.meta["val"] = tensor
-        self._nodes[id(tensor)], self._memory[node] = node, _get_memory_key(tensor)
+        self._memory[node] = _get_memory_key(tensor)
+        self._nodes[id(tensor)] = node
 
 
 def _get_memory_key(tensor: Tensor) -> _Memory:
+    """Return the storage, dtype, shape, strides and offset of a tensor."""
     layout = tensor.shape, tensor.stride(), int(tensor.storage_offset())
     return tensor.untyped_storage(), tensor.dtype, *layout
 
 
 class _LazyModule(GraphModule):
-    """Generates its code when it is used, instead of after each pass."""
+    """A GraphModule that generates its code when `forward` is read, instead of after each pass."""
 
     def recompile(self) -> Any:
         # Each GraphModule has a class of its own.
@@ -131,6 +133,7 @@ class _LazyModule(GraphModule):
 
 
 def _generate_code(module: GraphModule) -> Callable[..., Any]:
+    """Generate the Python code of a module's graph, and return the new `forward`."""
     GraphModule.recompile(module)
     return module.forward
 

@@ -28,7 +28,7 @@ _BLOCK = 1 << 18
 
 @dataclass(frozen=True)
 class EagerCall:
-    """A call of a function, with which the result of its trace is compared.
+    """An untraced function and its arguments: the reference against which a trace is checked.
 
     Attributes:
         function: A pure function of trees, whose results have a row for each client.
@@ -92,7 +92,13 @@ class EagerCall:
     def _drop_explained(
         self, excess: dict[tuple[str, str], Tensor], theirs: dict[str, Tensor], trees: Tree
     ) -> dict[tuple[str, str], Tensor]:
-        """Return the differences that are larger than the effect of these perturbed arguments."""
+        """Keep only the differences that exceed the effect of perturbing the eager call.
+
+        Args:
+            excess: The differences from `_measure_excess`.
+            theirs: The unperturbed eager results, by path.
+            trees: The perturbed arguments.
+        """
         other = dict(_iter_named_leaves(self.function(*trees)))
         left = {}
         before = self._name_state(self.trees)
@@ -108,7 +114,11 @@ class EagerCall:
         return {key: error for key, error in left.items() if error.any()}
 
     def _perturb(self, size: int, sign: int, epsilon: float) -> Tree:
-        """Return the arguments with the low-order bits of all parameter-sized vectors perturbed."""
+        """Return the arguments with the low-order bits of all parameter-sized vectors perturbed.
+
+        The relative noise is up to `size` times a tensor's machine epsilon, or half of `epsilon` if
+        that is larger. `sign` (1 or -1) sets its direction.
+        """
 
         def perturb(path: str, tensor: Tensor) -> Tensor:
             # A buffer may be a counter, on whose exact value the model branches.
@@ -131,23 +141,29 @@ class EagerCall:
         return dict(_iter_named_leaves(trees[0])) if self.is_step else {}
 
     def _measure(self, path: str, tensor: Tensor, origin: Tensor | None = None) -> Tensor:
-        """Return the distance from `origin`, or the norm, of each name and client, [N, G]."""
+        """Return the L2 norms of `tensor - origin`, or of `tensor`, as [parameters, clients]."""
         parts = self._split(path, tensor).values()
         if origin is not None and origin.shape == tensor.shape:
             parts = map(_compute_block_distances, parts, self._split(path, origin).values())
         return torch.stack([part.norm(dim=1) for part in parts]).cpu()
 
     def _split(self, path: str, tensor: Tensor) -> dict[str, Tensor]:
-        """Return the named parts [G, n] of a tensor; one part, without a name, if it has none."""
+        """Split flat vectors [G, P] by parameter name; any other tensor is one part named ""."""
         if (spec := self._find_spec(path, tensor)) is None:
             return {"": tensor.reshape(len(tensor) if tensor.dim() else 1, -1)}
         return dict(zip(spec.names, tensor.split_with_sizes(spec.sizes, 1), strict=True))
 
     def _find_spec(self, path: str, tensor: Tensor) -> ParamSpec | None:
+        """Return the names and shapes inside the tensor at `path`; None if it is no flat vector."""
         if self.layout is None:
             return None
         shared, personal, buffers = self.layout
-        spec = buffers if "buffers" in path else personal if "own." in path else shared
+        if "buffers" in path:
+            spec = buffers
+        elif "own." in path:
+            spec = personal
+        else:
+            spec = shared
         return spec if spec.names and tensor.shape[1:] == (spec.size,) else None
 
 

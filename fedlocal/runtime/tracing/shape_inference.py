@@ -20,13 +20,13 @@ _NORMALIZATIONS = {
 
 
 class ShapeInference:
-    """Calls the operations of one recording."""
+    """Runs the operations of one trace on fake tensors, caching the layouts of normalizations."""
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[Tensor | None, ...]] = {}
 
     def infer(self, operation: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Return the result of an operation."""
+        """Return the result of an operation on fake tensors, which has a layout but no values."""
         if operation not in _NORMALIZATIONS:
             return operation(*args, **kwargs)
         key = repr((operation, map_aggregate((args, kwargs), _describe_layout)))
@@ -39,6 +39,7 @@ class ShapeInference:
 
 
 def _describe_layout(value: Any) -> Any:
+    """Return a tensor's shape, strides, dtype and device; return other values unchanged."""
     return (value.shape, value.stride(), value.dtype, value.device) if is_tensor(value) else value
 
 

@@ -25,11 +25,12 @@ WEIGHTS_PER_PIXEL = 1 << 16
 
 
 def convolve_by_products(graph: GraphModule) -> None:
-    """Replace these convolutions and their gradients."""
+    """Replace convolutions of many channels on tiny images, and their gradients, by matmuls."""
     replace_convolutions(graph, _is_small, _convolution, _gradients)
 
 
 def _is_small(geometry: Geometry) -> bool:
+    """Return whether a convolution has few enough output pixels for matmuls to be faster."""
     pixels = geometry.output[2:].numel()
     return pixels <= PIXELS and geometry.weight.numel() > WEIGHTS_PER_PIXEL * pixels
 
@@ -74,7 +75,7 @@ def _gradients(
 
 
 def _crop_kernel(x: Tensor, weight: Tensor, padding: Pair) -> tuple[Tensor, Pair]:
-    """Return a kernel and its padding: only the center, if all other weights meet padding."""
+    """Return (kernel, padding), cropped to the center if all other weights only touch padding."""
     if x.shape[2:] == (1, 1) and list(weight.shape[2:]) == [2 * side + 1 for side in padding]:
         return weight[:, :, padding[0], padding[1], None, None].contiguous(), (0, 0)
     return weight, padding

@@ -31,7 +31,7 @@ _ANY_SHAPE = (None, torch.preserve_format, torch.contiguous_format)
 def hoist_ops_before_splits(graph: GraphModule) -> None:
     """Move an elementwise operation before a split if it is applied to several of the parts.
 
-    Results are equal to the bit. A graph that writes into a tensor stays as it is.
+    Results are bit-identical. A graph that writes into a tensor stays as it is.
     """
     if writes(graph):
         return
@@ -66,7 +66,10 @@ def _group_parts_by_operation(split: Node) -> list[dict[Node, Node]]:
 
 
 def _merged(split: Node, readers: dict[Node, Node]) -> Node:
-    """Replace the readers of parts by one operation and another split, which is returned."""
+    """Apply the parts' common operation once, before the split, and return the new split node.
+
+    `readers` maps each part to the node that applies the operation to it.
+    """
 
     def call(target: Any, *args: Any, **kwargs: Any) -> Node:
         node = split.graph.call_function(target, args, kwargs)

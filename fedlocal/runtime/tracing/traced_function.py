@@ -1,4 +1,4 @@
-"""Run a function by its traces, each of which must first give the result of the function."""
+"""Cache and run the traces of a function, after checking each against the eager result."""
 
 from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext
@@ -33,7 +33,11 @@ log = get_logger(__name__)
 
 
 class TraceMismatch(Exception):
-    """A graph gives another result than its function; the message names the tensor."""
+    """Raised if a trace's result differs from the eager result; the message names the tensor.
+
+    Attributes:
+        first_affected: The first round that may have used the wrong trace.
+    """
 
     def __init__(self, name: str, first_affected: int) -> None:
         super().__init__(name)
@@ -41,9 +45,13 @@ class TraceMismatch(Exception):
 
 
 class _Program(NamedTuple):
-    """A finished graph, the form of its result, and the epsilon of its coarsest dtype.
+    """A runnable trace for one shape of the arguments.
 
-    checked: `TraceStatus.due` at its last check; None if it is never checked.
+    Attributes:
+        call: Runs the trace on flat tensors.
+        result: Tree structure of the result.
+        epsilon: Machine epsilon of the coarsest dtype in the graph.
+        checked: `TraceStatus.due` at the last check; None if the program is never checked.
     """
 
     call: Flat
@@ -90,13 +98,17 @@ class Traced:
             return like(program.result, program.call(*tensors))
 
     def program(self, trees: Tree) -> tuple[Flat, bool]:
-        """Return the step on the flat tensors of such trees, and whether a later check is due."""
+        """Return the traced step for these arguments' shapes, and whether a recheck is due.
+
+        The step takes flat tensors. It is traced and checked on first use.
+        """
         program = self._find_program(trees, [], is_step=True, rechecks=False)
         return program.call, self._is_due(program)
 
     def scan(self, state: Tree, each: Tree, rest: Tree) -> Tree:
-        """See `trees.scan`; the graph is looked up until a step keeps the state's layout.
+        """Run the traced step once per row of `each` and return the last state, like `trees.scan`.
 
+        The graph is looked up anew until a step leaves the memory layout of the state unchanged.
         No argument is changed, but a step may overwrite what the step before it has allocated.
 
         Raises:
@@ -114,7 +126,8 @@ class Traced:
                 raise_if_cancelled()
                 if not settled:
                     layout = shapes(now)
-                    settled, before = layout == before, layout
+                    settled = layout == before
+                    before = layout
                 step = following
                 if step is None or not settled:
                     step, is_due = self.program((like(state, now), like(each, row), rest))
@@ -128,7 +141,14 @@ class Traced:
     def _find_program(
         self, trees: Tree, tensors: list[Tensor], is_step: bool, rechecks: bool
     ) -> _Program:
-        """Return the checked program for such trees, and append their tensors."""
+        """Return the program for these arguments' shapes; trace and check it if it is new.
+
+        Args:
+            trees: The function's arguments.
+            tensors: List to which the leaves of `trees` are appended.
+            is_step: Whether the result is the next value of the first argument.
+            rechecks: Whether a cached program is checked again if that is due.
+        """
         program = self._programs.get(form := flatten_tree(trees, tensors))
         if program is None or (rechecks and self._is_due(program)):
             with USER_CODE:
@@ -140,6 +160,7 @@ class Traced:
         return program
 
     def _is_due(self, program: _Program) -> bool:
+        """Return whether a program must be compared with the eager function again."""
         return program.checked not in (None, self._status.due)
 
     def _check_within_memory(self, program: _Program | None, eager: EagerCall) -> _Program:
@@ -150,7 +171,7 @@ class Traced:
             raise NotTraceable("there is not enough memory to check a trace") from None
 
     def _check(self, program: _Program | None, eager: EagerCall) -> _Program:
-        """Return the program, or a new one, after comparing its result with the function's."""
+        """Check a program against the eager call and return it; build it first if it is None."""
         status = self._status
         # After a resume, a new graph has been in use since the last scheduled check.
         first = (program and program.checked) or find_checked_round(status.number - 1)
@@ -181,6 +202,7 @@ class Traced:
         raise TraceMismatch(name, first)
 
     def _build(self, trees: Tree) -> _Program:
+        """Trace the function for these arguments, or reuse a recording, and apply the backend."""
         graph, result = self._known.pop(shapes(trees), None) or trace.record(self._function, trees)
         dtypes = {getattr(node.meta.get("val"), "dtype", None) for node in graph.graph.nodes}
         coarse = dtypes & {torch.bfloat16, torch.float16, torch.float32}
@@ -195,7 +217,7 @@ class Traced:
             return self._function(*trees)
 
     def _wrap_function(self, trees: Tree, result: Tree) -> _Program:
-        """Return a program that calls the function itself."""
+        """Return a fallback program that calls the untraced function on flat tensors."""
         arguments, result = tree_map(lambda _: None, (trees, result))
 
         def call(*tensors: Tensor) -> list[Tensor]:

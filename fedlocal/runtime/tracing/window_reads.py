@@ -16,7 +16,7 @@ HOST_READS = (READ_WINDOWS, READ_EXAMPLES)
 
 
 def index_window_reads(graph: GraphModule) -> GraphModule:
-    """Return a copy in which each batch is indexed out of the windows that were read for it.
+    """Return a graph with an identity index after each read of a batch from a file.
 
     The compiler orders the sums over an indexed batch differently from those over a contiguous one.
     With the index, windows of a file give the same bits as the same windows in memory.
@@ -43,4 +43,5 @@ def index_window_reads(graph: GraphModule) -> GraphModule:
 
 
 def _find_host_reads(graph: GraphModule) -> list[Node]:
+    """Return the nodes that read token windows or examples from files."""
     return [node for node in graph.graph.nodes if node.target in HOST_READS]

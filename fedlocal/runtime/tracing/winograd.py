@@ -34,11 +34,12 @@ _TILE = ((1, 0), (1, 1), (1, -1), (0, -1))
 
 
 def convolve_by_winograd(graph: GraphModule) -> None:
-    """Replace these convolutions and their gradients, where they keep an even image size."""
+    """Rewrite wide 3x3 convolutions of even-sized images, and their gradients, as Winograd's."""
     replace_convolutions(graph, _is_faster, _convolve, _differentiate)
 
 
 def _is_faster(geometry: Geometry) -> bool:
+    """Return whether Winograd's algorithm applies to a convolution and is expected to be faster."""
     batch, _, height, width = geometry.output
     return (
         geometry.weight[2:] == (3, 3)
@@ -108,12 +109,13 @@ def _allocate_images(like: Tensor, channels: int) -> Tensor:
 
 
 def _divide_batch(images: Tensor) -> list[slice]:
+    """Split a batch into slices of about `BLOCK` tiles, with at least one image each."""
     size = max(1, 4 * BLOCK // images.shape[2:].numel())
     return [slice(start, start + size) for start in range(0, len(images), size)]
 
 
 def _transform_kernels(weight: Tensor, transform: Tensor) -> Tensor:
-    """Map a weight [O, C, 3, 3] to [16, O, C]."""
+    """Transform a weight [O, C, 3, 3] to the Winograd domain, [16, O, C]."""
     return (transform @ weight.reshape(-1, 9).T).view(16, *weight.shape[:2])
 
 
@@ -142,7 +144,7 @@ def _view_tiles(images: Tensor) -> Tensor:
 
 
 def _transform_tiles(images: Tensor) -> Tensor:
-    """Map the T tiles of images [B, C, H, W] to [16, T, C]."""
+    """Transform the T 2x2 tiles of images [B, C, H, W] to the Winograd domain, [16, T, C]."""
     tiles = _view_tiles(images).reshape(4, -1)
     return (_build_2d_transform(_TILE, images) @ tiles).view(16, -1, images.shape[1])
 
