@@ -16,7 +16,11 @@ from fedlocal.objective.widening import widen_to_float32
 
 
 class _RunningMean:
-    """The weighted mean of the replies' values for one entry of the global model."""
+    """The running weighted mean of the replies for one `state_dict` entry of the global model.
+
+    Attributes:
+        is_constant: Whether the entry is not trained and every reply so far has left it unchanged.
+    """
 
     def __init__(self, target: Tensor) -> None:
         is_whole = not (target.is_floating_point() or target.is_complex())
@@ -29,6 +33,7 @@ class _RunningMean:
         self.is_constant: Flag = not target.requires_grad
 
     def add(self, value: Tensor, weight: float) -> None:
+        """Add one client's value with its aggregation weight."""
         value = widen_to_float32(value)
         self._total.add_(value, alpha=weight)
         self._weight += weight
@@ -36,6 +41,7 @@ class _RunningMean:
             self.is_constant &= compare_numbers(value, widen_to_float32(self._target))
 
     def write(self) -> None:
+        """Copy the mean into the global model's tensor, rounded for an integer dtype."""
         mean = self._total.div_(self._weight)
         self._target.copy_(mean.round() if self._is_whole else mean)
 
@@ -69,7 +75,11 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
 
 
 def _select_tensors(client: Any, reply: Any, entries: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Return a reply's tensors by name; raise MethodError unless they fit the global model."""
+    """Return a reply's dense tensors by name.
+
+    Raises:
+        MethodError: A key or shape does not match `entries`, the global model's `state_dict`.
+    """
     if reply is None:
         return {}
     if not isinstance(reply, Mapping):

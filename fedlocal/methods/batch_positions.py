@@ -1,6 +1,7 @@
-"""Keep the positions of a `Method`'s clients on the server, as `rounds/batch_positions.py` does.
+"""Track each client's position in its sequence of batches, for a `fedlocal.Method`.
 
-A position counts only the batches of the sequence. The ledger also counts other steps.
+The server stores the positions, as `rounds/batch_positions.py` does for strategies. A position
+counts only the batches of the sequence, whereas the ledger also counts other steps.
 """
 
 from collections.abc import Mapping
@@ -13,7 +14,7 @@ from fedlocal.utils.arrays import IntArray
 
 
 def read_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None:
-    """Return the positions of all clients, [K]; None with `batch_order=round`."""
+    """Return how many batches each client has consumed so far, [K]; None if `batch_order=round`."""
     if sim.batch_order == "round":
         return None
     carried = read_protocol_state(state.server, sim.device)
@@ -23,7 +24,12 @@ def read_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None
 def compute_next_positions(
     sim: MethodSimulation, state: MethodState, taken: Mapping[int, int]
 ) -> list[IntArray]:
-    """Return [positions] after the `taken` batches, for the protocol state; [] without any."""
+    """Advance each client's batch position by `taken`, its number of batches in this round.
+
+    Returns:
+        The entries to append to the protocol state: one array [K] of positions, or none with
+        `batch_order=round`.
+    """
     positions = read_positions(sim, state)
     if positions is None:
         return []

@@ -1,4 +1,4 @@
-"""Draw, read and augment the batches of one client's round, and count those that it takes."""
+"""Draw, load and augment a client's batches in a round, and count how many the hook consumes."""
 
 import itertools
 from collections.abc import Callable, Iterator
@@ -40,7 +40,13 @@ _EPOCH_STRIDE = _STRIDE + (1 << 28)
 
 
 class Poison(NamedTuple):
-    """Data poisoning. source: All examples. rows: The row that replaces each clean example."""
+    """The training data of a data poisoning attack.
+
+    Attributes:
+        attack: The attack, with its Byzantine clients and its first round.
+        source: All examples, including the poisoned ones.
+        rows: For each clean example, the row of `source` that replaces it.
+    """
 
     attack: Attack
     source: Source
@@ -58,7 +64,7 @@ class TrainingData:
         task: Calls the model on a batch.
         period: Gives the number of batches in a round.
         augment: The augmentation of local steps.
-        dense: How the augmentation moves the targets; None if it leaves them alone.
+        dense: How the augmentation transforms dense targets, such as masks; None if it does not.
         poison: The examples of Byzantine clients.
     """
 
@@ -73,11 +79,15 @@ class TrainingData:
 
     @cached_property
     def widths(self) -> IntArray:
-        """Examples in a batch of each client, [K]."""
+        """The batch size of each client, [K]."""
         return self.clients.widths(self.batch_size)
 
     def count_tokens(self, record: RoundRecord, unfilled: int = 0) -> int | None:
-        """Return the tokens of a round as `TrainedTokens` counts them; None for other targets."""
+        """Return the number of tokens trained on in a round; None unless the targets are tokens.
+
+        The count follows `TrainedTokens`. `unfilled` is the number of examples that were missing
+        from incomplete batches.
+        """
         source = self.source
         if not are_token_targets(source.x, source.y):
             return None
@@ -92,7 +102,7 @@ class TrainingData:
         return int(self.period.steps((), round_index, epoch)[0])
 
     def select_examples(self, client: int, round_index: int, rows: IntArray) -> ExampleSet:
-        """Return the examples that a client trains on in place of these clean ones."""
+        """Return the examples at `rows`, or their poisoned versions if the client is attacking."""
         poison = self.poison
         if poison and client in poison.attack.ids and round_index >= poison.attack.from_round:
             return ExampleSet(poison.source, poison.rows[rows].astype(np.int64))
@@ -108,17 +118,18 @@ class BatchCursor:
 
 
 class BatchDrawer:
-    """Draws the batches for one call of a client's hook.
+    """Provides the training batches for one call of a client's hook, and counts their use.
 
     Attributes:
         client: The client's id.
-        cursor: The client's position; None with `batch_order=round`.
-        steps: Number of batches that the hook has taken, and of steps that it has stated.
+        task: Calls the model on a batch.
+        cursor: The client's position in its batch sequence; None with `batch_order=round`.
+        steps: Number of batches that the hook has consumed, plus the steps that it has reported.
         drawn: Number of these steps whose batches are random.
         stated: Number of steps that the hook has reported with `client.count_steps`.
-        unfilled: Number of examples that the incomplete batches of epochs lack.
-        has_sampled: Whether another loader has used `draw_order`.
-        successor: During `train`, the drawer that serves the loaders of `setup_client`.
+        unfilled: Number of examples missing from the incomplete last batches of epochs.
+        has_sampled: Whether a custom loader has used `draw_order`.
+        successor: On the drawer of `setup_client`: the drawer of the `train` call that is running.
         has_given_data: Whether the hook has taken a batch, a dataset or a loader.
         on_batch: Called before the hook gets a batch.
     """
@@ -150,7 +161,7 @@ class BatchDrawer:
 
     @cached_property
     def epoch(self) -> Epoch:
-        """The rule for a pass over the client's examples."""
+        """The length, batch size and sampling order of one epoch over the client's examples."""
         return plan_epoch(self._data.clients, self.client, int(self._data.widths[self.client]))
 
     @cached_property
@@ -168,7 +179,10 @@ class BatchDrawer:
 
     @contextmanager
     def replace(self, earlier: "BatchDrawer | None") -> Iterator[None]:
-        """Serve the loaders and datasets of an earlier drawer during a block."""
+        """Redirect the loaders and datasets of an `earlier` drawer to this one, within the block.
+
+        A loader that `setup_client` created thus yields the current round's batches in `train`.
+        """
         if earlier is None:
             yield
             return
@@ -179,13 +193,13 @@ class BatchDrawer:
             earlier.successor = None
 
     def add_steps(self, steps: int) -> None:
-        """Count steps whose batches come from elsewhere."""
+        """Count local steps that the hook took on batches from a custom loader."""
         self.stated += steps
         self.steps += steps
         self.drawn += steps
 
     def draw(self) -> "RoundBatches":
-        """Return random batches; the first call gives the same batches as `rounds/cohort.py`."""
+        """Return the round's random batches; the first call matches `rounds/cohort.py`."""
         data = self._data
         steps = data.count_steps(self.client, self._round_index, self._seed)
         if self.cursor is not None:
@@ -203,7 +217,11 @@ class BatchDrawer:
         return self.epoch.draw_order(self._create_rng(Purpose.BATCHES, next(self._epoch_skips)))
 
     def draw_epoch(self, steps: int) -> "RoundBatches":
-        """Return the sequence's next batches, or a new epoch whose last batch may be short."""
+        """Return the `steps` batches of one pass over `client.loader()`.
+
+        With `batch_order=round` they form a new epoch, whose last batch may be short. Otherwise
+        they are the next batches of the client's sequence.
+        """
         if self.cursor is not None:
             return RoundBatches(self, self._continue_sequence(self.cursor, steps), steps)
         skip = next(self._epoch_skips)
@@ -219,7 +237,7 @@ class BatchDrawer:
         return RoundBatches(self, iter(batches), len(batches))
 
     def _continue_sequence(self, cursor: BatchCursor, steps: int) -> Iterator[Any]:
-        """Yield the batch at the cursor, `steps` times; only a batch that is taken moves it."""
+        """Yield the client's next `steps` batches, and advance the cursor as each is consumed."""
         ahead = steps
         while steps:
             rows = cursor.sequences.draw(self.client, cursor.position, ahead)
@@ -234,10 +252,17 @@ class BatchDrawer:
                     break
 
     def _select(self, rows: IntArray) -> ExampleSet:
+        """Return the examples at `rows`, poisoned if this client attacks in this round."""
         return self._data.select_examples(self.client, self._round_index, rows)
 
     def _read(self, examples: ExampleSet, length: int, skip: int) -> Iterator[Any]:
-        """Yield the batches of examples [steps, b], without those after the first `length`."""
+        """Load, augment and yield one batch per step.
+
+        Args:
+            examples: The examples, with rows [steps, b].
+            length: The number of examples to use; any further ones only pad the last batch.
+            skip: The offset in the random streams of the transforms and the augmentation.
+        """
         data = self._data
         rows = examples.rows
         seeds = draw_transform_seeds(self._seed, self.client, self._round_index, rows, skip)
@@ -256,17 +281,19 @@ class BatchDrawer:
             yield batch
 
     def _draw_augmentation(self, rows: IntArray, images: Tensor, skip: int) -> Tensor:
+        """Draw the augmentation parameters for `rows` [steps, b]; `images` give size and device."""
         rng = self._create_rng(Purpose.AUGMENTATION, skip)
         height, width = images.shape[-2:]
         draws = self._data.augment.draw(rng, len(rows), rows.shape[1], (height, width))
         return torch.tensor(draws, device=images.device)
 
     def _create_rng(self, purpose: Purpose, skip: int) -> np.random.Generator:
+        """Return the random generator of this client and round, advanced by `skip` blocks."""
         return generator(self._seed, purpose, self.client, self._round_index, skip)
 
 
 def refuse_other_loader(order: BatchOrder) -> NoReturn:
-    """Raise MethodError for a hook whose batches cannot follow the client's sequence."""
+    """Raise MethodError because a custom data loader cannot follow the `batch_order` setting."""
     raise MethodError(
         f"batch_order={order} cannot apply to a loader that the hook or a library builds; iterate"
         " over client.batches() or client.loader(), or leave batch_order out"
@@ -274,7 +301,7 @@ def refuse_other_loader(order: BatchOrder) -> NoReturn:
 
 
 class RoundBatches(Iterator[Any]):
-    """An iterator over batches that has a length, and refuses to start a second pass."""
+    """A single-use iterator over batches that has a length and counts each as a local step."""
 
     def __init__(self, drawer: BatchDrawer, batches: Iterator[Any], count: int) -> None:
         self._drawer = drawer

@@ -39,7 +39,17 @@ StoredClients = tuple[Packed | None, ...]
 
 @dataclass
 class _Setup:
-    """The objects from `setup_client`. initial: Their values, until the client stores a state."""
+    """The objects that one client's `setup_client` created, which are reused in every round.
+
+    Attributes:
+        model: The model that the client trains.
+        working: Resets the model that all clients share; None if the client keeps a personal model.
+        eval_layers: The layers that setup put in eval mode.
+        store: Saves and loads the client's state.
+        initial: The state right after setup; None once a later state has been loaded.
+        optimizers: The optimizers that setup got from `client.optimizer()`.
+        drawer: The source of the batches, loaders and datasets that setup took, if any.
+    """
 
     model: nn.Module
     working: WorkingModel | None
@@ -52,6 +62,10 @@ class _Setup:
     def load(
         self, stored: Packed | None, copies_parameters: bool = True
     ) -> tuple[nn.Module, dict[Any, Any]]:
+        """Load a stored state, or the initial one if None; return the model and `client.state`.
+
+        Without `copies_parameters`, the caller must overwrite all parameters of the working model.
+        """
         if self.working is not None:
             self.working.reset(copies_parameters)
         if stored is not None:
@@ -62,7 +76,12 @@ class _Setup:
 
 
 class ClientRunner:
-    """Runs the client hooks. It keeps objects between rounds, and its caller keeps their values."""
+    """Runs `setup_client`, `train` and `evaluate` for the clients in this process.
+
+    The runner reuses modules and optimizers between rounds. The caller stores their values and
+    passes them back as `stored`, which is None for a client that is still as setup left it.
+    `is_local` is True if the server runs in the same process.
+    """
 
     def __init__(self, sim: MethodSimulation, is_local: bool = False) -> None:
         self._is_local = is_local
@@ -83,7 +102,15 @@ class ClientRunner:
         stored: Packed | None,
         position: int,
     ) -> Update:
-        """Run a client's round, from a position in its sequence of batches if it has one."""
+        """Run one client's `train` hook, and return its reply, logs and next state.
+
+        Args:
+            client_id: The client.
+            steps: The round's place in the learning rate schedule.
+            message: The server's broadcast to this client.
+            stored: The client's state after its last round, or None.
+            position: The index of the client's next batch; ignored with `batch_order=round`.
+        """
         sim = self._sim
         call = HookCall("train", steps.round_index + 1, client_id)
         with sim.hooks.locate(call):
@@ -142,7 +169,7 @@ class ClientRunner:
     def score(
         self, client_id: int, number: int, model: Packed | None, stored: Packed | None
     ) -> SetScores:
-        """Evaluate the global model on a client, or the client's own model if `model` is None."""
+        """Evaluate the global model on a client, or its personal model if `model` is None."""
         sim = self._sim
         call = HookCall("evaluate", number, client_id)
         with sim.hooks.locate(call):
@@ -151,7 +178,7 @@ class ClientRunner:
             return score_client(sim, call, lambda: self.load_global(model))
 
     def load(self, client_id: int, stored: Packed | None) -> tuple[nn.Module, dict[Any, Any]]:
-        """Return a client's model and state with the stored values, until the next call."""
+        """Return a client's restored model and `client.state`, both valid until the next call."""
         return self._find_setup(client_id, stored).load(stored)
 
     def load_global(self, model: Packed) -> nn.Module:
@@ -188,12 +215,14 @@ class ClientRunner:
         )
 
     def _find_setup(self, client_id: int, stored: Packed | None) -> _Setup:
+        """Return a client's cached setup; run setup if it or a needed initial state is missing."""
         setup = self._setups.get(client_id)
         if setup is None or (stored is None and setup.initial is None):
             setup = self._setups[client_id] = self._set_up(client_id)
         return setup
 
     def _set_up(self, client_id: int) -> _Setup:
+        """Run `setup_client`, and record the objects that it created and their initial values."""
         sim = self._sim
         call = HookCall("setup_client", 0, client_id)
         if not sim.keeps_models and not overrides(sim.method, "setup_client"):
@@ -232,6 +261,7 @@ class ClientRunner:
             )
 
     def _create_drawer(self, client_id: int, round_index: int, position: int) -> BatchDrawer:
+        """Return the batch source for one hook call, starting at `position` in the sequence."""
         sim = self._sim
         cursor = None
         if sim.batch_order != "round":
@@ -262,6 +292,7 @@ class ClientRunner:
 
     @cached_property
     def _working(self) -> WorkingModel:
+        """The model instance that all clients without a personal model train in turn."""
         assert self._sim.model is not None
         module = self._sim.create_model(0)
         module.train()
@@ -271,7 +302,14 @@ class ClientRunner:
 def _report_taken_batches(
     drawer: BatchDrawer, first: int, has_uncounted_steps: bool
 ) -> dict[str, float]:
-    """Return the entry for `Update.logs`; raise MethodError if `train` bypassed the sequence."""
+    """Return the log entry with the number of batches consumed since `first`.
+
+    The result is empty with `batch_order=round`. `has_uncounted_steps` says that `train` changed
+    weights in steps that the drawer did not count.
+
+    Raises:
+        MethodError: `train` bypassed the client's batch sequence with a custom loader.
+    """
     if drawer.cursor is None:
         return {}
     taken = drawer.cursor.position - first
@@ -283,7 +321,7 @@ def _report_taken_batches(
 
 
 class LocalClients(MethodPopulation):
-    """All clients in this process. Each trains when the server asks for its reply."""
+    """A population whose clients all run in this process, each when the server reads its reply."""
 
     is_local = True
 

@@ -36,7 +36,7 @@ def describe_container(value: Any) -> list[Any] | None:
 
 
 def create_container(description: list[Any], items: list[Any]) -> Any:
-    """Return a container of a described class; the items of a dict are pairs."""
+    """Build a container from a result of `describe_container`; a dict's items are (key, value)."""
     match description:
         case ["namedtuple", name, fields]:
             return tuple.__new__(_find_named_tuple(name, tuple(fields)), items)
@@ -49,7 +49,7 @@ def create_container(description: list[Any], items: list[Any]) -> Any:
 
 
 def list_items(container: Any) -> list[Any]:
-    """Return the items of a container; those of a dict are pairs."""
+    """Return the elements of a container, or the (key, value) pairs of a dict."""
     return [*(container.items() if isinstance(container, dict) else container)]
 
 
@@ -66,7 +66,7 @@ def fill_container(container: Any, items: list[Any]) -> None:
 
 
 def _find_named_tuple(name: str, fields: tuple[str, ...]) -> Any:
-    """Return a class that the program has defined, or else a new one with these fields."""
+    """Return the named tuple class "module:Class" with these fields, or create it if not found."""
     module, _, short = name.partition(":")
     kind = _NAMED_TUPLES.get(name)
     defined = getattr(sys.modules.get(module), "__dict__", {}).get(short)

@@ -1,4 +1,4 @@
-"""Keep the contexts that surround a hook's call, such as autocast, out of the hook."""
+"""Isolate a hook from the context managers that are active in its caller, such as autocast."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -18,7 +18,7 @@ from fedlocal.utils.torch_private import (
 
 @contextmanager
 def reset_modes(device: torch.device) -> Iterator[None]:
-    """Enable gradients, and leave inference mode and autocast."""
+    """Enable gradients, and disable inference mode and autocast, within the block."""
     with ExitStack() as stack:
         if torch.is_inference_mode_enabled():
             stack.enter_context(torch.inference_mode(False))
@@ -32,7 +32,10 @@ def reset_modes(device: torch.device) -> Iterator[None]:
 
 
 class OuterContext:
-    """The settings of torch and the context variables that hold when this object is created."""
+    """A snapshot of torch's global settings and the context variables, in which to run code later.
+
+    Clients train lazily inside `aggregate`, and must not inherit the contexts that it enters.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -54,6 +57,7 @@ class OuterContext:
             return result
 
     def _read(self) -> list[Any]:
+        """Return the current value of each tracked torch setting."""
         return [get() for get, _ in self._settings]
 
 

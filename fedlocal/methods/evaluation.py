@@ -1,4 +1,4 @@
-"""Run a method's `evaluate` on the sets of a run, and name the columns of its results."""
+"""Run a method's `evaluate` hook on the evaluation sets, and turn its scores into columns."""
 
 from collections.abc import Callable, Mapping
 from math import isclose
@@ -31,7 +31,7 @@ _L2_TERM = "_l2_term"
 
 
 def score_global(sim: MethodSimulation, number: int, load: LoadModel) -> Columns:
-    """Return the columns of the global model after a round."""
+    """Evaluate the global model, which `load` returns, and return its metric columns."""
     sets = {"train": sim.train, **_list_shared_sets(sim)}
     call = HookCall("evaluate", number)
     with sim.hooks.locate(call):
@@ -51,7 +51,7 @@ def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetS
 
 
 def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]) -> Columns:
-    """Return the mean columns of the clients' models; `train_*` are weighted by examples."""
+    """Average the personal models' metrics over clients; `train_*` are weighted by examples."""
     named = {client: _name_columns(own) for client, own in scores.items()}
     weighted = average_over_clients(named, sim.clients.counts)
     means = average_over_clients(named)
@@ -83,12 +83,14 @@ def find_direction(sim: MethodSimulation, name: str) -> bool | None:
 
 
 def _list_shared_sets(sim: MethodSimulation) -> dict[str, ExampleSet | None]:
+    """Return the evaluation sets that belong to no client: test, validation and backdoor."""
     return {"test": sim.test, "validation": sim.validation, "attack": sim.triggered}
 
 
 def _score_sets(
     sim: MethodSimulation, call: HookCall, load: LoadModel, sets: Mapping[str, ExampleSet | None]
 ) -> SetScores:
+    """Evaluate the model from `load` on each set that is not None; return the scores by set."""
     return {
         name: _score_set(sim, call, load, name=name, examples=examples)
         for name, examples in sets.items()
@@ -99,6 +101,10 @@ def _score_sets(
 def _score_set(
     sim: MethodSimulation, call: HookCall, load: LoadModel, name: str, examples: ExampleSet
 ) -> ClientScore:
+    """Run the `evaluate` hook and the model metrics on the evaluation set called `name`.
+
+    With coupled weight decay, the scores on the training set also include the L2 term.
+    """
     metrics = NO_METRICS if name in ("train", "attack") else sim.metrics
     batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)
     place = f"round {call.round}, {name} set"
@@ -155,7 +161,7 @@ def check_scores(result: Any) -> Scores:
 
 
 def _name_columns(scores: SetScores) -> Columns:
-    """Return the `train_*` columns, all test and validation metrics, and a backdoor's success."""
+    """Convert scores by set to columns: `train_*`, `test_*`, `validation_*` and attack success."""
     columns: Columns = {}
     for name, (values, _) in scores.items():
         if name == "train" and "loss" in values:

@@ -1,4 +1,4 @@
-"""Test many tensors with one wait for their device."""
+"""Compare and check many tensors with a single synchronization between GPU and host."""
 
 from cmath import isfinite
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ Flag = bool | Tensor
 
 
 def read_flags(flags: Iterable[Flag]) -> list[bool]:
-    """Return the values of flags, which are copied to the host together."""
+    """Convert booleans and scalar bool tensors to Python bools, in one transfer to the host."""
     flags = [*flags]
     unread = [one for one in flags if isinstance(one, Tensor)]
     values = iter(torch.stack([t.to(unread[0].device) for t in unread]).tolist() if unread else ())
@@ -27,7 +27,7 @@ def compare_numbers(a: Tensor, b: Tensor) -> Flag:
 
 
 def compare_tensors(value: Any, tensor: Tensor | None) -> Flag:
-    """Return whether a value is a tensor with the device, dtype and numbers of another."""
+    """Return whether `value` equals `tensor` in device, dtype and elements, as a `Flag`."""
     if tensor is None or not isinstance(value, Tensor) or value.layout != tensor.layout:
         return False
     if value.layout != torch.strided:
@@ -39,7 +39,7 @@ def compare_tensors(value: Any, tensor: Tensor | None) -> Flag:
 
 
 def check_finite(tensor: Tensor) -> Flag:
-    """Return whether all numbers of a tensor are finite."""
+    """Return whether all elements are finite; on a GPU as a tensor, without synchronizing."""
     if not (tensor.is_floating_point() or tensor.is_complex()):
         return True
     tensor = tensor.float() if tensor.itemsize == 1 else tensor

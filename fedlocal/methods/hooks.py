@@ -27,7 +27,13 @@ _COMPARED = 1 << 12
 
 
 class HookCall(NamedTuple):
-    """One call of a hook. round: 0 during setup. client: None if the call concerns no client."""
+    """Identifies one call of a hook, for seeding and for error messages.
+
+    Attributes:
+        hook: The hook's name.
+        round: The number of the round, from 1; 0 during setup.
+        client: The client's id; None if the call concerns no client.
+    """
 
     hook: str
     round: int = 0
@@ -35,7 +41,11 @@ class HookCall(NamedTuple):
 
 
 class HookRunner:
-    """Runs the hooks of one method in one process."""
+    """Calls a method's hooks with seeded randomness, and checks that shared objects stay unchanged.
+
+    Attributes:
+        has_read_rate: Whether any hook in this process has read `Method.lr`.
+    """
 
     def __init__(
         self, method: Method, seed: int, device: torch.device, public: Any, model: nn.Module | None
@@ -57,7 +67,7 @@ class HookRunner:
             warn(f"{type(self._method).__name__}: {message}", stacklevel=2)
 
     def run(self, call: HookCall, *arguments: Any) -> Any:
-        """Return the result of a hook; call this inside `locate`."""
+        """Call a hook with seeded random generators and return its result; use inside `locate`."""
         seed = self._derive_seed(call)
         on_device = nullcontext()
         if self._device.type != "cpu":
@@ -79,7 +89,7 @@ class HookRunner:
         return result
 
     def check_settings(self, call: HookCall) -> None:
-        """Raise MethodError, and undo the change, if this call has changed the method itself."""
+        """Raise MethodError, and undo the change, if a hook modified an attribute of the method."""
         if changed := self._settings.find_change():
             self._settings.restore()
             role = "client" if call.hook in ("setup_client", "train") else "server"
@@ -91,7 +101,7 @@ class HookRunner:
 
     @contextmanager
     def locate(self, call: HookCall) -> Iterator[None]:
-        """Add the hook, the client and the round to an error, unless an inner call has."""
+        """Add the hook, client and round to an error raised in the block, unless it has them."""
         try:
             # A client trains inside `aggregate`, where fedlocal's reads of `lr` must not count.
             with report_rate_reads(None):
@@ -108,18 +118,22 @@ class HookRunner:
         return int(rng.integers(1 << 32, size=HOOKS.index(call.hook) + 1)[-1])
 
     def _note_rate_read(self) -> None:
+        """Record that a hook has read `Method.lr`."""
         self.has_read_rate = True
 
     def _count_public_writes(self) -> int:
+        """Return the number of in-place writes to the public data; 0 unless it is a tensor."""
         return count_writes(self._public) if isinstance(self._public, torch.Tensor) else 0
 
     def _describe(self, call: HookCall) -> str:
+        """Return a location for error messages, such as "MyMethod.train, client 3, round 2"."""
         client = "" if call.client is None else f", client {call.client}"
         when = f", round {call.round}" if call.round else ""
         return f"{type(self._method).__name__}.{call.hook}{client}{when}"
 
 
 def _add_error_location(error: Exception, place: str) -> None:
+    """Prefix `place` to the message of a HookError, or add it as a note to any other error."""
     if isinstance(error, HookError):
         error.args = (f"{place}: {error}",)
     else:

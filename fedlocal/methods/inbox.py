@@ -1,4 +1,4 @@
-"""Receive the replies of a round: count their bytes, decode them, attack them and guard them."""
+"""Receive a round's replies: count bytes, decompress, apply attacks and find non-finite values."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -26,15 +26,24 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass
 class Inbox:
-    """Receives the updates of a round, and keeps everything except their replies, by client.
+    """Streams a round's replies to the server, and records the clients' costs, logs and states.
 
     Attributes:
-        broadcast: The message to all clients, if replies are updates of it.
-        attack_state: The state of an attack on updates.
+        sim: The run.
+        watch: Checks the replies for frozen parameters.
+        round_index: The index of the round, from 0.
+        broadcast: The message to all clients, if replies are converted to differences from it.
+        attack_state: The state of a model poisoning attack.
         facts: The largest value that any client has reported for each of `FACTS`.
         shared_facts: The `FACTS` that all clients have reported.
-        unfilled: The sum of the clients' `UNFILLED`.
-        taken_batches: Each client's `TAKEN_BATCHES`.
+        unfilled: The total number of examples missing from incomplete batches.
+        taken_batches: The number of batches that each client consumed from its sequence.
+        steps: Each client's number of local steps.
+        rates: Each client's mean learning rate.
+        nbytes: The size of each client's reply in bytes.
+        logs: The logged metrics of each client whose reply was accepted.
+        stored: The next state of each client whose reply was accepted.
+        not_finite: The clients whose reply or loss is not finite.
     """
 
     sim: MethodSimulation
@@ -54,7 +63,7 @@ class Inbox:
     not_finite: list[int] = field(default_factory=list)
 
     def receive(self, ids: list[int], updates: Iterable[Update]) -> Iterator[tuple[int, Any]]:
-        """Yield the id and the reply of each client that the guard lets through."""
+        """Record each update and yield (client id, reply); `guard=skip` drops non-finite ones."""
         sim = self.sim
         link = sim.link
         # The default hook has read a reply before the next client overwrites its tensors.
@@ -156,6 +165,7 @@ class Inbox:
 
 
 def _copy_reply(update: Update) -> Update:
+    """Return the update with copied reply tensors, which the next client cannot overwrite."""
     tensors = tuple(map(copy_tensor, update.reply.tensors))
     return update._replace(reply=update.reply._replace(tensors=tensors))
 

@@ -59,6 +59,8 @@ class ClientLoader(DataLoader[Any]):
 
 
 class _EpochSampler(Sampler[int]):
+    """Yields the indices of a client's examples in the order that the run draws for a new epoch."""
+
     def __init__(self, drawer: BatchDrawer) -> None:
         self._drawer = drawer
 
@@ -77,9 +79,10 @@ def is_client_data(value: Any) -> bool:
 
 
 def _get_current_drawer(first: BatchDrawer) -> BatchDrawer:
-    """Return the drawer of the current round."""
+    """Return the drawer of the running `train` call if it has taken over, or else `first`."""
     return first.successor or first
 
 
 def _return_unchanged(value: Any) -> Any:
+    """Return the argument; `ClientDataset.__reduce__` needs a picklable identity function."""
     return value

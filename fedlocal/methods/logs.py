@@ -55,7 +55,7 @@ FACTS = {
 
 
 class Logs:
-    """The values that one client or the server logs in a round."""
+    """Collects the metric values that one client or the server logs in a round."""
 
     def __init__(self) -> None:
         self._values: dict[str, list[float]] = {}
@@ -72,7 +72,7 @@ class Logs:
 
 
 def name_column(name: str) -> str:
-    """Return the column of a logged name; raise MethodError if the run uses that name."""
+    """Return the column name for a logged metric; raise MethodError if reserved or invalid."""
     if name in _TAKEN or name.startswith(_OF_EVALUATIONS) or not name.isidentifier():
         raise MethodError(
             f"log() got the name {name!r}, which the run uses itself or which is no identifier;"

@@ -1,4 +1,4 @@
-"""Count the bytes of a `fedlocal.Method`'s messages, check their numbers, and keep copies."""
+"""Count the bytes of a `fedlocal.Method`'s messages, check that they are finite, and copy them."""
 
 import json
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ def find_constants(model: nn.Module) -> Constants:
 
 
 def count_bytes(message: Packed, dtype: torch.dtype) -> int:
-    """Return the length of a message by the conventions of `rounds/messages/packing.py`.
+    """Return the size of a message in bytes, by the conventions of `rounds/messages/packing.py`.
 
     Keys and shapes are free, and a single number costs as much as a parameter of this dtype. None
     is not sent at all.
@@ -60,7 +60,7 @@ class Outbox:
         self._latest: dict[tuple[int, torch.Size], Tensor] = {}
 
     def keep(self, message: Packed) -> Packed:
-        """Return a message that later changes of the server do not affect."""
+        """Return a copy of a message; tensors equal to the previous message's reuse its copies."""
         tensors = {(position, one.shape): one for position, one in enumerate(message.tensors)}
         repeated = read_flags(_is_repeated(t, self._latest.get(key)) for key, t in tensors.items())
         for (key, tensor), is_repeated in zip(tensors.items(), repeated, strict=True):
@@ -70,6 +70,7 @@ class Outbox:
 
 
 def _is_repeated(tensor: Tensor, kept: Tensor | None) -> Flag:
+    """Return whether a tensor equals `kept`, its counterpart in an earlier message."""
     if kept is not None and _is_cpu_float32(tensor) and _is_cpu_float32(kept):
         # Unlike `torch.equal`, NumPy compares with vector instructions.
         return bool((tensor.numpy(force=True) == kept.numpy(force=True)).all())
@@ -81,13 +82,14 @@ def _is_cpu_float32(tensor: Tensor) -> bool:
 
 
 def _count_tensor_bytes(tensor: Tensor, dtype: torch.dtype) -> int:
+    """Return a tensor's transmitted size; a scalar counts as one `dtype` value, a bool as a bit."""
     if tensor.dim() == 0:
         return dtype.itemsize
     return -(-tensor.numel() // 8) if tensor.dtype == torch.bool else tensor.nbytes
 
 
 def _list_plain_values(structure: Any) -> Iterator[int | float | str]:
-    """Yield the numbers and strings of a structure, without its keys."""
+    """Yield the numbers and strings in a packed message's JSON structure, except dict keys."""
     if not isinstance(structure, list):
         if structure is not None:
             yield structure

@@ -160,13 +160,13 @@ class Method:
 
 
 def _read_weights(method: Method, model: nn.Module) -> dict[str, Any]:
-    """Return a `state_dict`; the default hooks have no use for its quantized entries."""
+    """Return the `state_dict` to send, without quantized entries if only default hooks read it."""
     is_read = overrides(method, "broadcast", "train", "aggregate")
     return model.state_dict() if is_read else omit_quantized(model)
 
 
 def _compute_gradients(client: Client, task: Task, batch: Any) -> Tensor:
-    """Give the client's model the gradients of a batch, and return its loss."""
+    """Run the forward and backward pass on a batch, and return the detached loss."""
     if task.micro_batches == 1:
         loss = call_widened(client.loss, *task.run(client.model, batch))
         loss.backward()
@@ -181,7 +181,7 @@ def _compute_gradients(client: Client, task: Task, batch: Any) -> Tensor:
 
 
 def _take_steps(client: Client, optimizer: torch.optim.Optimizer, task: Task) -> None:
-    """Take a step on each batch of a client, and log the mean loss."""
+    """Take an optimizer step on each of the client's batches, and log the mean loss."""
     losses = []
     for batch in client.batches():
         optimizer.zero_grad()
@@ -198,6 +198,6 @@ def overrides(method: Method, *hooks: str) -> bool:
 
 
 def has_model_replies(method: Method) -> bool:
-    """Return whether a method's hooks imply that each reply is the broadcast model, trained."""
+    """Return whether the default hooks in use imply that each reply is a trained global model."""
     has_both = overrides(method, "train") and overrides(method, "aggregate")
     return not (has_both or method.keeps_models or overrides(method, "broadcast"))

@@ -12,7 +12,7 @@ from fedlocal.utils.torch_private import tensor_dicts
 
 
 class ClientWatch:
-    """Observes a client's model during one call of `train`."""
+    """Detects whether one call of `train` updates BatchNorm statistics or unfreezes parameters."""
 
     def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
         self._model = model
@@ -23,7 +23,7 @@ class ClientWatch:
         ]
 
     def report(self) -> dict[str, float]:
-        """Return the entries for `Update.logs`."""
+        """Return the diagnostics `UPDATED` and `UNFROZE` that apply, as log entries."""
         facts = {
             UPDATED: len(self._statistics)
             and not are_equal(_read_statistics(self._model), self._statistics),
@@ -33,7 +33,10 @@ class ClientWatch:
 
 
 class ServerWatch:
-    """Compares the global model with its values after setup, and checks the first messages."""
+    """Warns of stale BatchNorm statistics, a stateful loss, and changed or sent frozen parameters.
+
+    It compares the global model with its values after setup, and inspects the first messages.
+    """
 
     def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
         self._sim = sim
@@ -52,19 +55,19 @@ class ServerWatch:
             self._warn_of_changed_layers(sim.model)
 
     def begin_round(self) -> None:
-        """Ignore the frozen parameters that changed before the run resumed."""
+        """On the first call, stop tracking frozen parameters that changed before a resume."""
         if self._is_first:
             for name in self._list_changed():
                 del self._frozen[name]
         self._is_first = False
 
     def check_message(self, hook: str, message: Packed) -> None:
-        """Look for frozen parameters in the first message of a hook."""
+        """Record whether a hook's first message has a frozen parameter, for `end_round` to warn."""
         if hook not in self._sent:
             self._sent[hook] = self._find_frozen(message)
 
     def end_round(self, facts: set[str]) -> None:
-        """Warn about the round; `facts` holds the entries that any client has reported."""
+        """Issue the warnings after aggregation; `facts` are those that any client reported."""
         self._warn_of_stale_statistics(facts)
         self._warn_of_stateful_loss()
         if UNFROZE in facts:
@@ -123,6 +126,7 @@ class ServerWatch:
                 )
 
     def _list_changed(self) -> list[str]:
+        """Return the names of the frozen parameters whose values have changed since setup."""
         named = self._model.named_parameters() if self._frozen else ()
         frozen = {n: one for n, one in named if n in self._frozen and not one.requires_grad}
         same = read_flags(compare_tensors(one, self._frozen[name]) for name, one in frozen.items())
@@ -143,14 +147,17 @@ class ServerWatch:
 
 
 def _list_buffers(loss: object) -> list[tuple[str, Tensor]]:
+    """Return the named buffers of a loss; [] unless it is an `nn.Module`."""
     return [*loss.named_buffers()] if isinstance(loss, nn.Module) else []
 
 
 def _read_statistics(model: nn.Module) -> Tensor:
+    """Return the running means of all normalization layers as one new vector."""
     means = (tensor_dicts(layer)[1].get("running_mean") for layer in model.modules())
     found = [one.detach().flatten() for one in means if isinstance(one, Tensor)]
     return torch.cat(found) if found else torch.empty(0)
 
 
 def _sum_parameters(model: nn.Module) -> list[float]:
+    """Return the L1 norm of each parameter, as a checksum that reveals changes."""
     return [one.detach().abs().sum(dtype=torch.float32).item() for one in model.parameters()]

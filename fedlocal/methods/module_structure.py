@@ -16,7 +16,12 @@ _STATE_CODE = re.compile("state_dict|extra_state|^train$")
 
 
 class Structure:
-    """The class, attributes and hooks of a layer or parameter, with the items of its containers."""
+    """A snapshot of one layer or parameter: its class, attributes, hooks and container items.
+
+    Attributes:
+        owner: The layer or parameter.
+        attributes: A shallow copy of its `__dict__` at the time of the snapshot.
+    """
 
     def __init__(self, owner: nn.Module | Tensor) -> None:
         self.owner = owner
@@ -27,7 +32,7 @@ class Structure:
         self._items = {id(one): list_items(one) for one in self._list_containers() if one}
 
     def restore(self) -> None:
-        """Undo all changes."""
+        """Reset the owner's class, attributes, hooks and container items to the snapshot."""
         if type(self.owner) is not self._class:
             self.owner.__class__ = self._class  # type: ignore[assignment]
         vars(self.owner).clear()
@@ -37,7 +42,7 @@ class Structure:
                 fill_container(container, self._items.get(id(container), []))
 
     def has_changed(self) -> bool:
-        """Return whether `restore` has anything to undo."""
+        """Return whether the layer or parameter differs from the snapshot."""
         return (
             type(self.owner) is not self._class
             or vars(self.owner).keys() != self.attributes.keys()
@@ -46,7 +51,7 @@ class Structure:
         )
 
     def find_changes(self) -> dict[str, Any]:
-        """Return the attributes that were assigned or have other items, except those of torch."""
+        """Return the attributes assigned or mutated since the snapshot, except torch internals."""
         return {
             key: value
             for key, value in vars(self.owner).items()
@@ -58,12 +63,14 @@ class Structure:
         }
 
     def _list_containers(self) -> list[Any]:
+        """Return the mutable containers among the attributes, and a parameter's hook dicts."""
         if isinstance(self.owner, Tensor):
             hooks = (one for one in get_gradient_hooks(self.owner) if one is not None)
             return [*self._containers, *hooks]
         return self._containers
 
     def _has_other_items(self, container: Any) -> bool:
+        """Return whether a container's items have changed since the snapshot."""
         before = self._items.get(id(container), ())
         if not before or len(before) != len(container):
             return len(before) != len(container)
@@ -74,6 +81,7 @@ class Structure:
 
 
 def _is_different(a: Any, b: Any) -> bool:
+    """Return whether two values differ: numbers and strings by value, all else by identity."""
     return a is not b and not (type(a) is type(b) and type(a) in PLAIN and a == b)
 
 
@@ -102,7 +110,10 @@ def has_plain_state(module: nn.Module) -> bool:
 
 
 def outline_module(module: nn.Module) -> dict[str, Any]:
-    """Return the properties of a module that are not stored, by their descriptions."""
+    """Summarize what a stored state omits: layer classes, parameter dtypes and numbers of hooks.
+
+    The keys are phrases for warnings, such as "the class of layer fc".
+    """
     outline: dict[str, Any] = {}
     for name, one in (*module.named_modules(), *module.named_parameters()):
         if isinstance(one, Tensor):
@@ -115,7 +126,7 @@ def outline_module(module: nn.Module) -> dict[str, Any]:
 
 
 def list_entries(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
-    """Yield the name of each parameter, buffer and own attribute, with its dict and its key."""
+    """Yield (dotted name, holding dict, key) for each parameter, buffer and custom attribute."""
     for name, one in (*module.named_modules(), *module.named_parameters()):
         tensor_tables = tensor_dicts(one) if isinstance(one, nn.Module) else ()
         for table in (vars(one), *tensor_tables):

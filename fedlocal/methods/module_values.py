@@ -1,4 +1,4 @@
-"""Read the values of a module, and put the module back to such values.
+"""Read a module's tensors and attributes, and restore the module to them later.
 
 Training code changes more than weights: it freezes parameters, registers hooks, replaces layers,
 and points `.data` at other tensors. None of that may reach the next client, or depend on a resume.
@@ -22,7 +22,7 @@ Values = dict[str, Any]
 
 
 class ModuleValues:
-    """Reads and restores the values of a module, whose structure is recorded at construction."""
+    """Reads and restores a module's tensors and attributes; its structure is fixed at creation."""
 
     def __init__(self, module: nn.Module, base: "ModuleValues | None" = None) -> None:
         """Record the module, and reuse the records of `base` for unchanged layers."""
@@ -68,12 +68,12 @@ class ModuleValues:
 
     @torch.no_grad()
     def write(self, values: Values, path: str, copies_parameters: bool = True) -> None:
-        """Give the module copies of these values, and undo all other changes to it.
+        """Copy values from `read` into the module, and undo all other changes to the module.
 
-        Without `copies_parameters`, the caller must overwrite the numbers of all parameters.
+        Without `copies_parameters`, the caller must overwrite the values of all parameters.
 
         Raises:
-            MethodError: The values belong to another architecture.
+            MethodError: The values belong to another architecture; `path` names the module.
         """
         # States from before version 0.8 list the quantized parameters.
         tensors = {n: one for n, one in values["tensors"].items() if n not in self._base.parameters}
@@ -94,7 +94,7 @@ class ModuleValues:
         self.write_extras(values["attributes"], {})
 
     def write_extras(self, attributes: dict[str, Any], gradients: dict[str, Tensor]) -> None:
-        """Give the layers these attributes and the parameters these gradients, by their names."""
+        """Set attributes by layer name, and gradients by parameter name."""
         for name, changes in attributes.items():
             vars(self._parts[name].owner).update(changes)
         for name, gradient in gradients.items():
@@ -146,6 +146,7 @@ class ModuleValues:
             setattr(layer, key, value.clone())
 
     def _check_shapes(self, shapes: dict[str, torch.Size], path: str) -> None:
+        """Raise MethodError if the parameter names or shapes differ from the recorded ones."""
         names = (*shapes, *self._shapes)
         if name := next((n for n in names if shapes.get(n) != self._shapes.get(n)), None):
             raise MethodError(
@@ -168,11 +169,13 @@ def enter_train_mode(module: nn.Module, eval_layers: list[nn.Module]) -> None:
 
 
 def _can_store(value: Any, owner: Any) -> bool:
+    """Return whether an attribute value of a layer or parameter is stored under "attributes"."""
     # `list_tensors` yields the tensors of layers.
     return _is_plain_value(value) and (isinstance(owner, Tensor) or not isinstance(value, Tensor))
 
 
 def _is_plain_value(value: Any) -> bool:
+    """Return whether a value is serializable data that does not directly contain a parameter."""
     if isinstance(value, np.ndarray):
         return value.dtype.kind in "biufc"
     parts = value.values() if isinstance(value, dict) else value
@@ -183,6 +186,7 @@ def _is_plain_value(value: Any) -> bool:
 
 
 def _collect_shapes(module: nn.Module) -> dict[str, torch.Size]:
+    """Return the shape of each unquantized parameter by name."""
     return {name: parameter.shape for name, parameter in _list_unquantized(module)}
 
 
@@ -191,7 +195,7 @@ def _list_unquantized(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
 
 
 def list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield the parameters, the dense buffers, and the dense tensors in attributes."""
+    """Yield (name, tensor) for all parameters, dense buffers and dense tensor attributes."""
     yield from _list_writable_tensors(module)
     yield from ((name, one) for name, one in module.named_parameters() if is_quantized(one))
     for path, state in find_8_bit_states(module).items():
@@ -200,6 +204,7 @@ def list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
 
 
 def _list_writable_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """Yield (name, tensor) for unquantized parameters, and dense buffers and tensor attributes."""
     yield from _list_unquantized(module)
     attributes = (
         (f"{name}.{key}".lstrip("."), value)

@@ -1,4 +1,4 @@
-"""Leave the column `train_objective` to a method whose hooks log that name."""
+"""Resolve the clash between the measured `train_objective` and a metric logged under that name."""
 
 from fedlocal.rounds.client_columns import Columns
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
@@ -8,14 +8,14 @@ log = get_logger(__name__)
 
 
 class ObjectiveColumn:
-    """Reports the measured `train_objective` until a hook logs that undeclared column itself."""
+    """Decides whether the column `train_objective` is measured, or logged by the method's hooks."""
 
     def __init__(self) -> None:
         self._is_logged = False
         self._is_measured = False
 
     def observe_logs(self, logged: Columns, number: int) -> None:
-        """Note the columns that the hooks have logged in a round."""
+        """Record whether the hooks logged `train_objective`; warn if earlier rounds measured it."""
         if self._is_logged or TRAIN_OBJECTIVE not in logged:
             return
         self._is_logged = True

@@ -1,6 +1,6 @@
-"""Torch optimizers that follow the learning rates and the clipping of a run.
+"""Torch optimizers that follow a run's learning rate schedule and gradient clipping.
 
-They keep what outlasts a round in their parameter groups, so a `state_dict` is complete.
+All values that persist between rounds are in the parameter groups, so a `state_dict` is complete.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,7 +22,7 @@ from fedlocal.vectors.lengths import length
 
 
 class ClientOptimizer(torch.optim.Optimizer):
-    """The optimizer that `client.optimizer()` returns."""
+    """The result of `client.optimizer()`; applies the run's lr schedule and gradient clipping."""
 
     @torch.no_grad()
     def clip(self) -> None:
@@ -94,21 +94,24 @@ class ClientOptimizer(torch.optim.Optimizer):
 
 
 class ClientSGD(ClientOptimizer, torch.optim.SGD):
-    """`torch.optim.SGD` in a run."""
+    """`torch.optim.SGD` with the run's learning rate schedule and gradient clipping."""
 
 
 class ClientAdam(ClientOptimizer, torch.optim.Adam):
-    """`torch.optim.Adam` in a run."""
+    """`torch.optim.Adam` with the run's learning rate schedule and gradient clipping."""
 
 
 class ClientAdamW(ClientOptimizer, torch.optim.AdamW):
-    """`torch.optim.AdamW` in a run."""
+    """`torch.optim.AdamW` with the run's learning rate schedule and gradient clipping."""
 
 
 def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
-    """Return the run's optimizer for the client whose hook runs.
+    """Create the run's configured optimizer for the client whose hook is running.
 
-    `method_lr` is the rate of a copy of the method, with which a hook may call the default `train`.
+    Args:
+        params: Parameters or parameter groups.
+        method_lr: The calling method's `lr`. It is used only if it differs from that of the run's
+            method, as when a hook calls the default `train` on a modified copy of the method.
     """
     schedule = get_schedule()
     inner = schedule.protocol.inner
@@ -138,7 +141,10 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
 
 
 def follow_schedule(optimizer: ClientOptimizer) -> None:
-    """Set the next step's learning rate; a group's multiple of `client.lr` is kept as a factor."""
+    """Set each parameter group's learning rate to the scheduled value for the next step.
+
+    A group whose learning rate was set to a multiple of `client.lr` keeps that factor.
+    """
     schedule = get_schedule()
     rate = schedule.get_rate(schedule.get_record(optimizer).position)
     if not isinstance(schedule.lr, Rate):
@@ -164,7 +170,10 @@ def has_overflow(parameters: Iterable[Tensor]) -> bool:
 
 
 def fill_gradients(optimizer: torch.optim.Optimizer) -> None:
-    """Give each trained parameter a dense gradient, as in the built-in strategies."""
+    """Replace missing gradients by zeros and sparse ones by dense ones, as strategies do.
+
+    Groups of plain SGD, without momentum and weight decay, are left unchanged.
+    """
     for group in optimizer.param_groups:
         if group["weight_decay"] or group.get("momentum", True):
             for one in group["params"]:
@@ -173,7 +182,10 @@ def fill_gradients(optimizer: torch.optim.Optimizer) -> None:
 
 
 def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
-    """Advance a group's momentum for a constant gradient of 1, and return the step's length."""
+    """Advance a group's momentum for a constant gradient of 1; return the effective learning rate.
+
+    `has_state` says whether the optimizer has momentum from an earlier step.
+    """
     momentum = group["momentum"]
     velocity = 1.0
     if has_state and momentum:
@@ -183,5 +195,6 @@ def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
 
 
 def _compute_norm(grad: Tensor) -> Tensor:
+    """Return the L2 norm of a dense or sparse gradient, in at least float32."""
     values = grad.coalesce().values() if grad.is_sparse else grad
     return length(widen_to_float32(values).flatten())

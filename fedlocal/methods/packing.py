@@ -24,21 +24,30 @@ _ALLOWED = "only dicts, lists and tuples of tensors, numbers, strings and None a
 
 
 class Packed(NamedTuple):
-    """A nested value. structure: Its JSON, which refers to the tensors by position."""
+    """A message or state, serialized as JSON plus a flat tuple of tensors.
+
+    Attributes:
+        structure: The JSON of the nested value, which refers to the tensors by index.
+        tensors: The tensors.
+    """
 
     structure: str
     tensors: tuple[Tensor, ...]
 
 
 class Constants(dict[str, Tensor]):
-    """Tensors that every participant has, by name. Receivers get no copy of the `shared` ones."""
+    """The frozen parameters and constant buffers that the server and all clients have, by name.
+
+    Attributes:
+        shared: The names of the tensors that receivers get without a copy: the quantized weights.
+    """
 
     shared: frozenset[str] = frozenset()
 
 
 @dataclass
 class Packer:
-    """Collects the tensors of one message or state, without copying them.
+    """Converts one message or state to a JSON structure, and collects its tensors without copying.
 
     Attributes:
         constants: Tensors that every participant has, by their names in the model. A dict entry
@@ -56,7 +65,7 @@ class Packer:
     _positions: dict[Any, int] = field(default_factory=dict)
 
     def add(self, value: Any, path: str) -> Any:
-        """Return the structure of a value; `path` is its name in error messages.
+        """Collect a value's tensors and return its JSON structure; `path` names it in errors.
 
         Raises:
             MethodError: A part of the value has an unsupported type.
@@ -67,17 +76,21 @@ class Packer:
             raise MethodError(f"{path} contains itself, or is nested too deeply") from None
 
     def finish(self, structure: Any) -> Packed:
-        """Return a structure from `add`, or a container of several, with its tensors."""
+        """Combine a structure from `add`, or a container of several, with the collected tensors."""
         return Packed(json.dumps(structure), tuple(self._tensors))
 
     def add_tensor(self, tensor: Tensor, key: Any = None) -> list[Any]:
-        """Return the structure of a dense tensor that a dict may hold under a key."""
+        """Return the JSON reference [kind, index] to a dense tensor, and collect the tensor.
+
+        If its dict `key` names an equal constant, only return ["constant", key].
+        """
         if isinstance(key, str) and are_equal(tensor, self.constants.get(key)):
             return ["constant", key]
         kind = "tensor" if self.device in (None, tensor.device) else "cpu"
         return [kind, self._keep(tensor)]
 
     def _convert(self, value: Any, path: str) -> Any:
+        """Convert a value recursively to its JSON structure; see `add`."""
         if isinstance(value, np.number | np.bool_):
             value = value.item()
         if value is None or isinstance(value, int | float | str):
@@ -104,6 +117,7 @@ class Packer:
         return structure
 
     def _convert_entry(self, key: Any, value: Any, path: str) -> list[Any]:
+        """Return [key, structure] for a dict item; raise MethodError for an unsupported key."""
         key = key.item() if isinstance(key, np.integer) else key
         if not isinstance(key, int | str):
             raise MethodError(
@@ -141,7 +155,7 @@ def pack(value: Any, path: str, constants: Mapping[str, Tensor]) -> Packed:
 
 
 def can_pack(value: Any) -> bool:
-    """Return whether a value has the types of a message."""
+    """Return whether a value consists only of types that a message may contain."""
     with suppress(MethodError):
         return bool(pack(value, "", {}))
     return False
@@ -159,7 +173,7 @@ def borrow(packed: Packed, constants: Mapping[str, Tensor], device: torch.device
 
 
 def view(packed: Packed, constants: Mapping[str, Tensor]) -> Any:
-    """Return the value of a message, which shares its tensors and must not be changed."""
+    """Unpack a message without copying or moving its tensors; the result must not be modified."""
     leaves = {"tensor": packed.tensors.__getitem__, "constant": constants.__getitem__}
     return rebuild(json.loads(packed.structure), leaves)
 
@@ -170,7 +184,10 @@ def create_readers(
     device: torch.device,
     objects: Sequence[Any] = (),
 ) -> dict[str, Callable[[Any], Any]]:
-    """Return the `leaves` with which `rebuild` copies tensors; format 5 refers to `objects`."""
+    """Return a function for each kind of reference, with which `rebuild` copies the tensors.
+
+    Only states in the legacy checkpoint format 5 refer to `objects`, the objects from setup.
+    """
     shared = constants.shared if isinstance(constants, Constants) else ()
 
     def read_constant(name: str) -> Tensor:
@@ -185,7 +202,7 @@ def create_readers(
 
 
 def rebuild(structure: Any, leaves: Mapping[str, Callable[[Any], Any]]) -> Any:
-    """Return the value of a structure; `leaves` converts each kind of reference."""
+    """Rebuild a nested value from its JSON structure; `leaves` resolves each kind of reference."""
     if not isinstance(structure, list):
         return structure
     kind, content, *details = structure
@@ -208,11 +225,14 @@ def is_dense(value: Any) -> TypeGuard[Tensor]:
 
 
 def copy_tensor(tensor: Tensor, device: torch.device | None = None) -> Tensor:
-    """Return a contiguous copy: products round by memory layout, and Flower sends no strides."""
+    """Return a copy of a tensor, contiguous if it is dense.
+
+    The rounding of matrix products depends on the memory layout, and Flower sends no strides.
+    """
     layout = torch.contiguous_format if is_dense(tensor) else torch.preserve_format
     return tensor.to(device, copy=True, memory_format=layout)
 
 
 def are_equal(value: Any, tensor: Tensor | None) -> bool:
-    """Return whether a value is a tensor with the device, dtype and numbers of another."""
+    """Return whether `value` is a tensor with the same device, dtype and elements as `tensor`."""
     return bool(compare_tensors(value, tensor))

@@ -49,9 +49,9 @@ class Client:
     def batches(self, *, all_examples: bool = False) -> RoundBatches:
         """Return an iterator over the round's batches, on the device and augmented.
 
-        It has a length. The first call of a round gives the batches that built-in methods get with
-        the same seed, and each further call draws new ones. Every batch that `train` takes counts
-        as a local step in the ledger and on the simulated clock.
+        It has a length. The first call of a round gives the batches that built-in strategies get
+        with the same seed, and each further call draws new ones. Every batch that `train` takes
+        counts as a local step in the ledger and on the simulated clock.
 
         Args:
             all_examples: Yield each of the client's training examples once, in order and without
@@ -193,13 +193,13 @@ def get_aggregation_weights(server: Server) -> FloatArray:
 
 
 def find_client_schedule(client: Client) -> StepSchedule | None:
-    """Return a client's schedule, or the running hook's schedule for a user's client stand-in."""
+    """Return a client's lr schedule; for a substitute object, that of the running hook or None."""
     schedule = getattr(client, "_schedule", None)
     return schedule if isinstance(schedule, StepSchedule) else find_schedule()
 
 
 def get_logs(participant: Client | Server) -> Logs:
-    """Return what the hooks have logged."""
+    """Return the metrics that hooks have recorded with `client.log` or `server.log`."""
     return participant._logs
 
 

@@ -1,4 +1,4 @@
-"""The settings that a `fedlocal.Method` shares with the built-in methods."""
+"""The run settings that apply both to a `fedlocal.Method` and to the built-in strategies."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
@@ -32,8 +32,8 @@ class RunProtocol:
         sampling: Selects the clients of a round.
         availability: The clients that can be selected.
         attack: The attack, with the ids of its clients.
-        taken: Settings of the command that went to the method's constructor instead.
-        refused: Settings of the command that cannot apply, which are reported with all others.
+        taken: Command-line settings that were passed to the method's constructor instead.
+        refused: Command-line settings that cannot apply; reported with the other unsupported ones.
     """
 
     inner: SGD | AdamW = field(default=SGD(1.0, "reset"))
@@ -59,7 +59,7 @@ class RunProtocol:
         return {one.name: value for one, value in values if value != one.default}
 
     def list_step_settings(self) -> Iterator[str]:
-        """Yield the given settings that act only in the steps of `client.optimizer()`."""
+        """Yield "name=value" for each active setting that only `client.optimizer()` applies."""
         if isinstance(self.inner, AdamW):
             yield f"inner={type(self.inner).__name__.lower()}"
         for name in ("momentum", "weight_decay", "clip_norm"):

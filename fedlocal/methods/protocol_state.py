@@ -1,4 +1,8 @@
-"""Store the states of a run's protocol, such as residuals, beside a participant's own state."""
+"""Store fedlocal's internal state together with `client.state` or `server.state`.
+
+This protocol state is hidden from hooks. On a client it is the compressor's state, such as the
+error feedback residual; on the server, the schedule and batch positions, availability and attack.
+"""
 
 import json
 from typing import Any
@@ -25,7 +29,16 @@ class _ArrayPacker(Packer):
 def add_protocol_state(
     graph: dict[str, Any], tensors: tuple[Tensor, ...], carried: Any
 ) -> tuple[Tensor, ...]:
-    """Add a nonempty protocol state to a state's graph; return the tensors of both states."""
+    """Add fedlocal's internal state, such as a compressor's residual, to a serialized state.
+
+    Args:
+        graph: The JSON graph of a client's or the server's state; modified in place.
+        tensors: The tensors to which the graph refers.
+        carried: The internal state; None and () add nothing.
+
+    Returns:
+        `tensors`, followed by the tensors of the internal state.
+    """
     if carried is None or (isinstance(carried, tuple) and not carried):
         return tensors
     packer = _ArrayPacker({})
@@ -34,7 +47,7 @@ def add_protocol_state(
 
 
 def read_protocol_state(stored: Packed | None, device: torch.device) -> Any:
-    """Return a copy of the protocol state from `add_protocol_state`; None if there is none."""
+    """Return a copy of the internal state that `add_protocol_state` stored, or None."""
     if stored is None:
         return None
     graph = json.loads(stored.structure)

@@ -45,10 +45,10 @@ log = get_logger(__name__)
 
 
 class ProtocolWatch:
-    """Reads the `FACTS` of each round on the server.
+    """Checks the clients' diagnostics of each round for run settings that the hooks ignore.
 
     Attributes:
-        has_changed_rate: Whether a client has changed the rates of the run's optimizer.
+        has_changed_rate: Whether a client has changed the learning rate of `client.optimizer()`.
     """
 
     def __init__(self, sim: MethodSimulation) -> None:
@@ -59,7 +59,12 @@ class ProtocolWatch:
         self._named = set[str]()
 
     def check_round(self, facts: set[str], number: int, is_first: bool) -> None:
-        """Check a round with replies; `is_first` says that no step has preceded it.
+        """Raise or warn if the hooks ignored run settings in a round that had replies.
+
+        Args:
+            facts: The names of the diagnostics that were reported in the round.
+            number: The number of the round, from 1.
+            is_first: Whether no local step has preceded the round.
 
         Raises:
             MethodError: The first round that trains has ignored a setting.
@@ -79,6 +84,7 @@ class ProtocolWatch:
         self._warn_of_bypasses(facts - {OWN_RATE} if self._sim.hooks.has_read_rate else facts)
 
     def _warn_of_bypasses(self, facts: set[str]) -> None:
+        """Warn once each if `train` miscounts steps or bypasses the run's data, sampler or lr."""
         new = facts - self._named
         self._named |= facts
         if found := [text for fact, text in _BYPASSES.items() if fact in new]:
@@ -92,7 +98,7 @@ class ProtocolWatch:
 
 
 def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list[str]:
-    """Describe the settings that a round with these `FACTS` has ignored."""
+    """Return error messages for the run settings that a round's diagnostics show to be unused."""
     protocol = sim.protocol
     faults = list[str]()
     unused = [] if STEPPED in facts else [*protocol.list_step_settings()]

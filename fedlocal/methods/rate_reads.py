@@ -1,4 +1,4 @@
-"""Notice that a hook reads `Method.lr`."""
+"""Detect whether a hook reads the learning rate `Method.lr`."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,7 +9,10 @@ _on_read = ContextVar[Callable[[], None] | None]("on_rate_read", default=None)
 
 
 def read_attribute(method: object, name: str) -> Any:
-    """Return an attribute and report reads of `lr`; a subclass's field would hide a property."""
+    """Implement `Method.__getattribute__`: return the attribute, and report reads of `lr`.
+
+    A property cannot do this, because a subclass's dataclass field would hide it.
+    """
     if name == "lr" and (on_read := _on_read.get()):
         on_read()
     return object.__getattribute__(method, name)
@@ -17,7 +20,7 @@ def read_attribute(method: object, name: str) -> Any:
 
 @contextmanager
 def report_rate_reads(on_read: Callable[[], None] | None) -> Iterator[None]:
-    """Call a function whenever the block reads a method's `lr`."""
+    """Call `on_read` whenever the block reads `Method.lr`; None turns the reports off."""
     token = _on_read.set(on_read)
     try:
         yield

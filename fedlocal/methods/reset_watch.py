@@ -21,7 +21,10 @@ from fedlocal.utils.torch_private import count_writes
 
 
 class ResetWatch:
-    """Observes the calls of `train` in one process."""
+    """Warns if `train` relies on model state that is reset between rounds.
+
+    That state is attributes such as step counters, `requires_grad` flags, and leftover gradients.
+    """
 
     def __init__(self, sim: MethodSimulation) -> None:
         self._sim = sim
@@ -39,7 +42,7 @@ class ResetWatch:
     def observe(
         self, model: nn.Module, call: HookCall, stored: Container[str]
     ) -> Iterator[Callable[[], None]]:
-        """Surround `train`, and yield a function to call before each batch.
+        """Monitor the model during one `train` call; yield a callback to run before each batch.
 
         `stored` names the attributes and tensors that last between rounds.
         """
@@ -71,7 +74,7 @@ class ResetWatch:
         )
 
     def recall(self, client: int, stored: Packed) -> None:
-        """Restore the `get_notes` entries that a client's state stored before a resume."""
+        """Read from a stored state which parameter the client froze or unfroze before a resume."""
         if client not in self._switched and '"switched": ' in stored.structure:
             self._switched[client] = json.loads(stored.structure).get("switched", "")
 
@@ -80,6 +83,7 @@ class ResetWatch:
         return {"switched": name} if (name := self._switched.get(client)) else {}
 
     def _find_accumulation(self, parameters: list[tuple[str, Any]]) -> None:
+        """Record the name of a parameter whose `.grad` is updated in place across batches."""
         if self._accumulated is not None:
             return
         for name, one in parameters:
@@ -107,6 +111,7 @@ class ResetWatch:
             self._warn_of_reset(f"{self._switched[call.client]}.requires_grad")
 
     def _warn_of_reset(self, name: str) -> None:
+        """Warn that the model attribute `name` does not persist between rounds."""
         self._sim.hooks.warn_once(
             "reset",
             f"client.model.{name} changes in train, and the working copy resets it before each"
@@ -115,7 +120,7 @@ class ResetWatch:
 
     @contextmanager
     def _probe_gradient(self, model: nn.Module) -> Iterator[None]:
-        """Warn if `backward` adds to a gradient that nothing has cleared."""
+        """Warn if the block calls `backward` before `zero_grad`, as if old gradients persisted."""
         parameter = dict(model.named_parameters()).get(self._accumulated or "")
         self._accumulated = ""
         if parameter is None or not parameter.requires_grad or parameter.is_complex():
@@ -154,7 +159,10 @@ def _is_restarted_state(first: list[Any], second: list[Any]) -> bool:
 
 
 def _read_attributes(model: nn.Module, stored: Container[str]) -> dict[str, Any]:
-    """Return the numbers of a model, and the shape and norm of each tensor that may be a state."""
+    """Return the model attributes that are in neither the `state_dict` nor `stored`.
+
+    Numbers are returned as they are, and tensors that may carry state as (shape, repr of the norm).
+    """
     sent = model.state_dict()
     buffers = dict(model.named_buffers())
     found = dict[str, Any]()

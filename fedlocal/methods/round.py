@@ -44,7 +44,13 @@ log = get_logger(__name__)
 
 
 class _Carried(NamedTuple):
-    """The server's protocol state. first_step: The next round's first step in the lr schedule."""
+    """The internal state that the server carries between rounds, hidden from hooks.
+
+    Attributes:
+        first_step: The next round's first step in the learning rate schedule.
+        availability: The state of the client availability model.
+        attack: The state of a model poisoning attack.
+    """
 
     first_step: int
     availability: Tree
@@ -54,7 +60,7 @@ class _Carried(NamedTuple):
 def run_round(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Row, RoundRecord]:
-    """Run the round after a state; return the next state, its metrics and its ledger record."""
+    """Train one round and evaluate if due; return the next state, metrics row and ledger record."""
     began = read_synchronized_time(sim.device)
     after, columns, record = _train(sim, server, state)
     server.objective_column.observe_logs(columns, after.round_index)
@@ -111,7 +117,7 @@ def _create_metrics_row(
 def evaluate_state(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns]:
-    """Return the state with the clients' scores, and the columns of its evaluation."""
+    """Evaluate the models; return the state with per-client scores, and the metric columns."""
     scored, columns = _score_models(sim, server, state)
     return scored, server.objective_column.filter_scores(columns)
 
@@ -119,6 +125,8 @@ def evaluate_state(
 def _score_models(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns]:
+    """Score global and personal models; return the state with client scores, and the metrics."""
+
     def load_global() -> nn.Module:
         server.load(state.server)
         assert server.model is not None
@@ -202,12 +210,14 @@ def _train(
 
 
 def _has_protocol_state(sim: MethodSimulation) -> bool:
+    """Return whether the run's settings require storing `_Carried` between rounds."""
     return (
         isinstance(sim.lr, Rate) or bool(sim.protocol.list_changes()) or sim.batch_order != "round"
     )
 
 
 def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _Carried:
+    """Return the stored schedule position, availability and attack states, or initial ones."""
     if _has_protocol_state(sim) and (stored := read_protocol_state(state.server, sim.device)):
         return _Carried(*stored[: len(_Carried._fields)])
     availability = sim.protocol.availability.init(len(sim.clients), sim.seed)
@@ -215,6 +225,7 @@ def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _Carried:
 
 
 def _select_clients(sim: MethodSimulation, available: IntArray, round_index: int) -> list[int]:
+    """Sample the round's cohort from the available clients; [] if there are none."""
     candidates = Candidates(
         clients=available,
         num_clients=len(sim.clients),
@@ -234,7 +245,7 @@ def _exchange(
     messages: dict[int, Packed],
     protocol_state: _Carried,
 ) -> Inbox:
-    """Let the clients that do not fail train on their messages, and aggregate their replies."""
+    """Train the selected clients that do not drop out, aggregate, and return the filled inbox."""
     index = state.round_index
     selected = np.array([*messages], np.int64)
     members = sim.faults.answering(selected, sim.seed, index).tolist()
@@ -264,6 +275,7 @@ def _exchange(
 
 
 def _create_record(sim: MethodSimulation, messages: dict[int, Packed], inbox: Inbox) -> RoundRecord:
+    """Return the round's ledger record: the steps and bytes of each selected client."""
     sent = [count_bytes(one, sim.like.dtype) for one in messages.values()]
     return RoundRecord(
         round_index=inbox.round_index,
@@ -277,7 +289,7 @@ def _create_record(sim: MethodSimulation, messages: dict[int, Packed], inbox: In
 def _collect_columns(
     sim: MethodSimulation, server: ServerRunner, inbox: Inbox, is_first: bool
 ) -> Columns:
-    """Return the columns of training; in the first round, check that no setting was ignored."""
+    """Return the training metrics; in the first round, also check that no setting was ignored."""
     honest = {k: logs for k, logs in inbox.logs.items() if sim.protocol.is_honest(k)}
     logged = average_over_clients(honest, sim.weights) | server.compute_logs()
     if inbox.stored:
@@ -296,7 +308,7 @@ def _collect_columns(
 
 
 def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inbox) -> str:
-    """Return why the guard ends the run after this round; "" if it does not."""
+    """Return the message that ends the run for non-finite replies or weights; "" to continue."""
     bad = inbox.not_finite
     if bad and len(bad) == len(inbox.steps):
         return "no client's reply and loss are finite; a smaller lr usually helps"

@@ -16,7 +16,7 @@ from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
 
 @dataclass
 class DefaultEvaluation:
-    """The settings of one call of `evaluate`, whose signature has only the model and the batches.
+    """The context that the default `Method.evaluate` needs in addition to the model and batches.
 
     Attributes:
         scorer: Computes the default scores.
@@ -34,7 +34,7 @@ EVALUATION = ContextVar[DefaultEvaluation]("evaluation")
 
 
 class WidenedLoss(partial[Tensor]):
-    """A loss, with its attributes, that computes in float32 on outputs of fewer bits."""
+    """Wraps a loss so that low-precision inputs are upcast to float32; forwards its attributes."""
 
     def __call__(self, *arguments: Any, **options: Any) -> Tensor:
         """Return the loss."""

@@ -26,12 +26,17 @@ from fedlocal.methods.state_store import StateStore
 
 
 class ServerRunner:
-    """Runs the server hooks. It keeps objects between rounds, and its caller keeps their values.
+    """Runs `setup_server` at construction, and `broadcast` and `aggregate` in each round.
+
+    The runner reuses modules and optimizers between rounds. The caller keeps their values, through
+    `save` and `load`.
 
     Attributes:
         model: `server.model`, with the values that were loaded last.
         is_global: Whether that model is the run's result. Otherwise the clients' models are.
-        watch: Observes the global model.
+        watch: Warns of mishandled statistics and frozen parameters in the global model.
+        protocol_watch: Reports run settings that the hooks ignore.
+        objective_column: Decides whether `train_objective` is measured or logged.
     """
 
     def __init__(self, sim: MethodSimulation) -> None:
@@ -60,13 +65,18 @@ class ServerRunner:
         self.watch = ServerWatch(sim, watched_model)
 
     def load(self, stored: Packed) -> dict[Any, Any]:
-        """Give the model and the state their stored values; return the state."""
+        """Restore `server.model` and `server.state`, clear the logs, and return `server.state`."""
         self._state = self._store.load(stored)
         self._logs = Logs()
         return self._state
 
     def save(self, call: HookCall, carried: Any = None) -> Packed:
-        """Return a copy of the model and the state; an error names this call."""
+        """Return a serialized copy of `server.model` and `server.state`.
+
+        Args:
+            call: The hook call to name in error messages.
+            carried: Internal state to store too; see `add_protocol_state`.
+        """
         with self._sim.hooks.locate(call):
             return self._store.save(self._state, carried)
 
@@ -93,7 +103,7 @@ class ServerRunner:
         return self._logs.compute_means()
 
     def broadcast(self, number: int, selected: list[int]) -> dict[int, Packed]:
-        """Return the message to each selected client in the round with this number."""
+        """Run the `broadcast` hook, and return the packed message for each selected client."""
         sim = self._sim
         server = self._create_view(number, selected)
         outbox = Outbox()
@@ -111,7 +121,7 @@ class ServerRunner:
         return {client: messages[selected[0] if is_shared else client] for client in selected}
 
     def aggregate(self, number: int, ids: list[int], pairs: Iterator[tuple[int, Any]]) -> None:
-        """Run `aggregate` on the pairs (id, reply) of these clients, and use up all pairs."""
+        """Run the `aggregate` hook on the (client id, reply) pairs, then consume unread ones."""
         sim = self._sim
         call = HookCall("aggregate", number)
         replies = Replies(pairs, len(ids), sim.device, partial(sim.hooks.check_settings, call))
@@ -145,7 +155,10 @@ class ServerRunner:
 
 
 class Replies:
-    """The (client id, reply) pairs of a round. A client may train lazily, when its pair is read."""
+    """A single-use iterable of a round's (client id, reply) pairs, as `aggregate` receives it.
+
+    A client may train lazily, when its pair is read. `check` runs before each read.
+    """
 
     def __init__(
         self,
@@ -173,12 +186,13 @@ class Replies:
         return iter(self._take_next, None)
 
     def finish(self) -> None:
-        """Train the clients that `aggregate` did not wait for; raise an error that it caught."""
+        """Re-raise a client error that `aggregate` caught, or train the clients it did not read."""
         if self._error is not None:
             raise self._error
         deque(iter(self._take_next, None), maxlen=0)
 
     def _take_next(self) -> tuple[int, Any] | None:
+        """Return the next pair or None, outside the contexts of `aggregate`; record any error."""
         try:
             return self._outer.run(self._receive)
         except BaseException as error:
@@ -186,13 +200,14 @@ class Replies:
             raise
 
     def _receive(self) -> tuple[int, Any] | None:
+        """Check that the method is unmodified, and return the next pair; None after the last."""
         # A change that `aggregate` has made must not be blamed on `train`.
         self._check()
         return next(self._pairs, None)
 
 
 def _check_model(model: Any, sim: MethodSimulation) -> nn.Module | None:
-    """Return the model that `setup_server` left, on the run's device."""
+    """Validate `server.model` after `setup_server`, and return it on the run's device."""
     if isinstance(model, nn.Module):
         return model.to(sim.device)
     if model is None and sim.keeps_models:

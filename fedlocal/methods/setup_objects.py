@@ -29,14 +29,14 @@ _COMPARED = 1 << 12
 
 
 class SetupObjects:
-    """The objects that last between rounds.
+    """An index of all objects reachable from `roots`, such as those that a setup hook created.
 
     Attributes:
-        by_path: The objects.
-        paths: Their paths, by id.
-        fixed: Ids of the objects whose contents are stored elsewhere, or belong to others.
-        memory: The memory that each other tensor had after setup, by path.
-        names: The names of the attributes that each other object had after setup, by path.
+        by_path: The objects by access path, such as "client.state['optimizer']".
+        paths: The path of each object, by its `id()`.
+        fixed: Ids of the objects that are not traversed, since they are stored elsewhere or shared.
+        memory: The `.data` that each traversed tensor had after setup, by path.
+        names: The attribute names that each traversed object had after setup, by path.
     """
 
     def __init__(self, roots: Named, fixed: Iterable[int] = ()) -> None:
@@ -67,7 +67,10 @@ class SetupObjects:
         self.fixed = self.fixed & self.paths.keys()
 
     def read_stored(self, value: Any) -> dict[str, Any] | None:
-        """Return the attributes to store; for a library's object, only after a public change."""
+        """Return the attributes of an object that a stored state must include, or None.
+
+        A third-party object is stored only once one of its public attributes has changed.
+        """
         if id(value) not in self._watched:
             return read_attributes(value)
         public, snapshot = self._watched[id(value)]
@@ -76,7 +79,7 @@ class SetupObjects:
 
 
 def find_shared_objects(method: Any, *others: Any) -> SetupObjects:
-    """Return the settings, closures and globals of a method, which belong to no participant."""
+    """Index a method's settings, closures and globals, and `others`, which are never stored."""
     classes = type(method).__mro__
     members = [one for kind in classes for one in vars(kind).values()]
     functions = (one for one in members if isinstance(one, FunctionType))
@@ -88,7 +91,7 @@ def find_shared_objects(method: Any, *others: Any) -> SetupObjects:
 
 
 def has_state_dict(value: Any) -> bool:
-    """Return whether an object saves and loads its values as an optimizer does."""
+    """Return whether a value is an instance with `state_dict` and `load_state_dict`."""
     # A configuration that forwards its attributes to a dict raises KeyError.
     with suppress(AttributeError, KeyError):
         return bool(value.state_dict and value.load_state_dict) and not isinstance(value, type)
@@ -114,7 +117,7 @@ def read_attributes(value: Any) -> dict[str, Any] | None:
 
 
 def list_named_items(container: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield the values of a container with their paths."""
+    """Yield (path, item) for each item of the container at `path`, as in "state['key']"."""
     keys = container if isinstance(container, dict) else range(len(container))
     values = container.values() if isinstance(container, dict) else container
     for at, (key, value) in enumerate(zip(keys, values, strict=True)):
@@ -123,7 +126,7 @@ def list_named_items(container: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 def list_named_hooks(owner: Any, path: str) -> list[tuple[str, Any]]:
-    """Return the hooks of any object with their paths."""
+    """Return (path, hook) for the torch hooks of a module, optimizer or tensor; otherwise []."""
     has_hooks = isinstance(owner, nn.Module | torch.optim.Optimizer | Tensor)
     return [*list_named_items(list_hooks(owner), f"{path}.hooks")] if has_hooks else []
 
@@ -142,6 +145,7 @@ def list_captured(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Yield (path, object) for a value's items, attributes, captured variables and hooks."""
     if isinstance(value, MUTABLE | tuple):
         yield from list_named_items(value, path)
         if isinstance(value, defaultdict):

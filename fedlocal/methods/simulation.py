@@ -1,4 +1,4 @@
-"""The constants of a `fedlocal.Method`'s run, its state between rounds, and its clients' place."""
+"""The configuration of a `fedlocal.Method`'s run, its state, and the interface to its clients."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -43,9 +43,21 @@ SetScores = dict[str, ClientScore]
 
 
 class MethodState(NamedTuple):
-    """The state of a run between rounds; the other fields are those of `RunState`.
+    """The state of a `fedlocal.Method`'s run between rounds; the counterpart of `RunState`.
 
-    server: The stored model and state of the server. clients: The state of the population.
+    Attributes:
+        round_index: The number of finished rounds.
+        server: The stored model and state of the server.
+        clients: The clients' states, in the form that the `MethodPopulation` defines.
+        steps: The local steps so far, counting each round's client with the most steps.
+        uplink_bytes: The total bytes sent by clients.
+        downlink_bytes: The total bytes sent to clients.
+        sim_seconds: The total simulated time.
+        wall_seconds: The total wall-clock time.
+        training_seconds: The part of `wall_seconds` spent on training.
+        evaluation_seconds: The part of `wall_seconds` spent on evaluation.
+        divergence: Why the run ends after this round; "" while it continues.
+        client_scores: The scores by client; None unless this round evaluated the clients.
     """
 
     round_index: int
@@ -63,11 +75,15 @@ class MethodState(NamedTuple):
 
 
 class Update(NamedTuple):
-    """The outcome of one client's `train`.
+    """The outcome of one client's `train` hook.
 
-    reply: It may share memory with the working model until the next client trains.
-    steps: Number of batches that the client took. logs: Its logged metrics, by column.
-    stored: The client state that `MethodPopulation.commit` keeps.
+    Attributes:
+        client: The client's id.
+        reply: The packed reply. It may share memory with the working model, and is then valid only
+            until the next client trains.
+        steps: The number of batches that the client took.
+        logs: The logged metrics by column, and internal diagnostics.
+        stored: The client's next state, which `MethodPopulation.commit` keeps.
     """
 
     client: int
@@ -78,7 +94,7 @@ class Update(NamedTuple):
 
 
 class MethodPopulation(ABC):
-    """Access to the clients, in this process (`is_local`) or on other machines."""
+    """The interface to train and evaluate clients, in this process (`is_local`) or remotely."""
 
     is_local: ClassVar[bool] = False
 
@@ -94,22 +110,22 @@ class MethodPopulation(ABC):
         messages: Mapping[int, Packed],
         steps: RoundSteps,
     ) -> tuple[list[int], Iterable[Update]]:
-        """Send messages by client; return the sorted ids of those that reply, and their updates."""
+        """Train clients on their messages; return the responders' sorted ids and their updates."""
 
     @abstractmethod
     def commit(self, clients: Any, stored: Mapping[int, Any]) -> Any:
-        """Return `MethodState.clients` with the `Update.stored` of the clients that count."""
+        """Return `MethodState.clients` updated with `stored`, the accepted clients' next states."""
 
     @abstractmethod
     def score(
         self, sim: "MethodSimulation", state: MethodState, ids: Sequence[int], model: Packed | None
     ) -> dict[int, SetScores]:
-        """Evaluate the global model on these clients, or their own models if `model` is None."""
+        """Evaluate the global model on these clients, or their personal ones if `model` is None."""
 
 
 @dataclass(frozen=True, eq=False)
 class MethodSimulation:
-    """The constants of a run. `Simulation` documents the attributes that are not listed here.
+    """The fixed inputs of a `fedlocal.Method`'s run; see `Simulation` for unlisted attributes.
 
     Attributes:
         method: The user's method.
@@ -121,7 +137,7 @@ class MethodSimulation:
         public: See `Server.public`.
         protocol: The settings that the run shares with built-in strategies.
         link: Turns replies into updates; None unless these are compressed or forged.
-        triggered: Test examples with the labels that an attack wants for them.
+        triggered: Test examples with the attacker's target labels, to measure attack success.
         decision: The interpretation of outputs and targets.
     """
 
@@ -186,14 +202,14 @@ class MethodSimulation:
 
     @property
     def weights(self) -> FloatArray:
-        """FedAvg's weight of each client, [K]; an example that several hold counts once."""
+        """Each client's aggregation weight, [K]; an example shared by clients counts once."""
         if self.protocol.weights == "batch_size":
             return self.data.widths.astype(np.float64)
         counts = self.clients.counts
         return counts if self.protocol.weights == "examples" else np.ones(len(counts))
 
     def new_model(self, client_id: Any) -> nn.Module:
-        """Return `create_model` for an id from a hook; raise MethodError if it is no client's."""
+        """Return a new initial model for a client; raise MethodError for an invalid id."""
         if client_id not in range(len(self.clients)):
             last = len(self.clients) - 1
             raise MethodError(f"new_model got {client_id!r}, and the clients are 0 to {last}")
@@ -225,7 +241,7 @@ class MethodSimulation:
 
     @cached_property
     def updated_names(self) -> list[str]:
-        """The names of the trained parameters if replies are models, and otherwise none."""
+        """The names of the trained parameters that each reply has; [] unless replies are models."""
         if self.model is None or not has_model_replies(self.method):
             return []
         return [name for name, one in self.model.named_parameters() if one.requires_grad]
@@ -238,7 +254,7 @@ class MethodSimulation:
 
     @cached_property
     def timer(self) -> Clock:
-        """The clock, which knows the batches of the clients."""
+        """The simulated clock, configured with the clients' batch sizes."""
         return self.clock.on_batches(self.data.widths, find_base_size(self.data.batch_size))
 
 

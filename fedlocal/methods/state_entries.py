@@ -1,4 +1,4 @@
-"""Tell the objects among the entries of a state from its plain values."""
+"""Classify the entries of `client.state` or `server.state` as plain data or objects from setup."""
 
 from collections.abc import Iterator
 from types import FunctionType
@@ -15,7 +15,7 @@ from fedlocal.methods.state_writer import read_rng_state
 
 
 def needs_setup(value: Any) -> bool:
-    """Return whether only the setup hook can create an entry, whose contents can be stored."""
+    """Return whether a state entry cannot be rebuilt from stored data, so setup must create it."""
     if isinstance(value, MUTABLE):
         return describe_container(value) is None
     if is_client_data(value):
@@ -26,7 +26,7 @@ def needs_setup(value: Any) -> bool:
 
 
 def select_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return the modules, optimizers, schedulers and trained tensors of a state, each once."""
+    """Return the modules, optimizers, schedulers and trained tensors among (path, value) pairs."""
     optimizers = (one for _, one in entries if isinstance(one, torch.optim.Optimizer))
     optimized = {id(p) for one in optimizers for group in one.param_groups for p in group["params"]}
 
@@ -39,7 +39,7 @@ def select_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def list_values(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
-    """Yield a value and everything in its containers, each once and with its path."""
+    """Yield (path, value) for a value and all nested items; `seen` collects ids to skip repeats."""
     if id(value) not in seen:
         seen.add(id(value))
         yield path, value

@@ -1,4 +1,4 @@
-"""Rebuild the values of a graph from `state_writer.py`, in the objects that setup has built."""
+"""Deserialize a state graph from `state_writer.py` into the objects that a setup hook created."""
 
 import random
 from collections import defaultdict
@@ -25,15 +25,15 @@ _DTYPES = {name: one for name, one in vars(torch).items() if isinstance(one, tor
 
 
 class MissingObject(LookupError):
-    """A value contains an object that this process does not have."""
+    """A stored state refers to an object that does not exist in this process."""
 
 
 @dataclass
 class StateReader:
-    """Reads the nodes of one state, each once.
+    """Deserializes the graph of one stored state; each node is built once, so aliases survive.
 
     Attributes:
-        nodes: The nodes.
+        nodes: The nodes of the graph from `StateWriter`.
         known: The objects that setup has built.
         unpack: Returns a new value for a structure from `Packer`.
         unstored: The objects that were not stored but are still alive, by path.
@@ -50,7 +50,7 @@ class StateReader:
     _values: dict[int, Any] = field(default_factory=dict)
 
     def read(self, reference: Any) -> Any:
-        """Return the value of a reference; raise MissingObject if a part of it is absent."""
+        """Resolve a literal or [node index]; raise MissingObject if a needed object is absent."""
         if not isinstance(reference, list):
             return reference
         at = reference[0]
@@ -63,6 +63,7 @@ class StateReader:
         return self._values[at]
 
     def _build(self, at: int, node: Node) -> Any:
+        """Return the value of a node, restored in place if a setup hook created the object."""
         known = self.known.by_path.get(node.get("path", ""))
         target = None if self.is_copy or id(known) in self.known.fixed else known
         match node["kind"]:
@@ -92,6 +93,7 @@ class StateReader:
         return known
 
     def _build_tensor(self, node: Node, target: Tensor | None) -> Tensor:
+        """Restore a tensor with its strides and shared memory, into `target` if there is one."""
         if "view" in node and not self.is_copy:
             reference, shape, stride, offset = node["view"]
             base = self.read(reference).data
@@ -107,6 +109,7 @@ class StateReader:
         return self._wrap_tensor(node, data, target)
 
     def _wrap_tensor(self, node: Node, data: Tensor, target: Tensor | None) -> Tensor:
+        """Put `data` into the leaf `target` or a new tensor, and restore the node's gradient."""
         if target is None or not target.is_leaf:
             target = nn.Parameter(data, False) if "is_parameter" in node else data.detach()
         else:
@@ -118,6 +121,7 @@ class StateReader:
         return target
 
     def _build_array(self, node: Node, target: Any) -> Any:
+        """Restore a NumPy array or scalar; an existing `target` array is filled in place."""
         array = self.unpack(node["data"]).cpu().numpy()
         if node["is_scalar"]:
             return array[()]
@@ -128,6 +132,7 @@ class StateReader:
         return target
 
     def _build_container(self, at: int, node: Node, target: Any) -> Any:
+        """Restore a container and its items; a mutable `target` is refilled in place."""
         form = node["form"] or ["dict" if "keys" in node else "list"]
         container = create_container(form, []) if target is None else target
         if not isinstance(container, MUTABLE):
@@ -144,6 +149,7 @@ class StateReader:
         return container
 
     def _fill_object(self, node: Node, target: Any) -> None:
+        """Restore an existing object's attributes, captured variables and random state."""
         if node["kind"] == "generator":
             _set_rng_state(target, self.read(node["state"]))
         if node["kind"] == "object":
@@ -165,14 +171,20 @@ class StateReader:
                     object.__setattr__(target, key, value)
 
     def _is_opaque(self, reference: Any, value: Any, path: str) -> bool:
-        """Return whether only `load_state_dict` can restore an attribute, and may replace it."""
+        """Return whether the attribute at `path` is a setup object whose contents are not stored.
+
+        Only its owner's `load_state_dict` can restore such an attribute, and may have replaced it.
+        """
         node = self.nodes[reference[0]] if isinstance(reference, list) else {}
         is_data = not (callable(value) or isinstance(value, Tensor))
         return is_data and node.get("kind") == "reference" and node["path"] == path
 
 
 def load_format_5(target: Any, content: Any) -> None:
-    """Load a `state_dict` whose containers have lost their classes."""
+    """Load a `state_dict` from the legacy checkpoint format 5 into `target`.
+
+    That format omits the classes of containers, so they are taken from `target.state_dict()`.
+    """
 
     def convert(value: Any, live: Any) -> Any:
         if isinstance(value, dict) and isinstance(live, dict):

@@ -37,10 +37,10 @@ from fedlocal.methods.working_model import WorkingModel
 
 
 class StateStore:
-    """The objects that a setup hook has created, into which stored values are loaded."""
+    """Saves the state of one client or the server, and loads it into the objects from setup."""
 
     def __init__(self, sim: MethodSimulation, role: str, state: dict[Any, Any], model: Any) -> None:
-        """Record the objects.
+        """Record the objects that the setup hook has created.
 
         Args:
             sim: The run.
@@ -78,10 +78,12 @@ class StateStore:
         self._id = uuid4().hex
 
     def save(self, state: dict[Any, Any], carried: Any = None, /, **notes: str) -> Packed:
-        """Return a copy of a state, of the values of its objects, and of the model, with notes.
+        """Return a serialized copy of a state, its modules and optimizers, and a persistent model.
 
-        `carried` is a state of the run's protocol, which hooks do not see; see
-        `read_protocol_state`.
+        Args:
+            state: `client.state` or `server.state`.
+            carried: Internal state that hooks do not see; see `read_protocol_state`.
+            notes: Additional top-level entries for the JSON graph.
 
         Raises:
             MethodError: An entry cannot be stored; the message names its key.
@@ -104,7 +106,7 @@ class StateStore:
         return stored
 
     def check(self, stored: Packed) -> None:
-        """Raise MethodError if a state is incomplete without the objects of another process."""
+        """Raise MethodError if a state needs unserializable objects left in another process."""
         if self._id not in stored.structure:
             check_state_complete(stored)
 
@@ -120,6 +122,7 @@ class StateStore:
             ) from None
 
     def _load(self, stored: Packed) -> dict[Any, Any]:
+        """Implement `load` for either format; raise MissingObject if the setup objects differ."""
         graph = json.loads(stored.structure)
         unpack = self._create_unpacker(stored)
         if isinstance(graph, list):
@@ -170,7 +173,7 @@ class StateStore:
         return reader.read(graph["state"])
 
     def _describe(self, state: dict[Any, Any]) -> tuple[Any, tuple[Tensor, ...], dict[str, Any]]:
-        """Return the graph of the live objects, its tensors, and what it leaves out."""
+        """Serialize a state; return the JSON graph, its tensors, and unstorable objects by path."""
         role = self._role
         sim = self._sim
         advice = f"create it in setup_{role} and change it in place, or keep its state_dict()"
@@ -199,6 +202,10 @@ class StateStore:
         return graph, packer.finish(None).tensors, writer.unstored
 
     def _warn_of_differences(self, copied: list[tuple[str, Tensor]]) -> None:
+        """Warn of module changes and shared memory that will not survive until the next round.
+
+        `copied` has the path of each state entry that views a model's tensor, with that tensor.
+        """
         warn = self._sim.hooks.warn_once
         for path, access in self._access.items():
             if change := access.find_unstored_change():
@@ -216,7 +223,7 @@ class StateStore:
                 )
 
     def _load_state_dicts(self, stored: Packed) -> None:
-        """Restore what an object keeps outside its attributes."""
+        """Call `load_state_dict` of optimizers and the like, for state outside their attributes."""
         graph = json.loads(stored.structure)
         reader = StateReader(
             nodes=graph["nodes"],
@@ -246,6 +253,7 @@ class StateStore:
                 self._is_lost[path] = not is_closure and id(one) in after
 
     def _create_unpacker(self, stored: Packed) -> Any:
+        """Return a function that rebuilds a value from a structure in `stored`, copying tensors."""
         sim = self._sim
         objects = [*self._objects.values()]
         return partial(rebuild, leaves=create_readers(stored, sim.constants, sim.device, objects))
@@ -275,6 +283,7 @@ def check_state_complete(stored: Packed) -> None:
 
 
 def _describe_lost_objects(paths: list[str]) -> str:
+    """Return the message that the objects at these paths cannot be stored and prevent resuming."""
     return (
         f"{', '.join(paths[:3])} cannot be stored, so the run cannot resume or move to another"
         " process; create it in the setup hook, or rebuild it in its owner's load_state_dict"
@@ -282,6 +291,6 @@ def _describe_lost_objects(paths: list[str]) -> str:
 
 
 def _read_gradients(module: nn.Module, path: str) -> dict[str, Any]:
-    """Return a module's gradients; those of the clients' models would double their memory."""
+    """Return a module's dense gradients; none for `client.model`, whose size they would double."""
     named = () if path == "client.model" else module.named_parameters()
     return {name: one.grad for name, one in named if is_dense(one.grad)}

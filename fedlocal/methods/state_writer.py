@@ -1,4 +1,4 @@
-"""Describe a state as a graph in JSON and tensors, so that its parts keep their identities.
+"""Serialize a state as a JSON graph plus tensors, preserving aliases between its parts.
 
 None, numbers and strings stand for themselves, and [n] refers to node n. A node is a dict with a
 "kind", and with the "path" of the object if a setup hook has built it. `state_reader.py` reads it.
@@ -45,10 +45,10 @@ class _TensorRecord(NamedTuple):
 
 
 class StateWriter:
-    """Collects the nodes of one state.
+    """Serializes one state as a graph with one node for each distinct object.
 
     Attributes:
-        nodes: The nodes.
+        nodes: The nodes of the graph, which references address by index.
         unstored: The objects that cannot be stored, by path.
     """
 
@@ -62,11 +62,11 @@ class StateWriter:
         self._tensors: list[_TensorRecord] = []
 
     def add(self, value: Any, path: str, is_entry: bool = False, key: Any = None) -> Any:
-        """Return the reference to a value.
+        """Add a value to the graph, and return its reference: [node index] or the literal itself.
 
         Args:
             value: The value.
-            path: Its name.
+            path: Its access path, such as "client.state['key']".
             is_entry: Whether only containers lie between the state and the value. An entry never
                 shares memory with a model.
             key: Its key in a dict, which may be the name of a constant.
@@ -99,10 +99,13 @@ class StateWriter:
         return [self._seen[id(value)][0]]
 
     def link_views(self, of_models: Iterable[Tensor]) -> list[tuple[str, Tensor]]:
-        """Mark the tensors that lie in the memory of another, such as a tensor of a model.
+        """Mark the tensors that are views of another tensor, so that loading restores them.
+
+        Args:
+            of_models: Tensors outside the state that may be the base of a view.
 
         Returns:
-            The path of each entry that becomes a copy instead, with the model's tensor.
+            (path, base tensor) for each state entry that views a model and becomes a copy instead.
         """
         if not self._tensors:
             return []
@@ -141,6 +144,7 @@ class StateWriter:
         return id(tensor) in self._known.fixed and id(tensor) not in map(id, self._packer.objects)
 
     def _describe_tensor(self, tensor: Tensor, path: str, is_entry: bool, key: Any) -> Node:
+        """Return the node of a dense tensor, with its gradient and memory layout; see `add`."""
         node = Node(kind="tensor", data=self._packer.add_tensor(tensor, key))
         if isinstance(tensor, nn.Parameter):
             node["is_parameter"] = True
@@ -155,6 +159,7 @@ class StateWriter:
         return node
 
     def _describe(self, value: Any, path: str, is_entry: bool) -> Node:
+        """Return the node of any value except a dense tensor, or record the value as unstored."""
         is_known = id(value) in self._known.paths
         form = describe_container(value)
         if (
@@ -188,6 +193,7 @@ class StateWriter:
         return node
 
     def _describe_items(self, container: Any, path: str, is_entry: bool) -> Node:
+        """Return the node of a container, with references to its items and to a dict's keys."""
         named = list_named_items(container, path)
         if not isinstance(container, dict):
             return Node(kind="items", items=[self.add(one, at, is_entry) for at, one in named])
@@ -203,6 +209,7 @@ class StateWriter:
         return node
 
     def _describe_object(self, value: Any, path: str) -> Node | None:
+        """Return the node of an object from setup; None for an iterator that cannot be stored."""
         inner = (*list_captured(value, path), *list_named_hooks(value, path))
         node = Node(kind="reference", inner=[self.add(one, at) for at, one in inner])
         if (attributes := self._known.read_stored(value)) is not None:
@@ -212,6 +219,7 @@ class StateWriter:
         return None if isinstance(value, Iterator) and not isinstance(value, IOBase) else node
 
     def _describe_attributes(self, attributes: dict[str, Any], path: str) -> dict[str, Any]:
+        """Add an object's attribute values to the graph, and return their references by name."""
         return {key: self.add(one, f"{path}.{key}") for key, one in attributes.items()}
 
 
@@ -225,6 +233,7 @@ def read_rng_state(value: Any) -> Any:
 
 
 def _get_memory_key(tensor: Tensor) -> tuple[Any, ...]:
+    """Return (address, dtype, shape, strides), which identify a view of memory."""
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 

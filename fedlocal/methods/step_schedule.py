@@ -33,9 +33,12 @@ _ACTIVE: ContextVar["StepSchedule"] = ContextVar("schedule")
 
 
 class RoundSteps(NamedTuple):
-    """The place of a round in a schedule; see `Rate.at`.
+    """The range of steps that a round covers in the learning rate schedule; see `Rate.at`.
 
-    longest: The most batches that `client.batches()` yields for a client of the round.
+    Attributes:
+        round_index: The index of the round, from 0.
+        first_step: The index of the round's first step in the schedule.
+        longest: The most batches that `client.batches()` yields for any client of the round.
     """
 
     round_index: int
@@ -45,7 +48,13 @@ class RoundSteps(NamedTuple):
 
 @dataclass
 class OptimizerRecord:
-    """The steps of one optimizer in a round. position: The index of its next step's rate."""
+    """The progress of one optimizer within a round.
+
+    Attributes:
+        position: The index of its next step in the round's learning rates.
+        step_sum: The sum of its effective learning rates; NaN if its parameter groups differ.
+        is_clipped: Whether the gradients for the next step have been clipped already.
+    """
 
     position: int
     step_sum: float = 0.0
@@ -54,18 +63,23 @@ class OptimizerRecord:
 
 @dataclass(eq=False)
 class StepSchedule:
-    """The steps during one call of a client's hook.
+    """Provides the learning rates during one call of a client's hook, and records their use.
 
     Each optimizer counts its own steps. A new optimizer continues from the steps that its
     parameters have taken. So an optimizer created in each epoch follows the schedule, and the
     optimizer of another model restarts the schedule.
 
     Attributes:
+        protocol: The run's settings for the optimizer and the schedule.
         method_lr: `Method.lr`.
+        lr: The run's learning rate schedule, or else `method_lr`.
+        steps: The round's place in the schedule.
+        drawer: The source of the hook's batches.
+        records: The progress of each optimizer.
         stepped: The learning rates that optimizers have used, by their positions in the round.
         read: The learning rates that `client.lr` has returned.
-        has_optimizer: Whether the hook has an optimizer of the run.
-        has_given_rate: Whether a parameter group of a new optimizer has the run's rate.
+        has_optimizer: Whether the hook has an optimizer from `client.optimizer()`.
+        has_given_rate: Whether a parameter group of a new optimizer has the run's learning rate.
         has_overflow: Whether an optimizer has discarded gradients that were not finite.
     """
 
@@ -90,7 +104,7 @@ class StepSchedule:
 
     @contextmanager
     def activate(self) -> Iterator[None]:
-        """Let `get_schedule` return this schedule."""
+        """Make this the schedule that `client.lr` and the optimizers use, within the block."""
         token = _ACTIVE.set(self)
         try:
             yield
@@ -98,7 +112,7 @@ class StepSchedule:
             _ACTIVE.reset(token)
 
     def get_record(self, optimizer: Any) -> OptimizerRecord:
-        """Return the record of an optimizer, which the first call creates."""
+        """Return an optimizer's progress in this round, and register the optimizer if it is new."""
         if optimizer not in self.records:
             self.has_optimizer = True
             params = [one for group in optimizer.param_groups for one in group["params"]]
@@ -111,7 +125,10 @@ class StepSchedule:
         return self._latest
 
     def record_step(self, optimizer: Any, position: int) -> None:
-        """Record a step, with the rate of the group that began nearest to the run's rate."""
+        """Record the scheduled and the actual learning rate of the round's step `position`.
+
+        The actual value is that of the group whose initial lr is closest to the scheduled one.
+        """
         self.stepped[position] = self.get_rate(position)
         given = self.stepped[position]
         # `Method.lr` may be anything, such as a rate for each client.
@@ -136,7 +153,7 @@ class StepSchedule:
         return float(self._rates[position])
 
     def read_rate(self) -> Any:
-        """Return the rate of the batch that the hook took last, also after that batch's step."""
+        """Return and record `client.lr`: the lr for the latest batch, even after its step."""
         at = self.drawer.drawn - 1
         taken = self._latest.position
         # A hook may take its batches in advance, or use one for several steps.
@@ -146,7 +163,7 @@ class StepSchedule:
         return self.read.setdefault(at, self.get_rate(at))
 
     def report(self) -> dict[str, float]:
-        """Return the entries for `Update.logs`."""
+        """Return the diagnostics on steps and learning rates, as entries for `Update.logs`."""
         facts = {STEPPED: bool(self.stepped), READ_RATE: bool(self.read), SCHEDULED: self.count}
         own = self._list_own_rates()
         facts[CHANGED_RATE] = bool(own)
@@ -164,7 +181,7 @@ class StepSchedule:
         return min(max(steps_taken, self.steps.longest), drawer.steps)
 
     def compute_mean_rate(self) -> float:
-        """Return the mean of the run's rates for the hook's steps; NaN if they are no numbers."""
+        """Return the mean scheduled learning rate of the hook's steps; NaN if it is not numeric."""
         rates = [*(self.stepped or self.read).values()] or [self.lr]
         if not isinstance(rates[0], Real):
             return nan
@@ -177,23 +194,24 @@ class StepSchedule:
         return len(np.unique(self._rates[: self.drawer.drawn])) > 1
 
     def _list_own_rates(self) -> list[float]:
-        """Return the most-stepped optimizer's learning rates; [] if any followed the schedule."""
+        """Return the actual lrs of the most used optimizer; [] if any followed the schedule."""
         if any(all(used == rate for used, rate in steps) for steps in self._used.values()):
             return []
         return [used for used, _ in max(self._used.values(), key=len, default=[])]
 
     @cached_property
     def _rates(self) -> FloatArray:
+        """The scheduled learning rate of each step of the round; `get_rate` may extend it."""
         return self.lr.at(self.steps.round_index, self.steps.first_step, self.steps.longest)
 
 
 def find_schedule() -> StepSchedule | None:
-    """Return the schedule of the client whose hook runs in this thread, or None."""
+    """Return the learning rate schedule of the client hook running in this thread, or None."""
     return _ACTIVE.get(None)
 
 
 def get_schedule() -> StepSchedule:
-    """Return the schedule of the client whose hook runs."""
+    """Return the learning rate schedule of the running client hook; raise MethodError if none."""
     if (schedule := find_schedule()) is None:
         raise MethodError("client.lr and client.optimizer() work only in setup_client and train")
     return schedule

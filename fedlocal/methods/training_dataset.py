@@ -1,4 +1,4 @@
-"""The training examples of one client's round, one by one."""
+"""A map-style dataset of one client's training examples in a round."""
 
 from typing import Any
 
@@ -17,7 +17,11 @@ from fedlocal.utils.arrays import IntArray
 
 
 class TrainingDataset(ExampleDataset):
-    """Draws the transforms and the augmentation of an example anew in each read."""
+    """A client's training examples, with new random transforms and augmentation on each read.
+
+    Attributes:
+        was_read: Whether this process has read an example.
+    """
 
     def __init__(
         self,
@@ -45,6 +49,7 @@ class TrainingDataset(ExampleDataset):
         return [self._augment_item(item, rng) for item in items]
 
     def _augment_item(self, item: Any, rng: np.random.Generator) -> tuple[Tensor, Any]:
+        """Augment one (image, target) pair; a dense target, such as a mask, is transformed too."""
         if not is_plain_pair(item) or not isinstance(item[0], Tensor):
             raise MethodError(
                 f"augment={self._augment} needs examples (image, target) with a tensor as the"
@@ -60,6 +65,7 @@ class TrainingDataset(ExampleDataset):
         return images[0], targets[0]
 
     def _create_rng(self) -> np.random.Generator:
+        """Return a new random generator that differs between calls and `DataLoader` workers."""
         # All workers of all epochs begin with a copy of the same generator.
         worker = get_worker_info()
         seed = int(self._rng.integers(1 << 63))

@@ -16,7 +16,11 @@ from fedlocal.methods.step_schedule import StepSchedule, find_schedule
 
 
 class TrainingWatch:
-    """Observes the clients in one process. A hook may keep data or a rate for later rounds."""
+    """Detects training that bypasses the run's step count, data or learning rate.
+
+    One instance observes all clients and rounds in a process, because a hook may keep data or a
+    learning rate for later rounds.
+    """
 
     def __init__(self, sim: MethodSimulation) -> None:
         self._sim = sim
@@ -26,7 +30,7 @@ class TrainingWatch:
 
     @contextmanager
     def observe(self, schedule: StepSchedule) -> Iterator[None]:
-        """Surround a client's hook."""
+        """Count the optimizer steps in the block, and record any use of the run's data and lr."""
 
         def note_step(optimizer: Optimizer, *_: Any) -> None:
             if find_schedule() is schedule:
@@ -43,9 +47,10 @@ class TrainingWatch:
     def report(
         self, schedule: StepSchedule, model: nn.Module, message: Packed, has_state: bool
     ) -> dict[str, float]:
-        """Return the entries for `Update.logs` after `train`.
+        """Return diagnostics on what `train` bypassed, as entries for `Update.logs`.
 
-        A client's state may hold data or a rate that it has read in another process.
+        `has_state` says that the client has a stored state, which may hold data or a learning rate
+        that the client read in another process.
         """
         drawer = schedule.drawer
         has_own_loader = drawer.has_read_dataset and self._steps > 2 * drawer.steps
@@ -68,7 +73,7 @@ class TrainingWatch:
         return {name: 1.0 for name, holds in facts.items() if holds}
 
     def _has_new_weights(self, model: nn.Module, message: Packed) -> bool | None:
-        """Return whether a weight is neither the sent nor the initial one; None if unknown."""
+        """Return whether a weight differs from its broadcast and initial value; None if unknown."""
         sim = self._sim
         sent = view(message, sim.constants)
         if sim.model is None or sim.keeps_models or not isinstance(sent, dict):
@@ -87,5 +92,6 @@ class TrainingWatch:
 
 
 def _has_rate(optimizer: Optimizer, rate: Any) -> bool:
+    """Return whether any parameter group's initial learning rate equals `rate`."""
     rates = (group.get("initial_lr", group.get("lr")) for group in optimizer.param_groups)
     return isinstance(rate, Real) and any(isinstance(one, Real) and one == rate for one in rates)

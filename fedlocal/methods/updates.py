@@ -1,4 +1,4 @@
-"""An update is a reply minus the broadcast; an uplink compresses it, and an attack forges it."""
+"""Convert replies to flat updates (reply minus broadcast) and back, for compression and attacks."""
 
 from collections.abc import Mapping
 from copy import copy
@@ -27,7 +27,7 @@ _SETTINGS = "uplink= and attacks on updates"
 
 @dataclass(frozen=True, eq=False)
 class UpdateLink:
-    """Converts between replies and updates [P] of the trained parameters.
+    """Converts between `state_dict` replies and flat updates [P], and compresses the updates.
 
     A compressed reply is a pair: the bytes that a built-in strategy would send for the update, and
     the reply with None in place of these parameters.
@@ -35,7 +35,7 @@ class UpdateLink:
     Attributes:
         uplink: The compressor, bound to the layers.
         spec: The layout of the trained parameters.
-        keys: The name in `spec` of each of their keys in the `state_dict`; tied ones have several.
+        keys: Maps `state_dict` keys to names in `spec`; tied parameters have several keys.
         frozen: The keys of the other parameters.
         start: The initial parameters, in the dtype of updates, [P].
         seed: The run's seed.
@@ -50,7 +50,7 @@ class UpdateLink:
 
     @classmethod
     def of(cls, uplink: Compressor, model: nn.Module, like: Tensor, seed: int) -> Self:
-        """Return the link for the initial model of a run."""
+        """Build the converter for an initial model; `like` has the run's dtype and device."""
         spec = ParamSpec.of(model)
         named = dict(model.named_parameters())
         names = {id(named[n]): n for n in spec.names}
@@ -92,7 +92,7 @@ class UpdateLink:
         return self.spec.flat(named, self.start).to(self.start.device)
 
     def subtract(self, reply: Any, broadcast: Mapping[str, Any]) -> Tensor:
-        """Return the update [P]; raise MethodError if it would not hold all that was trained."""
+        """Return reply minus broadcast, [P]; raise MethodError if a frozen parameter changed."""
         update = self.flatten(reply).sub_(self.flatten(broadcast))
         keys = [key for key in self.frozen if key in reply]
         device = self.start.device
@@ -108,7 +108,7 @@ class UpdateLink:
     def encode(
         self, reply: Any, update: Tensor, state: Tree, client: int, round_index: int
     ) -> tuple[tuple[Tensor, Any], Tree]:
-        """Return the compressed reply with this update, and the next state of the compressor."""
+        """Compress an update; return ((bytes, the rest of the reply), next compressor state)."""
         message, state = self.uplink.encode(update, state, self._draw_noise(client, round_index))
         data = pack(Header(client, round_index), message, self._format.layout, update.dtype)
         rest = copy(reply)
@@ -116,7 +116,7 @@ class UpdateLink:
         return (torch.frombuffer(bytearray(data), dtype=torch.uint8), rest), state
 
     def read_message(self, compressed: Any, client: int, round_index: int) -> Tree:
-        """Return the compressor's message; raise ValueError if the reply has another form."""
+        """Parse a compressed reply into the compressor's message; raise ValueError if malformed."""
         match compressed:
             case (Tensor(dtype=torch.uint8) as data, dict()):
                 content = data.numpy(force=True).tobytes()
@@ -140,6 +140,7 @@ class UpdateLink:
         return result
 
     def _draw_noise(self, client: int, round_index: int) -> Tensor:
+        """Draw the compressor's random numbers, which are the same on the client and the server."""
         ids = np.array([client])
         noise = draw_link_noise(
             self.uplink, Purpose.UPLINK, ids, round_index, self.seed, self.start
@@ -148,6 +149,7 @@ class UpdateLink:
 
     @cached_property
     def _format(self) -> Format:
+        """The shapes, dtypes and byte layout of the compressor's messages."""
         uplink = self.uplink
         x = self.start
         sample, _ = uplink.encode(torch.zeros_like(x), uplink.init(x), self._draw_noise(0, 0))

@@ -1,4 +1,4 @@
-"""The model that all clients train in turn, and what `setup_client` makes of it for one client."""
+"""The model instance that all clients train in turn, and its snapshots after `setup_client`."""
 
 from typing import Any
 
@@ -10,19 +10,26 @@ from fedlocal.methods.packing import are_equal, is_dense
 
 
 class WorkingModel:
-    """A module with the structure and the values to which it returns before each client.
+    """The module that clients train in turn, with a snapshot to reset it to before each client.
 
     Attributes:
         module: The module.
-        access: Access to its values.
+        access: Reads and restores the module's values.
         added: The dict and the key of each tensor and attribute that the client's setup created,
             by name. The client's state stores their values.
-        known: What `StateStore` finds in the module, for all clients whose states have no objects.
+        known: `StateStore`'s cached index of the module's objects and its roots, shared by all
+            clients whose states have no objects.
         is_plain: Whether `load_state_dict` only copies its argument, into all parameters.
     """
 
     def __init__(self, module: nn.Module, initial: dict[str, Tensor], base: Any = None) -> None:
-        """Record the module; it shares memory with `initial` and `base` where they are equal."""
+        """Take a snapshot of the module.
+
+        Args:
+            module: The module.
+            initial: Tensors by name, which the snapshot references instead of copying equal ones.
+            base: The `WorkingModel` from before `setup_client`, whose unchanged parts are reused.
+        """
         self.module = module
         self.access = ModuleValues(module, base and base.access)
         self._values = self.access.read("client.model")
@@ -44,17 +51,18 @@ class WorkingModel:
             self.added = base._find_added()
 
     def reset(self, copies_parameters: bool = True) -> nn.Module:
-        """Return the module as it was recorded; see `ModuleValues.write`."""
+        """Restore the module to the snapshot and return it; see `ModuleValues.write`."""
         self.access.write(self._values, "client.model", copies_parameters)
         return self.module
 
     def record_setup(self) -> "WorkingModel":
-        """Return a record of the module as it is now; this record if nothing has changed."""
+        """Return a snapshot of the module after `setup_client`; `self` if nothing has changed."""
         if self.access.holds(self._values):
             return self
         return WorkingModel(self.module, self._tensors, self)
 
     def _find_added(self) -> dict[str, tuple[dict[str, Any], str]]:
+        """Return (holding dict, key) of each attribute set since the snapshot, by dotted name."""
         tensors = {id(one) for one in self._entries.values() if isinstance(one, Tensor)}
         return {
             name: (table, key)
