@@ -14,18 +14,18 @@ class ConfDetector(SearchPathPlugin):
 
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
         """Extend Hydra if fedlocal's conf/ is the main path; runs before the loader is created."""
-        places = (one.path for one in search_path.get_path() if one.provider == "main")
+        entries = (one.path for one in search_path.get_path() if one.provider == "main")
         # Hydra also finds this plugin if a checkout of an earlier version comes first on the path.
-        if any(map(_is_conf, places)) and find_spec("fedlocal.config.hydra_state"):
+        if any(map(_is_conf, entries)) and find_spec("fedlocal.config.hydra_state"):
             from fedlocal.config.hydra_state import extend_hydra
 
             extend_hydra()
 
 
-def _is_conf(place: str) -> bool:
+def _is_conf(entry: str) -> bool:
     """Return whether an entry of the search path is fedlocal's folder conf/."""
-    if place == "pkg://conf":
+    if entry == "pkg://conf":
         # An application may have its own package of this name.
         spec = find_spec("conf")
         return spec is not None and Path(spec.origin or "").resolve().parent == _CONF
-    return place == "pkg://fedlocal.conf" or Path(place.removeprefix("file://")).resolve() == _CONF
+    return entry == "pkg://fedlocal.conf" or Path(entry.removeprefix("file://")).resolve() == _CONF

@@ -35,18 +35,18 @@ class StackedLauncher(LocalLauncher):
     def _size(self, jobs: int) -> int:
         return min(self.jobs_at_once, max(1, ceil(jobs / self.n_jobs)))
 
-    def _run(self, jobs: Sequence[Job], held: list[int] | None = None) -> list[JobReturn]:
+    def _run(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
         from fedlocal.cli.stacked_sweep import train_stacked
         from fedlocal.utils.determinism import use_cudnn_mode
         from fedlocal.utils.interrupt import defer_signals
 
-        if held is None:
-            with _no_progress_bars(), defer_signals() as held:
-                return self._run(jobs, held)
+        if signals is None:
+            with _no_progress_bars(), defer_signals() as signals:
+                return self._run(jobs, signals)
         setup_globals()
         # The flags belong to the process: a job that ends must leave them to the running jobs.
         with use_cudnn_mode(self._deterministic):
-            return train_stacked([partial(self._job, *job, held) for job in jobs])
+            return train_stacked([partial(self._job, *job, signals) for job in jobs])
 
     @property
     def _deterministic(self) -> bool | None:
@@ -56,8 +56,8 @@ class StackedLauncher(LocalLauncher):
 
         return read_deterministic_flag(self.config)
 
-    def _job(self, number: int, overrides: Sequence[str], held: list[int]) -> JobReturn:
-        """Compose and run one job with Hydra's callbacks; `held` collects deferred signals."""
+    def _job(self, number: int, overrides: Sequence[str], signals: list[int]) -> JobReturn:
+        """Compose and run one job with Hydra's callbacks; `signals` collects deferred signals."""
         from fedlocal.cli.hydra_job import prepare_guarded_job
 
         assert self.hydra_context is not None and self.config is not None
@@ -74,7 +74,7 @@ class StackedLauncher(LocalLauncher):
             assert self.task_function is not None
             callbacks.on_job_start(config=config, task_function=self.task_function)
             return prepare_guarded_job(
-                cfg, [], held, stacked=cfg.deterministic is self._deterministic
+                cfg, [], signals, stacked=cfg.deterministic is self._deterministic
             )
 
         # `run_job` only prepares the job: Hydra's configuration is global, and would be another

@@ -53,23 +53,23 @@ class JobLoader:
 
     def load_sweep_config(self, master_config: DictConfig, sweep_overrides: list[str]) -> Any:
         """Return a job's config, by filling its numbers into a cached template if possible."""
-        given = sweep_overrides
+        all_overrides = sweep_overrides
         folder, sweep_overrides = _apart(sweep_overrides)
         marked, numbers = _mark(sweep_overrides)
         if marked not in self._composed:
             self._composed[marked] = self._compose(master_config, marked, numbers)
-        composed = self._composed[marked]
-        if composed is None:
-            return self._loader.load_sweep_config(master_config, given)
-        config = pickle.loads(composed)
+        template = self._composed[marked]
+        if template is None:
+            return self._loader.load_sweep_config(master_config, all_overrides)
+        config = pickle.loads(template)
         OmegaConf.copy_cache(from_config=master_config, to_config=config)
         # As it is written: it may refer to other settings.
         job: Any = OmegaConf.to_container(config.hydra.job, resolve=False)
         dirname = job["override_dirname"]
-        for mark, (key, number) in numbers.items():
+        for placeholder, (key, number) in numbers.items():
             value = float(number) if re.search("[.e]", number) else int(number)
             OmegaConf.update(config, key, value)
-            dirname = dirname.replace(str(mark), number)
+            dirname = dirname.replace(str(placeholder), number)
         config.hydra.job.override_dirname = dirname
         if folder is not None:
             config.hydra.sweep.subdir = folder
@@ -91,21 +91,29 @@ class JobLoader:
         except (HydraException, ValueError):
             # The error message must show the real number, not a placeholder.
             return None
-        stay = all(OmegaConf.select(config, key) == mark for mark, (key, _) in numbers.items())
+        is_reusable = all(
+            OmegaConf.select(config, key) == mark for mark, (key, _) in numbers.items()
+        )
         # Numbers other than the seed decide which published results a recipe's run has.
         only_seed = all(key == "seed" for key, _ in numbers.values())
-        stay = stay and (only_seed or RECORD not in config.keys())
+        is_reusable = is_reusable and (only_seed or RECORD not in config.keys())
         # The data at the dataset's path determine the partition.
         data = config.get("dataset") or {}
-        stay = stay and not ("path" in data.keys() and OmegaConf.is_interpolation(data, "path"))
-        return pickle.dumps(config) if stay and _task(config)[: len(marked)] == [*marked] else None
+        is_reusable = is_reusable and not (
+            "path" in data.keys() and OmegaConf.is_interpolation(data, "path")
+        )
+        return (
+            pickle.dumps(config)
+            if is_reusable and _task(config)[: len(marked)] == [*marked]
+            else None
+        )
 
 
 def _apart(overrides: Sequence[str]) -> tuple[int | None, list[str]]:
     """Return the number in a final `hydra.sweep.subdir=` (or None), and the other overrides."""
     *others, last = overrides or [""]
-    given = last.startswith(FOLDER) and last.removeprefix(FOLDER).isdecimal()
-    return (int(last.removeprefix(FOLDER)), others) if given else (None, [*overrides])
+    has_folder = last.startswith(FOLDER) and last.removeprefix(FOLDER).isdecimal()
+    return (int(last.removeprefix(FOLDER)), others) if has_folder else (None, [*overrides])
 
 
 def _task(config: DictConfig) -> Any:
@@ -121,10 +129,10 @@ def _mark(overrides: Sequence[str]) -> tuple[tuple[str, ...], dict[int, tuple[st
     """
     marked = [*overrides]
     numbers = dict[int, tuple[str, str]]()
-    for place, override in enumerate(overrides):
-        if found := NUMBER.fullmatch(override):
-            numbers[FIRST_MARK + place] = found[1][:-1], found[2]
-            marked[place] = f"{found[1]}{FIRST_MARK + place}"
+    for index, override in enumerate(overrides):
+        if match := NUMBER.fullmatch(override):
+            numbers[FIRST_MARK + index] = match[1][:-1], match[2]
+            marked[index] = f"{match[1]}{FIRST_MARK + index}"
     return tuple(marked), numbers
 
 
@@ -156,10 +164,10 @@ class GridSweeper(BasicSweeper):
         sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)
         folder = Path(self.config.hydra.sweep.dir)
         is_numbered = sweep["subdir"] == "${hydra.job.num}"
-        kept = list_kept_overrides(folder, is_numbered)
-        jobs = route_custom_targets(round_ranges(jobs, overrides, kept))
-        typed = {one.get_key_element() for one in overrides[len(self.params) :]}
-        router = KeyRouter(self.config, self._load, self._list_planned_jobs(overrides), typed)
+        kept_overrides = list_kept_overrides(folder, is_numbered)
+        jobs = route_custom_targets(round_ranges(jobs, overrides, kept_overrides))
+        cli_keys = {one.get_key_element() for one in overrides[len(self.params) :]}
+        router = KeyRouter(self.config, self._load, self._list_planned_jobs(overrides), cli_keys)
         jobs, skipped = router.route(jobs)
         notes = list[str]()
         if self.config.get("baselines") is True:
@@ -190,12 +198,14 @@ class GridSweeper(BasicSweeper):
 
         # Hydra puts the command line after the grid.
         count = len(self.params)
-        typed = {one.key_or_group: one for one in overrides[count:]}
-        experiment = [typed["experiment"]] if "experiment" in typed else []
+        cli_overrides = {one.key_or_group: one for one in overrides[count:]}
+        experiment = [cli_overrides["experiment"]] if "experiment" in cli_overrides else []
         axes = list[list[str]]()
         for one in (*experiment, *overrides[:count]):
             is_option = one.is_choice_sweep() or not one.is_sweep_override()
-            if one.key_or_group in typed and not (is_option and can_select_option(one.input_line)):
+            if one.key_or_group in cli_overrides and not (
+                is_option and can_select_option(one.input_line)
+            ):
                 continue
             values = [value for (value,) in BasicSweeper.split_arguments([one], None)[0]]
             axes.append(values if any(map(can_select_option, values)) else values[:1])
@@ -228,9 +238,11 @@ class GridSweeper(BasicSweeper):
                 try:
                     super().validate_batch_is_legal([overrides])
                 except (HydraException, OmegaConfBaseException) as error:
-                    own = format_varying_settings(self.config.hydra.sweep.dir, _apart(overrides)[1])
-                    place = f"{own}: " if own else ""
-                    raise ConfigError(f"{place}{format_error_line(error)}") from error
+                    job_settings = format_varying_settings(
+                        self.config.hydra.sweep.dir, _apart(overrides)[1]
+                    )
+                    prefix = f"{job_settings}: " if job_settings else ""
+                    raise ConfigError(f"{prefix}{format_error_line(error)}") from error
                 self._checked.update(settings)
         while self._lines:
             print(self._lines.pop(0), flush=True)
@@ -272,17 +284,17 @@ class LocalLauncher(BasicLauncher):
 
         jobs = [*enumerate(job_overrides, initial_job_idx)]
         size = self._size(len(jobs))
-        parts = [jobs[first : first + size] for first in range(0, len(jobs), size)]
+        stacks = [jobs[first : first + size] for first in range(0, len(jobs), size)]
         with share_datasets():
             if self.n_jobs == 1:
-                done = [self._run(part) for part in parts]
+                results = [self._run(stack) for stack in stacks]
             else:
                 from fedlocal.cli.processes import run_in_processes
 
-                tasks = [partial(self._run, part) for part in parts]
-                lost = partial(self._lost, parts)
-                done = run_in_processes(tasks, self.n_jobs, lost, self._assigns_gpus())
-        return [job for part in done for job in part]
+                tasks = [partial(self._run, stack) for stack in stacks]
+                on_crash = partial(self._lost, stacks)
+                results = run_in_processes(tasks, self.n_jobs, on_crash, self._assigns_gpus())
+        return [job for stack in results for job in stack]
 
     def _assigns_gpus(self) -> bool:
         """Return whether `device` leaves the choice of a GPU open; otherwise no GPU is queried."""
@@ -295,13 +307,13 @@ class LocalLauncher(BasicLauncher):
         """Return how many of a sweep's jobs run interleaved in one process."""
         return 1
 
-    def _run(self, jobs: Sequence[Job], held: list[int] | None = None) -> list[JobReturn]:
-        """Run one stack of jobs; in a worker process, `held` collects the deferred signals."""
-        if held is not None:
+    def _run(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
+        """Run one stack of jobs; in a worker process, `signals` collects the deferred signals."""
+        if signals is not None:
             from fedlocal.cli.hydra_job import prepare_guarded_job
 
             # Exit codes of a sweep's jobs are in its folder.
-            self.task_function = lambda cfg: prepare_guarded_job(cfg, [], held)()
+            self.task_function = lambda cfg: prepare_guarded_job(cfg, [], signals)()
         ((number, overrides),) = jobs
         try:
             return [*super().launch([overrides], number)]
@@ -314,26 +326,26 @@ class LocalLauncher(BasicLauncher):
         from fedlocal.config.known_keys import read_top_level_names
 
         assert self.config is not None
-        drawn = {one.partition("=")[0] for one in job[1] if one not in _task(self.config)}
+        swept_keys = {one.partition("=")[0] for one in job[1] if one not in _task(self.config)}
         # Another option of a group may have the key that this one lacks.
-        if job[0] == 0 and self.n_jobs == 1 and drawn.isdisjoint(read_top_level_names()[1]):
+        if job[0] == 0 and self.n_jobs == 1 and swept_keys.isdisjoint(read_top_level_names()[1]):
             # No setting has been checked: this is a search, and no later job would be better.
             raise error
         return self._left_out(job, 2, format_error_line(error))
 
-    def _lost(self, parts: Sequence[Sequence[Job]], index: int, code: int) -> list[JobReturn]:
+    def _lost(self, stacks: Sequence[Sequence[Job]], index: int, exit_code: int) -> list[JobReturn]:
         """Record the jobs of the stack at `index` as failed, after their process has died."""
-        reason = f"its process ended with code {code}"
-        if code == -signal.SIGKILL:
+        reason = f"its process ended with code {exit_code}"
+        if exit_code == -signal.SIGKILL:
             reason = "interrupted: its process was killed, perhaps for lack of memory"
-        return [self._left_out(job, 1, reason) for job in parts[index]]
+        return [self._left_out(job, 1, reason) for job in stacks[index]]
 
-    def _left_out(self, job: Job, code: int, reason: str) -> JobReturn:
+    def _left_out(self, job: Job, exit_code: int, reason: str) -> JobReturn:
         """Record a failure in the sweep's folder; report completion, so that Hydra continues."""
         from fedlocal.cli.failures import record_failed_job
 
         assert self.config is not None
         folder, overrides = _apart(job[1])
         number = job[0] if folder is None else folder
-        record_failed_job(self.config.hydra.sweep.dir, number, overrides, code, reason)
+        record_failed_job(self.config.hydra.sweep.dir, number, overrides, exit_code, reason)
         return JobReturn(status=JobStatus.COMPLETED)

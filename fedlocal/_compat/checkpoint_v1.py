@@ -52,14 +52,14 @@ def _make_stand_in_class(path: str) -> type[_StandIn]:
 
 def _resolve_numpy_global(name: str) -> Any:
     """Return the NumPy constructor that a pickle names; raise ValueError if it is not allowed."""
-    found: Any = {"numpy.ndarray": np.ndarray, "numpy.dtype": np.dtype}.get(name)
-    if found is None and name.endswith(".multiarray._reconstruct"):
-        found = np.zeros(0).__reduce__()[0]
-    if found is None and name.endswith(".multiarray.scalar"):
-        found = np.float64(0).__reduce__()[0]
-    if found is None:
+    constructor: Any = {"numpy.ndarray": np.ndarray, "numpy.dtype": np.dtype}.get(name)
+    if constructor is None and name.endswith(".multiarray._reconstruct"):
+        constructor = np.zeros(0).__reduce__()[0]
+    if constructor is None and name.endswith(".multiarray.scalar"):
+        constructor = np.float64(0).__reduce__()[0]
+    if constructor is None:
         raise ValueError(f"it holds a {name}")
-    return found
+    return constructor
 
 
 def _list_allowed_dtypes() -> list[np.dtype[Any]]:

@@ -25,20 +25,20 @@ PACKAGES = ("fedlocal", "partitions", "strategies")
 SAID = set[str]()
 
 
-def present_name(former: str) -> str | None:
+def present_name(legacy_name: str) -> str | None:
     """Return the current dotted name of a renamed module or object; None if it is unchanged.
 
     >>> present_name("fedlocal.compress.sparse"), present_name("fedlocal.clock.together")
     ('fedlocal.slots.compress.sparse', 'fedlocal.rounds.clock.combined_seconds')
     """
-    if former in NAMES:
-        return NAMES[former]
-    parts = former.split(".")
+    if legacy_name in NAMES:
+        return NAMES[legacy_name]
+    parts = legacy_name.split(".")
     for length in range(len(parts), 1, -1):
-        if present := MODULES.get(".".join(parts[:length])):
-            moved = ".".join([present, *parts[length:]])
+        if current_module := MODULES.get(".".join(parts[:length])):
+            moved = ".".join([current_module, *parts[length:]])
             # A file may have moved again inside a folder that was moved before.
-            return (present not in PACKAGES and present_name(moved)) or moved
+            return (current_module not in PACKAGES and present_name(moved)) or moved
     return None
 
 
@@ -68,11 +68,11 @@ class Forwarding(MetaPathFinder):
             if spec and isinstance(spec.loader, SourceFileLoader):
                 spec.loader = ExtendedLoader(spec.loader.name, spec.loader.path)
             return spec
-        present = present_name(name)
-        found = None if present is None else _spec(present)
-        if found is None:
+        current_name = present_name(name)
+        current_spec = None if current_name is None else _spec(current_name)
+        if current_spec is None:
             return None
-        return ModuleSpec(name, FormerLoader(), origin=found.origin, is_package=True)
+        return ModuleSpec(name, FormerLoader(), origin=current_spec.origin, is_package=True)
 
 
 class FormerLoader(Loader):
@@ -92,35 +92,39 @@ class ExtendedLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
         super().exec_module(module)
-        space = vars(module)
-        space["__getattr__"] = _make_module_getattr(module.__name__, space.get("__getattr__"))
+        namespace = vars(module)
+        namespace["__getattr__"] = _make_module_getattr(
+            module.__name__, namespace.get("__getattr__")
+        )
         for name, members in MEMBERS.items():
-            kind = space.get(name.rpartition(".")[2])
+            kind = namespace.get(name.rpartition(".")[2])
             # A user's own package may have the name of a bundled package.
             if name.rpartition(".")[0] == module.__name__ and kind is not None:
-                for former, present in members.items():
-                    setattr(kind, former, FormerMember(former, present))
+                for legacy_name, current_name in members.items():
+                    setattr(kind, legacy_name, FormerMember(legacy_name, current_name))
                 if hasattr(kind, "_fields"):
                     _accept_legacy_arguments(kind, "__new__", members)
         for name, arguments in ARGUMENTS.items():
-            home, kind, method = name.rsplit(".", 2)
-            if home == module.__name__:
-                _accept_legacy_arguments(space[kind], method, arguments)
+            module_name, kind, method = name.rsplit(".", 2)
+            if module_name == module.__name__:
+                _accept_legacy_arguments(namespace[kind], method, arguments)
 
 
 class FormerMember:
     """Descriptor that forwards a class member's legacy name to its current name, with a warning."""
 
-    def __init__(self, former: str, present: str) -> None:
-        self._former = former
-        self._present = present
+    def __init__(self, legacy_name: str, current_name: str) -> None:
+        self._former = legacy_name
+        self._present = current_name
 
     def __get__(self, instance: Any, owner: type) -> Any:
         """Return the renamed member; a method that is now a function is bound to the instance."""
         # A class that overrides the legacy name, and has been warned of it, comes here by super().
-        own = [base for base in owner.__mro__ if vars(base).get(self._former, self) is not self]
-        if own and instance is not None:
-            return getattr(super(own[-1], instance), self._present)
+        overriders = [
+            base for base in owner.__mro__ if vars(base).get(self._former, self) is not self
+        ]
+        if overriders and instance is not None:
+            return getattr(super(overriders[-1], instance), self._present)
         _warn(f"{owner.__name__}.{self._former}", self._present)
         if "." in self._present:
             return _method(_import_object(self._present), instance)
@@ -131,49 +135,52 @@ def adopt_overrides(kind: type) -> None:
     """Register a subclass's overrides of legacy member names under the current names too."""
     for base in kind.__mro__[1:]:
         names = MEMBERS.get(f"{base.__module__}.{base.__qualname__}", {})
-        for former, present in names.items():
+        for legacy_name, current_name in names.items():
             # A user's unrelated helper or field may have the legacy name.
-            if defines(kind, former, vars(base)[present], by_name=False):
-                _warn(f"{kind.__name__}.{former}", present, "rename it", stacklevel=5)
-                if present not in vars(kind):
-                    setattr(kind, present, vars(kind)[former])
+            if defines(kind, legacy_name, vars(base)[current_name], by_name=False):
+                _warn(f"{kind.__name__}.{legacy_name}", current_name, "rename it", stacklevel=5)
+                if current_name not in vars(kind):
+                    setattr(kind, current_name, vars(kind)[legacy_name])
 
 
 def _make_module_getattr(
-    module: str, own: Callable[[str], Any] | None = None
+    module: str, original_getattr: Callable[[str], Any] | None = None
 ) -> Callable[[str], Any]:
     """Return the `__getattr__` of a module that has legacy names.
 
     Args:
         module: The module's name.
-        own: The `__getattr__` that the module itself defines.
+        original_getattr: The `__getattr__` that the module itself defines.
     """
 
     def get(name: str) -> Any:
-        former = f"{module}.{name}"
-        if own is not None and former not in NAMES:
-            return own(name)
-        if name == "__all__" and (present := present_name(module)):
-            return _public(module, present)
-        if name == "__file__" and (present := present_name(module)):
+        legacy_name = f"{module}.{name}"
+        if original_getattr is not None and legacy_name not in NAMES:
+            return original_getattr(name)
+        if name == "__all__" and (current_name := present_name(module)):
+            return _public(module, current_name)
+        if name == "__file__" and (current_name := present_name(module)):
             # `inspect` reads this of all modules, also in the middle of an import of torch.
-            path = Path(__file__).parents[2].joinpath(*present.split("."))
+            path = Path(__file__).parents[2].joinpath(*current_name.split("."))
             return str(path / "__init__.py" if path.is_dir() else path.with_suffix(".py"))
-        if not (present := present_name(former)) or (found := _import_object(present)) is None:
+        if (
+            not (current_name := present_name(legacy_name))
+            or (value := _import_object(current_name)) is None
+        ):
             raise AttributeError(f"module {module!r} has no attribute {name!r}", name=name)
         if not name.startswith("__"):
-            changed = former if former in NAMES else module
+            changed = legacy_name if legacy_name in NAMES else module
             _warn(changed, present_name(changed))
-        return found
+        return value
 
     return get
 
 
-def _public(former: str, present: str) -> list[str]:
+def _public(legacy_name: str, current_name: str) -> list[str]:
     """Return the `__all__` of a legacy module: the current module's names and their aliases."""
-    module = import_module(present)
+    module = import_module(current_name)
     names = getattr(module, "__all__", [name for name in vars(module) if name[0] != "_"])
-    changed = [name for name in NAMES if name.rpartition(".")[0] == former]
+    changed = [name for name in NAMES if name.rpartition(".")[0] == legacy_name]
     return sorted({*names, *(name.rpartition(".")[2] for name in changed)})
 
 
@@ -192,19 +199,21 @@ def _import_object(name: str) -> Any:
     An attribute of a package takes precedence over a submodule with the same name.
     """
     module, _, last = name.rpartition(".")
-    found = getattr(import_module(module), last, None)
-    return import_module(name) if found is None and _spec(name) else found
+    attribute = getattr(import_module(module), last, None)
+    return import_module(name) if attribute is None and _spec(name) else attribute
 
 
 def _method(function: Callable[..., Any], instance: Any) -> Callable[..., Any]:
     """Bind `instance` to the function's argument that is named after the instance's class."""
     if instance is None:
         return function
-    given = type(instance).__name__.lower()
-    others = [name for name in signature(function).parameters if name != given]
+    instance_parameter = type(instance).__name__.lower()
+    others = [name for name in signature(function).parameters if name != instance_parameter]
 
     def call(*args: Any, **named: Any) -> Any:
-        return function(**{given: instance}, **dict(zip(others, args, strict=False)), **named)
+        return function(
+            **{instance_parameter: instance}, **dict(zip(others, args, strict=False)), **named
+        )
 
     return call
 
@@ -216,24 +225,26 @@ def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) 
 
     @wraps(function)
     def call(*args: Any, **named: Any) -> Any:
-        for former in names.keys() & named.keys():
-            _warn(f"{function.__qualname__}({former}=)", f"{names[former]}=")
-            named[names[former]] = named.pop(former)
+        for legacy_name in names.keys() & named.keys():
+            _warn(f"{function.__qualname__}({legacy_name}=)", f"{names[legacy_name]}=")
+            named[names[legacy_name]] = named.pop(legacy_name)
         return function(*args, **named)
 
     # A classmethod or a staticmethod wraps its function.
     setattr(kind, method, call if function is raw else type(raw)(call))
 
 
-def _warn(former: str, present: str | None, advice: str = "", stacklevel: int = 3) -> None:
+def _warn(
+    legacy_name: str, current_name: str | None, advice: str = "", stacklevel: int = 3
+) -> None:
     """Issue a FutureWarning about a renamed object once per process; only record repetitions."""
-    line = f"{former} is now {present}; {advice or 'use that'}"
+    message = f"{legacy_name} is now {current_name}; {advice or 'use that'}"
     # Hydra looks up a name several times, at several places.
-    if line in SAID:
-        record_warning(line, FutureWarning)
+    if message in SAID:
+        record_warning(message, FutureWarning)
     else:
-        SAID.add(line)
-        warn(line, FutureWarning, stacklevel=stacklevel)
+        SAID.add(message)
+        warn(message, FutureWarning, stacklevel=stacklevel)
 
 
 def forward_former_names() -> None:

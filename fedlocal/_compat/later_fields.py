@@ -61,13 +61,13 @@ class LaterFields:
 
     def adapt_subclass(self, kind: type) -> None:
         """Keep the later fields from hiding or reordering the members of a new subclass."""
-        taken = _find_taken_names(self, kind)
+        repurposed = _find_taken_names(self, kind)
         annotated = list_declared_fields(kind)
-        if taken:
+        if repurposed:
             setattr(kind, _HAS_CLASH, True)
-        restored = _find_redeclared_names(self, kind) - taken
+        restored = _find_redeclared_names(self, kind) - repurposed
         setattr(kind, _RESTORED, {name: getattr(self.base, name) for name in restored})
-        for name in sorted(taken):
+        for name in sorted(repurposed):
             is_new = not any(self.is_taken(parent, name) for parent in kind.__bases__)
             if is_new and not _is_descriptor(kind, name):
                 log.warning(
@@ -78,11 +78,11 @@ class LaterFields:
                 )
             if name in vars(kind) and name not in annotated:
                 setattr(kind, name, _ProtectedMember(vars(kind)[name], getattr(self.base, name)))
-        if taken.intersection(annotated[1:]):
+        if repurposed.intersection(annotated[1:]):
             # A dataclass takes the order of its arguments from its most distant base.
             later_names = _list_later_fields(self.base)
-            first = [one.name for one in fields(kind) if one.name not in later_names]
-            order = [(name, object) for name in dict.fromkeys([*first, *annotated])]
+            original_names = [one.name for one in fields(kind) if one.name not in later_names]
+            order = [(name, object) for name in dict.fromkeys([*original_names, *annotated])]
             kind.__bases__ += (make_dataclass("FieldOrder", order, frozen=True),)
 
 
@@ -104,16 +104,16 @@ def list_restored_fields(root: Any) -> list[str]:
     These are later fields (see `LaterFields`) that a user's subclass redeclares and that have
     non-default values. Each is returned as "Class.field".
     """
-    found = set[str]()
+    field_names = set[str]()
 
     def visit(part: Any) -> Any:
         for name, default in getattr(type(part), _RESTORED, {}).items():
             if getattr(part, name) != default:
-                found.add(f"{type(part).__name__}.{name}")
+                field_names.add(f"{type(part).__name__}.{name}")
         return part
 
     map_nested(visit, root)
-    return sorted(found)
+    return sorted(field_names)
 
 
 class _ProtectedMember:
@@ -151,12 +151,12 @@ def _find_redeclared_names(later: LaterFields, kind: type) -> frozenset[str]:
     A field counts only if a class that overrides one of `later.methods` defines or uses it.
     """
     subclasses = _list_subclasses(later.base, kind)
-    computing = [one for one in subclasses if vars(one).keys() & {*later.methods}]
+    overriders = [one for one in subclasses if vars(one).keys() & {*later.methods}]
     return frozenset(
         name
         for name in _list_later_fields(later.base)
         if any(_defines_name(one, name) for one in subclasses)
-        and any(_defines_name(one, name) or _names(one, name) for one in computing)
+        and any(_defines_name(one, name) or _names(one, name) for one in overriders)
     )
 
 
@@ -192,8 +192,10 @@ def _reads_attribute(kind: type, name: str) -> bool:
     for method in filter(isfunction, functions):
         words = {*_list_names_and_strings(method.__code__)}
         called = filter(isfunction, map(method.__globals__.get, words))
-        own = (one for one in called if not str(one.__module__).startswith("fedlocal."))
-        if name in words or any(name in _list_names_and_strings(one.__code__) for one in own):
+        user_functions = (one for one in called if not str(one.__module__).startswith("fedlocal."))
+        if name in words or any(
+            name in _list_names_and_strings(one.__code__) for one in user_functions
+        ):
             return True
     return False
 

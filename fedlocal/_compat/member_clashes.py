@@ -45,8 +45,8 @@ class Ours:
         kind = type(self._component)
         if name not in later_members(kind):
             return getattr(self._component, name)
-        found = meant(kind, name)
-        return found.__get__(self._component, kind) if hasattr(found, "__get__") else found
+        member = meant(kind, name)
+        return member.__get__(self._component, kind) if hasattr(member, "__get__") else member
 
 
 def ours(component: T) -> T:
@@ -76,11 +76,13 @@ def later_members(kind: type) -> frozenset[str]:
 @cache
 def meant(kind: type, name: str) -> Any:
     """Look up a member along the MRO, skipping user fields and helpers that only share its name."""
-    first = _get_base_member(kind, name)
+    base_member = _get_base_member(kind, name)
     return next(
         vars(base)[name]
         for base in kind.__mro__
-        if name in vars(base) and not _is_field(base, name) and is_override(vars(base)[name], first)
+        if name in vars(base)
+        and not _is_field(base, name)
+        and is_override(vars(base)[name], base_member)
     )
 
 
@@ -90,11 +92,13 @@ def list_name_clash_warnings(component: Any) -> Iterator[str]:
     if _is_plain(kind):
         return
     for name in sorted(later_members(kind)):
-        own = getattr_static(kind, name)
-        first = _get_base_member(kind, name)
-        if isfunction(first):
-            if is_override(own, first, by_name=False) and not is_override(own, first):
-                call = ", ".join([*signature(first).parameters][1:])
+        user_member = getattr_static(kind, name)
+        base_member = _get_base_member(kind, name)
+        if isfunction(base_member):
+            if is_override(user_member, base_member, by_name=False) and not is_override(
+                user_member, base_member
+            ):
+                call = ", ".join([*signature(base_member).parameters][1:])
                 yield (
                     f"{kind.__name__}: {name} is treated as a helper of this class, not as an"
                     f" override; an override needs the signature {name}({call})"
@@ -106,7 +110,7 @@ def list_name_clash_warnings(component: Any) -> Iterator[str]:
             )
 
 
-def is_override(value: Any, first: Any, by_name: bool = True) -> bool:
+def is_override(value: Any, base_member: Any, by_name: bool = True) -> bool:
     """Return whether a definition overrides the base class's member, or only shares its name.
 
     A method is an override if it accepts the same call. Any other member is an override if it is a
@@ -114,22 +118,26 @@ def is_override(value: Any, first: Any, by_name: bool = True) -> bool:
 
     Args:
         value: The subclass's definition.
-        first: The base class's definition.
+        base_member: The base class's definition.
         by_name: Whether a method must have the name of an argument in common, too.
     """
-    if isfunction(first):
-        return _accepts_arguments(value, [*signature(first).parameters][1:], by_name)
+    if isfunction(base_member):
+        return _accepts_arguments(value, [*signature(base_member).parameters][1:], by_name)
     if hasattr(value, "__get__"):
         return not callable(value)
-    wanted = first.fget.__annotations__.get("return") if hasattr(first, "fget") else type(first)
+    base_type = (
+        base_member.fget.__annotations__.get("return")
+        if hasattr(base_member, "fget")
+        else type(base_member)
+    )
     try:
-        return isinstance(value, wanted) or wanted is float
+        return isinstance(value, base_type) or base_type is float
     except TypeError:
         # `Any`, or a type with parameters.
         return True
 
 
-def _accepts_arguments(value: Any, wanted: list[str], by_name: bool) -> bool:
+def _accepts_arguments(value: Any, base_names: list[str], by_name: bool) -> bool:
     """Return whether a method can be called with the base method's positional parameters.
 
     With `by_name`, it must also take `*args` or have one same-named parameter at the same position.
@@ -137,23 +145,25 @@ def _accepts_arguments(value: Any, wanted: list[str], by_name: bool) -> bool:
     if not callable(value):
         return False
     try:
-        taken = signature(value.__get__(()) if hasattr(value, "__get__") else value)
-        taken.bind(*wanted)
+        bound_signature = signature(value.__get__(()) if hasattr(value, "__get__") else value)
+        bound_signature.bind(*base_names)
     except (TypeError, ValueError):
         return False
-    own = [*taken.parameters.values()]
-    same = any(one.name.strip("_") == name for one, name in zip(own, wanted, strict=False))
-    return same or not by_name or any(one.kind is one.VAR_POSITIONAL for one in own)
+    parameters = [*bound_signature.parameters.values()]
+    shares_name = any(
+        one.name.strip("_") == name for one, name in zip(parameters, base_names, strict=False)
+    )
+    return shares_name or not by_name or any(one.kind is one.VAR_POSITIONAL for one in parameters)
 
 
-def defines(kind: type, name: str, first: Any, by_name: bool = True) -> bool:
+def defines(kind: type, name: str, base_member: Any, by_name: bool = True) -> bool:
     """Return whether the body of the class `kind` overrides the base class's member `name`.
 
     See `is_override` for the arguments.
     """
-    own = vars(kind)
-    is_member = name in own and name not in list_declared_fields(kind)
-    return is_member and is_override(own[name], first, by_name)
+    namespace = vars(kind)
+    is_member = name in namespace and name not in list_declared_fields(kind)
+    return is_member and is_override(namespace[name], base_member, by_name)
 
 
 def allow_clashing_fields(kind: type) -> None:
@@ -163,20 +173,24 @@ def allow_clashing_fields(kind: type) -> None:
     property of the base class would refuse the field's value.
     """
     for name in later_members(kind) & vars(kind).keys():
-        if isinstance(found := vars(kind)[name], property):
-            setattr(kind, name, replaceable(found.fget))
-    others = later_members(kind).union(*map(_former, _list_released_bases(kind)))
-    for name in others.intersection(list_declared_fields(kind)) - vars(kind).keys():
+        if isinstance(member := vars(kind)[name], property):
+            setattr(kind, name, replaceable(member.fget))
+    reserved_names = later_members(kind).union(*map(_former, _list_released_bases(kind)))
+    for name in reserved_names.intersection(list_declared_fields(kind)) - vars(kind).keys():
         setattr(kind, name, field())
 
 
 @cache
 def _is_plain(kind: type) -> bool:
     """Return whether no instance of a class can clash with a later base-class member."""
-    found = {name: getattr_static(kind, name) for name in later_members(kind)}
-    own = any(_is_field(kind, name) or one is not meant(kind, name) for name, one in found.items())
+    members = {name: getattr_static(kind, name) for name in later_members(kind)}
+    has_clash = any(
+        _is_field(kind, name) or one is not meant(kind, name) for name, one in members.items()
+    )
     # A custom `__init__` may set any attribute.
-    return not own and signature(kind).parameters.keys() == {each.name for each in fields(kind)}
+    return not has_clash and signature(kind).parameters.keys() == {
+        each.name for each in fields(kind)
+    }
 
 
 def _get_base_member(kind: type, name: str) -> Any:

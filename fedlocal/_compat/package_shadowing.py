@@ -34,34 +34,34 @@ class OwnPackages(MetaPathFinder):
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """See `importlib.abc.MetaPathFinder`."""
-        first, *inside = name.split(".")
-        own = find_shadowing_module(first) if first in PACKAGES else None
-        if own is None or (inside and PathFinder.find_spec(name, path)):
-            return self._below_ours(name, first, inside)
-        if inside:
+        package, *submodules = name.split(".")
+        user_spec = find_shadowing_module(package) if package in PACKAGES else None
+        if user_spec is None or (submodules and PathFinder.find_spec(name, path)):
+            return self._below_ours(name, package, submodules)
+        if submodules:
             return _make_alias_spec(name, f"fedlocal.{name}")
-        if isinstance(own.loader, SourceFileLoader):
-            own.loader = WithOurs(own.loader.name, own.loader.path)
-        return own
+        if isinstance(user_spec.loader, SourceFileLoader):
+            user_spec.loader = WithOurs(user_spec.loader.name, user_spec.loader.path)
+        return user_spec
 
-    def _below_ours(self, name: str, first: str, inside: list[str]) -> ModuleSpec | None:
+    def _below_ours(self, name: str, package: str, submodules: list[str]) -> ModuleSpec | None:
         """Return the spec of a bundled module imported as `fedlocal.<package>`, or None."""
-        if first != "fedlocal" or not inside or inside[0] not in PACKAGES:
+        if package != "fedlocal" or not submodules or submodules[0] not in PACKAGES:
             return None
-        if find_shadowing_module(inside[0]) is None:
-            return _make_alias_spec(name, ".".join(inside))
-        if len(inside) > 1:
+        if find_shadowing_module(submodules[0]) is None:
+            return _make_alias_spec(name, ".".join(submodules))
+        if len(submodules) > 1:
             # In the folder of the package, which the next finder searches.
             return None
-        folder = HOME / inside[0]
+        folder = HOME / submodules[0]
         return spec_from_file_location(
             name, folder / "__init__.py", submodule_search_locations=[str(folder)]
         )
 
 
-def _make_alias_spec(name: str, known: str) -> ModuleSpec | None:
-    """Return a spec that imports the module `known` under `name`; None if it does not exist."""
-    return ModuleSpec(name, SameModule(known)) if find_spec(known) else None
+def _make_alias_spec(name: str, target: str) -> ModuleSpec | None:
+    """Return a spec that imports the module `target` under `name`; None if it does not exist."""
+    return ModuleSpec(name, SameModule(target)) if find_spec(target) else None
 
 
 class WithOurs(SourceFileLoader):
@@ -71,16 +71,16 @@ class WithOurs(SourceFileLoader):
         """See `importlib.abc.Loader`."""
         super().exec_module(module)
         # Python imports submodules only from a module that has `__path__`.
-        space = {"__getattr__": partial(_of_ours, module.__name__), "__path__": []}
-        vars(module).update(space | vars(module))
+        defaults = {"__getattr__": partial(_of_ours, module.__name__), "__path__": []}
+        vars(module).update(defaults | vars(module))
 
 
 def _of_ours(package: str, name: str) -> Any:
     """Return an attribute of the bundled package that a user's module shadows."""
-    ours = import_module(f"fedlocal.{package}")
-    if name.startswith("__") or not hasattr(ours, name):
+    bundled = import_module(f"fedlocal.{package}")
+    if name.startswith("__") or not hasattr(bundled, name):
         raise AttributeError(f"module {package!r} has no attribute {name!r}", name=name)
-    return getattr(ours, name)
+    return getattr(bundled, name)
 
 
 class SameModule(Loader):
@@ -128,8 +128,8 @@ def qualify_target(target: str) -> str:
     package, _, name = target.partition(".")
     if package not in PACKAGES or find_shadowing_module(package) is None:
         return target
-    ours = hasattr(import_module(f"fedlocal.{package}"), name.partition(".")[0])
-    return f"fedlocal.{target}" if ours else target
+    is_bundled = hasattr(import_module(f"fedlocal.{package}"), name.partition(".")[0])
+    return f"fedlocal.{target}" if is_bundled else target
 
 
 def qualify_targets(config: Any) -> Any:

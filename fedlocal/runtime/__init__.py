@@ -28,6 +28,6 @@ def runtime_of(runtime: "str | Runtime") -> "Runtime":
     if hasattr(runtime, "runner") and not isinstance(runtime, type):
         return runtime  # type: ignore[return-value]
     if not isinstance(runtime, str) or runtime not in RUNTIMES:
-        made = f"; write {runtime.__name__}()" if isinstance(runtime, type) else ""
-        raise ValueError(f"runtime must be one of {', '.join(RUNTIMES)}, got {runtime!r}{made}")
+        hint = f"; write {runtime.__name__}()" if isinstance(runtime, type) else ""
+        raise ValueError(f"runtime must be one of {', '.join(RUNTIMES)}, got {runtime!r}{hint}")
     return __getattr__(RUNTIMES[runtime])()

@@ -87,14 +87,14 @@ class Changes:
 
     def _describe_change(self) -> str:
         """Return why the step differs from the reference; "" if it does not."""
-        found = self._probe(self._present())
-        if all(map(are_close, found, self._probed)):
+        current = self._probe(self._present())
+        if all(map(are_close, current, self._probed)):
             return ""
         if (
             isinstance(self._loss, nn.Module)
             and self._reproduces(replace(self._sim.objective, precision="full"), self._probed)
             # A change repeats, unlike the rounding of sums in varying order.
-            and self._reproduces(self._present(), found)
+            and self._reproduces(self._present(), current)
         ):
             raise RuntimeError(
                 "the loss has changed during the run, but the run uses a copy of the loss module;"
@@ -168,14 +168,14 @@ class Changes:
         """Return the tensors of the gradient and of one local step on the examples at `rows`."""
         sim = self._sim
         point = self._sim.start + self._moved
-        known = objective.known_in_trials(sim.start, sim.start - self._moved, sim.own)
-        batch = self._batch._replace(indices=rows, known=known)
-        found = objective.gradient(point, sim.own, batch)
+        loss_context = objective.known_in_trials(sim.start, sim.start - self._moved, sim.own)
+        batch = self._batch._replace(indices=rows, known=loss_context)
+        gradient = objective.gradient(point, sim.own, batch)
         with sim.watch.trial(reports=False):
             step = self._step(
-                point, found.shared, lambda at: objective.gradient(at, sim.own, batch).shared
+                point, gradient.shared, lambda at: objective.gradient(at, sim.own, batch).shared
             )
-        return [*leaves((tuple(found), step))]
+        return [*leaves((tuple(gradient), step))]
 
     def _step(self, point: Tensor, grad: Tensor, gradient: Callable[[Tensor], Tensor]) -> Tree:
         """Return the first local step of a client's first round, taken at `point`."""
@@ -188,8 +188,8 @@ class Changes:
         direction = correction.correct(grad, point, state, View(start, control, gradient))
         if isinstance(direction, tuple):
             direction, _ = direction
-        buffers = inner.begin(inner.init(start), inner.control(start))
-        return inner.step(point, direction, buffers, start.new_tensor(MOVED))
+        optimizer_state = inner.begin(inner.init(start), inner.control(start))
+        return inner.step(point, direction, optimizer_state, start.new_tensor(MOVED))
 
 
 def settings_of(model: nn.Module) -> dict[str, Any]:
@@ -199,8 +199,8 @@ def settings_of(model: nn.Module) -> dict[str, Any]:
     {'0.p': 0.1, '0.inplace': False}
     """
     return {
-        f"{place}.{name}".removeprefix("."): value
-        for place, module in model.named_modules()
+        f"{prefix}.{name}".removeprefix("."): value
+        for prefix, module in model.named_modules()
         for name, value in vars(module).items()
         if name != "training" and isinstance(value, int | float | str)
     }

@@ -73,8 +73,8 @@ class Distributed:
         shares_state = (watch := get_component_watch(client)) is not None and watch.reason
         if shares_state or not dist.is_initialized():
             return self.inner.runner(client, ahead)
-        of_process = ahead._replace(clients=ceil(ahead.clients / dist.get_world_size()))
-        return DistributedRunner(self.inner.runner(client, of_process))
+        rank_run_size = ahead._replace(clients=ceil(ahead.clients / dist.get_world_size()))
+        return DistributedRunner(self.inner.runner(client, rank_run_size))
 
 
 class DistributedRunner(TracingRunner):
@@ -109,8 +109,8 @@ class DistributedRunner(TracingRunner):
 
         def compute_rows(rows: IntArray) -> Tree:
             ids = torch.from_numpy(rows).to(broadcast.model.device)
-            of_process, received = take((states, broadcast), ids)
-            return self.inner.run(of_process, received, _select_work_rows(plan, rows))
+            rank_states, received = take((states, broadcast), ids)
+            return self.inner.run(rank_states, received, _select_work_rows(plan, rows))
 
         return _compute_across_ranks(compute_rows, len(plan.clients), ranks)
 
@@ -121,9 +121,9 @@ class DistributedRunner(TracingRunner):
 
         def compute_rows(rows: IntArray) -> Tree:
             ids = torch.from_numpy(rows).to(models.device)
-            picked = keys[rows] if keys.size else keys
-            held = [examples[row] for row in rows]
-            return self.inner.gradients(models[ids], take(parts, ids), held, picked)
+            rank_keys = keys[rows] if keys.size else keys
+            rank_examples = [examples[row] for row in rows]
+            return self.inner.gradients(models[ids], take(parts, ids), rank_examples, rank_keys)
 
         return _compute_across_ranks(compute_rows, len(examples), self._join(models.device))
 
@@ -175,8 +175,10 @@ def _select_work_rows(plan: CohortWork, rows: IntArray) -> CohortWork:
             return [field[row] for row in rows] if field else field
         return field[rows] if len(field) else field
 
-    of_round = {"personal_steps", "is_last"}
-    rows_of = {
-        name: select_rows(field) for name, field in plan._asdict().items() if name not in of_round
+    round_fields = {"personal_steps", "is_last"}
+    client_fields = {
+        name: select_rows(field)
+        for name, field in plan._asdict().items()
+        if name not in round_fields
     }
-    return plan._replace(**rows_of)
+    return plan._replace(**client_fields)

@@ -41,19 +41,19 @@ def explain_execution(about: str) -> str:
     return f"execution: {about}"
 
 
-def explain_failure(error: Exception, number: int, trained: int) -> Failure:
+def explain_failure(error: Exception, round_number: int, trained_round: int) -> Failure:
     """Return why an error stops tracing, and the rounds that may have used a wrong trace.
 
     Args:
         error: The error from tracing a step, or from running or checking its trace.
-        number: The current round, counted from 1.
-        trained: The last round in which a group of clients finished training.
+        round_number: The current round, counted from 1.
+        trained_round: The last round in which a group of clients finished training.
     """
     if isinstance(error, NotTraceable):
         return f"they cannot be recorded: {error}", range(0)
     if not isinstance(error, TraceMismatch):
-        return f"a trace failed in round {number}: {shorten_error(error)}", range(0)
+        return f"a trace failed in round {round_number}: {shorten_error(error)}", range(0)
     # In the first round, each finished group has just had its own graphs checked.
-    affected = range(error.first_affected, number + (1 < number == trained))
-    reason = f"the traced and the eager result for {error} differ in round {number}"
+    affected = range(error.first_affected, round_number + (1 < round_number == trained_round))
+    reason = f"the traced and the eager result for {error} differ in round {round_number}"
     return reason + describe_affected(affected), affected

@@ -20,7 +20,7 @@ MOST_WASTE = 1.125
 _Scan = Callable[[Tree, Tree, Tree], Tree]
 
 
-def split_into_fixed_widths(clients: int, widest: int) -> Iterator[tuple[slice, int]]:
+def split_into_fixed_widths(clients: int, max_width: int) -> Iterator[tuple[slice, int]]:
     """Split clients into batches of fixed widths; yield each batch's slice and width.
 
     >>> splits = [split_into_fixed_widths(n, 10) for n in (9, 8, 6)]
@@ -28,54 +28,59 @@ def split_into_fixed_widths(clients: int, widest: int) -> Iterator[tuple[slice, 
     [[(9, 10)], [(4, 4), (4, 4)], [(4, 4), (1, 1), (1, 1)]]
     """
     first = 0
-    for width in (widest, ceil(sqrt(widest)), 1):
+    for width in (max_width, ceil(sqrt(max_width)), 1):
         while first < clients and first + width <= MOST_WASTE * clients:
             yield slice(first, min(first + width, clients)), width
             first += width
 
 
-def build_fixed_width_scan(taken: _Scan, widest: int) -> _Scan:
+def build_fixed_width_scan(inner: _Scan, max_width: int) -> _Scan:
     """Wrap a loop over local steps so that it only sees three fixed numbers of clients.
 
     The clients must be sorted by decreasing number of steps.
 
     Args:
-        taken: Takes steps of one batch. Its tensors are contiguous, and none is masked as finished.
-        widest: The plan's number of clients in a group.
+        inner: Takes steps of one batch. Its tensors are contiguous, and none is masked as finished.
+        max_width: The plan's number of clients in a group.
     """
 
-    def scan(state: Tree, each: Tree, shared: Tree) -> Tree:
-        batches, rates = each
+    def scan(state: Tree, per_step: Tree, shared: Tree) -> Tree:
+        batches, rates = per_step
         steps, clients = rates.shape
         counts = [steps] * clients if is_absent(batches.active) else batches.active.sum(0).tolist()
-        each = (batches._replace(active=()), rates)
+        per_step = (batches._replace(active=()), rates)
         finished = []
         first = 0
         for last in sorted({*counts} - {0}):
-            going = sum(count >= last for count in counts)
-            if going < clients:
+            remaining = sum(count >= last for count in counts)
+            if remaining < clients:
                 # A view would keep the whole batch in memory.
-                finished.append(tree_map(Tensor.clone, take(state, slice(going, clients))))
-            given = state, take(each, slice(first, last)), shared
+                finished.append(tree_map(Tensor.clone, take(state, slice(remaining, clients))))
+            inputs = state, take(per_step, slice(first, last)), shared
             state = _concatenate_parts(
-                [_batch(taken, *given, *one) for one in split_into_fixed_widths(going, widest)]
+                [
+                    _batch(inner, *inputs, *one)
+                    for one in split_into_fixed_widths(remaining, max_width)
+                ]
             )
             first = last
-            clients = going
+            clients = remaining
         return _concatenate_parts([state, *reversed(finished)])
 
     return scan
 
 
-def _batch(taken: _Scan, state: Tree, each: Tree, shared: Tree, rows: slice, width: int) -> Tree:
+def _batch(
+    inner: _Scan, state: Tree, per_step: Tree, shared: Tree, rows: slice, width: int
+) -> Tree:
     """Run the steps of the clients at `rows`, padded to `width` clients; return their state."""
     picked = rows
     count = rows.stop - rows.start
     if count < width:
-        places = torch.arange(rows.start, rows.start + width, device=each[1].device)
-        picked = places.clamp(max=rows.stop - 1)
-    given = take(state, picked), take(each, (slice(None), picked)), take(shared, picked)  # type: ignore[arg-type]
-    return take(taken(*_make_contiguous(given)), slice(count))
+        positions = torch.arange(rows.start, rows.start + width, device=per_step[1].device)
+        picked = positions.clamp(max=rows.stop - 1)
+    inputs = take(state, picked), take(per_step, (slice(None), picked)), take(shared, picked)  # type: ignore[arg-type]
+    return take(inner(*_make_contiguous(inputs)), slice(count))
 
 
 def _make_contiguous(tree: Tree) -> Tree:

@@ -35,21 +35,23 @@ LEAST_FLOPS = 2e5
 GPU_SHARE = 1 / 3
 
 
-def group_size(executor: Executor, clients: int, need: Callable[[], int], like: Tensor) -> int:
+def group_size(
+    executor: Executor, clients: int, step_bytes: Callable[[], int], like: Tensor
+) -> int:
     """Return how many of `clients` clients run at once.
 
     Args:
         executor: "vectorised" takes all, "sequential" one after another, "chunked" and "auto" as
             many as fit into memory.
         clients: Number of clients in a cohort.
-        need: Function that measures the bytes of one client's step.
+        step_bytes: Function that measures the bytes of one client's step.
         like: A model [P] on the device.
     """
     if executor == "vectorised" or clients == 1:
         return clients
     if executor == "sequential":
         return 1
-    return max(1, min(clients, budget(like.device) // max(need(), 1)))
+    return max(1, min(clients, budget(like.device) // max(step_bytes(), 1)))
 
 
 def width_of_heavy(clients: int, flops: float) -> int | None:
@@ -83,47 +85,47 @@ def groups(rows: IntArray, most: int) -> list[IntArray]:
     return [rows] if len(rows) <= most else np.array_split(rows, -(-len(rows) // most))
 
 
-def describe_groups(size: int, alike: Sequence[int]) -> str:
+def describe_groups(size: int, batchable_counts: Sequence[int]) -> str:
     """Describe how the clients of a cohort are grouped.
 
     Args:
         size: Maximum number of clients in a group.
-        alike: Numbers of clients that can share a group.
+        batchable_counts: Numbers of clients that can share a group.
 
     >>> describe_groups(64, [64]), describe_groups(16, [64]), describe_groups(1, [8])
     ('vectorised: 64 clients at once', 'chunked: 4 groups of 16 clients', 'sequential: 8 clients')
     >>> describe_groups(64, [2, 1])
     'chunked: 2 groups of up to 2 clients, whose batches differ in size'
     """
-    counts = [ceil(clients / size) for clients in alike]
-    largest = max(ceil(n / count) for n, count in zip(alike, counts, strict=True))
-    several = len(alike) > 1
-    apart = ", whose batches differ in size" if several and size > 1 else ""
+    counts = [ceil(clients / size) for clients in batchable_counts]
+    largest = max(ceil(n / count) for n, count in zip(batchable_counts, counts, strict=True))
+    several = len(batchable_counts) > 1
+    suffix = ", whose batches differ in size" if several and size > 1 else ""
     if largest == 1 and sum(counts) > 1:
-        return f"sequential: {sum(alike)} clients{apart}"
+        return f"sequential: {sum(batchable_counts)} clients{suffix}"
     if sum(counts) == 1:
         return f"vectorised: {format_count(largest, 'client')} at once"
-    most = f"up to {largest}" if several else largest
-    return f"chunked: {sum(counts)} groups of {most} clients{apart}"
+    size_text = f"up to {largest}" if several else largest
+    return f"chunked: {sum(counts)} groups of {size_text} clients{suffix}"
 
 
 def peak_bytes(graph: GraphModule) -> int:
     """Return the peak bytes of live tensors while the graph runs, without its inputs."""
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
     # Last node that reads each node's memory, directly or through views.
-    last: dict[Node, Node] = {}
+    last_reader: dict[Node, Node] = {}
     for node in nodes:
         for used in (node, *node.all_input_nodes):
-            last[_find_memory_owner(used)] = node
-    alive = peak = 0
-    ends: dict[Node, int] = {}
+            last_reader[_find_memory_owner(used)] = node
+    live_bytes = peak = 0
+    freed_bytes: dict[Node, int] = {}
     owners = {owner for owner in map(_find_memory_owner, nodes) if owner.op == "call_function"}
     for owner in owners:
-        ends[last[owner]] = ends.get(last[owner], 0) + _nbytes(owner)
+        freed_bytes[last_reader[owner]] = freed_bytes.get(last_reader[owner], 0) + _nbytes(owner)
     for node in nodes:
-        alive += _nbytes(node) if _find_memory_owner(node) is node else 0
-        peak = max(peak, alive)
-        alive -= ends.get(node, 0)
+        live_bytes += _nbytes(node) if _find_memory_owner(node) is node else 0
+        peak = max(peak, live_bytes)
+        live_bytes -= freed_bytes.get(node, 0)
     return peak
 
 

@@ -51,12 +51,12 @@ def find_ranks(device: torch.device) -> Ranks:
 
     All processes must call this together.
     """
-    cards = gather_values(_identify_device(device))
-    os.environ[MEMORY_SHARE] = str(1 / cards.count(_identify_device(device)))
-    ranks = Ranks(dist.get_rank(), len(cards), torch.device("cpu"))
-    can_join = gather_values(device.type == "cuda" and dist.is_nccl_available())
+    device_ids = gather_values(_identify_device(device))
+    os.environ[MEMORY_SHARE] = str(1 / device_ids.count(_identify_device(device)))
+    ranks = Ranks(dist.get_rank(), len(device_ids), torch.device("cpu"))
+    can_use_nccl = gather_values(device.type == "cuda" and dist.is_nccl_available())
     # NCCL refuses two processes on one GPU.
-    if not all(can_join) or len({*cards}) < len(cards):
+    if not all(can_use_nccl) or len({*device_ids}) < len(device_ids):
         return ranks
     if dist.group.WORLD not in _OURS:
         return replace(ranks, via=device) if "nccl" in dist.get_backend() else ranks
@@ -71,8 +71,10 @@ def _identify_device(device: torch.device) -> str:
 
     An index is not: a scheduler may show each process another GPU as number 0.
     """
-    known = count_gpus(device) and torch.get_device_module(device).get_device_properties(device)
-    return f"{socket.gethostname()} {getattr(known, 'uuid', device)}"
+    properties = count_gpus(device) and torch.get_device_module(device).get_device_properties(
+        device
+    )
+    return f"{socket.gethostname()} {getattr(properties, 'uuid', device)}"
 
 
 def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
@@ -85,8 +87,8 @@ def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
     port = int(os.environ[PORT])
     rank = get_rank()
     size = count_ranks()
-    waits = f"fedlocal: task {rank} of {size} waits for the other tasks at {host}:{port}"
-    notice = Timer(NOTICE_SECONDS, print, [waits], {"file": sys.stderr, "flush": True})
+    message = f"fedlocal: task {rank} of {size} waits for the other tasks at {host}:{port}"
+    notice = Timer(NOTICE_SECONDS, print, [message], {"file": sys.stderr, "flush": True})
     notice.start()
     try:
         # torch itself listens on all interfaces.
@@ -102,8 +104,8 @@ def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
     finally:
         notice.cancel()
     # The port may belong to another job.
-    own = dist.PrefixStore(os.environ[TASKS], store)  # pyright: ignore
-    return {"store": own, "rank": rank, "world_size": size}
+    job_store = dist.PrefixStore(os.environ[TASKS], store)  # pyright: ignore
+    return {"store": job_store, "rank": rank, "world_size": size}
 
 
 def _create_restart_store(timeout: timedelta) -> dict[str, Any]:

@@ -52,11 +52,11 @@ class StepProbe:
         """Number of examples in the step."""
         return self._round[2].batches.indices.shape[-1]
 
-    def try_eagerly(self, foreign: list[Any]) -> None:
+    def try_eagerly(self, third_party: list[Any]) -> None:
         """Raise NotTraceable if an eager gradient changes a variable of these layers or losses."""
-        before = read_numeric_variables(foreign)
+        before = read_numeric_variables(third_party)
         self._compute_gradient()
-        for name, value in read_numeric_variables(foreign).items():
+        for name, value in read_numeric_variables(third_party).items():
             if value != before.get(name, value):
                 raise trace.NotTraceable(
                     f"the model or the loss changes the variable {name}. All clients share it,"
@@ -72,8 +72,8 @@ class StepProbe:
     def _compute_gradient(self) -> Tree:
         """Return the step's gradient, which is computed eagerly."""
         state, broadcast, work = self._round
-        points = self._start_model, self.client.parts(state, broadcast), batch(work, 0)
-        return self.client.gradients.step(*take(points, 0))
+        inputs = self._start_model, self.client.parts(state, broadcast), batch(work, 0)
+        return self.client.gradients.step(*take(inputs, 0))
 
     def gradient_flops(self) -> int:
         """Compute the step's gradient, and return its FLOPs."""

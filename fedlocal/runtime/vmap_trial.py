@@ -48,23 +48,23 @@ def why_not_batched(
             models = compute_start_models(client, states, broadcast, work)
     except UNBATCHED as error:
         return shorten_error(error)
-    points = models, client.parts(states, broadcast), batch(work, 0)
-    reason = why_not_vmapped(client.gradients.step, points, client.gradients.precision)
+    gradient_inputs = models, client.parts(states, broadcast), batch(work, 0)
+    reason = why_not_vmapped(client.gradients.step, gradient_inputs, client.gradients.precision)
     if reason:
         return reason
-    given = states, broadcast, work
+    round_inputs = states, broadcast, work
 
     def run_round(*tensors: Tensor) -> tuple[()]:
-        _run_short_round(client, *like(given, tensors))
+        _run_short_round(client, *like(round_inputs, tensors))
         return ()
 
     try:
         with suppress_warnings():
             if len(broadcast.model) > 1:
-                _run_short_round(client, *given)
+                _run_short_round(client, *round_inputs)
             else:
                 # A group of one would bypass vmap.
-                torch.vmap(run_round)(*leaves(expand(given, 1)))
+                torch.vmap(run_round)(*leaves(expand(round_inputs, 1)))
     except UNBATCHED as error:
         return shorten_error(error)
     return ""
@@ -81,23 +81,23 @@ def _run_short_round(
 
 
 @comparable()
-def why_not_vmapped(gradient: Callable[..., Tree], points: Tree, precision: str) -> str:
+def why_not_vmapped(gradient: Callable[..., Tree], inputs: Tree, precision: str) -> str:
     """Return why `torch.vmap` cannot compute these gradients; "" if it can.
 
     Args:
         gradient: Gradient of a client.
-        points: Its arguments for each client, every tensor [G, ...]; the first is the model.
+        inputs: Its arguments for each client, every tensor [G, ...]; the first is the model.
         precision: See `Gradients`.
     """
-    alone = [gradient(*take(points, row)) for row in range(len(points[0]))]
+    sequential = [gradient(*take(inputs, row)) for row in range(len(inputs[0]))]
     try:
         with suppress_warnings():
-            together = torch.vmap(gradient)(*points)
+            batched = torch.vmap(gradient)(*inputs)
     except UNBATCHED as error:
         return shorten_error(error)
-    for row, expected in enumerate(alone):
-        ours = take(together, row)
-        pairs = zip(leaves(tuple(ours)), leaves(tuple(expected)), strict=True)
+    for row, expected in enumerate(sequential):
+        actual = take(batched, row)
+        pairs = zip(leaves(tuple(actual)), leaves(tuple(expected)), strict=True)
         # A coarser dtype inside the model widens no tolerance here: a failure costs only time.
         if not all(_is_close(one, other, precision) for one, other in pairs):
             return "torch.vmap gives a different gradient than the model without vmap"
@@ -106,8 +106,8 @@ def why_not_vmapped(gradient: Callable[..., Tree], points: Tree, precision: str)
 
 def _is_close(a: Tensor, b: Tensor, precision: str) -> bool:
     """Return whether two gradients differ by rounding only, relative to the largest entry."""
-    rounded = {"bf16": torch.bfloat16, "tf32": torch.float16}.get(precision, a.dtype)
+    compute_dtype = {"bf16": torch.bfloat16, "tf32": torch.float16}.get(precision, a.dtype)
     if not a.numel() or not bool(torch.isfinite(b).all()):
         return True
-    allowed = torch.finfo(rounded).eps ** 0.5 * max(float(b.abs().max()), 1e-30)
-    return bool(((a - b).abs() <= allowed).all())
+    tolerance = torch.finfo(compute_dtype).eps ** 0.5 * max(float(b.abs().max()), 1e-30)
+    return bool(((a - b).abs() <= tolerance).all())

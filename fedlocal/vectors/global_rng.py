@@ -28,16 +28,16 @@ def seed_globals(seed: int) -> Iterator[None]:
 @contextmanager
 def follow_torch_seed() -> Iterator[None]:
     """Give Python and NumPy the seed that PyTorch has, and restore their generators afterwards."""
-    of_python = random.getstate()
-    of_numpy = np.random.get_state()
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
     seed = torch.initial_seed()
     try:
         random.seed(seed)
         np.random.seed(divmod(seed, 1 << 32))
         yield
     finally:
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
 
 
 def set_global_seeds(seed: int) -> None:
@@ -70,8 +70,10 @@ def set_global_states(states: Mapping[str, Any]) -> None:
 
 def select_changed_states(earlier: Mapping[str, Any]) -> dict[str, Any]:
     """Return the current state of each generator that differs from its `earlier` state."""
-    now = get_global_states()
-    return {name: now[name] for name in earlier if _encode(now[name]) != _encode(earlier[name])}
+    current = get_global_states()
+    return {
+        name: current[name] for name in earlier if _encode(current[name]) != _encode(earlier[name])
+    }
 
 
 def _encode(state: Any) -> bytes:

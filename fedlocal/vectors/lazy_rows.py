@@ -43,8 +43,8 @@ def all_rows(rows: Tree) -> Tree:
     """Return the full stack of a `LazyRows`; return any other value unchanged."""
     if not isinstance(rows, LazyRows):
         return rows
-    each = (np.array([place]) for place in range(len(rows)))
-    return gathered(((one, rows[one]) for one in each), len(rows))
+    indices = (np.array([place]) for place in range(len(rows)))
+    return gathered(((one, rows[one]) for one in indices), len(rows))
 
 
 @dataclass(frozen=True)

@@ -39,32 +39,32 @@ def find_adapters(model: nn.Module) -> tuple[Adapter, ...]:
         ValueError: The model trains no adapter, or an adapter is not a plain product of two
             matrices.
     """
-    found = [
+    adapters = [
         _read_adapter(name, module)
         for name, module in model.named_modules()
         if isinstance(getattr(module, "lora_A", None), nn.ModuleDict)
-        and any(p.requires_grad for own, p in module.named_parameters() if own.startswith("lora_"))
+        and any(p.requires_grad for key, p in module.named_parameters() if key.startswith("lora_"))
     ]
-    if not found:
+    if not adapters:
         raise ValueError(
             "this method combines low-rank adapters, and the model trains none; use model=causal_lm"
             " model.lora.r=8, a model of peft.get_peft_model with a LoraConfig, or strategy=fedavg"
         )
-    return tuple(found)
+    return tuple(adapters)
 
 
 def find_tied_names(model: nn.Module) -> set[str]:
     """Return all names of the parameters that several modules hold."""
-    held = [p for module in model.modules() for p in module.parameters(recurse=False)]
-    holders = Counter(map(id, held))
+    parameters = [p for module in model.modules() for p in module.parameters(recurse=False)]
+    holders = Counter(map(id, parameters))
     return {n for n, p in model.named_parameters(remove_duplicate=False) if holders[id(p)] > 1}
 
 
 def _read_adapter(name: str, module: Any) -> Adapter:
     """Describe the adapter of a peft layer; raise ValueError unless it is plain LoRA."""
-    if other := _explain_unsupported_lora(module):
+    if reason := _explain_unsupported_lora(module):
         raise ValueError(
-            f"this method combines one product B A for each linear layer, and {name} {other};"
+            f"this method combines one product B A for each linear layer, and {name} {reason};"
             " use plain LoRA on linear layers, or strategy=fedavg"
         )
     (key,) = module.lora_A

@@ -99,8 +99,8 @@ def derive_step_keys(
 ) -> NDArray[np.int64]:
     """Return one pseudo-random key per client and step, [S, steps]."""
     with np.errstate(over="ignore"):
-        own = derive_client_keys(seed, purpose, clients, round_index)[:, None]
-        return _splitmix64(own + np.arange(steps, dtype=np.uint64)).view(np.int64)
+        client_keys = derive_client_keys(seed, purpose, clients, round_index)[:, None]
+        return _splitmix64(client_keys + np.arange(steps, dtype=np.uint64)).view(np.int64)
 
 
 def _splitmix64(state: NDArray[np.uint64]) -> NDArray[np.uint64]:

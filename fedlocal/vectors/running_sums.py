@@ -31,9 +31,9 @@ def split_row_indices(count: int, size: int) -> list[NDArray[np.int64]]:
     >>> [block.tolist() for block in split_row_indices(3, LARGEST_STACK // 2)]
     [[0], [1], [2]]
     """
-    places = np.arange(count)
+    indices = np.arange(count)
     width = count_rows_per_block(size)
-    return np.split(places, places[width::width]) if is_large(count, size) else [places]
+    return np.split(indices, indices[width::width]) if is_large(count, size) else [indices]
 
 
 def distinct(weights: Sequence[Tensor]) -> list[Tensor]:
@@ -42,11 +42,11 @@ def distinct(weights: Sequence[Tensor]) -> list[Tensor]:
     >>> distinct([torch.tensor([0.5, 0.5]), torch.ones(2), torch.tensor([0.2, 0.8])])
     [tensor([0.5000, 0.5000]), tensor([0.2000, 0.8000])]
     """
-    kept: list[Tensor] = []
+    unique: list[Tensor] = []
     for one in weights:
-        if not any(_are_proportional(one, other) for other in kept):
-            kept.append(one)
-    return kept
+        if not any(_are_proportional(one, other) for other in unique):
+            unique.append(one)
+    return unique
 
 
 class RunningSums:

@@ -47,8 +47,8 @@ def gathered(parts: Iterable[tuple[Places, Tree]], count: int) -> Tree:
     tensor([7, 5])
     """
     stack = Stack(count)
-    for places, rows in parts:
-        stack.put(places, rows)
+    for indices, rows in parts:
+        stack.put(indices, rows)
         # Free them before the next part is made.
         del rows
     return stack.rows
@@ -57,14 +57,14 @@ def gathered(parts: Iterable[tuple[Places, Tree]], count: int) -> Tree:
 def summed(parts: Iterable[tuple[Places, Tensor]], weights: Tensor) -> RunningSums:
     """Accumulate (indices [n], rows) parts into a running sum with one weight per row, [S]."""
     sums = RunningSums([weights])
-    for places, rows in parts:
-        add_rows(sums, torch.from_numpy(places).to(rows.device), rows)
+    for indices, rows in parts:
+        add_rows(sums, torch.from_numpy(indices).to(rows.device), rows)
     return sums
 
 
-def add_rows(sums: RunningSums, places: Tensor, rows: Tensor) -> None:
+def add_rows(sums: RunningSums, indices: Tensor, rows: Tensor) -> None:
     """Add rows [n, ...] with the indices [n] to running sums, and record their norms."""
-    sums.add(places, rows, length(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
+    sums.add(indices, rows, length(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
 
 
 class Blocks:
@@ -85,13 +85,13 @@ class Blocks:
         self._waiting: dict[int, list[tuple[Places, Tree]]] = defaultdict(list)
         self._next = 0
 
-    def completed_by(self, places: Places, rows: Tree) -> Iterator[tuple[Places, Tree]]:
+    def completed_by(self, indices: Places, rows: Tree) -> Iterator[tuple[Places, Tree]]:
         """Add rows [n, ...], and yield (indices, rows) of the next complete blocks in order."""
-        ranks = self._rank[places]
-        if self._width == 1 == len(places) and ranks[0] == self._next and not self._waiting:
+        ranks = self._rank[indices]
+        if self._width == 1 == len(indices) and ranks[0] == self._next and not self._waiting:
             # The usual case of large models, whose clients arrive one by one and in order.
             self._next += 1
-            yield places, rows
+            yield indices, rows
             return
         by_rank = np.argsort(ranks)
         blocks, firsts = np.unique(ranks[by_rank] // self._width, return_index=True)
@@ -102,21 +102,21 @@ class Blocks:
 
     def _pop(self) -> tuple[Places, Tree] | None:
         """Remove the next block and return its indices and rows; None if it is incomplete."""
-        places = self._order[self._next * self._width :][: self._width]
+        indices = self._order[self._next * self._width :][: self._width]
         parts = self._waiting.get(self._next, [])
-        if not parts or sum(len(ranks) for ranks, _ in parts) < len(places):
+        if not parts or sum(len(ranks) for ranks, _ in parts) < len(indices):
             return None
         del self._waiting[self._next]
         self._next += 1
-        if len(places) == 1:
-            return places, parts[0][1]
+        if len(indices) == 1:
+            return indices, parts[0][1]
         # Always a copy: the rounding of a product may depend on where its memory begins.
         ranks, rows = zip(*parts, strict=True)
-        return places, pick_rows(concatenate([*rows]), np.argsort(np.concatenate(ranks)))
+        return indices, pick_rows(concatenate([*rows]), np.argsort(np.concatenate(ranks)))
 
 
-def pick_rows(rows: Tree, picked: Places) -> Tree:
+def pick_rows(rows: Tree, indices: Places) -> Tree:
     """Return some rows of every tensor; consecutive rows as a view."""
-    if (np.diff(picked) == 1).all():
-        return take(rows, slice(int(picked[0]), int(picked[-1]) + 1))
-    return take(rows, torch.from_numpy(picked))
+    if (np.diff(indices) == 1).all():
+        return take(rows, slice(int(indices[0]), int(indices[-1]) + 1))
+    return take(rows, torch.from_numpy(indices))

@@ -74,9 +74,9 @@ class BatchedRunner(TracingRunner):
     @property
     def about(self) -> str:
         """See `Runner.about`."""
-        how = ["stacked with other jobs"] if self.stacked else []
-        how += [f"not stacked: {reason}" for reason in self.reasons]
-        return "; ".join(filter(None, [*how, self.alone.about]))
+        notes = ["stacked with other jobs"] if self.stacked else []
+        notes += [f"not stacked: {reason}" for reason in self.reasons]
+        return "; ".join(filter(None, [*notes, self.alone.about]))
 
     @cached_property
     def fields(self) -> Split:
@@ -100,8 +100,8 @@ class BatchedRunner(TracingRunner):
         if (watch := get_component_watch(self.client)) is not None and watch.reason:
             # A batch calls the components of only one of its runs.
             return self.alone.run(states, broadcast, plan)
-        together = submit_and_wait(CohortTraining(self, states, broadcast, plan))
-        return together or self.alone.run(states, broadcast, plan)
+        stacked_result = submit_and_wait(CohortTraining(self, states, broadcast, plan))
+        return stacked_result or self.alone.run(states, broadcast, plan)
 
     def gradients(
         self, models: Tensor, parts: LocalParts, examples: list[IntArray], keys: IntArray

@@ -60,27 +60,27 @@ class StackedClient:
 
     def begin(self, state: Tree, broadcast: Broadcast, work: PaddedWork) -> tuple[Tree, LocalState]:
         """See `Client.begin`."""
-        numbers, of_client = state
-        at_start, local = self._with(numbers).begin(of_client, broadcast, work)
-        return (numbers, at_start), local
+        hyperparameters, client_state = state
+        at_start, local = self._with(hyperparameters).begin(client_state, broadcast, work)
+        return (hyperparameters, at_start), local
 
     def step(
         self, local: LocalState, at_start: Tree, batch: Batch, control: Tree, lr: Tensor
     ) -> LocalState:
         """See `Client.step`."""
-        numbers, begun = at_start
-        return self._with(numbers).step(local, begun, batch, control, lr)
+        hyperparameters, round_start = at_start
+        return self._with(hyperparameters).step(local, round_start, batch, control, lr)
 
     def end(
         self, state: Tree, at_start: Tree, local: LocalState, control: Tree, work: PaddedWork
     ) -> tuple[ClientState, Upload]:
         """See `Client.end`; the returned state omits the hyperparameters."""
-        numbers, begun = at_start
-        return self._with(numbers).end(state[1], begun, local, control, work)
+        hyperparameters, round_start = at_start
+        return self._with(hyperparameters).end(state[1], round_start, local, control, work)
 
-    def _with(self, numbers: Any) -> Client:
+    def _with(self, values: Any) -> Client:
         """Return the client with these hyperparameter values in its strategy."""
-        return replace(self.client, strategy=with_values(self.client.strategy, self.paths, numbers))
+        return replace(self.client, strategy=with_values(self.client.strategy, self.paths, values))
 
 
 @dataclass
@@ -126,36 +126,36 @@ class SweepBatcher:
 
     def _train(self, key: GroupKey, trainings: list[CohortTraining]) -> Sequence[Outcome]:
         """Train the cohorts with one batching key together; see `train` for the outcomes."""
-        nothing = [None] * len(trainings)
+        unstacked = [None] * len(trainings)
         if len(trainings) == 1:
-            return nothing
+            return unstacked
         members = [training.runner for training in trainings]
-        each = [member.fields.varying for member in members]
-        paths = tuple(path for path in each[0] if len({values[path] for values in each}) > 1)
+        per_run = [member.fields.varying for member in members]
+        paths = tuple(path for path in per_run[0] if len({values[path] for values in per_run}) > 1)
         # A batch that loses runs keeps its runner, if the others have these numbers in common.
-        common = tuple((path, value) for path, value in each[0].items() if path not in paths)
-        kind = key, paths, common
-        if kind not in self.runners:
-            self.runners[kind] = _runner(members, paths)
-        runner = self.runners[kind]
+        common = tuple((path, value) for path, value in per_run[0].items() if path not in paths)
+        runner_key = key, paths, common
+        if runner_key not in self.runners:
+            self.runners[runner_key] = _runner(members, paths)
+        runner = self.runners[runner_key]
         if runner is None:
-            return nothing
-        values = [[varying[path] for path in paths] for varying in each]
+            return unstacked
+        values = [[varying[path] for path in paths] for varying in per_run]
         status = runner.status
         first = members[0].status
         status.begin_round(first.number, any(one.status.is_last for one in members), first.reason)
         try:
             outcomes = _stacked(runner, trainings, values)
         except NotBatchable as error:
-            self.runners[kind] = None
+            self.runners[runner_key] = None
             self._not_stacked(members, str(error))
-            return nothing
+            return unstacked
         except Exception as error:
             # Every run of this group ends with the error; runs of other groups continue.
             return [error] * len(trainings)
         if status.reason != first.reason:
             # Its runs move to the key of their reason, which later runs must not inherit.
-            del self.runners[kind]
+            del self.runners[runner_key]
         for member in members:
             member.stacked = True
             member.status.reason = status.reason

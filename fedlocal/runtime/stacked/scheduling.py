@@ -31,14 +31,14 @@ def run_in_lockstep(
     answers: dict[int, Any] = dict.fromkeys(range(len(runs)))
     try:
         while answers:
-            asked: dict[int, Any] = {}
-            for index, trained in answers.items():
-                outcome = stacks[index].switch(trained)
+            requests: dict[int, Any] = {}
+            for index, response in answers.items():
+                outcome = stacks[index].switch(response)
                 if stacks[index].dead:
                     results[index] = outcome
                 else:
-                    asked[index] = outcome
-            answers = dict(zip(asked, answer([*asked.values()]), strict=True))
+                    requests[index] = outcome
+            answers = dict(zip(requests, answer([*requests.values()]), strict=True))
     finally:
         for stack in stacks:
             if not stack.dead:
@@ -46,10 +46,10 @@ def run_in_lockstep(
     return [results[index] for index in range(len(runs))]
 
 
-def submit_and_wait(question: Any) -> Any:
+def submit_and_wait(request: Any) -> Any:
     """Suspend the current run until its request is answered; None outside `run_in_lockstep`."""
-    stack = getcurrent().parent
-    answer = None if stack is None else stack.switch(question)
+    scheduler = getcurrent().parent
+    answer = None if scheduler is None else scheduler.switch(request)
     if isinstance(answer, Exception):
         raise answer
     return answer

@@ -41,14 +41,14 @@ def split(strategy: Strategy) -> Split:
     >>> split(fedprox(lr=0.1, mu=0.5)).varying
     {('inner', 'lr'): 0.1, ('correction', 'mu'): 0.5}
     """
-    numbers = Split({}, {})
+    client_fields = Split({}, {})
     for slot in CLIENT_HALF:
-        for path, value, declared in _fields(getattr(strategy, slot), (slot,)):
-            if declared and isinstance(value, int | float):
-                numbers.varying[path] = float(value)
+        for path, value, may_vary in _fields(getattr(strategy, slot), (slot,)):
+            if may_vary and isinstance(value, int | float):
+                client_fields.varying[path] = float(value)
             else:
-                numbers.fixed[path] = _fingerprint_value(value)
-    return numbers
+                client_fields.fixed[path] = _fingerprint_value(value)
+    return client_fields
 
 
 def with_values(strategy: Strategy, paths: Sequence[Path], values: Sequence[Tensor]) -> Strategy:
@@ -63,14 +63,14 @@ def _fields(owner: Any, path: Path) -> Iterator[tuple[Path, Any, bool]]:
     yield path, type(owner), False
     if owner is None:
         return
-    declared = owner.batched_fields if isinstance(owner, Component) else ()
+    varying_names = owner.batched_fields if isinstance(owner, Component) else ()
     for name in _list_attributes(owner):
         value = getattr(owner, name)
-        place = (*path, name)
+        field_path = (*path, name)
         if is_dataclass(value) and not isinstance(value, type):
-            yield from _fields(value, place)
+            yield from _fields(value, field_path)
         else:
-            yield place, value, name in declared
+            yield field_path, value, name in varying_names
 
 
 def _list_attributes(owner: Any) -> list[str]:

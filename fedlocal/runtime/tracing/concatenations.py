@@ -25,8 +25,10 @@ def in_parts(graph: GraphModule) -> None:
             continue
         with graph.graph.inserting_before(node):
             arguments = [_split(arg, sizes) for arg in node.args]
-            each = zip(*arguments, strict=True)
-            parts = [graph.graph.call_function(node.target, args, node.kwargs) for args in each]
+            part_args = zip(*arguments, strict=True)
+            parts = [
+                graph.graph.call_function(node.target, args, node.kwargs) for args in part_args
+            ]
             whole = graph.graph.call_function(aten.cat.default, (parts, 1))
         for part, size in zip(parts, sizes, strict=True):
             part.meta["val"] = node.meta["val"][:, :size]
@@ -43,12 +45,12 @@ def _find_part_sizes(node: Node) -> list[int] | None:
     inputs = [used.meta["val"].shape for used in node.all_input_nodes]
     if len(shape) != 2 or any(s != shape and (s[-1:] or (1,)) != (1,) for s in inputs):
         return None
-    whole = [
+    concats = [
         used
         for used in node.all_input_nodes
         if _is_column_concat(used) and used.meta["val"].shape == shape
     ]
-    return [part.meta["val"].shape[1] for part in _parts(whole[0])] if whole else None
+    return [part.meta["val"].shape[1] for part in _parts(concats[0])] if concats else None
 
 
 def _is_column_concat(node: Node) -> bool:
@@ -70,8 +72,8 @@ def _split(argument: Any, sizes: list[int]) -> list[Any]:
     ):
         return _parts(argument)
     ends = accumulate(sizes)
-    cut = argument.graph.call_function
+    add_node = argument.graph.call_function
     return [
-        cut(aten.slice.Tensor, (argument, 1, end - size, end))
+        add_node(aten.slice.Tensor, (argument, 1, end - size, end))
         for end, size in zip(ends, sizes, strict=True)
     ]

@@ -78,6 +78,6 @@ def _keep(graph: GraphModule, node: Node, value: Tensor) -> None:
     name = f"_constant_{node.name}"
     graph.register_buffer(name, value, persistent=False)
     with graph.graph.inserting_before(node):
-        kept = graph.graph.get_attr(name)
-    kept.meta["val"] = node.meta["val"]
-    node.replace_all_uses_with(kept)
+        constant = graph.graph.get_attr(name)
+    constant.meta["val"] = node.meta["val"]
+    node.replace_all_uses_with(constant)

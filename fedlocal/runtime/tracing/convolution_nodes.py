@@ -61,9 +61,9 @@ def replace_convolutions(
         else:
             grad, x, weight, _, *options, wanted = arguments
             if (geometry := _read_geometry(grad, weight, *options[:4])) and is_faster(geometry):
-                by_x = next((user for user in node.users if user.args[1] == 0), x)
+                grad_x = next((user for user in node.users if user.args[1] == 0), x)
                 node.target = differentiate
-                node.args = grad, x, weight, wanted, _choose_layout(x, by_x), *options[:2]
+                node.args = grad, x, weight, wanted, _choose_layout(x, grad_x), *options[:2]
     graph.recompile()
 
 
@@ -88,6 +88,6 @@ def _read_geometry(
 def _choose_layout(x: Node, result: Node) -> torch.memory_format:
     """Return the memory format that torch's convolution would give; group norm relies on it."""
     # The traced values do not show the layout that `lay_out` has chosen.
-    is_last = x.kwargs.get("memory_format") == torch.channels_last
-    is_last = is_last or not result.meta["val"].is_contiguous()
-    return torch.channels_last if is_last else torch.contiguous_format
+    is_channels_last = x.kwargs.get("memory_format") == torch.channels_last
+    is_channels_last = is_channels_last or not result.meta["val"].is_contiguous()
+    return torch.channels_last if is_channels_last else torch.contiguous_format

@@ -71,20 +71,20 @@ class CapturedScan:
         return bool(self._graphs)
 
     @torch.no_grad()
-    def __call__(self, state: Tree, each: Tree, shared: Tree) -> Tree:
+    def __call__(self, state: Tree, per_step: Tree, shared: Tree) -> Tree:
         """See `Traced.scan`. All tensors are contiguous, and the result is in new tensors."""
-        trees = state, take(each, 0), shared
+        trees = state, take(per_step, 0), shared
         step, is_due = self._step.program(trees)
         # Work on another GPU than the current one would not be captured.
         with self._lock, torch.accelerator.device_index(self._device.index):
             if isinstance(step, DeviceStep) and (graph := self._graph(step, [*leaves(trees)])):
                 # `Traced.scan` takes the step that it checks.
-                replayed = take(each, slice(-1)) if is_due else each
+                replayed = take(per_step, slice(-1)) if is_due else per_step
                 state = like(state, _replay_steps(graph, step.reads, state, replayed, shared))
                 if not is_due:
                     return state
-                each = take(each, slice(-1, None))
-        return self._step.scan(state, each, shared)
+                per_step = take(per_step, slice(-1, None))
+        return self._step.scan(state, per_step, shared)
 
     def _graph(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph | None:
         """Return the graph of a step, which is captured at the first call; None if it has none."""
@@ -125,9 +125,9 @@ class CapturedScan:
             raise RuntimeError("its replay gives different results")
         return _Graph(graph.replay, buffers)
 
-    def _buffer(self, place: int, like: Tensor) -> Tensor:
+    def _buffer(self, position: int, like: Tensor) -> Tensor:
         """Return the static input buffer for an argument position, shape and dtype."""
-        key = place, like.shape, like.dtype
+        key = position, like.shape, like.dtype
         if key not in self._buffers:
             self._buffers[key] = torch.empty_like(like, memory_format=torch.contiguous_format)
         return self._buffers[key]
@@ -143,19 +143,19 @@ class CapturedScan:
         self._buffers.clear()
 
 
-def _is_near(found: Tensor, expected: Tensor, before: Tensor) -> bool:
+def _is_near(replayed: Tensor, expected: Tensor, before: Tensor) -> bool:
     """Return whether a replay has the result of the step in most of the entries that change.
 
     Atomic additions round differently at each call, and Adam amplifies that in gradients near zero.
     """
-    found, expected, before = (t.float().nan_to_num() for t in (found, expected, before))
+    replayed, expected, before = (t.float().nan_to_num() for t in (replayed, expected, before))
     change = (expected - before).abs()
-    wrong = (found - expected).abs() > _DEVIATION * change
+    wrong = (replayed - expected).abs() > _DEVIATION * change
     return bool(2 * wrong.count_nonzero() <= change.count_nonzero())
 
 
 def _replay_steps(
-    graph: _Graph, reads: Sequence[bool], state: Tree, each: Tree, shared: Tree
+    graph: _Graph, reads: Sequence[bool], state: Tree, per_step: Tree, shared: Tree
 ) -> list[Tensor]:
     """Replay a CUDA graph once per local step, and return the tensors of the final state.
 
@@ -163,23 +163,23 @@ def _replay_steps(
         graph: The captured step.
         reads: Whether the step reads each argument; the other arguments are not copied.
         state: State before the first step.
-        each: Inputs with one row per step.
+        per_step: Inputs with one row per step.
         shared: Inputs that all steps share.
     """
-    first = len([*leaves(state)])
-    last = len([*leaves((state, each))])
+    state_end = len([*leaves(state)])
+    shared_start = len([*leaves((state, per_step))])
 
     def load(places: slice, tensors: Sequence[Tensor]) -> None:
         pairs = zip(graph.buffers[places], tensors, strict=True)
         for buffer, tensor in compress(pairs, reads[places]):
             buffer.copy_(tensor)
 
-    load(slice(first), [*leaves(state)])
-    load(slice(last, None), [*leaves(shared)])
-    for row in rows(each):
-        load(slice(first, last), row)
+    load(slice(state_end), [*leaves(state)])
+    load(slice(shared_start, None), [*leaves(shared)])
+    for row in rows(per_step):
+        load(slice(state_end, shared_start), row)
         graph.replay()
-    return [buffer.clone() for buffer in graph.buffers[:first]]
+    return [buffer.clone() for buffer in graph.buffers[:state_end]]
 
 
 @contextmanager

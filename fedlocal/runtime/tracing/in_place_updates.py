@@ -30,8 +30,8 @@ def reuse_state(graph: GraphModule) -> bool:
     with graph.graph.inserting_after(inputs[-1]):
         in_place = graph.graph.placeholder("in_place")
     # All are found first: as an argument of one call, an input would count as read by it.
-    found = [_find_reusable_inputs(graph, call, inputs) for call in calls]
-    for call, reusable in zip(calls, found, strict=True):
+    reusable_by_call = [_find_reusable_inputs(graph, call, inputs) for call in calls]
+    for call, reusable in zip(calls, reusable_by_call, strict=True):
         call.args = (*call.args, reusable, in_place)
     graph.recompile()
     return True

@@ -75,31 +75,31 @@ def _split(gradient: Node, update: list[Node]) -> None:
     width = _width(gradient)
     parts: Any = gradient.args[0]
     # A gradient may be a view of another layer, which must be copied before it is overwritten.
-    given = {view for node in graph.find_nodes(op="placeholder") for view in aliases(node)}
-    least = LARGE_LAYER * len(update)
-    is_large = [part.meta["val"].numel() >= least and part not in given for part in parts]
+    input_views = {view for node in graph.find_nodes(op="placeholder") for view in aliases(node)}
+    min_size = LARGE_LAYER * len(update)
+    is_large = [part.meta["val"].numel() >= min_size and part not in input_views for part in parts]
     if not any(is_large):
         return
     with graph.inserting_before(gradient):
         sources, sizes = zip(*_pieces(parts, is_large), strict=True)
     pieces: dict[Node, list[Node]] = {gradient: [*sources]}
 
-    def get_segment(node: Node, place: int) -> Node:
+    def get_segment(node: Node, index: int) -> Node:
         if node in pieces:
-            return pieces[node][place]
+            return pieces[node][index]
         if _width(node) != width:
             return node
         return graph.call_function(
-            aten.narrow.default, (node, -1, sum(sizes[:place]), sizes[place])
+            aten.narrow.default, (node, -1, sum(sizes[:index]), sizes[index])
         )
 
-    def apply_to_segment(node: Node, place: int) -> Node:
-        args, kwargs = map_arg((node.args, node.kwargs), lambda one: get_segment(one, place))
+    def apply_to_segment(node: Node, index: int) -> Node:
+        args, kwargs = map_arg((node.args, node.kwargs), lambda one: get_segment(one, index))
         return graph.call_function(node.target, args, kwargs)  # type: ignore[arg-type]
 
     for node in update:
         with graph.inserting_before(node):
-            pieces[node] = [apply_to_segment(node, place) for place in range(len(sizes))]
+            pieces[node] = [apply_to_segment(node, index) for index in range(len(sizes))]
     for node in reversed([gradient, *update]):
         if isinstance(out := node.kwargs.get("out"), Node):
             node.replace_all_uses_with(out)

@@ -25,33 +25,33 @@ def pool_together(graph: GraphModule, layout: torch.memory_format) -> None:
     them if they have the same `layout`. Results are bit-identical.
     """
     for node in list(graph.graph.nodes):
-        places = POOLINGS.get(node.target, ())
-        by_client = [_find_per_client_images(node.args[place]) for place in places]
+        positions = POOLINGS.get(node.target, ())
+        by_client = [_find_per_client_images(node.args[position]) for position in positions]
         sources = [source for source in by_client if source is not None]
-        rows = {source.meta["val"].shape[:2] for source in sources}
-        if len(rows) != 1 or len(sources) < len(places):
+        leading_shapes = {source.meta["val"].shape[:2] for source in sources}
+        if len(leading_shapes) != 1 or len(sources) < len(positions):
             continue
         with graph.graph.inserting_before(node):
-            for place, source in zip(places, sources, strict=True):
-                node.update_arg(place, _merged(source, layout))
+            for position, source in zip(positions, sources, strict=True):
+                node.update_arg(position, _merged(source, layout))
         for pooled in [node] if "val" in node.meta else list(node.users):
-            _unmerge_clients(pooled, *rows)
+            _unmerge_clients(pooled, *leading_shapes)
 
 
 def _find_per_client_images(node: Any) -> Node | None:
     """Return the node [K, B, C, H, W] that was reshaped to this node [K B, C, H, W], or None."""
-    form = node.meta["val"].shape[1:]
+    image_shape = node.meta["val"].shape[1:]
     while node.target in RESHAPES:
         node = node.all_input_nodes[0]
-        if node.meta["val"].dim() == 5 and node.meta["val"].shape[2:] == form:
+        if node.meta["val"].dim() == 5 and node.meta["val"].shape[2:] == image_shape:
             return node
     return None
 
 
-def _merged(pictures: Node, layout: torch.memory_format) -> Node:
+def _merged(images: Node, layout: torch.memory_format) -> Node:
     """Return a node with the images [K, B, C, H, W] as [B, K C, H, W]."""
-    clients, size, channels, *area = pictures.meta["val"].shape
-    rows = _node(aten.permute.default, pictures, [1, 0, 2, 3, 4])
+    clients, size, channels, *area = images.meta["val"].shape
+    rows = _node(aten.permute.default, images, [1, 0, 2, 3, 4])
     merged = _node(aten.reshape.default, rows, [size, clients * channels, *area])
     return _node(aten.contiguous.default, merged, memory_format=layout)
 

@@ -84,15 +84,15 @@ class Recorder(OperationMode):
             result = torch.empty((), dtype=kwargs["dtype"], device=kwargs.get("device"))
         else:
             result = self._shapes.infer(func, args, kwargs)
-        made = [result] if is_tensor(result) else result
-        several = isinstance(made, list | tuple) and any(map(is_tensor, made))
-        if several or operands:
+        outputs = [result] if is_tensor(result) else result
+        has_tensors = isinstance(outputs, list | tuple) and any(map(is_tensor, outputs))
+        if has_tensors or operands:
             operands = operands or map_aggregate(arguments, self.node_of)
             node = self.graph.call_function(COPIES.get(func, func), *operands)
             if is_tensor(result):
                 self._name(result, node)
-            elif several:
-                for place, tensor in enumerate(made):
+            elif has_tensors:
+                for place, tensor in enumerate(outputs):
                     if is_tensor(tensor):
                         self._name(tensor, self.graph.call_function(getitem, (node, place)))
         return result
@@ -144,9 +144,9 @@ def recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) ->
     They are recorded on tensors without values, so that an operation that depends on a value fails.
     """
     with use_fake_tensors():
-        empty = [empty_like(tensor) for tensor in inputs]
-        with Recorder(empty) as recorder:
-            outputs = function(*empty)
+        fake_inputs = [empty_like(tensor) for tensor in inputs]
+        with Recorder(fake_inputs) as recorder:
+            outputs = function(*fake_inputs)
         recorder.graph.output([recorder.node_of(tensor) for tensor in outputs])
         recorder.restore_values()
     return _LazyModule(recorder.constants, recorder.graph)

@@ -42,76 +42,76 @@ class EagerCall:
     is_step: bool
     layout: Layout | None
 
-    def find_difference(self, expected: Tree, found: Tree, epsilon: float = 0.0) -> str:
+    def find_difference(self, expected: Tree, actual: Tree, epsilon: float = 0.0) -> str:
         """Return the name of a tensor that differs by more than rounding; "" if none does.
 
         Args:
             expected: The function's result.
-            found: The trace's result.
+            actual: The trace's result.
             epsilon: Machine epsilon of the coarsest dtype in which the function computes.
         """
-        theirs = dict(_iter_named_leaves(expected))
+        eager = dict(_iter_named_leaves(expected))
         before = self._name_state(self.trees)
         excess: dict[tuple[str, str], Tensor] = {}
-        for path, ours in _iter_named_leaves(found):
-            if (ours.shape, ours.dtype) != (theirs[path].shape, theirs[path].dtype):
+        for path, traced in _iter_named_leaves(actual):
+            if (traced.shape, traced.dtype) != (eager[path].shape, eager[path].dtype):
                 return path
-            if not torch.equal(ours, theirs[path]):
-                if not (ours.is_floating_point() or ours.is_complex()):
+            if not torch.equal(traced, eager[path]):
+                if not (traced.is_floating_point() or traced.is_complex()):
                     return path
-                excess |= self._measure_excess(path, ours, theirs[path], before.get(path))
+                excess |= self._measure_excess(path, traced, eager[path], before.get(path))
         # Each further step takes several copies of the model.
-        found = ours = None
+        actual = traced = None
         for size, sign in product(_PERTURBATIONS, (1, -1)):
             if excess:
-                excess = self._drop_explained(excess, theirs, self._perturb(size, sign, epsilon))
+                excess = self._drop_explained(excess, eager, self._perturb(size, sign, epsilon))
         return next((name or path for path, name in excess), "")
 
     def _measure_excess(
-        self, path: str, ours: Tensor, theirs: Tensor, before: Tensor | None
+        self, path: str, traced: Tensor, eager: Tensor, before: Tensor | None
     ) -> dict[tuple[str, str], Tensor]:
         """Return the norms [G] of the differences that exceed the tolerance, by path and name."""
-        eps = torch.finfo(theirs.dtype).eps
-        errors = self._measure(path, theirs, ours)
-        sizes = self._measure(path, theirs)
+        eps = torch.finfo(eager.dtype).eps
+        errors = self._measure(path, eager, traced)
+        sizes = self._measure(path, eager)
         if not sizes.isfinite().all():
             # The other entries still count, as in a buffer of minima that starts at infinity.
-            ours, theirs = (torch.where(theirs.isfinite(), one, 0) for one in (ours, theirs))
-            errors = self._measure(path, theirs, ours)
-            sizes = self._measure(path, theirs)
-        changes = self._measure(path, theirs, before).nan_to_num(posinf=0.0)
+            traced, eager = (torch.where(eager.isfinite(), one, 0) for one in (traced, eager))
+            errors = self._measure(path, eager, traced)
+            sizes = self._measure(path, eager)
+        changes = self._measure(path, eager, before).nan_to_num(posinf=0.0)
         # A result without an earlier value is compared with its own size, which is far larger.
-        share = eps ** (0.75 if before is None else 0.5)
+        tolerance = eps ** (0.75 if before is None else 0.5)
         # A gradient that should be zero holds rounding errors of the size of the others'.
         floor = _MARGIN * eps * (sizes + changes.amax(0))
         # An eager result whose norm overflows means that the client has diverged either way.
-        errors = errors.masked_fill((errors <= share * changes + floor) | ~sizes.isfinite(), 0)
-        rows = zip(self._split(path, theirs), errors, strict=True)
+        errors = errors.masked_fill((errors <= tolerance * changes + floor) | ~sizes.isfinite(), 0)
+        rows = zip(self._split(path, eager), errors, strict=True)
         return {(path, name): error for name, error in rows if error.any()}
 
     def _drop_explained(
-        self, excess: dict[tuple[str, str], Tensor], theirs: dict[str, Tensor], trees: Tree
+        self, excess: dict[tuple[str, str], Tensor], eager: dict[str, Tensor], trees: Tree
     ) -> dict[tuple[str, str], Tensor]:
         """Keep only the differences that exceed the effect of perturbing the eager call.
 
         Args:
             excess: The differences from `_measure_excess`.
-            theirs: The unperturbed eager results, by path.
+            eager: The unperturbed eager results, by path.
             trees: The perturbed arguments.
         """
-        other = dict(_iter_named_leaves(self.function(*trees)))
-        left = {}
+        perturbed_results = dict(_iter_named_leaves(self.function(*trees)))
+        remaining = {}
         before = self._name_state(self.trees)
-        moved = self._name_state(trees)
+        perturbed_state = self._name_state(trees)
         for path in dict.fromkeys(path for path, _ in excess):
-            result = other.pop(path)
+            result = perturbed_results.pop(path)
             if path in before:
-                result = (before[path] - moved[path]).add_(result)
-            effects = self._measure(path, theirs[path], result)
+                result = (before[path] - perturbed_state[path]).add_(result)
+            effects = self._measure(path, eager[path], result)
             for name, effect in zip(self._split(path, result), effects, strict=True):
                 if (error := excess.get((path, name))) is not None:
-                    left[path, name] = error.masked_fill(error <= _MARGIN * effect, 0)
-        return {key: error for key, error in left.items() if error.any()}
+                    remaining[path, name] = error.masked_fill(error <= _MARGIN * effect, 0)
+        return {key: error for key, error in remaining.items() if error.any()}
 
     def _perturb(self, size: int, sign: int, epsilon: float) -> Tree:
         """Return the arguments with the low-order bits of all parameter-sized vectors perturbed.
@@ -132,9 +132,9 @@ class EagerCall:
             noise = draw_noise(tensor, torch.Generator().manual_seed(size), is_uniform=True)
             return noise.mul_(scale).add_(1).mul_(tensor)
 
-        moved = self.trees[:1] if self.is_step else self.trees
-        tensors = (perturb(*leaf) for leaf in _iter_named_leaves(moved))
-        return *like(moved, tensors), *self.trees[len(moved) :]
+        targets = self.trees[:1] if self.is_step else self.trees
+        tensors = (perturb(*leaf) for leaf in _iter_named_leaves(targets))
+        return *like(targets, tensors), *self.trees[len(targets) :]
 
     def _name_state(self, trees: Tree) -> dict[str, Tensor]:
         """Return a step's state tensors by path; {} if the function is not a step."""

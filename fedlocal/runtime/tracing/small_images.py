@@ -54,7 +54,7 @@ def _gradients(
     grad: Tensor,
     x: Tensor,
     weight: Tensor,
-    wanted: Sequence[bool],
+    needs_grad: Sequence[bool],
     layout: torch.memory_format,
     stride: Pair,
     padding: Pair,
@@ -62,16 +62,16 @@ def _gradients(
     """Return the gradients of `_convolution` for x, weight and bias; None where not wanted."""
     kernel, remaining = _crop_kernel(x, weight, padding)
     rows = grad.permute(0, 2, 3, 1).flatten(0, 2)
-    by_x = by_weight = None
-    if wanted[0]:
+    grad_x = grad_weight = None
+    if needs_grad[0]:
         columns = (rows @ kernel.flatten(1)).unflatten(0, (len(x), -1)).transpose(1, 2)
-        by_x = F.fold(columns, x.shape[2:], kernel.shape[2:], 1, remaining, stride)
-        by_x = by_x.contiguous(memory_format=layout)
-    if wanted[1]:
+        grad_x = F.fold(columns, x.shape[2:], kernel.shape[2:], 1, remaining, stride)
+        grad_x = grad_x.contiguous(memory_format=layout)
+    if needs_grad[1]:
         patches = _extract_patches(x, kernel, stride, remaining).reshape(len(rows), -1)
-        by_weight = (rows.T @ patches).view(kernel.shape)
-        by_weight = by_weight if kernel is weight else _pad_images(by_weight, padding)
-    return by_x, by_weight, rows.sum(0) if wanted[2] else None
+        grad_weight = (rows.T @ patches).view(kernel.shape)
+        grad_weight = grad_weight if kernel is weight else _pad_images(grad_weight, padding)
+    return grad_x, grad_weight, rows.sum(0) if needs_grad[2] else None
 
 
 def _crop_kernel(x: Tensor, weight: Tensor, padding: Pair) -> tuple[Tensor, Pair]:

@@ -41,9 +41,9 @@ def hoist_ops_before_splits(graph: GraphModule) -> None:
         vector = split.all_input_nodes[0].meta["val"]
         if vector.dim() == 1 and len(vector) <= LONGEST:
             waiting += [
-                _merged(split, alike)
-                for alike in _group_parts_by_operation(split)
-                if len(alike) > 1
+                _merged(split, readers)
+                for readers in _group_parts_by_operation(split)
+                if len(readers) > 1
             ]
     remove_dead_code(graph)
 

@@ -22,8 +22,10 @@ def reuse_temporaries(graph: GraphModule) -> None:
         is_dead = all(user in large and order[user] <= order[reader] for user in operand.users)
         return operand in large and is_dead and _layout(operand) == _layout(reader)
 
-    found = {n: [one for one in n.all_input_nodes if is_free(one, n)] for n in order if n in large}
-    for node, free in found.items():
+    reusable = {
+        n: [one for one in n.all_input_nodes if is_free(one, n)] for n in order if n in large
+    }
+    for node, free in reusable.items():
         # With several axes, the kernel chooses the result's layout.
         if not free and (value := node.meta["val"]).dim() == 1:
             with graph.graph.inserting_before(node):

@@ -77,15 +77,15 @@ class Traced:
     def __init__(
         self,
         function: Callable[..., Tree],
-        finish: Finishing,
-        known: Recordings | None = None,
+        backend: Finishing,
+        recordings: Recordings | None = None,
         status: TraceStatus | None = None,
     ) -> None:
-        """Wrap a function; `known` are recordings of it, which are used in place of new ones."""
+        """Wrap a function; its existing `recordings` are used instead of tracing again."""
         self._function = function
-        self._finish = finish
+        self._finish = backend
         self._status = status or TraceStatus()
-        self._known = dict(known or {})
+        self._known = dict(recordings or {})
         self.failed = ""
         # None is ever dropped: a captured CUDA graph may read a recorded one's constants.
         self._programs: dict[Hashable, _Program] = {}
@@ -114,29 +114,29 @@ class Traced:
         Raises:
             Stopped: Nobody waits for this thread any more.
         """
-        now = list(leaves(state))
+        state_leaves = list(leaves(state))
         shared = list(leaves(rest))
-        before = None
-        settled = False
-        following = None
+        previous_layout = None
+        is_layout_stable = False
+        next_step = None
         is_due = False
         steps = [*rows(each)]
         with torch.set_grad_enabled(False):
             for row in steps:
                 raise_if_cancelled()
-                if not settled:
-                    layout = shapes(now)
-                    settled = layout == before
-                    before = layout
-                step = following
-                if step is None or not settled:
-                    step, is_due = self.program((like(state, now), like(each, row), rest))
-                    following = step.in_place if isinstance(step, OverwritingStep) else step
+                if not is_layout_stable:
+                    layout = shapes(state_leaves)
+                    is_layout_stable = layout == previous_layout
+                    previous_layout = layout
+                step = next_step
+                if step is None or not is_layout_stable:
+                    step, is_due = self.program((like(state, state_leaves), like(each, row), rest))
+                    next_step = step.in_place if isinstance(step, OverwritingStep) else step
                 if is_due and row is steps[0 if self._status.is_huge else -1]:
-                    trees = like(state, now), like(each, row), rest
+                    trees = like(state, state_leaves), like(each, row), rest
                     self._find_program(trees, [], is_step=True, rechecks=True)
-                now = step(*now, *row, *shared)
-        return like(state, now)
+                state_leaves = step(*state_leaves, *row, *shared)
+        return like(state, state_leaves)
 
     def _find_program(
         self, trees: Tree, tensors: list[Tensor], is_step: bool, rechecks: bool
@@ -149,14 +149,14 @@ class Traced:
             is_step: Whether the result is the next value of the first argument.
             rechecks: Whether a cached program is checked again if that is due.
         """
-        program = self._programs.get(form := flatten_tree(trees, tensors))
+        program = self._programs.get(key := flatten_tree(trees, tensors))
         if program is None or (rechecks and self._is_due(program)):
             with USER_CODE:
                 # Another thread may have checked it meanwhile.
-                if self._programs.get(form) is program:
+                if self._programs.get(key) is program:
                     eager = EagerCall(self._try_function, trees, is_step, self._status.layout)
-                    self._programs[form] = self._check_within_memory(program, eager)
-                return self._programs[form]
+                    self._programs[key] = self._check_within_memory(program, eager)
+                return self._programs[key]
         return program
 
     def _is_due(self, program: _Program) -> bool:
@@ -174,13 +174,13 @@ class Traced:
         """Check a program against the eager call and return it; build it first if it is None."""
         status = self._status
         # After a resume, a new graph has been in use since the last scheduled check.
-        first = (program and program.checked) or find_checked_round(status.number - 1)
+        first_affected = (program and program.checked) or find_checked_round(status.number - 1)
         # A step that is new in the last round has no later round for its second check.
         checked = 0 if program is None and eager.is_step and status.is_last else status.due
         # A GPU uses TF32 in only some algorithms, and compiled kernels keep the flags of the run.
         # So either setting may prove a program. Threads on a CPU share the flags.
         is_cpu = next(leaves(eager.trees)).is_cpu
-        name = ""
+        differing_name = ""
         for precision in (nullcontext, comparable) if is_cpu else (comparable, nullcontext):
             # This comes before tracing, which would fill a cache with tensors that have no values.
             with precision():
@@ -194,12 +194,12 @@ class Traced:
                 self.failed = str(error)
                 return self._wrap_function(eager.trees, expected)
             with precision():
-                name = eager.find_difference(
+                differing_name = eager.find_difference(
                     expected, _try_program(program, eager.trees), program.epsilon
                 )
-            if not name:
+            if not differing_name:
                 return program._replace(checked=checked)
-        raise TraceMismatch(name, first)
+        raise TraceMismatch(differing_name, first_affected)
 
     def _build(self, trees: Tree) -> _Program:
         """Trace the function for these arguments, or reuse a recording, and apply the backend."""

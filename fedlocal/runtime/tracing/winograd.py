@@ -67,7 +67,7 @@ def _differentiate(
     grad: Tensor,
     x: Tensor,
     weight: Tensor,
-    wanted: Sequence[bool],
+    needs_grad: Sequence[bool],
     layout: torch.memory_format,
     *_: Pair,
 ) -> ConvolutionGradients:
@@ -77,23 +77,23 @@ def _differentiate(
     of this second convolution, with x as the gradient of its output. So both read the same patches.
     """
     mirroring = _build_2d_transform(_KERNEL, x).flip(1)
-    kernels = _transform_kernels(weight, mirroring) if wanted[0] else None
-    by_x = _allocate_images(x, x.shape[1]) if wanted[0] else None
-    sums = x.new_empty(16, *weight.shape[:2]) if wanted[1] else None
+    kernels = _transform_kernels(weight, mirroring) if needs_grad[0] else None
+    grad_x = _allocate_images(x, x.shape[1]) if needs_grad[0] else None
+    sums = x.new_empty(16, *weight.shape[:2]) if needs_grad[1] else None
     for block in _divide_batch(x):
         patches = _transform_patches(grad[block])
-        if by_x is not None and kernels is not None:
-            _write_tiles(by_x[block], torch.bmm(patches, kernels))
+        if grad_x is not None and kernels is not None:
+            _write_tiles(grad_x[block], torch.bmm(patches, kernels))
         if sums is not None:
             # With beta=0, the undefined values of `sums` are not read.
             sums.baddbmm_(patches.mT, _transform_tiles(x[block]), beta=min(block.start, 1))
-    by_weight = None
+    grad_weight = None
     if sums is not None:
-        by_weight = (mirroring.T @ sums.flatten(1)).T.contiguous().view(weight.shape)
+        grad_weight = (mirroring.T @ sums.flatten(1)).T.contiguous().view(weight.shape)
     return (
-        None if by_x is None else by_x.contiguous(memory_format=layout),
-        by_weight,
-        grad.sum((0, 2, 3)) if wanted[2] else None,
+        None if grad_x is None else grad_x.contiguous(memory_format=layout),
+        grad_weight,
+        grad.sum((0, 2, 3)) if needs_grad[2] else None,
     )
 
 
