@@ -23,10 +23,10 @@ class _RunningMean:
     """
 
     def __init__(self, target: Tensor) -> None:
-        is_whole = not (target.is_floating_point() or target.is_complex())
+        is_integer = not (target.is_floating_point() or target.is_complex())
         self._target = target
-        self._is_whole = is_whole
-        dtype = torch.float32 if is_whole or target.itemsize < 4 else target.dtype
+        self._is_whole = is_integer
+        dtype = torch.float32 if is_integer or target.itemsize < 4 else target.dtype
         self._total = torch.zeros_like(target, dtype=dtype)
         self._weight = 0.0
         # The mean of equal values may round differently, and a constant must keep its bits.
@@ -57,7 +57,7 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
     weights = get_aggregation_weights(server)
     means = dict[str, _RunningMean]()
     server.log(**{AVERAGED: 1})
-    total = float(weights[server.selected].sum())
+    total_weight = float(weights[server.selected].sum())
     pairs = replies.items() if isinstance(replies, Mapping) else replies
     for client, reply in pairs:
         for name, value in _select_tensors(client, reply, entries).items():
@@ -66,9 +66,9 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
                 continue
             if name not in means:
                 means[name] = _RunningMean(entries[name])
-            means[name].add(value, float(weights[client]) / total)
-    constant = read_flags(mean.is_constant for mean in means.values())
-    for mean, is_constant in zip(means.values(), constant, strict=True):
+            means[name].add(value, float(weights[client]) / total_weight)
+    constant_flags = read_flags(mean.is_constant for mean in means.values())
+    for mean, is_constant in zip(means.values(), constant_flags, strict=True):
         if not is_constant:
             mean.write()
     return len(means)

@@ -17,14 +17,14 @@ def read_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None
     """Return how many batches each client has consumed so far, [K]; None if `batch_order=round`."""
     if sim.batch_order == "round":
         return None
-    carried = read_protocol_state(state.server, sim.device)
-    return carried[-1] if carried else np.zeros(len(sim.clients), np.int64)
+    protocol_state = read_protocol_state(state.server, sim.device)
+    return protocol_state[-1] if protocol_state else np.zeros(len(sim.clients), np.int64)
 
 
 def compute_next_positions(
-    sim: MethodSimulation, state: MethodState, taken: Mapping[int, int]
+    sim: MethodSimulation, state: MethodState, batches_taken: Mapping[int, int]
 ) -> list[IntArray]:
-    """Advance each client's batch position by `taken`, its number of batches in this round.
+    """Advance each client's batch position by `batches_taken`, its number of batches in this round.
 
     Returns:
         The entries to append to the protocol state: one array [K] of positions, or none with
@@ -33,6 +33,6 @@ def compute_next_positions(
     positions = read_positions(sim, state)
     if positions is None:
         return []
-    for client, count in taken.items():
+    for client, count in batches_taken.items():
         positions[client] += count
     return [positions]

@@ -96,10 +96,12 @@ class TrainingData:
 
     def count_steps(self, client: int, round_index: int, seed: int) -> int:
         """Return the number of batches in a client's round."""
-        epoch = np.array([self.clients.epoch(client, self.batch_size)])
+        steps_per_epoch = np.array([self.clients.epoch(client, self.batch_size)])
         if type(self.period) is Epochs:
-            epoch = epoch * self.period.drawn_shares(seed, round_index, np.array([client]))
-        return int(self.period.steps((), round_index, epoch)[0])
+            steps_per_epoch = steps_per_epoch * self.period.drawn_shares(
+                seed, round_index, np.array([client])
+            )
+        return int(self.period.steps((), round_index, steps_per_epoch)[0])
 
     def select_examples(self, client: int, round_index: int, rows: IntArray) -> ExampleSet:
         """Return the examples at `rows`, or their poisoned versions if the client is attacking."""
@@ -238,17 +240,17 @@ class BatchDrawer:
 
     def _continue_sequence(self, cursor: BatchCursor, steps: int) -> Iterator[Any]:
         """Yield the client's next `steps` batches, and advance the cursor as each is consumed."""
-        ahead = steps
+        prefetch_count = steps
         while steps:
-            rows = cursor.sequences.draw(self.client, cursor.position, ahead)
+            rows = cursor.sequences.draw(self.client, cursor.position, prefetch_count)
             for batch in self._read(self._select(rows), rows.size, next(self._skips)):
                 steps -= 1
                 cursor.position += 1
-                expected = cursor.position
+                expected_position = cursor.position
                 yield batch
-                if cursor.position != expected:
+                if cursor.position != expected_position:
                     # Another iterator is interleaved with this one, so prefetching is wasted.
-                    ahead = 1
+                    prefetch_count = 1
                     break
 
     def _select(self, rows: IntArray) -> ExampleSet:
@@ -274,8 +276,8 @@ class BatchDrawer:
                 images, targets = batch
                 if draws is None:
                     draws = self._draw_augmentation(rows, images, skip)
-                own = draws[step, : ends[step]]
-                batch = augment_batch(data.augment, data.dense, images, targets, own)
+                batch_draws = draws[step, : ends[step]]
+                batch = augment_batch(data.augment, data.dense, images, targets, batch_draws)
             self.drawn += 1
             self.unfilled += max(0, rows.shape[1] - ends[step])
             yield batch

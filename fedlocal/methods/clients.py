@@ -118,10 +118,10 @@ class ClientRunner:
             setup = self._find_setup(client_id, stored)
             # The default hooks overwrite all parameters, and use the message for nothing else.
             is_default = not overrides(sim.method, "broadcast", "train")
-            only_loads = is_default and setup.working is not None and setup.working.is_plain
-            model, state = setup.load(stored, copies_parameters=not only_loads)
+            only_loads_message = is_default and setup.working is not None and setup.working.is_plain
+            model, state = setup.load(stored, copies_parameters=not only_loads_message)
             watch = ClientWatch(sim, model)
-            read = borrow if only_loads else unpack
+            unpack_message = borrow if only_loads_message else unpack
             if stored is not None:
                 setup.store.check(stored)
                 self._resets.recall(client_id, stored)
@@ -130,17 +130,19 @@ class ClientRunner:
             enter_train_mode(model, setup.eval_layers)
             drawer = self._create_drawer(client_id, steps.round_index, position)
             schedule = StepSchedule(sim.protocol, sim.method.lr, steps, drawer)
-            added = setup.working.added if setup.working else ()
+            added_names = setup.working.added if setup.working else ()
             client = self._create_view(call, model, state, schedule)
             with (
-                self._resets.observe(model, call, added) as drawer.on_batch,
+                self._resets.observe(model, call, added_names) as drawer.on_batch,
                 self._training.observe(schedule),
                 drawer.replace(setup.drawer),
                 schedule.activate(),
             ):
                 for optimizer in setup.optimizers:
                     follow_schedule(optimizer)
-                reply = sim.hooks.run(call, client, read(message, sim.constants, sim.device))
+                reply = sim.hooks.run(
+                    call, client, unpack_message(message, sim.constants, sim.device)
+                )
 
             # Prepare the reply and the logs for the server.
             reply, residual = self._compress(
@@ -155,15 +157,15 @@ class ClientRunner:
             model.zero_grad()
             # A remote node must not have to store a state only for these notes.
             notes = self._resets.get_notes(client_id) if self._is_local else {}
-            after = setup.store.save(state, residual, **notes)
+            next_stored = setup.store.save(state, residual, **notes)
         # A state that equals the initial state need not be stored.
-        is_initial = not after.tensors and after == setup.initial
+        is_initial = not next_stored.tensors and next_stored == setup.initial
         return Update(
             client=client_id,
             reply=reply,
             steps=drawer.steps,
             logs=logs,
-            stored=None if is_initial else after,
+            stored=None if is_initial else next_stored,
         )
 
     def score(
@@ -247,17 +249,17 @@ class ClientRunner:
                 sim.hooks.run(call, self._create_view(call, model.train(), state, schedule))
             working = None if sim.keeps_models else self._working.record_setup()
             store = StateStore(sim, "client", state, working or model)
-            layers = list_eval_layers(model)
+            eval_layers = list_eval_layers(model)
             optimizers = [*schedule.records]
-            kept = drawer if drawer.has_given_data else None
+            used_drawer = drawer if drawer.has_given_data else None
             return _Setup(
                 model=model,
                 working=working,
-                eval_layers=layers,
+                eval_layers=eval_layers,
                 store=store,
                 initial=store.save(state),
                 optimizers=optimizers,
-                drawer=kept,
+                drawer=used_drawer,
             )
 
     def _create_drawer(self, client_id: int, round_index: int, position: int) -> BatchDrawer:
@@ -300,9 +302,9 @@ class ClientRunner:
 
 
 def _report_taken_batches(
-    drawer: BatchDrawer, first: int, has_uncounted_steps: bool
+    drawer: BatchDrawer, start_position: int, has_uncounted_steps: bool
 ) -> dict[str, float]:
-    """Return the log entry with the number of batches consumed since `first`.
+    """Return the log entry with the number of batches consumed since `start_position`.
 
     The result is empty with `batch_order=round`. `has_uncounted_steps` says that `train` changed
     weights in steps that the drawer did not count.
@@ -312,10 +314,10 @@ def _report_taken_batches(
     """
     if drawer.cursor is None:
         return {}
-    taken = drawer.cursor.position - first
-    has_own_loader = drawer.has_read_dataset and (drawer.stated or has_uncounted_steps)
+    taken = drawer.cursor.position - start_position
+    has_custom_loader = drawer.has_read_dataset and (drawer.stated or has_uncounted_steps)
     # This process does not see the reads of a loader's workers.
-    if has_own_loader or (drawer.stated and not taken):
+    if has_custom_loader or (drawer.stated and not taken):
         refuse_other_loader(drawer.cursor.sequences.order)
     return {TAKEN_BATCHES: float(taken)}
 
@@ -354,10 +356,10 @@ class LocalClients(MethodPopulation):
         return ids, (train_client(client) for client in ids)
 
     def commit(self, clients: StoredClients, stored: Mapping[int, Any]) -> StoredClients:
-        changed = [*clients]
-        for client, one in stored.items():
-            changed[client] = one
-        return tuple(changed)
+        next_states = [*clients]
+        for client, client_state in stored.items():
+            next_states[client] = client_state
+        return tuple(next_states)
 
     def score(
         self, sim: MethodSimulation, state: MethodState, ids: Sequence[int], model: Packed | None

@@ -67,12 +67,14 @@ def fill_container(container: Any, items: list[Any]) -> None:
 
 def _find_named_tuple(name: str, fields: tuple[str, ...]) -> Any:
     """Return the named tuple class "module:Class" with these fields, or create it if not found."""
-    module, _, short = name.partition(":")
-    kind = _NAMED_TUPLES.get(name)
-    defined = getattr(sys.modules.get(module), "__dict__", {}).get(short)
+    module, _, class_name = name.partition(":")
+    seen_class = _NAMED_TUPLES.get(name)
+    module_class = getattr(sys.modules.get(module), "__dict__", {}).get(class_name)
     # A later job may have imported the module again.
-    if getattr(defined, "_fields", None) == fields and (kind is None or kind.__qualname__ == short):
-        return defined
-    if getattr(kind, "_fields", None) == fields:
-        return kind
-    return namedtuple(short, fields, rename=True, module=module)
+    if getattr(module_class, "_fields", None) == fields and (
+        seen_class is None or seen_class.__qualname__ == class_name
+    ):
+        return module_class
+    if getattr(seen_class, "_fields", None) == fields:
+        return seen_class
+    return namedtuple(class_name, fields, rename=True, module=module)

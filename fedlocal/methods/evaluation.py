@@ -30,10 +30,10 @@ LoadModel = Callable[[], nn.Module]
 _L2_TERM = "_l2_term"
 
 
-def score_global(sim: MethodSimulation, number: int, load: LoadModel) -> Columns:
+def score_global(sim: MethodSimulation, round_number: int, load: LoadModel) -> Columns:
     """Evaluate the global model, which `load` returns, and return its metric columns."""
     sets = {"train": sim.train, **_list_shared_sets(sim)}
-    call = HookCall("evaluate", number)
+    call = HookCall("evaluate", round_number)
     with sim.hooks.locate(call):
         return _name_columns(_score_sets(sim, call, load, sets))
 
@@ -52,16 +52,20 @@ def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetS
 
 def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]) -> Columns:
     """Average the personal models' metrics over clients; `train_*` are weighted by examples."""
-    named = {client: _name_columns(own) for client, own in scores.items()}
-    weighted = average_over_clients(named, sim.clients.counts)
-    means = average_over_clients(named)
+    client_columns = {
+        client: _name_columns(client_values) for client, client_values in scores.items()
+    }
+    weighted = average_over_clients(client_columns, sim.clients.counts)
+    means = average_over_clients(client_columns)
     means |= {name: value for name, value in weighted.items() if name.startswith("train_")}
     if "perplexity" in sim.metrics.metrics or "perplexity" in sim.metrics.of_model:
         return means
     for name in ("test", "validation"):
         loss = means.get(f"{name}_loss")
-        each = [own[name].values for own in scores.values() if name in own]
-        if loss is not None and all(map(_is_perplexity_exp_loss, each)):
+        set_scores = [
+            client_values[name].values for client_values in scores.values() if name in client_values
+        ]
+        if loss is not None and all(map(_is_perplexity_exp_loss, set_scores)):
             means[f"{name}_perplexity"] = compute_perplexity(loss)
     return means
 
@@ -131,7 +135,7 @@ def _score_set(
         metrics, load_for_evaluation, batches, sim.seed, sim.device, place
     )
     if name == "train" and (decay := sim.protocol.coupled_decay):
-        trained = (one for one in load().parameters() if one.requires_grad)
+        trained = (parameter for parameter in load().parameters() if parameter.requires_grad)
         values[_L2_TERM] = decay / 2 * sum_squares(trained)
     default = evaluation.score or ClientScore({}, {})
     return _attach_metric_states(values, default)
@@ -181,8 +185,8 @@ def _select_train_examples(sim: MethodSimulation, client: int) -> ExampleSet | N
     """Return a client's part of the examples on which the training loss is measured."""
     if sim.train is None:
         return None
-    own = np.sort(sim.clients.examples(client))
-    measured = sim.train.rows
-    positions = np.searchsorted(measured, own) % len(measured)
-    rows = own[measured[positions] == own]
-    return ExampleSet(sim.train.source, rows if len(rows) else own[:1])
+    client_rows = np.sort(sim.clients.examples(client))
+    evaluated_rows = sim.train.rows
+    positions = np.searchsorted(evaluated_rows, client_rows) % len(evaluated_rows)
+    rows = client_rows[evaluated_rows[positions] == client_rows]
+    return ExampleSet(sim.train.source, rows if len(rows) else client_rows[:1])

@@ -14,9 +14,9 @@ Flag = bool | Tensor
 def read_flags(flags: Iterable[Flag]) -> list[bool]:
     """Convert booleans and scalar bool tensors to Python bools, in one transfer to the host."""
     flags = [*flags]
-    unread = [one for one in flags if isinstance(one, Tensor)]
+    unread = [flag for flag in flags if isinstance(flag, Tensor)]
     values = iter(torch.stack([t.to(unread[0].device) for t in unread]).tolist() if unread else ())
-    return [next(values) if isinstance(one, Tensor) else one for one in flags]
+    return [next(values) if isinstance(flag, Tensor) else flag for flag in flags]
 
 
 def compare_numbers(a: Tensor, b: Tensor) -> Flag:

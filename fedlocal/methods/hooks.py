@@ -69,20 +69,20 @@ class HookRunner:
     def run(self, call: HookCall, *arguments: Any) -> Any:
         """Call a hook with seeded random generators and return its result; use inside `locate`."""
         seed = self._derive_seed(call)
-        on_device = nullcontext()
+        device_seeding = nullcontext()
         if self._device.type != "cpu":
-            on_device = seed_generators(torch.tensor(seed, device="cpu"), self._device)
-        writes = self._count_public_writes()
+            device_seeding = seed_generators(torch.tensor(seed, device="cpu"), self._device)
+        writes_before = self._count_public_writes()
         with (
             reset_modes(self._device),
             seed_globals(seed),
-            on_device,
+            device_seeding,
             report_rate_reads(self._note_rate_read),
             torch.set_grad_enabled(call.hook != "evaluate"),
         ):
             result = getattr(self._method, call.hook)(*arguments)
         self.check_settings(call)
-        if self._count_public_writes() != writes:
+        if self._count_public_writes() != writes_before:
             raise MethodError("the public data, which all share, were changed; change a clone()")
         if self._base.parameters and overrides(self._method, call.hook):
             self._base.check("the initial model")

@@ -67,7 +67,9 @@ class Inbox:
         sim = self.sim
         link = sim.link
         # The default hook has read a reply before the next client overwrites its tensors.
-        read = unpack if overrides(sim.method, "aggregate") or sim.guard.mode == "skip" else borrow
+        unpack_reply = (
+            unpack if overrides(sim.method, "aggregate") or sim.guard.mode == "skip" else borrow
+        )
         for client, reply, steps, logs, stored in self._forge(ids, updates):
             self.steps[client] = steps
             self.nbytes[client] = count_bytes(reply, sim.like.dtype)
@@ -86,7 +88,7 @@ class Inbox:
             self.watch.check_message("train", reply)
             self.logs[client] = logs
             self.stored[client] = stored
-            yield client, read(reply, sim.constants, sim.device)
+            yield client, unpack_reply(reply, sim.constants, sim.device)
 
     def _extract_diagnostics(self, client: int, logs: dict[str, float]) -> None:
         """Move the internal entries of a client's logs into the inbox, leaving only its metrics."""
@@ -173,11 +175,11 @@ def _copy_reply(update: Update) -> Update:
 def _is_reply_finite(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> bool:
     """Return whether a reply is finite, including its parameter norm, as FedAvg requires."""
     entries = view(reply, sim.constants) if sim.updated_names else None
-    found = map(entries.get, sim.updated_names) if isinstance(entries, dict) else ()
-    trained = {id(one): one for one in found if is_dense(one) and one.is_floating_point()}
+    parameters = map(entries.get, sim.updated_names) if isinstance(entries, dict) else ()
+    trained = {id(one): one for one in parameters if is_dense(one) and one.is_floating_point()}
     vectors = (widen_to_float32(one).flatten() for one in trained.values())
-    squares = sum(vector.dot(vector) for vector in vectors)
+    squared_norm = sum(vector.dot(vector) for vector in vectors)
     others = (one for one in reply.tensors if id(one) not in trained)
-    checked = reply._replace(tensors=(torch.as_tensor(squares), *others))
+    checked = reply._replace(tensors=(torch.as_tensor(squared_norm), *others))
     # If a client does not send its model, only its logged loss can reveal divergence.
     return is_finite(checked) and not isnan(logs.get(LOCAL_LOSS, 0.0))

@@ -78,9 +78,9 @@ def is_client_data(value: Any) -> bool:
     return isinstance(value, ClientDataset | ClientLoader)
 
 
-def _get_current_drawer(first: BatchDrawer) -> BatchDrawer:
-    """Return the drawer of the running `train` call if it has taken over, or else `first`."""
-    return first.successor or first
+def _get_current_drawer(original: BatchDrawer) -> BatchDrawer:
+    """Return the drawer of the running `train` call if it has taken over, or else `original`."""
+    return original.successor or original
 
 
 def _return_unchanged(value: Any) -> Any:

@@ -96,9 +96,13 @@ def average_over_clients(
 ) -> dict[str, float | None]:
     """Return the mean of each metric over the clients that have it; `weights` are indexed by id."""
     means: dict[str, float | None] = {}
-    for name in dict.fromkeys(name for own in values.values() for name in own):
-        given = {k: value for k, own in values.items() if (value := own.get(name)) is not None}
-        shares = [1.0 if weights is None else float(weights[client]) for client in given]
-        products = (share * value for share, value in zip(shares, given.values(), strict=True))
-        means[name] = sum(products) / sum(shares) if given else None
+    for name in dict.fromkeys(name for metrics in values.values() for name in metrics):
+        reported = {
+            k: value for k, metrics in values.items() if (value := metrics.get(name)) is not None
+        }
+        client_weights = [1.0 if weights is None else float(weights[client]) for client in reported]
+        products = (
+            weight * value for weight, value in zip(client_weights, reported.values(), strict=True)
+        )
+        means[name] = sum(products) / sum(client_weights) if reported else None
     return means

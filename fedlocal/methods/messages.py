@@ -20,12 +20,14 @@ def find_constants(model: nn.Module) -> Constants:
     Every participant has them, so they cost no bytes while they keep their initial values.
     """
     layers = (layer for layer in model.modules() if getattr(layer, "track_running_stats", False))
-    running = {id(buffer) for layer in layers for buffer in layer.buffers()}
+    statistics_ids = {id(buffer) for layer in layers for buffer in layer.buffers()}
     entries = model.state_dict(keep_vars=True)
     constants = Constants(
         (name, tensor.detach())
         for name, tensor in entries.items()
-        if isinstance(tensor, Tensor) and not tensor.requires_grad and id(tensor) not in running
+        if isinstance(tensor, Tensor)
+        and not tensor.requires_grad
+        and id(tensor) not in statistics_ids
     )
     constants.shared = frozenset(name for name in constants if is_quantized(entries[name]))
     return constants
@@ -39,11 +41,13 @@ def count_bytes(message: Packed, dtype: torch.dtype) -> int:
     """
     if (structure := json.loads(message.structure)) is None:
         return 0
-    plain = (
+    leaf_sizes = (
         len(leaf.encode(errors="replace")) if isinstance(leaf, str) else dtype.itemsize
         for leaf in _list_plain_values(structure)
     )
-    return OVERHEAD + sum(plain) + sum(_count_tensor_bytes(one, dtype) for one in message.tensors)
+    return (
+        OVERHEAD + sum(leaf_sizes) + sum(_count_tensor_bytes(one, dtype) for one in message.tensors)
+    )
 
 
 def is_finite(message: Packed) -> bool:
@@ -69,12 +73,12 @@ class Outbox:
         return message._replace(tensors=tuple(self._latest[key] for key in tensors))
 
 
-def _is_repeated(tensor: Tensor, kept: Tensor | None) -> Flag:
-    """Return whether a tensor equals `kept`, its counterpart in an earlier message."""
-    if kept is not None and _is_cpu_float32(tensor) and _is_cpu_float32(kept):
+def _is_repeated(tensor: Tensor, previous: Tensor | None) -> Flag:
+    """Return whether a tensor equals `previous`, its counterpart in an earlier message."""
+    if previous is not None and _is_cpu_float32(tensor) and _is_cpu_float32(previous):
         # Unlike `torch.equal`, NumPy compares with vector instructions.
-        return bool((tensor.numpy(force=True) == kept.numpy(force=True)).all())
-    return compare_tensors(tensor, kept)
+        return bool((tensor.numpy(force=True) == previous.numpy(force=True)).all())
+    return compare_tensors(tensor, previous)
 
 
 def _is_cpu_float32(tensor: Tensor) -> bool:

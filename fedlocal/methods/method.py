@@ -161,8 +161,8 @@ class Method:
 
 def _read_weights(method: Method, model: nn.Module) -> dict[str, Any]:
     """Return the `state_dict` to send, without quantized entries if only default hooks read it."""
-    is_read = overrides(method, "broadcast", "train", "aggregate")
-    return model.state_dict() if is_read else omit_quantized(model)
+    has_custom_hooks = overrides(method, "broadcast", "train", "aggregate")
+    return model.state_dict() if has_custom_hooks else omit_quantized(model)
 
 
 def _compute_gradients(client: Client, task: Task, batch: Any) -> Tensor:
@@ -172,8 +172,8 @@ def _compute_gradients(client: Client, task: Task, batch: Any) -> Tensor:
         loss.backward()
         return loss.detach()
 
-    def compute_loss(part: Any) -> Tensor:
-        return call_widened(client.loss, *task.compute_tensors(client.model, part))
+    def compute_loss(micro_batch: Any) -> Tensor:
+        return call_widened(client.loss, *task.compute_tensors(client.model, micro_batch))
 
     return backward_in_micro_batches(
         compute_loss, batch, task.micro_batches, client.model.parameters()
@@ -193,8 +193,8 @@ def _take_steps(client: Client, optimizer: torch.optim.Optimizer, task: Task) ->
 
 def overrides(method: Method, *hooks: str) -> bool:
     """Return whether a method overrides any of these hooks."""
-    found = {hook: getattr(getattr(method, hook), "__func__", None) for hook in hooks}
-    return any(function is not getattr(Method, hook) for hook, function in found.items())
+    functions = {hook: getattr(getattr(method, hook), "__func__", None) for hook in hooks}
+    return any(function is not getattr(Method, hook) for hook, function in functions.items())
 
 
 def has_model_replies(method: Method) -> bool:

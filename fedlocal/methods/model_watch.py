@@ -24,12 +24,12 @@ class ClientWatch:
 
     def report(self) -> dict[str, float]:
         """Return the diagnostics `UPDATED` and `UNFROZE` that apply, as log entries."""
-        facts = {
+        diagnostics = {
             UPDATED: len(self._statistics)
             and not are_equal(_read_statistics(self._model), self._statistics),
             UNFROZE: any(one.requires_grad or one.grad is not None for one in self._frozen),
         }
-        return {name: 1.0 for name, holds in facts.items() if holds}
+        return {name: 1.0 for name, holds in diagnostics.items() if holds}
 
 
 class ServerWatch:
@@ -66,11 +66,11 @@ class ServerWatch:
         if hook not in self._sent:
             self._sent[hook] = self._find_frozen(message)
 
-    def end_round(self, facts: set[str]) -> None:
-        """Issue the warnings after aggregation; `facts` are those that any client reported."""
-        self._warn_of_stale_statistics(facts)
+    def end_round(self, diagnostics: set[str]) -> None:
+        """Issue warnings after aggregation; `diagnostics` are those that any client reported."""
+        self._warn_of_stale_statistics(diagnostics)
         self._warn_of_stateful_loss()
-        if UNFROZE in facts:
+        if UNFROZE in diagnostics:
             self._frozen.clear()
         self._warn_of_frozen_parameters()
 
@@ -86,9 +86,11 @@ class ServerWatch:
                 " weights in the initial model; change the model that the run is given",
             )
 
-    def _warn_of_stale_statistics(self, facts: set[str]) -> None:
+    def _warn_of_stale_statistics(self, diagnostics: set[str]) -> None:
         """Warn if the global model is trained but keeps its initial BatchNorm statistics."""
-        is_stale = UPDATED in facts and are_equal(_read_statistics(self._model), self._statistics)
+        is_stale = UPDATED in diagnostics and are_equal(
+            _read_statistics(self._model), self._statistics
+        )
         if is_stale and self._sums and _sum_parameters(self._model) != self._sums:
             self._sim.hooks.warn_once(
                 "statistics",
@@ -138,10 +140,12 @@ class ServerWatch:
         for name, frozen in self._frozen.items():
             if name not in self._sim.constants or frozen.dim() < 2:
                 continue
-            alike = [one for one in trained if one.shape == frozen.shape]
+            same_shape = [one for one in trained if one.shape == frozen.shape]
             for sent in (one for one in message.tensors if one.shape == frozen.shape):
-                is_copy = are_equal(frozen.to(sent), sent) and not any(map(frozen.equal, alike))
-                if is_copy or not (alike or sent.bool().any()):
+                is_copy = are_equal(frozen.to(sent), sent) and not any(
+                    map(frozen.equal, same_shape)
+                )
+                if is_copy or not (same_shape or sent.bool().any()):
                     return name
         return ""
 
@@ -154,8 +158,8 @@ def _list_buffers(loss: object) -> list[tuple[str, Tensor]]:
 def _read_statistics(model: nn.Module) -> Tensor:
     """Return the running means of all normalization layers as one new vector."""
     means = (tensor_dicts(layer)[1].get("running_mean") for layer in model.modules())
-    found = [one.detach().flatten() for one in means if isinstance(one, Tensor)]
-    return torch.cat(found) if found else torch.empty(0)
+    vectors = [one.detach().flatten() for one in means if isinstance(one, Tensor)]
+    return torch.cat(vectors) if vectors else torch.empty(0)
 
 
 def _sum_parameters(model: nn.Module) -> list[float]:

@@ -115,20 +115,20 @@ def outline_module(module: nn.Module) -> dict[str, Any]:
     The keys are phrases for warnings, such as "the class of layer fc".
     """
     outline: dict[str, Any] = {}
-    for name, one in (*module.named_modules(), *module.named_parameters()):
-        if isinstance(one, Tensor):
-            outline[f"the dtype of {name}"] = one.dtype
+    for name, part in (*module.named_modules(), *module.named_parameters()):
+        if isinstance(part, Tensor):
+            outline[f"the dtype of {name}"] = part.dtype
         else:
             name = f"layer {name}" if name else "the outermost layer"
-            outline[f"the class of {name}"] = type(one).__name__
-        outline[f"the hooks of {name}"] = len(list_hooks(one))
+            outline[f"the class of {name}"] = type(part).__name__
+        outline[f"the hooks of {name}"] = len(list_hooks(part))
     return outline
 
 
 def list_entries(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
     """Yield (dotted name, holding dict, key) for each parameter, buffer and custom attribute."""
-    for name, one in (*module.named_modules(), *module.named_parameters()):
-        tensor_tables = tensor_dicts(one) if isinstance(one, nn.Module) else ()
-        for table in (vars(one), *tensor_tables):
+    for name, part in (*module.named_modules(), *module.named_parameters()):
+        tensor_tables = tensor_dicts(part) if isinstance(part, nn.Module) else ()
+        for table in (vars(part), *tensor_tables):
             keys = (key for key in table if key not in OF_TORCH and key != "training")
             yield from ((f"{name}.{key}".lstrip("."), table, key) for key in keys)

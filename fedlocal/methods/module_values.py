@@ -26,11 +26,11 @@ class ModuleValues:
 
     def __init__(self, module: nn.Module, base: "ModuleValues | None" = None) -> None:
         """Record the module, and reuse the records of `base` for unchanged layers."""
-        earlier = () if base is None else base._parts.values()
-        same = {id(part.owner): part for part in earlier if not part.has_changed()}
+        base_parts = () if base is None else base._parts.values()
+        unchanged = {id(part.owner): part for part in base_parts if not part.has_changed()}
         named = (*module.named_modules(), *module.named_parameters())
         self._parts: dict[str, Structure] = {
-            name: same.get(id(one)) or Structure(one) for name, one in named
+            name: unchanged.get(id(one)) or Structure(one) for name, one in named
         }
         self._module = module
         self._outline = outline_module(module)
@@ -55,13 +55,15 @@ class ModuleValues:
         }
         parameters = dict(_list_unquantized(self._module))
         buffers = [name for name, _ in self._module.named_buffers()]
-        new = {*buffers} - self._memory.keys()
+        new_buffers = {*buffers} - self._memory.keys()
         return {
             "tensors": {
                 name: tensor.detach() for name, tensor in _list_writable_tensors(self._module)
             },
             "buffers": buffers,
-            "not persistent": sorted(new - self._module.state_dict().keys()) if new else [],
+            "not persistent": sorted(new_buffers - self._module.state_dict().keys())
+            if new_buffers
+            else [],
             "trained": {name: one.requires_grad for name, one in parameters.items()},
             "attributes": {name: changes for name, changes in attributes.items() if changes},
         }
@@ -124,9 +126,11 @@ class ModuleValues:
                 is_setting = is_setting and not isinstance(value, torch.device)
                 if is_setting and not (isinstance(value, Tensor | list) or _is_plain_value(value)):
                     return "the attribute " + f"{name}.{key}".lstrip(".")
-        now = outline_module(self._module)
-        before = self._outline
-        return next((key for key in (*now, *before) if now.get(key) != before.get(key)), "")
+        current = outline_module(self._module)
+        recorded = self._outline
+        return next(
+            (key for key in (*current, *recorded) if current.get(key) != recorded.get(key)), ""
+        )
 
     def _write_other(self, name: str, value: Tensor, values: Values) -> None:
         """Write a buffer or tensor attribute, in place if its shape and dtype are unchanged."""

@@ -14,7 +14,7 @@ class ObjectiveColumn:
         self._is_logged = False
         self._is_measured = False
 
-    def observe_logs(self, logged: Columns, number: int) -> None:
+    def observe_logs(self, logged: Columns, round_number: int) -> None:
         """Record whether the hooks logged `train_objective`; warn if earlier rounds measured it."""
         if self._is_logged or TRAIN_OBJECTIVE not in logged:
             return
@@ -23,7 +23,7 @@ class ObjectiveColumn:
             log.warning(
                 "the column train_objective holds the method's logged values from round %d on, and"
                 " train_loss plus the L2 term in earlier rounds; log another name",
-                number,
+                round_number,
             )
 
     def filter_scores(self, measured: Columns) -> Columns:

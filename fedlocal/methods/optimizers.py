@@ -31,7 +31,9 @@ class ClientOptimizer(torch.optim.Optimizer):
         schedule.get_record(self).is_clipped = True
         if (limit := schedule.protocol.clip_norm) is None:
             return
-        grads = [p.grad for one in self.param_groups for p in one["params"] if p.grad is not None]
+        grads = [
+            p.grad for group in self.param_groups for p in group["params"] if p.grad is not None
+        ]
         if grads:
             norm = torch.stack([*map(_compute_norm, grads)]).norm()
             # An overflow must not look like a gradient of zero; see `clip_to_norm`.
@@ -64,8 +66,10 @@ class ClientOptimizer(torch.optim.Optimizer):
             self.clip()
         follow_schedule(self)
         if isinstance(self, torch.optim.SGD):
-            lengths = {_advance_velocity(one, bool(self.state)) for one in self.param_groups}
-            record.step_sum += lengths.pop() if len(lengths) == 1 else nan
+            effective_lrs = {
+                _advance_velocity(group, bool(self.state)) for group in self.param_groups
+            }
+            record.step_sum += effective_lrs.pop() if len(effective_lrs) == 1 else nan
         step: Any = super().step
         if getattr(step, "hooked", False):
             # Torch wraps the `step` of each class in the step hooks, which must run only once.
@@ -115,12 +119,14 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
     """
     schedule = get_schedule()
     inner = schedule.protocol.inner
-    first = schedule.get_rate(0)
-    lr = first if method_lr is None or method_lr == schedule.method_lr else method_lr
+    first_lr = schedule.get_rate(0)
+    lr = first_lr if method_lr is None or method_lr == schedule.method_lr else method_lr
     if isinstance(inner, AdamW):
-        kind = ClientAdam if isinstance(inner, Adam) else ClientAdamW
+        adam_class = ClientAdam if isinstance(inner, Adam) else ClientAdamW
         betas: Any = tuple(map(float, inner.betas))
-        optimizer = kind(params, lr, betas=betas, eps=inner.eps, weight_decay=inner.weight_decay)
+        optimizer = adam_class(
+            params, lr, betas=betas, eps=inner.eps, weight_decay=inner.weight_decay
+        )
     elif isinstance(inner, Momentum) and inner.momentum:
         optimizer = ClientSGD(
             params,
@@ -134,8 +140,8 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
         optimizer = ClientSGD(params, lr, weight_decay=inner.weight_decay)
     for group in optimizer.param_groups:
         schedule.has_given_rate |= group["lr"] is lr
-        if isinstance(schedule.lr, Rate) and group["lr"] == first:
-            group["run_lr"] = first
+        if isinstance(schedule.lr, Rate) and group["lr"] == first_lr:
+            group["run_lr"] = first_lr
     follow_schedule(optimizer)
     return optimizer
 
@@ -146,21 +152,21 @@ def follow_schedule(optimizer: ClientOptimizer) -> None:
     A group whose learning rate was set to a multiple of `client.lr` keeps that factor.
     """
     schedule = get_schedule()
-    rate = schedule.get_rate(schedule.get_record(optimizer).position)
+    scheduled_lr = schedule.get_rate(schedule.get_record(optimizer).position)
     if not isinstance(schedule.lr, Rate):
         return
     for group in optimizer.param_groups:
-        before = group.get("run_lr", rate)
+        previous_lr = group.get("run_lr", scheduled_lr)
         factor = group.get("lr_factor", 1.0)
-        if before and group["lr"] != before * factor:
+        if previous_lr and group["lr"] != previous_lr * factor:
             if "initial_lr" in group or not schedule.read:
                 raise MethodError(
                     f"a scheduler or lr={group['lr']} would replace the run's rate={schedule.lr};"
                     " set a multiple of client.lr, such as 0.1 * client.lr, or leave rate= out"
                 )
-            factor = group["lr"] / before
-        group.update(lr=rate * factor, run_lr=rate, lr_factor=factor)
-    optimizer.defaults["lr"] = rate
+            factor = group["lr"] / previous_lr
+        group.update(lr=scheduled_lr * factor, run_lr=scheduled_lr, lr_factor=factor)
+    optimizer.defaults["lr"] = scheduled_lr
 
 
 def has_overflow(parameters: Iterable[Tensor]) -> bool:
@@ -176,9 +182,11 @@ def fill_gradients(optimizer: torch.optim.Optimizer) -> None:
     """
     for group in optimizer.param_groups:
         if group["weight_decay"] or group.get("momentum", True):
-            for one in group["params"]:
-                if one.requires_grad and (one.grad is None or one.grad.is_sparse):
-                    one.grad = torch.zeros_like(one) if one.grad is None else one.grad.to_dense()
+            for param in group["params"]:
+                if param.requires_grad and (param.grad is None or param.grad.is_sparse):
+                    param.grad = (
+                        torch.zeros_like(param) if param.grad is None else param.grad.to_dense()
+                    )
 
 
 def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:

@@ -107,7 +107,7 @@ class Packer:
             ]
         elif isinstance(value, list | tuple | deque):
             kind = "tuple" if isinstance(value, tuple) else "list"
-            parts = [self._convert(part, f"{path}[{at}]") for at, part in enumerate(value)]
+            parts = [self._convert(part, f"{path}[{index}]") for index, part in enumerate(value)]
         else:
             raise MethodError(f"{path} is {self.describe_unsupported(value)}")
         structure = [kind, parts, describe_container(value) or [kind]]

@@ -55,8 +55,10 @@ class RunProtocol:
 
     def list_changes(self) -> dict[str, Any]:
         """Return the settings that differ from their defaults."""
-        values = ((one, getattr(self, one.name)) for one in fields(self) if one.compare)
-        return {one.name: value for one, value in values if value != one.default}
+        values = (
+            (setting, getattr(self, setting.name)) for setting in fields(self) if setting.compare
+        )
+        return {setting.name: value for setting, value in values if value != setting.default}
 
     def list_step_settings(self) -> Iterator[str]:
         """Yield "name=value" for each active setting that only `client.optimizer()` applies."""

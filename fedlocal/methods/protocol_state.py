@@ -27,22 +27,22 @@ class _ArrayPacker(Packer):
 
 
 def add_protocol_state(
-    graph: dict[str, Any], tensors: tuple[Tensor, ...], carried: Any
+    graph: dict[str, Any], tensors: tuple[Tensor, ...], protocol_state: Any
 ) -> tuple[Tensor, ...]:
     """Add fedlocal's internal state, such as a compressor's residual, to a serialized state.
 
     Args:
         graph: The JSON graph of a client's or the server's state; modified in place.
         tensors: The tensors to which the graph refers.
-        carried: The internal state; None and () add nothing.
+        protocol_state: The internal state; None and () add nothing.
 
     Returns:
         `tensors`, followed by the tensors of the internal state.
     """
-    if carried is None or (isinstance(carried, tuple) and not carried):
+    if protocol_state is None or (isinstance(protocol_state, tuple) and not protocol_state):
         return tensors
     packer = _ArrayPacker({})
-    graph[_KEY] = len(tensors), packer.add(carried, "the state of a component")
+    graph[_KEY] = len(tensors), packer.add(protocol_state, "the state of a component")
     return *tensors, *packer.finish(None).tensors
 
 
@@ -53,7 +53,7 @@ def read_protocol_state(stored: Packed | None, device: torch.device) -> Any:
     graph = json.loads(stored.structure)
     if _KEY not in graph:
         return None
-    first, structure = graph[_KEY]
-    own = stored._replace(tensors=stored.tensors[first:])
-    leaves = create_readers(own, {}, device)
-    return rebuild(structure, leaves | {"array": lambda at: leaves["cpu"](at).numpy()})
+    first_tensor, structure = graph[_KEY]
+    protocol_part = stored._replace(tensors=stored.tensors[first_tensor:])
+    readers = create_readers(protocol_part, {}, device)
+    return rebuild(structure, readers | {"array": lambda at: readers["cpu"](at).numpy()})

@@ -58,12 +58,12 @@ class ProtocolWatch:
         self.has_changed_rate = False
         self._named = set[str]()
 
-    def check_round(self, facts: set[str], number: int, is_first: bool) -> None:
+    def check_round(self, diagnostics: set[str], round_number: int, is_first: bool) -> None:
         """Raise or warn if the hooks ignored run settings in a round that had replies.
 
         Args:
-            facts: The names of the diagnostics that were reported in the round.
-            number: The number of the round, from 1.
+            diagnostics: The names of the diagnostics that were reported in the round.
+            round_number: The number of the round, from 1.
             is_first: Whether no local step has preceded the round.
 
         Raises:
@@ -71,25 +71,27 @@ class ProtocolWatch:
         """
         if is_first or self._is_postponed:
             # A `GradScaler` skips steps until its scale fits.
-            self._is_postponed = SKIPPED in facts and STEPPED not in facts
-            assumed = facts | {STEPPED} if self._is_postponed else facts
+            self._is_postponed = SKIPPED in diagnostics and STEPPED not in diagnostics
+            assumed = diagnostics | {STEPPED} if self._is_postponed else diagnostics
             if faults := _list_unused_settings(self._sim, assumed):
-                place = "first round" if is_first else f"round {number}"
+                place = "first round" if is_first else f"round {round_number}"
                 raise MethodError(f"{self._name}, {place}: {'; '.join(faults)}")
-        if self._is_postponed and number == self._sim.rounds:
-            for fault in _list_unused_settings(self._sim, facts):
+        if self._is_postponed and round_number == self._sim.rounds:
+            for fault in _list_unused_settings(self._sim, diagnostics):
                 log.warning("%s: client.optimizer() never took a step, so %s", self._name, fault)
-        self.has_changed_rate |= CHANGED_RATE in facts
-        _warn_of_shadowed_settings(self._sim, facts)
-        self._warn_of_bypasses(facts - {OWN_RATE} if self._sim.hooks.has_read_rate else facts)
+        self.has_changed_rate |= CHANGED_RATE in diagnostics
+        _warn_of_shadowed_settings(self._sim, diagnostics)
+        self._warn_of_bypasses(
+            diagnostics - {OWN_RATE} if self._sim.hooks.has_read_rate else diagnostics
+        )
 
-    def _warn_of_bypasses(self, facts: set[str]) -> None:
+    def _warn_of_bypasses(self, diagnostics: set[str]) -> None:
         """Warn once each if `train` miscounts steps or bypasses the run's data, sampler or lr."""
-        new = facts - self._named
-        self._named |= facts
-        if found := [text for fact, text in _BYPASSES.items() if fact in new]:
-            log.warning("%s.train changes weights %s", self._name, "; and ".join(found))
-        if COUNTED_TWICE in new:
+        unreported = diagnostics - self._named
+        self._named |= diagnostics
+        if bypasses := [text for name, text in _BYPASSES.items() if name in unreported]:
+            log.warning("%s.train changes weights %s", self._name, "; and ".join(bypasses))
+        if COUNTED_TWICE in unreported:
             log.warning(
                 "%s.train seems to count its steps twice: batches from client.loader() and"
                 " client.batches() need no client.count_steps(n)",
@@ -97,12 +99,12 @@ class ProtocolWatch:
             )
 
 
-def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list[str]:
+def _list_unused_settings(sim: MethodSimulation, diagnostics: Collection[str]) -> list[str]:
     """Return error messages for the run settings that a round's diagnostics show to be unused."""
     protocol = sim.protocol
     faults = list[str]()
-    unused = [] if STEPPED in facts else [*protocol.list_step_settings()]
-    if protocol.rate is not None and STEPPED not in facts and READ_RATE not in facts:
+    unused = [] if STEPPED in diagnostics else [*protocol.list_step_settings()]
+    if protocol.rate is not None and STEPPED not in diagnostics and READ_RATE not in diagnostics:
         unused.append(f"rate={protocol.rate}")
     if unused:
         alternative = ", or read client.lr" if unused[0].startswith("rate=") else ""
@@ -110,7 +112,7 @@ def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list
             f"{', '.join(unused)} had no effect: take the steps of train with"
             f" optimizer = client.optimizer(){alternative}"
         )
-    if protocol.weights != "examples" and AVERAGED not in facts:
+    if protocol.weights != "examples" and AVERAGED not in diagnostics:
         faults.append(
             f"strategy.weights={protocol.weights} had no effect: call super().aggregate(), or give"
             " the class a field weights that its aggregate reads"
@@ -118,12 +120,12 @@ def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list
     return faults
 
 
-def _warn_of_shadowed_settings(sim: MethodSimulation, facts: Collection[str]) -> None:
+def _warn_of_shadowed_settings(sim: MethodSimulation, diagnostics: Collection[str]) -> None:
     """Warn of method fields that do not reach the run's optimizer or default aggregation."""
     method = sim.method
     protocol = sim.protocol
     arguments = signature(type(method)).parameters
-    remedies = _REMEDIES if STEPPED in facts else {}
+    remedies = _REMEDIES if STEPPED in diagnostics else {}
     for name, remedy in remedies.items():
         # A constructor may keep its argument under another name.
         value = protocol.taken.get(name, getattr(method, name, name in arguments))
@@ -133,7 +135,7 @@ def _warn_of_shadowed_settings(sim: MethodSimulation, facts: Collection[str]) ->
                 f"{name} is a setting of this class, so the local steps of client.optimizer() and"
                 f" of the default train do not get its value; if they should, {remedy}",
             )
-    if AVERAGED in facts and protocol.taken.get("weights") in ("uniform", "batch_size"):
+    if AVERAGED in diagnostics and protocol.taken.get("weights") in ("uniform", "batch_size"):
         sim.hooks.warn_once(
             "weights",
             "weights is a setting of this class, so the default aggregate does not get its value,"

@@ -46,15 +46,15 @@ class ResetWatch:
 
         `stored` names the attributes and tensors that last between rounds.
         """
-        is_working = not self._sim.keeps_models
+        is_model_reset = not self._sim.keeps_models
         samples = list[dict[str, Any]]()
-        is_sampled = is_working and len(self._samples) < 2 and call.round not in self._samples
+        is_sampled = is_model_reset and len(self._samples) < 2 and call.round not in self._samples
         named = [*model.named_parameters()]
         trained = {name: one.requires_grad for name, one in named}
-        last = [(name, one) for name, one in named if trained[name]][-1:]
+        last_trained = [(name, one) for name, one in named if trained[name]][-1:]
 
         def sample() -> None:
-            self._find_accumulation(last)
+            self._find_accumulation(last_trained)
             if is_sampled and len(samples) < 2:
                 samples.append(_read_attributes(model, stored))
 
@@ -65,12 +65,12 @@ class ResetWatch:
             self._samples[call.round] = [*samples, _read_attributes(model, stored)]
             if len(self._samples) == 2:
                 self._compare_samples()
-        if is_working:
+        if is_model_reset:
             self._compare_trained(model, call, trained)
-        self._find_accumulation(last)
+        self._find_accumulation(last_trained)
         self._has_leftover = any(
             self._accumulated == name and one.grad is not None and bool(one.grad.any())
-            for name, one in last
+            for name, one in last_trained
         )
 
     def recall(self, client: int, stored: Packed) -> None:
@@ -86,11 +86,11 @@ class ResetWatch:
         """Record the name of a parameter whose `.grad` is updated in place across batches."""
         if self._accumulated is not None:
             return
-        for name, one in parameters:
-            if is_dense(one.grad):
-                is_same = one.grad is self._gradient() and count_writes(one.grad) > self._writes
-                self._gradient = ref(one.grad)
-                self._writes = count_writes(one.grad)
+        for name, param in parameters:
+            if is_dense(param.grad):
+                is_same = param.grad is self._gradient() and count_writes(param.grad) > self._writes
+                self._gradient = ref(param.grad)
+                self._writes = count_writes(param.grad)
                 self._accumulated = name if is_same else None
 
     def _compare_samples(self) -> None:
@@ -102,10 +102,12 @@ class ResetWatch:
             if _is_restarted_state(first, second):
                 self._warn_of_reset(name)
 
-    def _compare_trained(self, model: nn.Module, call: HookCall, before: dict[str, bool]) -> None:
+    def _compare_trained(
+        self, model: nn.Module, call: HookCall, was_trained: dict[str, bool]
+    ) -> None:
         """Warn if a client changed `requires_grad` in an earlier round but not in this one."""
         named = model.named_parameters()
-        if name := next((n for n, p in named if before.get(n) is (not p.requires_grad)), ""):
+        if name := next((n for n, p in named if was_trained.get(n) is (not p.requires_grad)), ""):
             self._switched[call.client] = name
         elif self._switched.get(call.client):
             self._warn_of_reset(f"{self._switched[call.client]}.requires_grad")
@@ -158,33 +160,36 @@ def _is_restarted_state(first: list[Any], second: list[Any]) -> bool:
     return first[:2] == second[:2] and (len({*first}) == 3 or first == [last - 1, last])
 
 
-def _read_attributes(model: nn.Module, stored: Container[str]) -> dict[str, Any]:
-    """Return the model attributes that are in neither the `state_dict` nor `stored`.
+def _read_attributes(model: nn.Module, stored_names: Container[str]) -> dict[str, Any]:
+    """Return the model attributes that are in neither the `state_dict` nor `stored_names`.
 
     Numbers are returned as they are, and tensors that may carry state as (shape, repr of the norm).
     """
-    sent = model.state_dict()
+    state_dict = model.state_dict()
     buffers = dict(model.named_buffers())
-    found = dict[str, Any]()
+    attributes = dict[str, Any]()
     layers = dict(model.named_modules())
     for name, table, key in list_entries(model):
-        if name in stored or name in sent:
+        if name in stored_names or name in state_dict:
             continue
         value = table[key]
         layer = layers.get(name.rpartition(".")[0])
         # An LSTM's hidden state is a pair.
         value = value[0] if type(value) is tuple and value else value
         if type(value) in (int, float):
-            found[name] = value
+            attributes[name] = value
         elif is_dense(value) and (name in buffers or _is_updated_in_forward(layer, key)):
             norm = (widen_to_float32(value.detach()) * 1.0).norm().item()
-            found[name] = value.shape, repr(norm)
-    return {name: found[name] for name in omit_metric_state(model, found, keeps_aggregates=True)}
+            attributes[name] = value.shape, repr(norm)
+    return {
+        name: attributes[name]
+        for name in omit_metric_state(model, attributes, keeps_aggregates=True)
+    }
 
 
 def _is_updated_in_forward(layer: nn.Module | None, key: str) -> bool:
     """Return whether a layer's `forward` first reads an attribute, and then assigns it."""
     forward = layer is not None and unwrap(type(layer).forward)
-    steps = dis.get_instructions(forward) if isfunction(forward) else ()
-    uses = [step.opname for step in steps if step.argval == key and step.opname.endswith("_ATTR")]
+    instructions = dis.get_instructions(forward) if isfunction(forward) else ()
+    uses = [op.opname for op in instructions if op.argval == key and op.opname.endswith("_ATTR")]
     return uses[:1] == ["LOAD_ATTR"] and "STORE_ATTR" in uses

@@ -61,30 +61,30 @@ def run_round(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Row, RoundRecord]:
     """Train one round and evaluate if due; return the next state, metrics row and ledger record."""
-    began = read_synchronized_time(sim.device)
-    after, columns, record = _train(sim, server, state)
-    server.objective_column.observe_logs(columns, after.round_index)
-    trained = read_synchronized_time(sim.device)
+    start_time = read_synchronized_time(sim.device)
+    next_state, training_columns, record = _train(sim, server, state)
+    server.objective_column.observe_logs(training_columns, next_state.round_index)
+    training_end = read_synchronized_time(sim.device)
 
-    measured: Columns = {}
-    is_last = is_early_stop(after, sim.max_steps, sim.goal)
-    if is_last or is_evaluation_due(sim.evaluate, after.round_index, sim.rounds):
-        after, measured = evaluate_state(sim, server, after)
-    ended = read_synchronized_time(sim.device)
+    evaluation_columns: Columns = {}
+    is_last = is_early_stop(next_state, sim.max_steps, sim.goal)
+    if is_last or is_evaluation_due(sim.evaluate, next_state.round_index, sim.rounds):
+        next_state, evaluation_columns = evaluate_state(sim, server, next_state)
+    end_time = read_synchronized_time(sim.device)
 
-    after = after._replace(
-        training_seconds=state.training_seconds + trained - began,
-        evaluation_seconds=state.evaluation_seconds + ended - trained,
-        wall_seconds=state.wall_seconds + ended - began,
+    next_state = next_state._replace(
+        training_seconds=state.training_seconds + training_end - start_time,
+        evaluation_seconds=state.evaluation_seconds + end_time - training_end,
+        wall_seconds=state.wall_seconds + end_time - start_time,
     )
     row = _create_metrics_row(
         sim,
-        after,
-        period=after.steps - state.steps,
-        training_columns=columns,
-        evaluation_columns=measured,
+        next_state,
+        period=next_state.steps - state.steps,
+        training_columns=training_columns,
+        evaluation_columns=evaluation_columns,
     )
-    return after, row, record
+    return next_state, row, record
 
 
 def _create_metrics_row(
@@ -118,8 +118,8 @@ def evaluate_state(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns]:
     """Evaluate the models; return the state with per-client scores, and the metric columns."""
-    scored, columns = _score_models(sim, server, state)
-    return scored, server.objective_column.filter_scores(columns)
+    scored_state, columns = _score_models(sim, server, state)
+    return scored_state, server.objective_column.filter_scores(columns)
 
 
 def _score_models(
@@ -144,9 +144,11 @@ def _score_models(
         scores = sim.population.score(sim, state, sim.client_ids.tolist(), server.pack_model())
     else:
         return state, columns
-    tested = {client: own["client"] for client, own in scores.items() if "client" in own}
-    columns |= summarize_clients(sim.metrics, [*tested.values()])
-    return state._replace(client_scores=tested), columns
+    test_scores = {
+        client: by_set["client"] for client, by_set in scores.items() if "client" in by_set
+    }
+    columns |= summarize_clients(sim.metrics, [*test_scores.values()])
+    return state._replace(client_scores=test_scores), columns
 
 
 def _train(
@@ -246,43 +248,43 @@ def _exchange(
     protocol_state: _Carried,
 ) -> Inbox:
     """Train the selected clients that do not drop out, aggregate, and return the filled inbox."""
-    index = state.round_index
+    round_index = state.round_index
     selected = np.array([*messages], np.int64)
-    members = sim.faults.answering(selected, sim.seed, index).tolist()
-    scheduled = members if isinstance(sim.lr, Rate) else ()
-    longest = max((sim.data.count_steps(k, index, sim.seed) for k in scheduled), default=1)
-    steps = RoundSteps(index, protocol_state.first_step, longest)
-    broadcast = view(messages[members[0]], sim.constants) if sim.link and members else None
+    active = sim.faults.answering(selected, sim.seed, round_index).tolist()
+    scheduled = active if isinstance(sim.lr, Rate) else ()
+    longest = max((sim.data.count_steps(k, round_index, sim.seed) for k in scheduled), default=1)
+    steps = RoundSteps(round_index, protocol_state.first_step, longest)
+    broadcast = view(messages[active[0]], sim.constants) if sim.link and active else None
     inbox = Inbox(
         sim=sim,
         watch=server.watch,
-        round_index=index,
+        round_index=round_index,
         broadcast=broadcast,
         attack_state=protocol_state.attack,
     )
-    ids, updates = sim.population.train(sim, state, {k: messages[k] for k in members}, steps)
-    pairs = inbox.receive(ids, updates)
+    ids, updates = sim.population.train(sim, state, {k: messages[k] for k in active}, steps)
+    replies = inbox.receive(ids, updates)
     if sim.guard.mode == "skip":
         # `server.selected` must not name a client whose reply turns out to be left out.
-        pairs = iter([*pairs])
+        replies = iter([*replies])
         ids = [*inbox.stored]
         if ids and inbox.not_finite:
             log.warning("replies of clients %s are left out: not finite", inbox.not_finite)
     if ids:
-        server.aggregate(index + 1, ids, pairs)
+        server.aggregate(round_index + 1, ids, replies)
         server.watch.end_round({*inbox.facts})
     return inbox
 
 
 def _create_record(sim: MethodSimulation, messages: dict[int, Packed], inbox: Inbox) -> RoundRecord:
     """Return the round's ledger record: the steps and bytes of each selected client."""
-    sent = [count_bytes(one, sim.like.dtype) for one in messages.values()]
+    downlink_bytes = [count_bytes(message, sim.like.dtype) for message in messages.values()]
     return RoundRecord(
         round_index=inbox.round_index,
         clients=np.array([*messages], np.int64),
         steps=np.array([inbox.steps.get(k, 0) for k in messages], np.int64),
         uplink_bytes=np.array([inbox.nbytes.get(k, 0) for k in messages], np.int64),
-        downlink_bytes=np.array(sent, np.int64),
+        downlink_bytes=np.array(downlink_bytes, np.int64),
     )
 
 
@@ -290,12 +292,12 @@ def _collect_columns(
     sim: MethodSimulation, server: ServerRunner, inbox: Inbox, is_first: bool
 ) -> Columns:
     """Return the training metrics; in the first round, also check that no setting was ignored."""
-    honest = {k: logs for k, logs in inbox.logs.items() if sim.protocol.is_honest(k)}
-    logged = average_over_clients(honest, sim.weights) | server.compute_logs()
+    honest_logs = {k: logs for k, logs in inbox.logs.items() if sim.protocol.is_honest(k)}
+    logged = average_over_clients(honest_logs, sim.weights) | server.compute_logs()
     if inbox.stored:
         # A single client may ignore its data on purpose, as a free rider does.
-        facts = {*inbox.facts, *logged} - ({OWN_DATA, OWN_RATE} - inbox.shared_facts)
-        server.protocol_watch.check_round(facts, inbox.round_index + 1, is_first)
+        diagnostics = {*inbox.facts, *logged} - ({OWN_DATA, OWN_RATE} - inbox.shared_facts)
+        server.protocol_watch.check_round(diagnostics, inbox.round_index + 1, is_first)
     logged.pop(AVERAGED, None)
     busiest = max(inbox.rates, key=inbox.steps.__getitem__, default=-1)
     return {
@@ -309,12 +311,12 @@ def _collect_columns(
 
 def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inbox) -> str:
     """Return the message that ends the run for non-finite replies or weights; "" to continue."""
-    bad = inbox.not_finite
-    if bad and len(bad) == len(inbox.steps):
+    diverged = inbox.not_finite
+    if diverged and len(diverged) == len(inbox.steps):
         return "no client's reply and loss are finite; a smaller lr usually helps"
-    if bad and sim.guard.mode == "stop":
-        more = f" and {len(bad) - NAMED} more" if len(bad) > NAMED else ""
-        listed = ", ".join(map(str, bad[:NAMED]))
+    if diverged and sim.guard.mode == "stop":
+        more = f" and {len(diverged) - NAMED} more" if len(diverged) > NAMED else ""
+        listed = ", ".join(map(str, diverged[:NAMED]))
         return (
             f"the reply or loss of client {listed}{more} is not finite;"
             " check lr and that client's data, or leave such replies out with guard=skip"

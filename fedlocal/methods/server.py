@@ -44,8 +44,8 @@ class ServerRunner:
         self._sizes = tuple(sim.clients.sizes.tolist())
         self._state = dict[Any, Any]()
         self._logs = Logs()
-        given = None if sim.model is None else sim.create_model(0)
-        self.model = given
+        initial_model = None if sim.model is None else sim.create_model(0)
+        self.model = initial_model
         self._eval_layers: list[nn.Module] = []
         call = HookCall("setup_server")
         server = self._create_view(0, [])
@@ -54,7 +54,7 @@ class ServerRunner:
             self.model = _check_model(server.model, sim)
             if sim.link is not None and self.model is not None:
                 sim.link.check_model(self.model)
-            is_replaced = self.model is not given
+            is_replaced = self.model is not initial_model
             self.is_global = self.model is not None and (is_replaced or not sim.keeps_models)
             self._store = StateStore(sim, "server", self._state, self.model)
             self._access = None if self.model is None else ModuleValues(self.model)
@@ -134,7 +134,7 @@ class ServerRunner:
                 )
             replies.finish()
 
-    def _create_view(self, number: int, selected: Sequence[int]) -> Server:
+    def _create_view(self, round_number: int, selected: Sequence[int]) -> Server:
         """Return the `Server` object that a hook receives."""
         sim = self._sim
         model = self.model
@@ -142,7 +142,7 @@ class ServerRunner:
             enter_train_mode(model, self._eval_layers)
         return Server(
             model=model,
-            round=number,
+            round=round_number,
             state=self._state,
             selected=[*selected],
             num_examples=self._sizes,

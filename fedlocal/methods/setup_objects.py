@@ -48,22 +48,22 @@ class SetupObjects:
         self._watched: dict[int, tuple[SimpleNamespace, Snapshot]] = {}
         queue = deque(roots)
         while queue:
-            path, one = queue.popleft()
-            if type(one) in PLAIN or id(one) in self.paths:
+            path, value = queue.popleft()
+            if type(value) in PLAIN or id(value) in self.paths:
                 continue
             while path in self.by_path:
                 path += "'"
-            self.by_path[path] = one
-            self.paths[id(one)] = path
-            if id(one) not in self.fixed:
-                queue.extend(_list_children(one, path))
-                if isinstance(one, Tensor):
-                    self.memory[path] = one.data
-                elif attributes := read_attributes(one):
+            self.by_path[path] = value
+            self.paths[id(value)] = path
+            if id(value) not in self.fixed:
+                queue.extend(_list_children(value, path))
+                if isinstance(value, Tensor):
+                    self.memory[path] = value.data
+                elif attributes := read_attributes(value):
                     self.names[path] = {*attributes}
-                elif attributes is None and _is_third_party(one):
-                    public = SimpleNamespace(**_read_public_attributes(one))
-                    self._watched[id(one)] = public, Snapshot(public, _COMPARED, is_deep=False)
+                elif attributes is None and _is_third_party(value):
+                    public = SimpleNamespace(**_read_public_attributes(value))
+                    self._watched[id(value)] = public, Snapshot(public, _COMPARED, is_deep=False)
         self.fixed = self.fixed & self.paths.keys()
 
     def read_stored(self, value: Any) -> dict[str, Any] | None:
@@ -86,8 +86,8 @@ def find_shared_objects(method: Any, *others: Any) -> SetupObjects:
     variables = [value for one in functions for value in one.__globals__.values()]
     roots = (method, *others, *members, *variables)
     # Globals may be whole datasets, so their contents are not visited.
-    closed = {*map(id, variables)} - {id(method)}
-    return SetupObjects(((str(at), one) for at, one in enumerate(roots)), closed)
+    opaque_ids = {*map(id, variables)} - {id(method)}
+    return SetupObjects(((str(index), one) for index, one in enumerate(roots)), opaque_ids)
 
 
 def has_state_dict(value: Any) -> bool:
@@ -104,24 +104,24 @@ def read_attributes(value: Any) -> dict[str, Any] | None:
     if kind is CellType:
         with suppress(ValueError):
             return {"cell_contents": value.cell_contents}
-    is_open = kind is SimpleNamespace or not _is_library_code(kind) or has_state_dict(value)
-    if not is_open or isinstance(value, type | Enum | Tensor | torch.utils.data.Dataset):
+    is_inspectable = kind is SimpleNamespace or not _is_library_code(kind) or has_state_dict(value)
+    if not is_inspectable or isinstance(value, type | Enum | Tensor | torch.utils.data.Dataset):
         return None
-    found = dict(getattr(value, "__dict__", {}))
+    attributes = dict(getattr(value, "__dict__", {}))
     for base in (base for base in kind.__mro__ if vars(base).get("__slots__")):
         slots = (key for key, one in vars(base).items() if isinstance(one, MemberDescriptorType))
-        found |= {key: getattr(value, key) for key in slots if hasattr(value, key)}
+        attributes |= {key: getattr(value, key) for key in slots if hasattr(value, key)}
     if isinstance(value, nn.Module | torch.optim.Optimizer):
-        return {key: one for key, one in found.items() if not is_hook_table(key, one)}
-    return found if found or hasattr(value, "__dict__") else None
+        return {key: one for key, one in attributes.items() if not is_hook_table(key, one)}
+    return attributes if attributes or hasattr(value, "__dict__") else None
 
 
 def list_named_items(container: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, item) for each item of the container at `path`, as in "state['key']"."""
     keys = container if isinstance(container, dict) else range(len(container))
     values = container.values() if isinstance(container, dict) else container
-    for at, (key, value) in enumerate(zip(keys, values, strict=True)):
-        label = key if type(key) in PLAIN else at
+    for index, (key, value) in enumerate(zip(keys, values, strict=True)):
+        label = key if type(key) in PLAIN else index
         yield f"{path}[{label!r}]", value
 
 

@@ -53,44 +53,44 @@ class StateReader:
         """Resolve a literal or [node index]; raise MissingObject if a needed object is absent."""
         if not isinstance(reference, list):
             return reference
-        at = reference[0]
-        if at not in self._values:
+        index = reference[0]
+        if index not in self._values:
             try:
-                self._values[at] = self._build(at, self.nodes[at])
+                self._values[index] = self._build(index, self.nodes[index])
             except MissingObject:
-                self._values.pop(at, None)
+                self._values.pop(index, None)
                 raise
-        return self._values[at]
+        return self._values[index]
 
-    def _build(self, at: int, node: Node) -> Any:
+    def _build(self, index: int, node: Node) -> Any:
         """Return the value of a node, restored in place if a setup hook created the object."""
-        known = self.known.by_path.get(node.get("path", ""))
-        target = None if self.is_copy or id(known) in self.known.fixed else known
+        setup_object = self.known.by_path.get(node.get("path", ""))
+        target = None if self.is_copy or id(setup_object) in self.known.fixed else setup_object
         match node["kind"]:
             case "tensor":
                 return self._build_tensor(node, target)
             case "items":
-                return self._build_container(at, node, target)
+                return self._build_container(index, node, target)
             case "array":
                 return self._build_array(node, target)
-            case "id" if known is not None:
-                return id(known)
+            case "id" if setup_object is not None:
+                return id(setup_object)
             case "plain":
                 return node["value"]
             case "dtype":
                 return _DTYPES[node["name"]]
             case "device":
-                return torch.device(node["name"]) if known is None else known
+                return torch.device(node["name"]) if setup_object is None else setup_object
             case "unstored" if node["name"] in self.unstored:
                 return self.unstored[node["name"]]
             case "unstored" if "data" in node and self.accepts_base:
                 return self.unpack(node["data"])
-        if known is None or node["kind"] == "unstored":
+        if setup_object is None or node["kind"] == "unstored":
             raise MissingObject
-        self._values[at] = known
+        self._values[index] = setup_object
         if target is not None:
             self._fill_object(node, target)
-        return known
+        return setup_object
 
     def _build_tensor(self, node: Node, target: Tensor | None) -> Tensor:
         """Restore a tensor with its strides and shared memory, into `target` if there is one."""
@@ -131,13 +131,13 @@ class StateReader:
             target[...] = array
         return target
 
-    def _build_container(self, at: int, node: Node, target: Any) -> Any:
+    def _build_container(self, index: int, node: Node, target: Any) -> Any:
         """Restore a container and its items; a mutable `target` is refilled in place."""
         form = node["form"] or ["dict" if "keys" in node else "list"]
         container = create_container(form, []) if target is None else target
         if not isinstance(container, MUTABLE):
             return create_container(form, [*map(self.read, node["items"])])
-        self._values[at] = container
+        self._values[index] = container
         items = [*map(self.read, node["items"])]
         if "keys" in node:
             items = [*zip(map(self.read, node["keys"]), items, strict=True)]
@@ -186,12 +186,14 @@ def load_format_5(target: Any, content: Any) -> None:
     That format omits the classes of containers, so they are taken from `target.state_dict()`.
     """
 
-    def convert(value: Any, live: Any) -> Any:
-        if isinstance(value, dict) and isinstance(live, dict):
-            items = [(key, convert(one, live.get(key))) for key, one in value.items()]
-            return create_container(describe_container(live) or ["dict"], items)
-        is_alike = isinstance(value, list) and isinstance(live, list) and len(value) == len(live)
-        return [*map(convert, value, live)] if is_alike else value
+    def convert(value: Any, template: Any) -> Any:
+        if isinstance(value, dict) and isinstance(template, dict):
+            items = [(key, convert(one, template.get(key))) for key, one in value.items()]
+            return create_container(describe_container(template) or ["dict"], items)
+        is_alike = (
+            isinstance(value, list) and isinstance(template, list) and len(value) == len(template)
+        )
+        return [*map(convert, value, template)] if is_alike else value
 
     target.load_state_dict(convert(content, target.state_dict()))
 

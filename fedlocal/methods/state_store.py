@@ -148,16 +148,16 @@ class StateStore:
         """
         if len(contents) != len(self._objects):
             raise MissingObject
-        for (path, one), content in zip(self._objects.items(), contents, strict=True):
-            if isinstance(one, nn.Module):
+        for (path, target), content in zip(self._objects.items(), contents, strict=True):
+            if isinstance(target, nn.Module):
                 self._access[path].write(unpack(content), path)
-            elif isinstance(one, Tensor):
+            elif isinstance(target, Tensor):
                 if content is not None:
                     data = unpack(content)
-                    one.grad = None
-                    one.data = data
+                    target.grad = None
+                    target.data = data
             elif is_format_5:
-                load_format_5(one, unpack(content))
+                load_format_5(target, unpack(content))
 
     def _read_graph(self, graph: dict[str, Any], reader: StateReader) -> dict[Any, Any]:
         """Restore the attributes and gradients of the setup objects, and return the state dict."""
@@ -181,23 +181,23 @@ class StateStore:
         writer = StateWriter(self._known, packer)
         graph: dict[str, Any] = {"nodes": writer.nodes, "objects": [], "extras": []}
         graph["state"] = writer.add(state, f"{role}.state", is_entry=True)
-        graph["roots"] = [writer.add(one, path) for path, one in self._roots]
+        graph["roots"] = [writer.add(value, path) for path, value in self._roots]
         graph["added"] = {
             name: writer.add(table.get(key), f"client.model.{name}")
             for name, (table, key) in self._added.items()
         }
-        for path, one in self._objects.items():
-            if isinstance(one, nn.Module):
+        for path, value in self._objects.items():
+            if isinstance(value, nn.Module):
                 values = self._access[path].read(path)
-                extras = values["attributes"], _read_gradients(one, path)
+                extras = values["attributes"], _read_gradients(value, path)
                 graph["extras"].append([writer.add(part, path) for part in extras])
                 content = packer.add(values | {"attributes": {}}, path)
-            elif isinstance(one, Tensor):
-                content = packer.add_tensor(one) if id(one) in self._known.fixed else None
+            elif isinstance(value, Tensor):
+                content = packer.add_tensor(value) if id(value) in self._known.fixed else None
             else:
-                content = writer.add(one.state_dict(), f"{path}.state_dict()")
+                content = writer.add(value.state_dict(), f"{path}.state_dict()")
             graph["objects"].append(content)
-        fixed = (one for one in self._known.by_path.values() if id(one) in self._known.fixed)
+        fixed = (value for value in self._known.by_path.values() if id(value) in self._known.fixed)
         self._warn_of_differences(writer.link_views(filter(is_dense, fixed)))
         return graph, packer.finish(None).tensors, writer.unstored
 
@@ -214,8 +214,8 @@ class StateStore:
                     f"a change to {change} in {path} is undone after each round; make the change in"
                     f" setup_{self._role}, or repeat it in every round",
                 )
-            own = {id(one) for _, one in list_tensors(self._kept[path])} if copied else ()
-            if entry := next((entry for entry, base in copied if id(base) in own), None):
+            tensor_ids = {id(one) for _, one in list_tensors(self._kept[path])} if copied else ()
+            if entry := next((entry for entry, base in copied if id(base) in tensor_ids), None):
                 warn(
                     f"{path} copied",
                     f"{entry} shares memory with {path}, but is a separate copy in the next round;"
@@ -233,16 +233,16 @@ class StateStore:
             is_copy=True,
             accepts_base=True,
         )
-        for one, content in zip(self._objects.values(), graph["objects"], strict=True):
-            if not isinstance(one, nn.Module | Tensor):
+        for target, content in zip(self._objects.values(), graph["objects"], strict=True):
+            if not isinstance(target, nn.Module | Tensor):
                 with suppress(MissingObject):
-                    one.load_state_dict(reader.read(content))
+                    target.load_state_dict(reader.read(content))
 
     def _find_lost(self, state: dict[Any, Any], stored: Packed) -> None:
         """Record which unstored objects are not rebuilt by the `load_state_dict` of their owner."""
         self._load_state_dicts(stored)
         still_unstored = self._describe(state)[2]
-        after = {*map(id, still_unstored.values())}
+        remaining_ids = {*map(id, still_unstored.values())}
         for path, one in self._unstored.items():
             # Some optimizers keep the closure or the loss function of their last step.
             is_closure = callable(one) and not (isinstance(one, nn.Module) and one.state_dict())
@@ -250,7 +250,7 @@ class StateStore:
             if ".state_dict()" in path or path.startswith(tuple(f"{at}[" for at in self._kept)):
                 self._is_lost[path] = not (is_closure or can_pack(one))
             else:
-                self._is_lost[path] = not is_closure and id(one) in after
+                self._is_lost[path] = not is_closure and id(one) in remaining_ids
 
     def _create_unpacker(self, stored: Packed) -> Any:
         """Return a function that rebuilds a value from a structure in `stored`, copying tensors."""

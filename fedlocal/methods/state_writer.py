@@ -83,26 +83,26 @@ class StateWriter:
         if is_entry and isinstance(value, Tensor) and self._is_of_others(value):
             value = value.detach()
         if id(value) not in self._seen:
-            at = len(self.nodes)
+            index = len(self.nodes)
             node = Node()
-            self._seen[id(value)] = at, value
+            self._seen[id(value)] = index, value
             self.nodes.append(node)
             if id(value) in self._known.paths:
                 node["path"] = self._known.paths[id(value)]
             if "path" in node and id(value) in self._known.fixed:
                 node["kind"] = "reference"
             elif is_dense(value):
-                self._tensors.append(_TensorRecord(value, at, path, is_entry))
+                self._tensors.append(_TensorRecord(value, index, path, is_entry))
                 node |= self._describe_tensor(value, path, is_entry, key)
             else:
                 node |= self._describe(value, path, is_entry)
         return [self._seen[id(value)][0]]
 
-    def link_views(self, of_models: Iterable[Tensor]) -> list[tuple[str, Tensor]]:
+    def link_views(self, model_tensors: Iterable[Tensor]) -> list[tuple[str, Tensor]]:
         """Mark the tensors that are views of another tensor, so that loading restores them.
 
         Args:
-            of_models: Tensors outside the state that may be the base of a view.
+            model_tensors: Tensors outside the state that may be the base of a view.
 
         Returns:
             (path, base tensor) for each state entry that views a model and becomes a copy instead.
@@ -115,27 +115,27 @@ class StateWriter:
             start, end, record = span
             return start, -end, id(record.tensor) not in self._known.paths
 
-        records = [_TensorRecord(one) for one in of_models] + self._tensors
+        records = [_TensorRecord(one) for one in model_tensors] + self._tensors
         spans = [(*_find_address_range(one.tensor), one) for one in records if one.tensor.numel()]
         spans.sort(key=rank_span)
         base = None
         base_end = 0
-        is_model = False
+        is_base_in_model = False
         copied = []
-        for start, end, (tensor, at, path, is_entry) in spans:
+        for start, end, (tensor, node_index, path, is_entry) in spans:
             if base is None or end > base_end or tensor.dtype != base.dtype:
                 if end - start == tensor.nbytes:
                     base = tensor
                     base_end = end
-                    is_model = at < 0
-            elif is_model and is_entry:
+                    is_base_in_model = node_index < 0
+            elif is_base_in_model and is_entry:
                 # Quantized weights never change, so a copy and a view are the same.
                 if not is_quantized(base):
                     copied.append((path, base))
-            elif at >= 0:
+            elif node_index >= 0:
                 offset = (start - base.data_ptr()) // base.itemsize
                 reference = self.add(base, "")
-                self.nodes[at]["view"] = [reference, tensor.shape, tensor.stride(), offset]
+                self.nodes[node_index]["view"] = [reference, tensor.shape, tensor.stride(), offset]
                 self.nodes[reference[0]]["stride"] = base.stride()
         return copied
 

@@ -130,48 +130,56 @@ class StepSchedule:
         The actual value is that of the group whose initial lr is closest to the scheduled one.
         """
         self.stepped[position] = self.get_rate(position)
-        given = self.stepped[position]
+        scheduled = self.stepped[position]
         # `Method.lr` may be anything, such as a rate for each client.
-        rate = float(given) if isinstance(given, Real) else nan
+        scheduled_lr = float(scheduled) if isinstance(scheduled, Real) else nan
         groups = [one for one in optimizer.param_groups if one["params"]]
         if groups:
-            group = min(groups, key=lambda one: abs(one.get("initial_lr", one["lr"]) - rate))
+            group = min(
+                groups, key=lambda one: abs(one.get("initial_lr", one["lr"]) - scheduled_lr)
+            )
             steps = self._used.setdefault(id(groups[0]["params"][0]), [])
-            steps.append((float(group["lr"]), rate))
+            steps.append((float(group["lr"]), scheduled_lr))
 
     def get_rate(self, position: int) -> Any:
         """Return the learning rate of a step of the round."""
         if not isinstance(self.lr, Rate):
             return self.lr
-        known = len(self._rates)
-        if position >= known:
-            longer = self.lr.at(self.steps.round_index, self.steps.first_step, 2 * position)
-            if not np.array_equal(longer[:known], self._rates):
+        num_known = len(self._rates)
+        if position >= num_known:
+            extended = self.lr.at(self.steps.round_index, self.steps.first_step, 2 * position)
+            if not np.array_equal(extended[:num_known], self._rates):
                 # The schedule spreads its rates over the round, so further steps keep the last.
-                longer = np.pad(self._rates, (0, 2 * position - known), "edge")
-            self._rates = longer
+                extended = np.pad(self._rates, (0, 2 * position - num_known), "edge")
+            self._rates = extended
         return float(self._rates[position])
 
     def read_rate(self) -> Any:
         """Return and record `client.lr`: the lr for the latest batch, even after its step."""
-        at = self.drawer.drawn - 1
-        taken = self._latest.position
+        position = self.drawer.drawn - 1
+        steps_taken = self._latest.position
         # A hook may take its batches in advance, or use one for several steps.
-        if self.stepped or (self.records and at - 1 not in self.read):
-            at = min(max(at, taken - 1), taken)
-        at = max(at, 0)
-        return self.read.setdefault(at, self.get_rate(at))
+        if self.stepped or (self.records and position - 1 not in self.read):
+            position = min(max(position, steps_taken - 1), steps_taken)
+        position = max(position, 0)
+        return self.read.setdefault(position, self.get_rate(position))
 
     def report(self) -> dict[str, float]:
         """Return the diagnostics on steps and learning rates, as entries for `Update.logs`."""
-        facts = {STEPPED: bool(self.stepped), READ_RATE: bool(self.read), SCHEDULED: self.count}
-        own = self._list_own_rates()
-        facts[CHANGED_RATE] = bool(own)
-        facts[HELD_RATE] = self._holds_rate()
-        facts[UNFILLED] = self.drawer.unfilled
-        mean = average_learning_rates(np.array(own)) if own else self.compute_mean_rate()
-        rate = {} if isnan(mean) else {MEAN_RATE: mean}
-        return {name: float(value) for name, value in facts.items() if value} | rate
+        diagnostics = {
+            STEPPED: bool(self.stepped),
+            READ_RATE: bool(self.read),
+            SCHEDULED: self.count,
+        }
+        custom_lrs = self._list_own_rates()
+        diagnostics[CHANGED_RATE] = bool(custom_lrs)
+        diagnostics[HELD_RATE] = self._holds_rate()
+        diagnostics[UNFILLED] = self.drawer.unfilled
+        mean = (
+            average_learning_rates(np.array(custom_lrs)) if custom_lrs else self.compute_mean_rate()
+        )
+        lr_entry = {} if isnan(mean) else {MEAN_RATE: mean}
+        return {name: float(value) for name, value in diagnostics.items() if value} | lr_entry
 
     @property
     def count(self) -> int:

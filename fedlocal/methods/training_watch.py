@@ -53,37 +53,37 @@ class TrainingWatch:
         that the client read in another process.
         """
         drawer = schedule.drawer
-        has_own_loader = drawer.has_read_dataset and self._steps > 2 * drawer.steps
-        lacks = {
-            UNCOUNTED: not drawer.steps or (has_own_loader and not drawer.stated),
+        has_custom_loader = drawer.has_read_dataset and self._steps > 2 * drawer.steps
+        bypasses = {
+            UNCOUNTED: not drawer.steps or (has_custom_loader and not drawer.stated),
             OWN_DATA: not (has_state or self._has_data),
             OWN_RATE: not (has_state or self._has_rate or self._sim.hooks.has_read_rate),
             OWN_SAMPLER: drawer.stated and drawer.epoch.is_weighted and not drawer.has_sampled,
         }
         is_doubled = drawer.steps == 2 * drawer.stated > 0
-        facts: dict[str, Any] = {COUNTED_TWICE: is_doubled and not drawer.has_read_dataset}
-        if any(lacks.values()) and (self._steps or self._has_new_weights(model, message)):
-            facts |= lacks
+        diagnostics: dict[str, Any] = {COUNTED_TWICE: is_doubled and not drawer.has_read_dataset}
+        if any(bypasses.values()) and (self._steps or self._has_new_weights(model, message)):
+            diagnostics |= bypasses
         if schedule.has_optimizer and drawer.steps and not self._steps:
-            facts[SKIPPED] = (
+            diagnostics[SKIPPED] = (
                 schedule.has_overflow
                 or has_overflow(model.parameters())
                 or self._has_new_weights(model, message) is False
             )
-        return {name: 1.0 for name, holds in facts.items() if holds}
+        return {name: 1.0 for name, holds in diagnostics.items() if holds}
 
     def _has_new_weights(self, model: nn.Module, message: Packed) -> bool | None:
         """Return whether a weight differs from its broadcast and initial value; None if unknown."""
         sim = self._sim
-        sent = view(message, sim.constants)
-        if sim.model is None or sim.keeps_models or not isinstance(sent, dict):
+        broadcast = view(message, sim.constants)
+        if sim.model is None or sim.keeps_models or not isinstance(broadcast, dict):
             return None
         initial = dict(sim.model.named_parameters())
         is_known = True
         for name, parameter in model.named_parameters():
             if not parameter.requires_grad:
                 continue
-            earlier: list[Any] = [sent.get(name), initial.get(name)]
+            earlier: list[Any] = [broadcast.get(name), initial.get(name)]
             if not all(map(is_dense, earlier)):
                 is_known = False
             elif not any(parameter.equal(one.to(parameter)) for one in earlier):
@@ -91,7 +91,7 @@ class TrainingWatch:
         return False if is_known else None
 
 
-def _has_rate(optimizer: Optimizer, rate: Any) -> bool:
-    """Return whether any parameter group's initial learning rate equals `rate`."""
-    rates = (group.get("initial_lr", group.get("lr")) for group in optimizer.param_groups)
-    return isinstance(rate, Real) and any(isinstance(one, Real) and one == rate for one in rates)
+def _has_rate(optimizer: Optimizer, lr: Any) -> bool:
+    """Return whether any parameter group's initial learning rate equals `lr`."""
+    group_lrs = (group.get("initial_lr", group.get("lr")) for group in optimizer.param_groups)
+    return isinstance(lr, Real) and any(isinstance(one, Real) and one == lr for one in group_lrs)

@@ -40,8 +40,8 @@ class WorkingModel:
         for name, tensor in self._tensors.items():
             # A wrapper, such as an adapter, gives the tensors of its layer other names.
             initial_name = base._names.get(tensor.data_ptr(), name) if base else name
-            known = initial.get(initial_name)
-            self._tensors[name] = known if are_equal(tensor, known) else tensor.clone()
+            original = initial.get(initial_name)
+            self._tensors[name] = original if are_equal(tensor, original) else tensor.clone()
         self.added: dict[str, tuple[dict[str, Any], str]] = {}
         self.known: Any = None
         if base is None:
