@@ -23,15 +23,15 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def mark_killed(place: Path) -> None:
+def mark_killed(checkpoint_folder: Path) -> None:
     """Leave a marker file that says another fedlocal version was killed before any checkpoint.
 
     Does nothing if the folder has a checkpoint. The only other evidence is that version's stale
     lock, which this call replaces even if the resume is then refused.
     """
-    if not has_checkpoint(place):
-        place.mkdir(exist_ok=True)
-        (place / KILLED).touch()
+    if not has_checkpoint(checkpoint_folder):
+        checkpoint_folder.mkdir(exist_ok=True)
+        (checkpoint_folder / KILLED).touch()
 
 
 def bound_later_rounds(
@@ -56,20 +56,22 @@ def bound_later_rounds(
             " method, model or seed cannot be shown to be the same, so its rounds cannot be"
             f" accounted for; give the same arguments as before, or {ADVICE}"
         )
-    done = len(progress.history)
-    last = _count_calibrated_rounds(apply_restarts(sim, list_restarts(progress)), 2 * done)
-    due = find_next_checkpoint(done, every, last)
-    if not every or done % every:
+    completed_rounds = len(progress.history)
+    last_round = _count_calibrated_rounds(
+        apply_restarts(sim, list_restarts(progress)), 2 * completed_rounds
+    )
+    next_checkpoint = find_next_checkpoint(completed_rounds, every, last_round)
+    if not every or completed_rounds % every:
         # The schedule of this call cannot have written the checkpoint.
-        due = max(due, bound_next_checkpoint(done, last))
-    elif due < bound_next_checkpoint(done, last):
+        next_checkpoint = max(next_checkpoint, bound_next_checkpoint(completed_rounds, last_round))
+    elif next_checkpoint < bound_next_checkpoint(completed_rounds, last_round):
         log.warning(
             "%s stores no checkpoint schedule, so epsilon assumes that the interrupted call also"
             " saved every %s; with a longer interval that call may have computed more rounds",
             folder,
             format_count(every, "round"),
         )
-    return max(due, count_rounds_in_files(folder))
+    return max(next_checkpoint, count_rounds_in_files(folder))
 
 
 def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
@@ -99,19 +101,19 @@ def bound_first_rounds(sim: Simulation, folder: Path, every: int) -> int:
     The bound assumes that the run saved every `every` rounds, or on the default schedule.
     """
     intervals = every, ceil(sim.rounds / CHECKPOINTS)
-    due = max(find_next_checkpoint(0, interval, sim.rounds) for interval in intervals)
-    return max(due, count_rounds_in_files(folder))
+    first_checkpoint = max(find_next_checkpoint(0, interval, sim.rounds) for interval in intervals)
+    return max(first_checkpoint, count_rounds_in_files(folder))
 
 
-def _count_calibrated_rounds(sim: Simulation, most: int) -> int:
+def _count_calibrated_rounds(sim: Simulation, max_rounds: int) -> int:
     """Return the number of rounds for which the run's DP noise may have been calibrated.
 
-    This is `sim.rounds`, extended up to `most` while further rounds fit the privacy budget.
+    This is `sim.rounds`, extended up to `max_rounds` while further rounds fit the privacy budget.
     """
     account = sim.account
-    last = sim.rounds
+    rounds = sim.rounds
     if account is None or account.budget is None:
-        return last
-    while last < most and (account.of_rounds(last + 1) or 0.0) <= account.budget:
-        last += 1
-    return last
+        return rounds
+    while rounds < max_rounds and (account.of_rounds(rounds + 1) or 0.0) <= account.budget:
+        rounds += 1
+    return rounds

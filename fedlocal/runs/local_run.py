@@ -83,7 +83,7 @@ def run_to_result(
         ExitStack() as exit_stack,
         stop_workers_after(),
         _keep_thread_count(),
-        defer_signals([signal.SIGINT]) as held,
+        defer_signals([signal.SIGINT]) as pending_signals,
     ):
         if is_follower:
             run = follow_run(cast(Simulation, sim), callbacks, returns_results=True)
@@ -113,7 +113,7 @@ def run_to_result(
                 callbacks,
                 folder=folder,
                 checkpointing=schedule,
-                held=held,
+                held=pending_signals,
                 label="" if progress_bar else None,
                 estimates_duration=progress_bar,
             )
@@ -176,14 +176,14 @@ def _begin_run(
     record = create_record(sim, network, reads_all=folder is not None)
     if folder is None:
         return create_trainer(sim).begin(), record
-    existed = exit_stack.enter_context(_lock_run(folder, sim))
+    folder_existed = exit_stack.enter_context(_lock_run(folder, sim))
     refuse_cli_run_folder(folder)
-    place = folder / CHECKPOINT
-    stored = load_record(place) if has_checkpoint(place) else None
+    checkpoint_folder = folder / CHECKPOINT
+    stored = load_record(checkpoint_folder) if has_checkpoint(checkpoint_folder) else None
     if stored is not None and (reason := explain_refusal(stored, record, computes=False)):
         raise ValueError(f"resume={folder} {reason}")
     rules = _CallRules(folder=folder, stored=stored, record=record, sim=sim, every=checkpoint_every)
-    if existed:
+    if folder_existed:
         run = resume_run(create_trainer(sim), rules)
     else:
         run = create_trainer(sim).begin()
@@ -193,8 +193,8 @@ def _begin_run(
             warn_of_reuse(folder, stored, record)
         return run, stored
     record = rules.update_record(len(history))
-    place.mkdir(exist_ok=True)
-    save_record(place, record)
+    checkpoint_folder.mkdir(exist_ok=True)
+    save_record(checkpoint_folder, record)
     return run, record
 
 
@@ -237,13 +237,13 @@ class _CallRules(ResumeRules):
         )
 
     def check(self, saved: Checkpoint, has_same_settings: bool) -> None:
-        if (done := len(saved.progress.history)) > self.sim.rounds:
+        if (completed_rounds := len(saved.progress.history)) > self.sim.rounds:
             raise ValueError(
-                f"resume={self.folder} holds {done} rounds of this run, more than"
+                f"resume={self.folder} holds {completed_rounds} rounds of this run, more than"
                 f" rounds={self.sim.rounds}; give at least as many, or another folder"
             )
-        computes = not has_all_rounds(self.sim, saved.progress.history)
-        if self.stored and (reason := explain_refusal(self.stored, self.record, computes)):
+        has_rounds_left = not has_all_rounds(self.sim, saved.progress.history)
+        if self.stored and (reason := explain_refusal(self.stored, self.record, has_rounds_left)):
             raise ValueError(f"resume={self.folder} {reason}")
         self._check_batch_order(saved.identity)
         if has_same_settings:
@@ -264,8 +264,8 @@ class _CallRules(ResumeRules):
         if saved is None:
             return bound_first_rounds(sim, self.folder, self.every)
         # A later version may have added settings.
-        present = self.record.settings.items()
-        matches = self.stored is not None and self.stored.settings.items() <= present
+        current_settings = self.record.settings.items()
+        matches = self.stored is not None and self.stored.settings.items() <= current_settings
         checkpoint = Checkpoint(saved, progress)
         return bound_later_rounds(
             sim, checkpoint, self.folder, every=self.every, matches_record=matches

@@ -58,9 +58,9 @@ def _append_metrics(trainer: Trainer, history: list[Row], row: Row, state: State
 
 def _backfill_new_columns(history: list[Row]) -> None:
     """Add the columns that first appear in the last row to the earlier rows, as empty cells."""
-    if new := [column for column in history[-1] if column not in history[0]]:
+    if new_columns := [column for column in history[-1] if column not in history[0]]:
         for row in history[:-1]:
-            row.update({column: row.get(column) for column in new})
+            row.update({column: row.get(column) for column in new_columns})
 
 
 def _choose_best_round(

@@ -159,7 +159,7 @@ def _warm_up_optimizer_imports() -> None:
     torch.optim.SGD([torch.zeros(1)])
 
 
-def _check_column(key: str, column: str, history: list[Row]) -> None:
+def _check_column(setting: str, column: str, history: list[Row]) -> None:
     """Raise MethodError if the metric column that a setting names is empty after an evaluation.
 
     This cannot be checked earlier, because only the method's hooks know their columns.
@@ -168,6 +168,6 @@ def _check_column(key: str, column: str, history: list[Row]) -> None:
         return
     defined = [name for name, value in history[-1].items() if value is not None]
     raise MethodError(
-        f"{key}={column} has no value after the first evaluation{did_you_mean(column, defined)};"
-        f" the run has {', '.join(defined)}"
+        f"{setting}={column} has no value after the first evaluation"
+        f"{did_you_mean(column, defined)}; the run has {', '.join(defined)}"
     )

@@ -83,12 +83,12 @@ def lead_run(
         return
     # The count of an earlier run in this process.
     SENT_BYTES.pop()
-    sent = None
+    progress = None
     if sends_state:
-        sent = map_tables(run.progress, lambda table: ClientTable.of(table.fresh, len(table)))
+        progress = map_tables(run.progress, lambda table: ClientTable.of(table.fresh, len(table)))
         if run.trainer.settings.device.type != "cpu":
-            sent = copy_progress(sent, torch.device("cpu"))
-    from_first(_Start(sent, torch.get_num_threads()))
+            progress = copy_progress(progress, torch.device("cpu"))
+    from_first(_Start(progress, torch.get_num_threads()))
     _join_ranks(run, callbacks, returns_results)
 
 
@@ -125,18 +125,20 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
     sim = run.trainer.sim
     ranks = find_ranks(sim.start.device)
     _compare_inputs(sim, ranks.rank)
-    keepers = {name for names in gather_values(list_snapshot_keepers(callbacks)) for name in names}
-    keeps_snapshots = bool(keepers)
+    snapshot_keepers = {
+        name for names in gather_values(list_snapshot_keepers(callbacks)) for name in names
+    }
+    keeps_snapshots = bool(snapshot_keepers)
     if ranks.rank == 0:
         has_client_states = not run.progress.state.clients.is_empty
-        _warn_of_simulated_savings(sim, sorted(keepers), has_client_states)
+        _warn_of_simulated_savings(sim, sorted(snapshot_keepers), has_client_states)
     trainer = RankTrainer(sim, ranks, keeps_snapshots, returns_results)
     run.trainer = trainer
-    divides = can_shard_clients(sim) and not keeps_snapshots
+    shards_clients = can_shard_clients(sim) and not keeps_snapshots
 
     def distribute(table: ClientTable) -> ClientTable:
-        stored = from_first(list_stored_clients(table))
-        return distribute_states(table, stored, ranks, divides, trainer.spill)
+        stored_clients = from_first(list_stored_clients(table))
+        return distribute_states(table, stored_clients, ranks, shards_clients, trainer.spill)
 
     progress = _restore_thread_counts(run.progress, ranks.rank, ranks.size)
     run.progress = map_tables(progress, distribute)
@@ -164,31 +166,35 @@ def _compare_inputs(sim: Simulation, rank: int) -> None:
     may only have rounded their preprocessing differently.
     """
     tensors = *sim.objective.constants.values(), *leaves(sim.own)
-    dense = (one for one in tensors if one.layout == torch.strided and not one.is_quantized)
-    own = {
+    dense = (
+        tensor for tensor in tensors if tensor.layout == torch.strided and not tensor.is_quantized
+    )
+    local_digests = {
         "examples, or another partition,": digest_run_data(sim),
         "frozen parameters, personal parameters or buffers": [*map(sum_bits, dense)],
     }
-    every = gather_values(own)
+    all_digests = gather_values(local_digests)
     if rank != 0:
         return
-    for name, digest in own.items():
-        others = [index for index, theirs in enumerate(every) if theirs[name] != digest]
-        if others:
+    for name, digest in local_digests.items():
+        differing_ranks = [
+            index for index, digests in enumerate(all_digests) if digests[name] != digest
+        ]
+        if differing_ranks:
             log.warning(
                 "rank %d has other %s than rank 0, so the results mix different runs; give all"
                 " processes the same files, and the same seed before they build data and model",
-                others[0],
+                differing_ranks[0],
                 name,
             )
 
 
-def _restore_thread_counts(progress: Progress, rank: int, size: int) -> Progress:
+def _restore_thread_counts(progress: Progress, rank: int, world_size: int) -> Progress:
     """Restore this rank's stored thread count; return progress that records unequal counts."""
     extensions = dict(progress.state.extensions)
-    stored = extensions.pop(THREADS, ())
-    if len(stored) == size:
-        torch.set_num_threads(stored[rank])
+    stored_counts = extensions.pop(THREADS, ())
+    if len(stored_counts) == world_size:
+        torch.set_num_threads(stored_counts[rank])
     counts = tuple(gather_values(torch.get_num_threads()))
     if len(set(counts)) > 1:
         extensions[THREADS] = counts

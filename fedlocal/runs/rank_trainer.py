@@ -114,9 +114,9 @@ class RankTrainer(SlotTrainer):
         self._shared_runner = runner
         threads = min(gather_values(torch.get_num_threads()))
         population = OnRanks(self.spill, ranks=self.ranks, threads=threads)
-        divided = replace(derive_single_process(sim), population=population)
-        vars(divided).update(cohort=runner.inner, watch=sim.watch, tracing=sim.tracing)
-        return divided
+        sharded_sim = replace(derive_single_process(sim), population=population)
+        vars(sharded_sim).update(cohort=runner.inner, watch=sim.watch, tracing=sim.tracing)
+        return sharded_sim
 
     def _pop_sent_bytes(self) -> int:
         """Reset the count of transferred bytes; return its value on rank 0, and 0 on the others."""

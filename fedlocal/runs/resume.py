@@ -46,11 +46,11 @@ class ResumeRules(ABC):
         """Return the settings that differ from the stored record; "" if none does."""
         return format_changes(compare_settings(self.stored, self.record)) if self.stored else ""
 
-    def update_record(self, done: int) -> RunRecord:
+    def update_record(self, completed_rounds: int) -> RunRecord:
         """Return the record to store for the resumed run, and warn if it has changed."""
-        if self.stored is None or not done:
+        if self.stored is None or not completed_rounds:
             return self.record
-        return accept_changes(self.folder, self.stored, self.record, done)
+        return accept_changes(self.folder, self.stored, self.record, completed_rounds)
 
     @property
     def accepts_repairs(self) -> bool:
@@ -123,17 +123,17 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
     saved = load_checkpoint(rules.folder / CHECKPOINT, trainer.settings.device, maps_clients)
     notice = ""
     if saved is None:
-        code = rules.find_lost_attempt()
+        previous_version = rules.find_lost_attempt()
         run = trainer.begin(None, sweep_version)
     else:
-        code = saved.identity.version
-        run = trainer.begin(saved.progress, code)
+        previous_version = saved.identity.version
+        run = trainer.begin(saved.progress, previous_version)
         notice = _compare_identities(run.trainer, saved, rules)
         # The rounding of some products depends on the number of threads.
         if saved.identity.threads != torch.get_num_threads():
             torch.set_num_threads(saved.identity.threads)
-    if code is not None:
-        _charge_restart(run, code, saved and saved.identity, rules)
+    if previous_version is not None:
+        _charge_restart(run, previous_version, saved and saved.identity, rules)
     if notice:
         print_warning(notice)
     for warning in run.warnings:
@@ -195,22 +195,24 @@ def _warn_of_changed_transforms(
         )
 
 
-def _charge_restart(run: ActiveRun, code: str, saved: Identity | None, rules: ResumeRules) -> None:
+def _charge_restart(
+    run: ActiveRun, previous_version: str, saved: Identity | None, rules: ResumeRules
+) -> None:
     """Update a resumed private run in place, and account for rounds that it cannot repeat exactly.
 
-    If `code` is not the running version, or the run is on nodes, the interrupted rounds are charged
-    to the privacy budget and the run continues with new noise.
+    If `previous_version` is not the running version, or the run is on nodes, the interrupted rounds
+    are charged to the privacy budget and the run continues with new noise.
     """
     # Only strategies can have a privacy guarantee.
     if not isinstance(run.trainer, SlotTrainer) or run.trainer.sim.account is None:
         return
     sim = run.trainer.sim
-    if code != identify_code() or is_on_nodes(sim):
-        if reason := find_resume_obstacle(sim, code, identify_code(), can_restart(sim)):
+    if previous_version != identify_code() or is_on_nodes(sim):
+        if reason := find_resume_obstacle(sim, previous_version, identify_code(), can_restart(sim)):
             raise rules.build_error(reason)
         try:
-            until = rules.bound_lost_rounds(sim, run.progress, saved)
-            run.progress = restart(sim, run.progress, until, rules.folder / CHECKPOINT)
+            last_lost_round = rules.bound_lost_rounds(sim, run.progress, saved)
+            run.progress = restart(sim, run.progress, last_lost_round, rules.folder / CHECKPOINT)
         except ValueError as error:
             raise rules.build_error(str(error)) from error
     run.trainer = SlotTrainer(build_resumed_simulation(sim, run.progress))

@@ -54,12 +54,12 @@ def read_scoring(folder: Path) -> ScoringRecord | None:
         return ScoringRecord(scoring, int(content["first_round"]))
 
 
-def record_scoring(folder: Path, decision: Decision, done: int) -> ScoringRecord:
+def record_scoring(folder: Path, decision: Decision, completed_rounds: int) -> ScoringRecord:
     """Write a run's scoring settings to its folder and return them; warn if they have changed."""
-    stored = read_scoring(folder) if done else None
-    first_round = min(stored.first_round, done + 1) if stored else 1
-    if done and (change := _describe_change(stored, decision)):
-        first_round = done + 1
+    stored = read_scoring(folder) if completed_rounds else None
+    first_round = min(stored.first_round, completed_rounds + 1) if stored else 1
+    if completed_rounds and (change := _describe_change(stored, decision)):
+        first_round = completed_rounds + 1
         log.warning(
             "%s: the scores change from round %d on, because %s. Earlier rounds keep their scores,"
             " which a goal and the best round still use; run again in a new folder to correct them",
@@ -74,8 +74,8 @@ def record_scoring(folder: Path, decision: Decision, done: int) -> ScoringRecord
 
 def attach_scoring(result: Result, record: ScoringRecord) -> None:
     """Attach the scoring to a result and its best round, since `Result` has no field for it."""
-    for one in (result, result.best or result):
-        vars(one)["scoring_record"] = record.to_dict()
+    for final_or_best in (result, result.best or result):
+        vars(final_or_best)["scoring_record"] = record.to_dict()
 
 
 def warn_of_finished_scores(folder: Path, decision: Decision) -> None:
@@ -90,10 +90,10 @@ def warn_of_finished_scores(folder: Path, decision: Decision) -> None:
 
 def _describe_change(stored: ScoringRecord | None, decision: Decision) -> str:
     """Return how the current scoring differs from the stored one; "" if it does not."""
-    now = f"the scoring is now {describe_scoring(decision.scoring)}"
+    current = f"the scoring is now {describe_scoring(decision.scoring)}"
     if stored is None:
         cause = "versions before 0.8 read its outputs or targets differently"
-        return f"{now}, and {cause}" if decision.corrects_0_7 else ""
+        return f"{current}, and {cause}" if decision.corrects_0_7 else ""
     if stored.scoring == decision.scoring:
         return ""
-    return f"{now}, and was {describe_scoring(stored.scoring)}"
+    return f"{current}, and was {describe_scoring(stored.scoring)}"

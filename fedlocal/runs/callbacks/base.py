@@ -150,11 +150,11 @@ class Callbacks:
         snapshot = Snapshot(self._trainer, self._progress)
         with ExitStack() as stack:
             # An exit stack calls every callback even if one fails, in reverse order of entry.
-            for each in self._callbacks:
-                if isinstance(each, SharedResource):
-                    stack.callback(each.close)
-            for each in reversed(self._callbacks):
-                stack.callback(_get_method(each, "on_end"), snapshot)
+            for callback in self._callbacks:
+                if isinstance(callback, SharedResource):
+                    stack.callback(callback.close)
+            for callback in reversed(self._callbacks):
+                stack.callback(_get_method(callback, "on_end"), snapshot)
 
     @property
     def progress(self) -> Progress:
@@ -164,18 +164,22 @@ class Callbacks:
     def after_round(self, progress: Progress) -> None:
         """Call the callbacks that are due after this round."""
         self._progress = progress
-        done = progress.state.round_index
-        last = is_finished(self._trainer.settings, progress)
+        completed_rounds = progress.state.round_index
+        is_last_round = is_finished(self._trainer.settings, progress)
         if self._trainer.settings.is_evaluated(progress.state):
             self._call("on_evaluate", self._callbacks)
-        due = [each for each in self._callbacks if last or done % getattr(each, "every", 1) == 0]
+        due = [
+            callback
+            for callback in self._callbacks
+            if is_last_round or completed_rounds % getattr(callback, "every", 1) == 0
+        ]
         self._call("on_round", due)
 
     def _call(self, name: str, callbacks: Sequence[Any]) -> None:
         """Call the method `name` of each callback with a snapshot of the run."""
         snapshot = Snapshot(self._trainer, self._progress)
-        for each in callbacks:
-            _get_method(each, name)(snapshot)
+        for callback in callbacks:
+            _get_method(callback, name)(snapshot)
 
 
 def check_callbacks(callbacks: Any) -> list[Any]:
@@ -185,20 +189,20 @@ def check_callbacks(callbacks: Any) -> list[Any]:
         ValueError: A callback is a class, has none of the methods, or has `every` below 1.
     """
     is_single = any(hasattr(callbacks, name) for name in METHODS)
-    given = [callbacks] if is_single else [*callbacks]
-    for each in given:
-        name = each.__name__ if isinstance(each, type) else type(each).__name__
-        if isinstance(each, type):
+    callback_list = [callbacks] if is_single else [*callbacks]
+    for callback in callback_list:
+        name = callback.__name__ if isinstance(callback, type) else type(callback).__name__
+        if isinstance(callback, type):
             raise ValueError(f"callbacks: {name} is a class; make an object: {name}()")
-        if not any(callable(getattr(each, method, None)) for method in METHODS):
+        if not any(callable(getattr(callback, method, None)) for method in METHODS):
             raise ValueError(
                 f"callbacks: {name} has none of the methods {', '.join(METHODS)}; for a function of"
                 " each row use on_round="
             )
-        every = getattr(each, "every", 1)
+        every = getattr(callback, "every", 1)
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"callbacks: {name}.every must be a whole number >= 1, got {every!r}")
-    return given
+    return callback_list
 
 
 def _get_method(callback: Any, name: str) -> Callable[[Snapshot], None]:

@@ -35,8 +35,8 @@ def create_progress_display(name: str = "", console: Console | None = None) -> C
 class Display(Callback):
     """Wraps a progress display, so that an error in it disables the display and not the run."""
 
-    def __init__(self, shown: Callback) -> None:
-        self._shown = shown
+    def __init__(self, display: Callback) -> None:
+        self._shown = display
 
     def on_start(self, run: Snapshot) -> None:
         self._try("on_start", run)
@@ -61,10 +61,12 @@ class ProgressBar(Callback):
 
     def __init__(self, name: str, console: Console) -> None:
         # The other columns take 89 characters.
-        room = Column(no_wrap=True, overflow="ellipsis", max_width=max(8, console.width - 89))
+        name_column = Column(
+            no_wrap=True, overflow="ellipsis", max_width=max(8, console.width - 89)
+        )
         self._bar = Bar(
             # Overrides hold brackets, which rich would read as markup.
-            TextColumn("{task.description}", markup=False, table_column=room),
+            TextColumn("{task.description}", markup=False, table_column=name_column),
             BarColumn(bar_width=10),
             MofNCompleteColumn(),
             TextColumn("{task.fields[metrics]}"),
@@ -159,15 +161,15 @@ def status(row: dict[str, Any], short: bool = False) -> str:
     """
     up = row["uplink_bytes"]
     down = row["downlink_bytes"]
-    moved = f"{decimal(up + down)} total" if short else f"{decimal(up)} up  {decimal(down)} down"
-    is_own = row.get(CLIENT_ACCURACY) is not None
-    accuracy = ("client acc", CLIENT_ACCURACY) if is_own else ("acc", "test_accuracy")
+    traffic = f"{decimal(up + down)} total" if short else f"{decimal(up)} up  {decimal(down)} down"
+    has_client_accuracy = row.get(CLIENT_ACCURACY) is not None
+    accuracy = ("client acc", CLIENT_ACCURACY) if has_client_accuracy else ("acc", "test_accuracy")
     parts = [
         f"{label} {row[key]:.4g}"
         for label, key in (("loss", "train_loss"), accuracy, ("test R2", "test_r2"))
         if row.get(key) is not None
     ]
-    return "  ".join([*parts, moved])
+    return "  ".join([*parts, traffic])
 
 
 def rate(row: dict[str, Any]) -> str:

@@ -51,9 +51,9 @@ class LossCheck(Callback):
         loss = run.row["local_loss"]
         if loss is None or self._warned or run.divergence:
             return
-        first = loss if self._first is None else self._first
-        self._first = first
-        if isfinite(loss) and loss <= self.limit * abs(first):
+        first_loss = loss if self._first is None else self._first
+        self._first = first_loss
+        if isfinite(loss) and loss <= self.limit * abs(first_loss):
             return
         self._warned = True
         advice = "a smaller lr usually helps"
@@ -64,7 +64,7 @@ class LossCheck(Callback):
             )
         print_warning(
             f"round {run.round}: the clients' loss is {loss:.3g}, after"
-            f" {first:.3g} in the first round; {advice}"
+            f" {first_loss:.3g} in the first round; {advice}"
         )
 
 
@@ -80,17 +80,17 @@ class OwnModelCheck(Callback):
         self._warned = False
 
     def on_round(self, run: Snapshot) -> None:
-        own = run.row.get("client_loss_mean")
-        shared = run.row.get("global_client_loss_mean")
-        if own is None or shared is None or self._warned or run.divergence:
+        personal_loss = run.row.get("client_loss_mean")
+        global_loss = run.row.get("global_client_loss_mean")
+        if personal_loss is None or global_loss is None or self._warned or run.divergence:
             return
-        if isfinite(own) and own <= self.limit * max(abs(shared), 1.0):
+        if isfinite(personal_loss) and personal_loss <= self.limit * max(abs(global_loss), 1.0):
             return
         self._warned = True
         print_warning(
-            f"round {run.round}: the loss of the personalized models is {own:.3g}, and"
-            f" that of the global model {shared:.3g}; a smaller learning rate for the personalized"
-            " models (own_lr) or a weaker pull usually helps"
+            f"round {run.round}: the loss of the personalized models is {personal_loss:.3g}, and"
+            f" that of the global model {global_loss:.3g}; a smaller learning rate for the"
+            " personalized models (own_lr) or a weaker pull usually helps"
         )
 
 
@@ -119,12 +119,12 @@ class StepsCheck(Callback):
     """Warns if a run reaches its round limit before it has taken `max_steps` local steps."""
 
     def on_round(self, run: Snapshot) -> None:
-        wanted = get_trainer(run).settings.max_steps
+        max_steps = get_trainer(run).settings.max_steps
         is_at_limit = run.round == run.rounds and not has_short_arrival_order(get_trainer(run))
-        if wanted and is_at_limit and run.row["local_steps"] < wanted:
+        if max_steps and is_at_limit and run.row["local_steps"] < max_steps:
             print_warning(
                 f"the run ends at its limit of rounds={run.rounds}, after"
-                f" {run.row['local_steps']} of {wanted} local steps; give more rounds"
+                f" {run.row['local_steps']} of {max_steps} local steps; give more rounds"
             )
 
 
@@ -138,15 +138,17 @@ class OrderCheck(Callback):
         if run.round != run.rounds or not has_short_arrival_order(get_trainer(run)):
             return
         settings = get_trainer(run).settings
-        steps = settings.max_steps
+        max_steps = settings.max_steps
         state = get_stored_progress(run).state
-        if settings.goal.met(run.history) or is_early_stop(state, steps, settings.goal):
+        if settings.goal.met(run.history) or is_early_stop(state, max_steps, settings.goal):
             return
-        if steps or settings.goal.ends_run:
-            wanted = f"{steps} local steps" if steps else f"its goal for {settings.goal.column}"
+        if max_steps or settings.goal.ends_run:
+            target = (
+                f"{max_steps} local steps" if max_steps else f"its goal for {settings.goal.column}"
+            )
             print_warning(
                 f"the stored order ends with round {run.round}, before the run has reached"
-                f" {wanted}; follow the order of a longer run"
+                f" {target}; follow the order of a longer run"
             )
 
 
@@ -209,23 +211,25 @@ class Duration(Callback):
     def on_round(self, run: Snapshot) -> None:
         if self._is_known or run.is_finished:
             return
-        now = _times(run)
+        times = _times(run)
         if self._start is None or self._first is None:
-            self._first = now
+            self._first = times
             return
-        seconds = _subtract_evaluation_time(now) - _subtract_evaluation_time(self._first)
+        seconds = _subtract_evaluation_time(times) - _subtract_evaluation_time(self._first)
         evaluations = self._evaluations(run, self._start.round_index, run.round)
         # An evaluation may take longer than a round; one that comes late is not waited for.
         is_late = seconds >= PATIENCE or run.round >= run.rounds / 10
         if seconds < ENOUGH or not (evaluations or is_late):
             return
         self._is_known = True
-        total = now.wall_seconds
+        total = times.wall_seconds
         seconds_per_round = seconds / (run.round - self._first.round_index)
         total += seconds_per_round * (run.rounds - run.round)
         if evaluations:
-            each = (now.evaluation_seconds - self._start.evaluation_seconds) / evaluations
-            total += each * self._evaluations(run, run.round, run.rounds)
+            seconds_per_evaluation = (
+                times.evaluation_seconds - self._start.evaluation_seconds
+            ) / evaluations
+            total += seconds_per_evaluation * self._evaluations(run, run.round, run.rounds)
         if total >= LONG:
             text = f"fedlocal: all {run.rounds} rounds take about {duration(total)}"
             print(text, file=sys.stderr, flush=True)
@@ -233,8 +237,8 @@ class Duration(Callback):
     def _evaluations(self, run: Snapshot, after: int, until: int) -> int:
         """Count the evaluations after round `after`, up to and including round `until`."""
         every = self.schedule.every
-        is_extra = until == run.rounds and until % every != 0
-        return until // every - after // every + is_extra
+        has_extra_final = until == run.rounds and until % every != 0
+        return until // every - after // every + has_extra_final
 
 
 def _times(run: Snapshot) -> _Times:
@@ -278,4 +282,8 @@ class ChangeCheck(Callback):
 
 def list_snapshot_keepers(callbacks: Iterable[object]) -> list[str]:
     """Return the class names of the user's callbacks that may keep a `Snapshot` of a round."""
-    return [type(each).__name__ for each in callbacks if type(each) not in (OnRound, ChangeCheck)]
+    return [
+        type(callback).__name__
+        for callback in callbacks
+        if type(callback) not in (OnRound, ChangeCheck)
+    ]

@@ -25,13 +25,13 @@ class RankCheckpoints(Callback):
         trainer: RankTrainer,
         folder: Path | None,
         schedule: Checkpointing,
-        held: Sequence[int],
+        pending_signals: Sequence[int],
     ) -> None:
         """Save to the run's `folder`, which is None on all ranks but rank 0."""
         self._trainer = trainer
         self._folder = folder
         self._schedule = schedule
-        self._held = held
+        self._held = pending_signals
         self.signals: list[int] = []
 
     def on_round(self, run: Snapshot) -> None:

@@ -8,12 +8,18 @@ from fedlocal.utils.formats import parse_release
 _CORRECTED_IN = (0, 8)
 
 
-def describe_batch_correction(sim: AnySimulation, version: str | None, done: int) -> list[str]:
+def describe_batch_correction(
+    sim: AnySimulation, version: str | None, last_round: int
+) -> list[str]:
     """Return a warning for each fix of 0.8 to batched evaluation that may change a run's metrics.
 
     `version` is the version of fedlocal that wrote the checkpoint, or None for a new run.
     """
-    if version is None or parse_release(version) >= _CORRECTED_IN or not 0 < done < sim.rounds:
+    if (
+        version is None
+        or parse_release(version) >= _CORRECTED_IN
+        or not 0 < last_round < sim.rounds
+    ):
         return []
     task = sim.data.task if isinstance(sim, MethodSimulation) else sim.objective.task
     loss = sim.loss if isinstance(sim, MethodSimulation) else sim.objective.loss
@@ -32,7 +38,9 @@ def describe_batch_correction(sim: AnySimulation, version: str | None, done: int
             )
         if _has_client_models(sim) and is_token_likelihood(loss, task.targets):
             causes.append("the perplexity of several models was their mean, and not exp(mean loss)")
-    return [f"may report other scores after round {done}: before 0.8, {cause}" for cause in causes]
+    return [
+        f"may report other scores after round {last_round}: before 0.8, {cause}" for cause in causes
+    ]
 
 
 def _has_client_models(sim: AnySimulation) -> bool:

@@ -20,12 +20,12 @@ def changed_draws(saved: Identity, sim: AnySimulation) -> str:
         return ""
     sizes = sim.clients.sizes
     affected = list[str]()
-    began = parse_release(saved.version)
-    if began < (0, 3) and sizes.max() >= LARGE_POOL:
+    saved_release = parse_release(saved.version)
+    if saved_release < (0, 3) and sizes.max() >= LARGE_POOL:
         affected.append(
             f"that hold {LARGE_POOL:,} examples or more, and use few of them in a round,"
         )
-    if began < (0, 4) and sim.strategy.draws_pairs:
+    if saved_release < (0, 4) and sim.strategy.draws_pairs:
         batches = sizes // sim.clients.widths(sim.batch_size)
         if (batches % 2 == 1).any():
             affected.append("whose two mini-batches of a step had common examples")
@@ -33,6 +33,6 @@ def changed_draws(saved: Identity, sim: AnySimulation) -> str:
     if affected:
         clauses = f"; clients {' and those '.join(affected)} draw other mini-batches from here on"
     ranks_by_loss = isinstance(sim.strategy.sampling, PowerOfChoice)
-    if began < (0, 4) and ranks_by_loss and not sim.hooks.polls_losses:
+    if saved_release < (0, 4) and ranks_by_loss and not sim.hooks.polls_losses:
         clauses += "; clients that have no loss yet are sampled in a different order from here on"
     return clauses

@@ -228,13 +228,13 @@ def to_plain(value: Any) -> Any:
     if isinstance(value, SharedRows):
         return ["rows", [to_plain(value.distinct), value.index]]
     if isinstance(value, list):
-        return ["list", [to_plain(one) for one in value]]
+        return ["list", [to_plain(item) for item in value]]
     if isinstance(value, dict):
-        return ["dict", {key: to_plain(one) for key, one in value.items()}]
+        return ["dict", {key: to_plain(item) for key, item in value.items()}]
     if isinstance(value, tuple):
-        named = hasattr(value, "_fields")
-        kind = f"{type(value).__module__}:{type(value).__qualname__}" if named else "tuple"
-        return [kind, [to_plain(one) for one in value]]
+        is_named = hasattr(value, "_fields")
+        kind = f"{type(value).__module__}:{type(value).__qualname__}" if is_named else "tuple"
+        return [kind, [to_plain(item) for item in value]]
     raise TypeError(f"a state cannot hold a {type(value).__name__}; use tensors, numbers or tuples")
 
 
@@ -253,8 +253,8 @@ def from_plain(value: Any) -> Any:
     if kind == "array":
         return content.numpy()
     if kind == "dict":
-        return {key: from_plain(one) for key, one in content.items()}
-    parts = [from_plain(one) for one in content]
+        return {key: from_plain(item) for key, item in content.items()}
+    parts = [from_plain(item) for item in content]
     if kind == "list":
         return parts
     if kind == "tuple":
@@ -266,19 +266,20 @@ def from_plain(value: Any) -> Any:
     return _restore_named_tuple(kind, parts)
 
 
-def _restore_named_tuple(kind: str, parts: list[Any]) -> Any:
-    """Build the named tuple whose class is `kind`, as "module:name", from its field values."""
-    module, _, name = kind.partition(":")
+def _restore_named_tuple(class_path: str, values: list[Any]) -> Any:
+    """Build the named tuple of the class `class_path` ("module:name") from its field values."""
+    module, _, name = class_path.partition(":")
     if renamed := present_name(f"{module}.{name}"):
         module, _, name = renamed.rpartition(".")
-    found: Any = sys.modules.get(module)
+    tuple_class: Any = sys.modules.get(module)
     for part in name.split("."):
-        found = getattr(found, part, None)
-    names = getattr(found, "_fields", None)
+        tuple_class = getattr(tuple_class, part, None)
+    field_names = getattr(tuple_class, "_fields", None)
     # Fields that a class has gained since the file was written have defaults.
-    least = len(names or ()) - len(getattr(found, "_field_defaults", ()))
-    if names is None or not least <= len(parts) <= len(names):
+    min_fields = len(field_names or ()) - len(getattr(tuple_class, "_field_defaults", ()))
+    if field_names is None or not min_fields <= len(values) <= len(field_names):
         raise ValueError(
-            f"it holds a {kind} with {len(parts)} fields, and this program defines no such class"
+            f"it holds a {class_path} with {len(values)} fields, and this program defines no such"
+            " class"
         )
-    return found(*parts)
+    return tuple_class(*values)

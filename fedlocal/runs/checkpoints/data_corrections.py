@@ -22,20 +22,20 @@ def is_before_corrections(saved: Identity | None) -> bool:
     return saved is not None and parse_release(saved.version) < CORRECTED_IN
 
 
-def list_changed_draws(sim: AnySimulation, saved: Identity, now: Identity) -> list[str]:
+def list_changed_draws(sim: AnySimulation, saved: Identity, current: Identity) -> list[str]:
     """Describe the seeding bugs before version 0.7 that affect a resumed run's data transforms.
 
     Their fixes change the examples, and so perhaps the data digest.
     """
     if not is_before_corrections(saved):
         return []
-    sets = [one for lazy in sim.origin.lazy.values() for one in lazy.sets]
+    datasets = [dataset for lazy in sim.origin.lazy.values() for dataset in lazy.sets]
     bugs = list[str]()
-    if sim.origin.is_redrawn and saved.data != now.data:
+    if sim.origin.is_redrawn and saved.data != current.data:
         bugs.append("the seed did not fix the transforms of each loaded Dataset by itself")
-    if any(one.generators.has_twins for one in sets):
+    if any(dataset.generators.has_twins for dataset in datasets):
         bugs.append("equal generators of a Dataset got different seeds")
-    if any(one.find_collate_generators().generators for one in sets):
+    if any(dataset.find_collate_generators().generators for dataset in datasets):
         bugs.append("the generator of a collate_fn was not seeded")
     return bugs
 
@@ -56,7 +56,7 @@ def has_corrected_batches(sim: MethodSimulation) -> bool:
 
 def digest_first_examples(examples: LazyExamples) -> str:
     """Hash the sizes and first examples of lazy datasets, as 0.6 did for a `fedlocal.Method`."""
-    workers = max((one.num_workers for one in examples.loaders), default=0)
+    workers = max((loader.num_workers for loader in examples.loaders), default=0)
     requests = [Request(np.array([start])) for start in examples.starts[:-1]]
     parts = [*_describe_values([*Prefetcher(examples, workers).iterate(requests)])]
     return hashlib.sha256(repr((examples.starts.tolist(), parts)).encode()).hexdigest()

@@ -31,7 +31,7 @@ def params_sha256(params: Tensor) -> str:
     if params.layout != torch.strided:
         return _sha256(params_sha256(part).encode() for part in split_sparse(params))
     blocks = (_convert_to_numpy(block.cpu()) for block in split_into_blocks(params.detach()))
-    return _sha256(one.astype(one.dtype.newbyteorder("<")).tobytes() for one in blocks)
+    return _sha256(array.astype(array.dtype.newbyteorder("<")).tobytes() for array in blocks)
 
 
 def _convert_to_numpy(values: Tensor) -> NDArray[Any]:
@@ -68,14 +68,16 @@ class Identity(NamedTuple):
         return "the data" if self.data and self.data != other.data else ""
 
 
-def _can_compare_run_digests(before: str, now: str) -> bool:
+def _can_compare_run_digests(saved_version: str, current_version: str) -> bool:
     """Return whether unequal `Identity.run` digests of two versions mean unequal runs.
 
     A later commit may describe the same run differently. Uncommitted edits get no such allowance.
     """
-    if before == now:
+    if saved_version == current_version:
         return True
-    return strip_digest(before) == strip_digest(now) and bool(list_edited_files())
+    return strip_digest(saved_version) == strip_digest(current_version) and bool(
+        list_edited_files()
+    )
 
 
 def digest_with_partition(
@@ -88,10 +90,10 @@ def digest_with_partition(
     pass over the files.
     """
     uses_scans = by_scans and clients.here is None
-    pool = [*map(fingerprint_windows, arrays[:2])] if uses_scans else [None]
-    if not all(pool):
+    fingerprints = [*map(fingerprint_windows, arrays[:2])] if uses_scans else [None]
+    if not all(fingerprints):
         return _sha256(chain(*map(_iter_array_bytes, arrays), _iter_partition_bytes(clients)))
-    described = f"{pool} {examples_digest(*arrays[2:])}".encode()
+    described = f"{fingerprints} {examples_digest(*arrays[2:])}".encode()
     return SCANNED + _sha256(chain([described], _iter_partition_bytes(clients)))
 
 
@@ -101,11 +103,13 @@ def examples_digest(*arrays: Tensor | NDArray[Any]) -> str:
     def compute() -> str:
         return _sha256(chain(*map(_iter_array_bytes, arrays)))
 
-    lazy = sum(array.numel() for array in arrays if isinstance(array, LazyWindows))
-    if not lazy:
+    num_lazy_values = sum(array.numel() for array in arrays if isinstance(array, LazyWindows))
+    if not num_lazy_values:
         return compute()
-    each = [fingerprint_windows(array) or _sha256(_iter_array_bytes(array)) for array in arrays]
-    return cached(f"digest of {each}", lazy, compute)
+    fingerprints = [
+        fingerprint_windows(array) or _sha256(_iter_array_bytes(array)) for array in arrays
+    ]
+    return cached(f"digest of {fingerprints}", num_lazy_values, compute)
 
 
 def _sha256(parts: Iterable[bytes | memoryview]) -> str:
@@ -125,19 +129,19 @@ def _iter_array_bytes(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryvi
         yield array.fingerprint.encode()
         return
 
-    def rows(start: int, stop: int) -> NDArray[Any]:
+    def read_rows(start: int, stop: int) -> NDArray[Any]:
         part = array[start:stop]
         return _convert_to_numpy(part.detach().cpu()) if isinstance(part, Tensor) else part
 
-    yield f"{rows(0, 0).dtype}{tuple(array.shape)}".encode()
+    yield f"{read_rows(0, 0).dtype}{tuple(array.shape)}".encode()
     step = max(1, _BLOCK // max(1, prod(array.shape[1:])))
     for first in range(0, len(array), step):
-        yield np.ascontiguousarray(rows(first, first + step)).data
+        yield np.ascontiguousarray(read_rows(first, first + step)).data
 
 
 def _iter_partition_bytes(clients: Clients) -> Iterator[bytes | memoryview]:
     """Yield the bytes of all chunks as one array, each chunk prefixed with its length."""
-    chunks = [chunk for own in clients.chunks for chunk in own]
+    chunks = [chunk for client_chunks in clients.chunks for chunk in client_chunks]
     dtype = np.result_type(*{chunk.dtype for chunk in chunks})
     yield f"{dtype}{(len(chunks) + sum(map(len, chunks)),)}".encode()
     for chunk in chunks:

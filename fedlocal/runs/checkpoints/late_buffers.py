@@ -23,7 +23,8 @@ def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
         return state
     if isinstance(table := state.clients, ClientTable):
         blocks = (
-            b._replace(states=_extend_client_buffers(sim, b.states, b.size)) for b in table.blocks
+            block._replace(states=_extend_client_buffers(sim, block.states, block.size))
+            for block in table.blocks
         )
         table = replace(table, fresh=_extend_client_buffers(sim, table.fresh), blocks=tuple(blocks))
         state = state._replace(clients=table)
@@ -35,27 +36,29 @@ def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
     return state._replace(server=_extend_buffers(sim, state.server), late=late)
 
 
-def _extend_client_buffers(sim: Simulation, states: ClientState, *rows: int) -> ClientState:
+def _extend_client_buffers(
+    sim: Simulation, states: ClientState, *leading_shape: int
+) -> ClientState:
     """Add the missing buffers to the clients' personal parts and personalized models."""
     fresh = sim.fresh_client()
     if is_present(fresh.own.buffers):
-        states = states._replace(own=_extend_buffers(sim, states.own, *rows))
+        states = states._replace(own=_extend_buffers(sim, states.own, *leading_shape))
     has_companion_buffers = is_present(fresh.companion) and is_present(fresh.companion.buffers)
     if has_companion_buffers and is_present(states.companion):
-        states = states._replace(companion=_extend_buffers(sim, states.companion, *rows))
+        states = states._replace(companion=_extend_buffers(sim, states.companion, *leading_shape))
     return states
 
 
-def _extend_buffers(sim: Simulation, holder: Any, *rows: int) -> Tree:
+def _extend_buffers(sim: Simulation, holder: Any, *leading_shape: int) -> Tree:
     """Return the named tuple `holder` with the missing buffers inserted into its field `buffers`.
 
     The field is a tensor [*leading_shape, B], or () if no buffer was stored.
     """
     spec = sim.objective.layout.buffers
-    late = get_writes(sim.objective.model).late_buffers
-    is_stored = torch.tensor([name not in late for name in spec.names])
+    missing_names = get_writes(sim.objective.model).late_buffers
+    is_stored = torch.tensor([name not in missing_names for name in spec.names])
     is_stored = is_stored.repeat_interleave(torch.tensor(spec.sizes))
-    buffers = sim.own.buffers.repeat(*rows, 1)
+    buffers = sim.own.buffers.repeat(*leading_shape, 1)
     if isinstance(stored := holder.buffers, Tensor):
         if stored.shape[-1] != is_stored.sum():
             # The checkpoint of another model.

@@ -36,12 +36,12 @@ _CORRECTED_IN = (0, 6)
 _FAULT = "a fault of versions before 0.6: {}; run again in a new folder to correct it"
 
 
-def _drop_no_corrections(part: Any) -> Any:
+def _drop_no_corrections(component: Any) -> Any:
     """Remove subclasses of `NoCorrection` from a `Chain`, as versions before 0.6 did."""
-    if not isinstance(part, Chain):
-        return part
-    kept = [member for member in part.parts if not isinstance(member, NoCorrection)]
-    return part if len(kept) == len(part.parts) else Chain(*kept)
+    if not isinstance(component, Chain):
+        return component
+    kept = [member for member in component.parts if not isinstance(member, NoCorrection)]
+    return component if len(kept) == len(component.parts) else Chain(*kept)
 
 
 def _skip_decode(owner: Any) -> Any:
@@ -52,26 +52,26 @@ def _skip_decode(owner: Any) -> Any:
     return map_children(_inherit_decode_rows, owner)
 
 
-def _inherit_decode_rows(part: Any) -> Any:
+def _inherit_decode_rows(component: Any) -> Any:
     """Return a compressor that uses its base class's `decode_rows`, as it did before 0.6.
 
     This undoes `Compressor.__init_subclass__`. Other components are returned unchanged.
     """
-    if not isinstance(part, Compressor) or "decode_rows" in vars(part):
-        return part
+    if not isinstance(component, Compressor) or "decode_rows" in vars(component):
+        return component
     default = Compressor.decode_rows
-    methods = (vars(base).get("decode_rows", default) for base in type(part).__mro__)
+    methods = (vars(base).get("decode_rows", default) for base in type(component).__mro__)
     inherited = next((method for method in methods if method is not default), default)
-    if inherited is type(part).decode_rows:
-        return part
-    legacy = copy(part)
+    if inherited is type(component).decode_rows:
+        return component
+    legacy = copy(component)
     vars(legacy)["decode_rows"] = MethodType(inherited, legacy)
     return legacy
 
 
-def _restore_default(part: Any) -> Any:
+def _restore_default(component: Any) -> Any:
     """Return a component with its legacy default, if a later version has replaced that default."""
-    return part.restore_former() if isinstance(part, ReplacesDefault) else part
+    return component.restore_former() if isinstance(component, ReplacesDefault) else component
 
 
 class _Behavior(NamedTuple):
@@ -121,27 +121,31 @@ def keep_legacy_behavior(
     """
     if version is None or parse_release(version) >= _CORRECTED_IN:
         state = state or init_run_state(sim)
-        legacy = restore_legacy_behavior(sim, state.extensions)
-        return legacy, state, _describe_kept_behaviors(state)
-    found = [
+        legacy_sim = restore_legacy_behavior(sim, state.extensions)
+        return legacy_sim, state, _describe_kept_behaviors(state)
+    affected_keys = [
         key
         for key, behavior in _BEHAVIORS.items()
         if parse_release(version) >= behavior.since
         and _map_components(sim, behavior.restore) is not sim
     ]
     # Nodes build their components themselves, and never see the checkpoint.
-    kept = [] if is_on_nodes(sim) else found
-    legacy = restore_legacy_behavior(sim, kept)
-    lost = [_BEHAVIORS[key].description for key in found if key not in kept]
-    lost += _find_unrepeatable_behavior(legacy, is_stacked=hasattr(sim.runtime, "alone"))
+    kept_keys = [] if is_on_nodes(sim) else affected_keys
+    legacy_sim = restore_legacy_behavior(sim, kept_keys)
+    lost_behaviors = [_BEHAVIORS[key].description for key in affected_keys if key not in kept_keys]
+    lost_behaviors += _find_unrepeatable_behavior(
+        legacy_sim, is_stacked=hasattr(sim.runtime, "alone")
+    )
     change = f"changes after round {state.round_index}" if state else "differs from earlier jobs"
-    state = state or init_run_state(legacy)
-    if is_legacy_count_different(legacy):
-        kept.append(LEGACY_COUNT)
-    if kept:
-        state = state._replace(extensions=dict(state.extensions) | dict.fromkeys(kept, ()))
-    changes = [f"{change}, because it cannot keep {_FAULT.format(fault)}" for fault in lost]
-    return legacy, state, [*_describe_kept_behaviors(state), *changes]
+    state = state or init_run_state(legacy_sim)
+    if is_legacy_count_different(legacy_sim):
+        kept_keys.append(LEGACY_COUNT)
+    if kept_keys:
+        state = state._replace(extensions=dict(state.extensions) | dict.fromkeys(kept_keys, ()))
+    changes = [
+        f"{change}, because it cannot keep {_FAULT.format(fault)}" for fault in lost_behaviors
+    ]
+    return legacy_sim, state, [*_describe_kept_behaviors(state), *changes]
 
 
 def _describe_kept_behaviors(state: RunState) -> list[str]:
@@ -163,13 +167,13 @@ def restore_legacy_clock(sim: Simulation, progress: Progress) -> Simulation:
     """Return the simulation with the simulated-time rules of the version that began the run."""
     if progress.state.present_clock:
         return sim
-    before = sim
-    waits = sim.strategy.timing is Timing.BARRIER
+    original = sim
+    has_barrier = sim.strategy.timing is Timing.BARRIER
     if sim.clock.seconds_per_example is None and sim.timer is not sim.clock:
         sim = replace(sim, clock=replace(sim.clock, seconds_per_example=0.0))
-    if waits and progress.records and progress.records[-1].overlapped:
+    if has_barrier and progress.records and progress.records[-1].overlapped:
         sim = replace(sim, strategy=replace(sim.strategy, timing=Timing.OVERLAPPED))
-    if sim is not before:
+    if sim is not original:
         log.warning(
             "the resumed run keeps the timing rules of the earlier version that started it: steps"
             " on larger mini-batches take no longer, and timing=overlapped hides the messages of"

@@ -45,15 +45,16 @@ def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
     if isinstance(sim, MethodSimulation):
         return _sha256(_describe_method_settings(sim))
     # The default repr contains the address of the object, which differs between processes.
-    plain = [
-        describe_value(e) if type(e).__repr__ is object.__repr__ else e for e in sim.extensions
+    extensions = [
+        describe_value(extension) if type(extension).__repr__ is object.__repr__ else extension
+        for extension in sim.extensions
     ]
-    around = (
+    conditions = (
         sim.participation,
         sim.clock,
-        [each for each in plain if not isinstance(each, Diagnostics)],
+        [each for each in extensions if not isinstance(each, Diagnostics)],
     )
-    return hashlib.sha256(f"{_digest_run(sim, version)} {around!r}".encode()).hexdigest()
+    return hashlib.sha256(f"{_digest_run(sim, version)} {conditions!r}".encode()).hexdigest()
 
 
 def _digest_run(sim: Simulation, version: str) -> str:
@@ -88,7 +89,9 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
         "precision": objective.precision,
         "clip_norm": objective.clip_norm,
         **{_FROZEN + name: tensor for name, tensor in objective.constants.items()},
-        **{name: one for name, one in zip(_OWN, sim.own, strict=True) if isinstance(one, Tensor)},
+        **{
+            name: part for name, part in zip(_OWN, sim.own, strict=True) if isinstance(part, Tensor)
+        },
         **{name: value for name, value in optional.items() if value},
     }
 
@@ -111,13 +114,13 @@ def _describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
 def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
     """Return the initial model's state, and the names of its frozen parameters."""
     model = sim.create_model(0) if sim.model is None else sim.model
-    frozen = [name for name, one in model.named_parameters() if not one.requires_grad]
+    frozen = [name for name, param in model.named_parameters() if not param.requires_grad]
     if UpcastingForward.find_all(model):
         frozen.append("frozen_dtype")
     return model.state_dict(keep_vars=True), frozen
 
 
-def _describe_method(sim: MethodSimulation, model: str) -> dict[str, str]:
+def _describe_method(sim: MethodSimulation, model_digest: str) -> dict[str, str]:
     """Return the texts of a `fedlocal.Method`'s settings, given the digest of its initial model."""
     method = sim.method
     data = sim.data
@@ -130,7 +133,9 @@ def _describe_method(sim: MethodSimulation, model: str) -> dict[str, str]:
         "keeps_models": sim.keeps_models,
         "pixels": sim.clients.pixels,
         "batch_size": data.batch_size,
-        "loader_sizes": {k: one.batch_size for k, one in enumerate(loaders) if one},
+        "loader_sizes": {
+            client: loader.batch_size for client, loader in enumerate(loaders) if loader
+        },
         "augment": data.augment,
         **{name: getattr(sim, name) for name in ("participation", "seed", "clock", "faults")},
         "guard": sim.guard.mode,
@@ -140,14 +145,14 @@ def _describe_method(sim: MethodSimulation, model: str) -> dict[str, str]:
     return {
         "strategy": describe_value(type(method)),
         **{f"strategy.{name}": describe_value(value) for name, value in vars(method).items()},
-        "initial model": model,
+        "initial model": model_digest,
         "loss": _describe_shared_loss(sim.loss, sim.origin),
         **_describe_forward(data.task),
         **{name: repr(value) for name, value in settings.items()},
     }
 
 
-def find_changed_settings(place: Path, sim: AnySimulation) -> list[str]:
+def find_changed_settings(checkpoint_folder: Path, sim: AnySimulation) -> list[str]:
     """Return "key: old -> new" for each setting that differs from the legacy settings file.
 
     The list is empty if the folder has no such file.
@@ -155,11 +160,14 @@ def find_changed_settings(place: Path, sim: AnySimulation) -> list[str]:
     Raises:
         ValueError: The file is damaged.
     """
-    if not (place / CALL_SETTINGS).is_file():
+    if not (checkpoint_folder / CALL_SETTINGS).is_file():
         return []
-    with explain_parse_errors(place / CALL_SETTINGS, "the settings of a run", "remove the file"):
+    with explain_parse_errors(
+        checkpoint_folder / CALL_SETTINGS, "the settings of a run", "remove the file"
+    ):
         stored = {
-            key: str(text) for key, text in read_json(place / CALL_SETTINGS)["settings"].items()
+            key: str(text)
+            for key, text in read_json(checkpoint_folder / CALL_SETTINGS)["settings"].items()
         }
     return [
         f"{key}: {stored[key]} -> {text}"
@@ -173,7 +181,9 @@ def _describe_settings(sim: AnySimulation) -> dict[str, str]:
     if isinstance(sim, MethodSimulation):
         return _describe_method_settings(sim)
     objective = sim.objective
-    extensions = (one for one in sim.extensions if not isinstance(one, Diagnostics))
+    extensions = (
+        extension for extension in sim.extensions if not isinstance(extension, Diagnostics)
+    )
     parts = {
         "strategy": sim.strategy,
         "initial model": params_sha256(sim.start)[:12],
@@ -182,7 +192,7 @@ def _describe_settings(sim: AnySimulation) -> dict[str, str]:
         "batch_size": str(sim.batch_size),
         **{name: getattr(sim, name) for name in ("participation", "seed", "clock")},
         **{name: getattr(objective, name) for name in ("l2", "augment", "precision", "clip_norm")},
-        **{get_stored_name(one): one for one in extensions},
+        **{get_stored_name(extension): extension for extension in extensions},
     }
     return dict(pair for key, value in parts.items() for pair in _flatten_setting(key, value))
 
@@ -197,8 +207,8 @@ def _flatten_setting(key: str, value: Any) -> Iterator[tuple[str, str]]:
             if field.repr:
                 yield from _flatten_setting(f"{key}.{field.name}", getattr(value, field.name))
     elif isinstance(value, list | tuple):
-        for place, item in enumerate(value):
-            yield from _flatten_setting(f"{key}[{place}]", item)
+        for index, item in enumerate(value):
+            yield from _flatten_setting(f"{key}[{index}]", item)
 
 
 def _describe_shared_loss(loss: Any, origin: DataOrigin) -> str:
@@ -222,15 +232,17 @@ def describe_value(value: Any) -> str:
     'fedlocal.objective.losses.cross_entropy(margin=2)'
     """
     if isinstance(value, partial):
-        words = [describe_value(each) for each in value.args]
-        words += [f"{key}={describe_value(each)}" for key, each in sorted(value.keywords.items())]
-        return f"{describe_value(value.func)}({', '.join(words)})"
+        arguments = [describe_value(item) for item in value.args]
+        arguments += [
+            f"{key}={describe_value(item)}" for key, item in sorted(value.keywords.items())
+        ]
+        return f"{describe_value(value.func)}({', '.join(arguments)})"
     if isinstance(value, Tensor):
         return f"{value.dtype}{list(value.shape)} {params_sha256(value)}"
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(describe_value, value))}]"
     if isinstance(value, dict):
-        items = ", ".join(f"{key}: {describe_value(each)}" for key, each in value.items())
+        items = ", ".join(f"{key}: {describe_value(item)}" for key, item in value.items())
         return "{" + items + "}"
     if value is None or isinstance(value, _PLAIN_TYPES):
         return repr(value)
@@ -250,13 +262,17 @@ def _describe_object(value: Any) -> str:
         return "fedlocal.api.method_preparation.compute_squared_error"
     if hasattr(value, "__qualname__"):
         return f"{value.__module__}.{value.__qualname__}"
-    kind = f"{type(value).__module__}.{type(value).__qualname__}"
+    class_path = f"{type(value).__module__}.{type(value).__qualname__}"
     if not isinstance(value, nn.Module):
-        return f"{kind} {describe_value(vars(value))}" if hasattr(value, "__dict__") else kind
+        return (
+            f"{class_path} {describe_value(vars(value))}"
+            if hasattr(value, "__dict__")
+            else class_path
+        )
     attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
-    plain = {key: each for key, each in attributes.items() if not key.startswith("_")}
-    parts = {key: describe_value(each) for key, each in value.named_children()}
-    return f"{kind} {describe_value(plain)} {describe_value(value.state_dict())} {parts}"
+    public = {key: member for key, member in attributes.items() if not key.startswith("_")}
+    children = {key: describe_value(member) for key, member in value.named_children()}
+    return f"{class_path} {describe_value(public)} {describe_value(value.state_dict())} {children}"
 
 
 def _sha256(value: Any) -> str:

@@ -7,8 +7,8 @@ from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import LEDGER, METRICS_CSV
 
 
-def find_next_checkpoint(done: int, every: int, last: int) -> int:
-    """Return the round of the next scheduled checkpoint, or `last` if that comes first.
+def find_next_checkpoint(completed_rounds: int, every: int, last_round: int) -> int:
+    """Return the round of the next scheduled checkpoint, or `last_round` if that comes first.
 
     `every` is the number of rounds between checkpoints; 0 schedules none.
 
@@ -19,20 +19,20 @@ def find_next_checkpoint(done: int, every: int, last: int) -> int:
     >>> find_next_checkpoint(3, 0, 16)
     16
     """
-    scheduled_round = (done // every + 1) * every if every else last
-    return max(done, min(last, scheduled_round))
+    scheduled_round = (completed_rounds // every + 1) * every if every else last_round
+    return max(completed_rounds, min(last_round, scheduled_round))
 
 
-def bound_next_checkpoint(done: int, last: int) -> int:
+def bound_next_checkpoint(completed_rounds: int, last_round: int) -> int:
     """Return an upper bound on the round of the next checkpoint, if the schedule is unknown.
 
-    The process saved after `done` either because a signal stopped it, or because its
+    The process saved after `completed_rounds` either because a signal stopped it, or because its
     checkpoint interval divides that number.
 
     >>> bound_next_checkpoint(6, 16), bound_next_checkpoint(12, 16)
     (12, 16)
     """
-    return find_next_checkpoint(done, done, last)
+    return find_next_checkpoint(completed_rounds, completed_rounds, last_round)
 
 
 def count_rounds_in_metrics(folder: Path) -> int:

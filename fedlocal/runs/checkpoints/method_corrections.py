@@ -15,11 +15,13 @@ from fedlocal.runs.checkpoints.model_corrections import (
 from fedlocal.utils.formats import parse_release
 
 
-def describe_corrections(sim: MethodSimulation, version: str | None, done: int) -> list[str]:
+def describe_corrections(
+    sim: MethodSimulation, version: str | None, completed_rounds: int
+) -> list[str]:
     """Return a warning if `version` precedes 0.7, whose bug fixes may change the resumed run."""
-    if version is None or parse_release(version) >= CORRECTED_IN or done >= sim.rounds:
+    if version is None or parse_release(version) >= CORRECTED_IN or completed_rounds >= sim.rounds:
         return []
-    return [describe_possible_change(done)] if _may_change(sim) else []
+    return [describe_possible_change(completed_rounds)] if _may_change(sim) else []
 
 
 def describe_lost_best(sim: MethodSimulation, stored: Progress) -> list[str]:

@@ -48,7 +48,9 @@ def may_be_affected(model: nn.Module) -> bool:
     writes = get_writes(model)
     if writes.late_buffers or writes.parameters or writes.reason:
         return True
-    has_16_bits = any(one.is_floating_point() and one.itemsize < 4 for one in model.parameters())
+    has_16_bits = any(
+        param.is_floating_point() and param.itemsize < 4 for param in model.parameters()
+    )
     return has_16_bits or any(map(_runs_custom_code, model.modules()))
 
 

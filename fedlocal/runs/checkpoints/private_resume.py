@@ -31,7 +31,7 @@ ADVICE = (
 
 def list_restarts(progress: Progress) -> list[Restart]:
     """Return each time that a differentially private run was resumed with new noise."""
-    return [Restart(*each) for each in dict(progress.state.extensions).get(KEY, ())]
+    return [Restart(*values) for values in dict(progress.state.extensions).get(KEY, ())]
 
 
 def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
@@ -64,16 +64,16 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
             completed no round and the budget allows none.
     """
     state = progress.state
-    done = len(progress.history)
-    earlier = list_restarts(progress)
-    _check_stored_epsilon(apply_restarts(sim, earlier), progress.history)
+    completed_rounds = len(progress.history)
+    earlier_restarts = list_restarts(progress)
+    _check_stored_epsilon(apply_restarts(sim, earlier_restarts), progress.history)
     if isinstance(sim.account, SiteAccount) and sim.account.requested is not None:
-        until = max(done, sim.account.requested.last_round)
-        if done >= sim.rounds > 0:
+        until = max(completed_rounds, sim.account.requested.last_round)
+        if completed_rounds >= sim.rounds > 0:
             # A budget has ended the run, which computes no further round.
             last_row = _update_last_row(sim, progress)
             return progress._replace(history=[*progress.history[:-1], last_row])
-    restarts = [*earlier, Restart(done, until, __version__)]
+    restarts = [*earlier_restarts, Restart(completed_rounds, until, __version__)]
     resumed = apply_restarts(sim, restarts)
     if resumed.rounds == 0:
         raise ValueError(
@@ -82,9 +82,9 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
         )
     # Plain tuples: a checkpoint opens without this module.
     extensions = {**dict(state.extensions), KEY: tuple(map(tuple, restarts))}
-    last = [_update_last_row(resumed, progress)] if done else []
+    last_rows = [_update_last_row(resumed, progress)] if completed_rounds else []
     progress = progress._replace(
-        state=state._replace(extensions=extensions), history=progress.history[:-1] + last
+        state=state._replace(extensions=extensions), history=progress.history[:-1] + last_rows
     )
     save_checkpoint(folder, Checkpoint(identify_run(sim), progress))
     log.warning("%s: %s", folder.parent, _describe_restart(resumed, restarts[-1], sim.rounds))
@@ -109,17 +109,17 @@ def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
 def _update_last_row(sim: Simulation, progress: Progress) -> Row:
     """Return the last round's metrics with the new epsilon, and an evaluation if the run ends."""
     assert sim.account is not None
-    done = len(progress.history)
+    completed_rounds = len(progress.history)
     row = progress.history[-1]
-    if done == sim.rounds:
+    if completed_rounds == sim.rounds:
         measured = model_metrics(derive_single_process(sim), progress.state)
         row = row | {key: value for key, value in measured.items() if row.get(key) is None}
-    return row | {EPSILON: sim.account.epsilon(done)}
+    return row | {EPSILON: sim.account.epsilon(completed_rounds)}
 
 
-def _describe_restart(sim: Simulation, restart: Restart, planned: int) -> str:
+def _describe_restart(sim: Simulation, restart: Restart, planned_rounds: int) -> str:
     """Return the warning that explains how a restart affects epsilon and the number of rounds."""
-    done, until, _ = restart
+    saved_round, until, _ = restart
     if isinstance(sim.account, SiteAccount):
         return (
             "the private run resumes with new noise; epsilon counts every request that was sent,"
@@ -128,8 +128,8 @@ def _describe_restart(sim: Simulation, restart: Restart, planned: int) -> str:
     ending = f"; to stay within its privacy budget the run ends after round {sim.rounds}"
     return (
         "the private run resumes with new noise, cohorts and mini-batches; epsilon counts"
-        f" {format_count(until - done, 'round')} after"
-        f" round {done} as computed twice, and assumes that"
+        f" {format_count(until - saved_round, 'round')} after"
+        f" round {saved_round} as computed twice, and assumes that"
         f" no earlier attempt that left no trace in the folder computed rounds after round {until}"
-        f"{ending if sim.rounds < planned else ''}"
+        f"{ending if sim.rounds < planned_rounds else ''}"
     )

@@ -90,65 +90,69 @@ class _CodeReader:
 
     def read_variables(self) -> None:
         """Collect the code that the variables refer to, and the values of constant variables."""
-        found = list[tuple[str, Any]]()
+        members = list[tuple[str, Any]]()
         count = -1
         # Further code may mention further members.
         while count < len(self.variables) + len(self._mentioned):
             count = len(self.variables) + len(self._mentioned)
-            found = [
+            members = [
                 member
                 for name, value in self.variables
                 for member in walk_variable(name, value, self._mentioned)
             ]
-            self._types |= {name: _get_owner_type(value) for name, value in found}
-            for name, value in found:
+            self._types |= {name: _get_owner_type(value) for name, value in members}
+            for name, value in members:
                 # The contents of a cache depend on earlier calls.
                 if "." not in name or callable(value) or not self._is_changed(name):
                     self.follow(value)
-        for name, value in found:
+        for name, value in members:
             if isinstance(value, ModuleType) and is_user_module(value.__name__, self._packages):
                 self.modules.update(
-                    f"{value.__name__}.{one}" for one in self._mentioned if one.isidentifier()
+                    f"{value.__name__}.{mention}"
+                    for mention in self._mentioned
+                    if mention.isidentifier()
                 )
             elif not self._is_changed(name) and (text := format_setting(name, value)) is not None:
                 self._add_text(f"{VARIABLE} {name}", text)
 
     def _is_changed(self, name: str) -> bool:
         """Return whether code changes a variable, by its name or as `self` in its owner's class."""
-        names = [name]
+        aliases = [name]
         parts = name.split(".")
         for end in range(1, len(parts)):
-            kind = self._types.get(".".join(parts[:end]), object)
-            names += [".".join([base.__name__, *parts[end:]]) for base in kind.__mro__]
-        for kind in self._classes:
-            if parts[0] in (base.__name__ for base in kind.__mro__):
-                names += [".".join([base.__name__, *parts[1:]]) for base in kind.__mro__]
-        return any(f"{one}.".startswith(f"{part}.") for one in names for part in self._changed)
+            cls = self._types.get(".".join(parts[:end]), object)
+            aliases += [".".join([base.__name__, *parts[end:]]) for base in cls.__mro__]
+        for cls in self._classes:
+            if parts[0] in (base.__name__ for base in cls.__mro__):
+                aliases += [".".join([base.__name__, *parts[1:]]) for base in cls.__mro__]
+        return any(
+            f"{alias}.".startswith(f"{mutated}.") for alias in aliases for mutated in self._changed
+        )
 
-    def _read_class(self, kind: type) -> None:
+    def _read_class(self, cls: type) -> None:
         """Collect the module of a user's class, and its members if it is local or in a script."""
-        for base in kind.__bases__:
+        for base in cls.__bases__:
             self.follow(base)
-        home = get_module_name(kind)
-        if not is_user_module(home, self._packages):
+        module_name = get_module_name(cls)
+        if not is_user_module(module_name, self._packages):
             return
-        if not _is_script(home):
-            self.modules.add(home)
+        if not _is_script(module_name):
+            self.modules.add(module_name)
             # A class that a function returns may read that function's arguments.
-            if "<locals>" not in kind.__qualname__:
+            if "<locals>" not in cls.__qualname__:
                 return
-        self._classes.append(kind)
-        for name, member in vars(kind).items():
+        self._classes.append(cls)
+        for name, member in vars(cls).items():
             if name == "__call__" or not (name.startswith("_") and name.endswith("_")):
-                self.variables.append((f"{kind.__name__}.{name}", member))
+                self.variables.append((f"{cls.__name__}.{name}", member))
             # Each version of Python generates other special methods, which have no source.
             elif any(map(find_function, _list_functions(member)[-1:])):
                 self.follow(member)
 
     def _read_function(self, function: FunctionType) -> None:
         """Collect the module or source digest of a user's function, and the variables it reads."""
-        home = str(function.__globals__.get("__name__"))
-        if not is_user_module(home, self._packages):
+        module_name = str(function.__globals__.get("__name__"))
+        if not is_user_module(module_name, self._packages):
             return
         trees = find_function(function)
         self._mentioned |= find_mentions(function)
@@ -157,16 +161,16 @@ class _CodeReader:
             changed = {*list_mutated_names(trees)} - {"self"}
             self._changed |= {re.sub(r"^(self|cls)\.", f"{owner}.", name) for name in changed}
         variables = dict(_list_captured(function))
-        if _is_script(home):
+        if _is_script(module_name):
             digest = digest_trees(trees) if trees else UNKNOWN
             self._add_text(f"{function.__qualname__} in the script", digest)
             self.modules.update(list_imports(trees))
             variables = function.__globals__ | variables
         else:
-            self.modules.add(home)
+            self.modules.add(module_name)
         names = list_outer_names(trees) & variables.keys()
         self.variables += [(name, variables[name]) for name in names if not name.startswith("__")]
-        if _is_script(home) or "<locals>" in function.__qualname__:
+        if _is_script(module_name) or "<locals>" in function.__qualname__:
             self.variables += _list_defaults(function)
 
     def _add_text(self, name: str, text: str) -> None:
@@ -181,8 +185,10 @@ def _get_owner_type(value: Any) -> type:
 
 def _list_functions(member: Any) -> list[FunctionType]:
     """Return the functions behind a member of a class, the innermost one last."""
-    own = [member] if isinstance(member, FunctionType) else []
-    return own + [one for inner in list_wrapped(member) for one in _list_functions(inner)]
+    outer = [member] if isinstance(member, FunctionType) else []
+    return outer + [
+        function for inner in list_wrapped(member) for function in _list_functions(inner)
+    ]
 
 
 def _list_defaults(function: FunctionType) -> list[tuple[str, Any]]:

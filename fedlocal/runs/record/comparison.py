@@ -14,33 +14,41 @@ _SHOWN = 8
 _NO_LAYER = {CLASS: "none"}
 
 
-def compare_settings(before: RunRecord, now: RunRecord) -> dict[str, str]:
+def compare_settings(stored: RunRecord, current: RunRecord) -> dict[str, str]:
     """Return `old -> new` for each setting that differs; another version may have other keys."""
-    return _compare_common_keys(before.settings, now.settings)
+    return _compare_common_keys(stored.settings, current.settings)
 
 
-def compare_layers(before: RunRecord, now: RunRecord) -> dict[str, str]:
+def compare_layers(stored: RunRecord, current: RunRecord) -> dict[str, str]:
     """Return `old -> new` for each layer, or setting of a layer, that differs.
 
     An attribute that only one side has is a cache, or the result of an edit that `code` shows.
     """
     changes = dict[str, str]()
-    for path in before.layers | now.layers:
-        old = before.layers.get(path, _NO_LAYER)
-        new = now.layers.get(path, _NO_LAYER)
+    for path in stored.layers | current.layers:
+        old = stored.layers.get(path, _NO_LAYER)
+        new = current.layers.get(path, _NO_LAYER)
         for key, change in _compare_common_keys(old, new).items():
             changes[path if key == CLASS else f"{path}.{key}"] = change
     return changes
 
 
-def compare_code(before: RunRecord, now: RunRecord) -> list[str]:
+def compare_code(stored: RunRecord, current: RunRecord) -> list[str]:
     """Return the entries of the user's code that were edited, added or removed."""
-    return [name for name in before.code | now.code if before.code.get(name) != now.code.get(name)]
+    return [
+        name
+        for name in stored.code | current.code
+        if stored.code.get(name) != current.code.get(name)
+    ]
 
 
-def _compare_common_keys(before: Mapping[str, str], now: Mapping[str, str]) -> dict[str, str]:
+def _compare_common_keys(stored: Mapping[str, str], current: Mapping[str, str]) -> dict[str, str]:
     """Return `old -> new` for each key that both mappings have with different values."""
-    return {key: f"{old} -> {now[key]}" for key, old in before.items() if now.get(key, old) != old}
+    return {
+        key: f"{old} -> {current[key]}"
+        for key, old in stored.items()
+        if current.get(key, old) != old
+    }
 
 
 def format_changes(changes: Mapping[str, str]) -> str:
@@ -54,29 +62,29 @@ def join_differences(lines: Collection[str]) -> str:
     return "; ".join([*lines][:_SHOWN] + more)
 
 
-def explain_refusal(before: RunRecord, now: RunRecord, computes: bool = True) -> str:
+def explain_refusal(stored: RunRecord, current: RunRecord, computes: bool = True) -> str:
     """Return why changed layers or user code forbid resuming a stored run; "" if they do not.
 
     Args:
-        before: Record of the stored run.
-        now: Record of the run that would use it.
+        stored: Record of the stored run.
+        current: Record of the run that would use it.
         computes: Whether that run may compute further rounds.
     """
-    if (layers := compare_layers(before, now)) and _has_same_libraries(before, now):
-        data = ", and the data differ" if before.data != now.data else ""
+    if (layers := compare_layers(stored, current)) and _has_same_libraries(stored, current):
+        data = ", and the data differ" if stored.data != current.data else ""
         return (
             f"holds another run, with other layers: {format_changes(layers)}{data}; use the same"
             " model as before, or another folder"
         )
-    settings = compare_settings(before, now)
+    settings = compare_settings(stored, current)
     # Without an edit, the values of one command differ only by the rounding of two processors.
-    edited = _compare_common_keys(before.code, now.code)
-    if edited and settings and before.version == now.version:
+    edited = _compare_common_keys(stored.code, current.code)
+    if edited and settings and stored.version == current.version:
         return (
             f"holds another run: {format_changes(settings)}, after a change of"
             f" {join_differences(edited)}; undo that change, or use another folder"
         )
-    if computes and before.is_private and (changes := [*compare_code(before, now), *layers]):
+    if computes and stored.is_private and (changes := [*compare_code(stored, current), *layers]):
         return (
             f"holds a private run of other code: {join_differences(changes)}. Repeating a round"
             " with the same noise would reveal the clients' data; undo the change, or run again"
@@ -85,38 +93,40 @@ def explain_refusal(before: RunRecord, now: RunRecord, computes: bool = True) ->
     return ""
 
 
-def _has_same_libraries(before: RunRecord, now: RunRecord) -> bool:
+def _has_same_libraries(stored: RunRecord, current: RunRecord) -> bool:
     """Return whether the libraries that define the layers have the same versions in both records.
 
     If not, an upgrade may have restructured the layers of the same model.
     """
-    return not _compare_common_keys(before.libraries, now.libraries)
+    return not _compare_common_keys(stored.libraries, current.libraries)
 
 
-def accept_changes(folder: Path, before: RunRecord, now: RunRecord, done: int) -> RunRecord:
+def accept_changes(
+    folder: Path, stored: RunRecord, current: RunRecord, completed_rounds: int
+) -> RunRecord:
     """Warn that a run resumes with changed code, layers or settings.
 
     Returns the current record, whose `edits` hold the first round after each change.
     """
-    changes = [*compare_code(before, now), *compare_layers(before, now)]
-    if before.version != now.version:
-        changes += compare_settings(before, now)
+    changes = [*compare_code(stored, current), *compare_layers(stored, current)]
+    if stored.version != current.version:
+        changes += compare_settings(stored, current)
     if changes:
         log.warning(
             "%s is resumed with changes from round %d on: %s; if they affect the results, run"
             " again in a new folder",
             folder,
-            done + 1,
+            completed_rounds + 1,
             join_differences(changes),
         )
-    return replace(now, edits=dict.fromkeys(changes, done + 1) | before.edits)
+    return replace(current, edits=dict.fromkeys(changes, completed_rounds + 1) | stored.edits)
 
 
-def warn_of_reuse(folder: Path, before: RunRecord, now: RunRecord) -> None:
+def warn_of_reuse(folder: Path, stored: RunRecord, current: RunRecord) -> None:
     """Warn if a finished run's results are reused although code, model, settings or data differ."""
-    changes = [*compare_code(before, now), *compare_layers(before, now)]
-    changes += compare_settings(before, now)
-    if before.data != now.data:
+    changes = [*compare_code(stored, current), *compare_layers(stored, current)]
+    changes += compare_settings(stored, current)
+    if stored.data != current.data:
         changes.append("the data or their partition")
     if changes:
         log.warning(

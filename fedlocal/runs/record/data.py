@@ -47,8 +47,10 @@ def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
         return _digest_strategy_data(sim, by_scans=False) if has_windows else data
     if not is_before_corrections(saved):
         return data
-    former = {role: digest_first_examples(one) for role, one in sim.origin.lazy.items()}
-    return saved.data if _digest_method_data(sim, former) == saved.data else data
+    legacy_digests = {
+        role: digest_first_examples(examples) for role, examples in sim.origin.lazy.items()
+    }
+    return saved.data if _digest_method_data(sim, legacy_digests) == saved.data else data
 
 
 def _digest_strategy_data(sim: Simulation, by_scans: bool) -> str:
@@ -71,8 +73,8 @@ def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) ->
 
     `known_digests` replaces the digests of some datasets, by role, such as "clients" or "test".
     """
-    sets = {name: one for name in ("test", "validation") if (one := getattr(sim, name))}
-    sources = {name: one.source for name, one in sets.items()}
+    sets = {name: dataset for name in ("test", "validation") if (dataset := getattr(sim, name))}
+    sources = {name: dataset.source for name, dataset in sets.items()}
     rows = ()
     if sim.client_test is not None and sim.clients.here is None:
         role = "clients" if sim.client_test_source is sim.data.source else "client_test"
@@ -80,24 +82,27 @@ def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) ->
         rows = sim.client_test.rows
     data = (
         _digest_training_data(sim, known_digests.get("clients")),
-        [known_digests.get(role) or examples_digest(one.x, one.y) for role, one in sources.items()],
+        [
+            known_digests.get(role) or examples_digest(dataset.x, dataset.y)
+            for role, dataset in sources.items()
+        ],
         examples_digest(*rows),
         examples_digest(sim.public) if isinstance(sim.public, Tensor) else None,
     )
-    sizes = [len(one.rows) for one in sets.values()]
+    sizes = [len(dataset.rows) for dataset in sets.values()]
     split_digest = "" if "clients" in known_digests else _digest_split(sim.clients, sizes)
     return hashlib.sha256(repr(data).encode()).hexdigest() + split_digest
 
 
-def _digest_training_data(sim: MethodSimulation, known: str | None = None) -> str:
+def _digest_training_data(sim: MethodSimulation, known_digest: str | None = None) -> str:
     """Return the digests of the training examples and of their partition, in one string.
 
-    `known` replaces the digest of the examples.
+    `known_digest` replaces the digest of the examples.
     """
     # Examples on other machines are placeholders; only their number is known here.
-    is_here = sim.clients.here is None
+    is_local = sim.clients.here is None
     source = sim.data.source
-    examples = known or (examples_digest(source.x, source.y) if is_here else "")
+    examples = known_digest or (examples_digest(source.x, source.y) if is_local else "")
     return f"{examples} {digest_with_partition([], sim.clients, by_scans=False)}"
 
 

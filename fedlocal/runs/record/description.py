@@ -39,12 +39,12 @@ def create_record(
         reads_all: False omits all that needs a pass over weights or examples.
     """
     # The code must not depend on `reads_all`, since reports compare both kinds of record.
-    finder = ValueReader(reads_all=False)
-    settings = finder.read(list_settings(sim))
+    reader = ValueReader(reads_all=False)
+    settings = reader.read(list_settings(sim))
     if reads_all:
         settings = ValueReader().read(list_settings(sim)) | {INITIAL_MODEL: _digest_model(sim)}
-    packages = _list_method_packages(finder.definitions) | {get_package(strategy)}
-    code = digest_code([*finder.definitions, *network.definitions], targets, packages)
+    packages = _list_method_packages(reader.definitions) | {get_package(strategy)}
+    code = digest_code([*reader.definitions, *network.definitions], targets, packages)
     code |= {f"{VARIABLE} {name}": digest_text(text) for name, text in network.private.items()}
     return RunRecord(
         version=identify_code(),
@@ -83,7 +83,7 @@ def _digest_model(sim: AnySimulation) -> str:
 
 def _list_method_packages(definitions: list[Any]) -> set[str]:
     """Return the top-level packages of the `Method` and `Component` classes, and of their bases."""
-    bases = {base for kind in definitions if isinstance(kind, type) for base in kind.__mro__}
+    bases = {base for cls in definitions if isinstance(cls, type) for base in cls.__mro__}
     return {
         get_package(get_module_name(base)) for base in bases if issubclass(base, Method | Component)
     }

@@ -38,9 +38,9 @@ class Network:
 
     def read_versions(self) -> dict[str, str]:
         """Return the version of each library that defines a layer."""
-        kinds = {one for one in self.definitions if isinstance(one, type)}
-        homes = {get_module_name(base) for kind in kinds for base in kind.__mro__}
-        packages = {get_package(home) for home in homes if not is_user_module(home, ())}
+        classes = {definition for definition in self.definitions if isinstance(definition, type)}
+        modules = {get_module_name(base) for cls in classes for base in cls.__mro__}
+        packages = {get_package(module) for module in modules if not is_user_module(module, ())}
         return {name: _read_version(name) for name in sorted(packages - sys.stdlib_module_names)}
 
 
@@ -50,13 +50,13 @@ def describe_network(model: Any) -> Network:
     A value that is not an `nn.Module` gets an empty description; a later check refuses it.
     """
     network = Network()
-    configurations = set[int]()
+    seen_ids = set[int]()
     layers = dict(model.named_modules(prefix="model")) if isinstance(model, nn.Module) else {}
     mentions = {kind: find_mentions(kind) for kind in {*map(type, layers.values())}}
     for path, layer in layers.items():
         settings = network.layers[path] = {CLASS: _get_short_name(type(layer))}
         network.definitions.extend([type(layer), *list_hooks(layer)])
-        for name, value in _list_attributes(layer, mentions[type(layer)], configurations):
+        for name, value in _list_attributes(layer, mentions[type(layer)], seen_ids):
             if callable(value):
                 network.definitions.append(value)
             text = _get_short_name(value) if is_definition(value) else format_setting(name, value)
@@ -69,31 +69,31 @@ def describe_network(model: Any) -> Network:
 
 
 def _list_attributes(
-    layer: nn.Module, mentions: set[str], configurations: set[int]
+    layer: nn.Module, mentions: set[str], seen_ids: set[int]
 ) -> Iterator[tuple[str, Any]]:
     """Yield a layer's attributes and their nested settings, as dotted names and values.
 
-    `mentions` holds the names that the layer's source code uses. `configurations` collects object
+    `mentions` holds the names that the layer's source code uses. `seen_ids` collects object
     ids, so that a `config` that many layers share is listed only once.
     """
-    is_users = is_user_module(get_module_name(type(layer)), ())
+    is_user_layer = is_user_module(get_module_name(type(layer)), ())
     for name, value in vars(layer).items():
         if name in IGNORED:
             continue
-        if is_users:
+        if is_user_layer:
             yield from walk_variable(name, value, mentions)
         elif not name.startswith("_") and not isinstance(value, Tensor | np.ndarray):
             # Many layers of a library's model share one configuration.
-            is_new = name == "config" and id(value) not in configurations
-            configurations.add(id(value))
-            is_read = is_new or isinstance(value, dict | partial)
-            yield from walk_variable(name, value, {f"**{name}"}, depth=int(is_read))
+            is_new_config = name == "config" and id(value) not in seen_ids
+            seen_ids.add(id(value))
+            reads_members = is_new_config or isinstance(value, dict | partial)
+            yield from walk_variable(name, value, {f"**{name}"}, depth=int(reads_members))
 
 
 def _get_short_name(definition: Any) -> str:
     """Return the name of a class or function; for fedlocal's, a name that survives refactoring."""
-    is_ours = is_fedlocal_module(get_module_name(definition))
-    return get_stable_name(definition) if is_ours else definition.__name__
+    is_builtin = is_fedlocal_module(get_module_name(definition))
+    return get_stable_name(definition) if is_builtin else definition.__name__
 
 
 def _read_version(package: str) -> str:

@@ -27,10 +27,10 @@ def find_mentions(*definitions: Any) -> set[str]:
             pending += [*value.__bases__, *vars(value).values()]
         elif isinstance(value, FunctionType) and is_user_module(get_module_name(value)):
             trees = find_function(value)
-            own = {*list_mentions(trees)}
-            mentions |= own
+            function_mentions = {*list_mentions(trees)}
+            mentions |= function_mentions
             for name in list_outer_names(trees):
-                pending += _list_reachable(value.__globals__.get(name), own)
+                pending += _list_reachable(value.__globals__.get(name), function_mentions)
     return mentions
 
 

@@ -95,7 +95,11 @@ def _locate_modules(path: str, packages: Collection[str]) -> Iterator[tuple[str,
     for name in inner:
         module += f".{name}"
         folders = [os.path.join(folder, name) for folder in folders]
-        files = (one for at in folders for one in (os.path.join(at, "__init__.py"), f"{at}.py"))
+        files = (
+            candidate
+            for base in folders
+            for candidate in (os.path.join(base, "__init__.py"), f"{base}.py")
+        )
         file = next(filter(_is_file, files), None)
         if file is not None and is_user_file(file, packages):
             yield module, Path(file)
@@ -131,11 +135,11 @@ def _mark_stale(module: str, file: Path, digest: str) -> str:
     The run may then execute either version: workers import the file again.
     """
     spec = getattr(sys.modules.get(module), "__spec__", None)
-    known, first = _loaded.get(file, (None, digest))
-    if spec is None or spec is not known:
-        first = digest
-    _loaded[file] = spec, first
-    if first == digest:
+    known_spec, imported_digest = _loaded.get(file, (None, digest))
+    if spec is None or spec is not known_spec:
+        imported_digest = digest
+    _loaded[file] = spec, imported_digest
+    if imported_digest == digest:
         return digest
     log.warning("%s was edited after its import; restart Python to use the new code", file.name)
-    return digest_text(first + digest)
+    return digest_text(imported_digest + digest)

@@ -74,10 +74,10 @@ def get_module_name(definition: Any) -> str:
 def get_full_name(definition: Any) -> str:
     """Return the dotted path of a class or function, without the inner modules of a library."""
     # Our `strategies` has a longer name if a user's module hides it.
-    home = get_module_name(definition).replace("fedlocal.strategies.", "strategies.")
-    if get_package(home) in _LIBRARIES:
-        home = get_package(home)
-    return f"{home}.{getattr(definition, '__qualname__', definition.__name__)}"
+    module_name = get_module_name(definition).replace("fedlocal.strategies.", "strategies.")
+    if get_package(module_name) in _LIBRARIES:
+        module_name = get_package(module_name)
+    return f"{module_name}.{getattr(definition, '__qualname__', definition.__name__)}"
 
 
 def get_stable_name(definition: Any) -> str:
@@ -87,12 +87,12 @@ def get_stable_name(definition: Any) -> str:
     >>> [get_stable_name(type(part)) for part in (vrl_sgd().inner, vrl_sgd().correction)]
     ['SGD', 'part of vrl_sgd']
     """
-    home = get_module_name(definition)
-    if not is_fedlocal_module(home):
+    module_name = get_module_name(definition)
+    if not is_fedlocal_module(module_name):
         return get_full_name(definition)
-    if home == _LOSSES:
+    if module_name == _LOSSES:
         return definition.__name__
-    parts = home.split(".")
+    parts = module_name.split(".")
     for length in range(1, len(parts)):
         if definition.__name__ in vars(sys.modules[".".join(parts[:length])]).get("__all__", ()):
             return definition.__name__

@@ -57,17 +57,17 @@ def list_model_state(sim: AnySimulation) -> dict[str, Any]:
     if isinstance(sim, MethodSimulation):
         model = sim.create_model(0) if sim.model is None else sim.model
         tensors = model.state_dict(keep_vars=True)
-        state = {f"the tensor {name}": one for name, one in tensors.items()}
-        frozen = [name for name, one in model.named_parameters() if not one.requires_grad]
+        state = {f"the tensor {name}": part for name, part in tensors.items()}
+        frozen = [name for name, part in model.named_parameters() if not part.requires_grad]
         state["model.frozen"] = frozen
     else:
         model = sim.objective.model
-        own = zip(("the personal parameters", "the buffers"), sim.own, strict=True)
+        local_parts = zip(("the personal parameters", "the buffers"), sim.own, strict=True)
         state = {
             "the initial weights": sim.start,
-            **{f"the frozen tensor {name}": one for name, one in sim.objective.constants.items()},
-            **{name: one for name, one in own if isinstance(one, Tensor)},
-            "the model's layers": [(one.names, one.shapes) for one in sim.objective.layout],
+            **{f"the frozen tensor {name}": part for name, part in sim.objective.constants.items()},
+            **{name: part for name, part in local_parts if isinstance(part, Tensor)},
+            "the model's layers": [(part.names, part.shapes) for part in sim.objective.layout],
         }
     return state | {"model.frozen_dtype": bool(UpcastingForward.find_all(model))}
 
@@ -96,7 +96,9 @@ def _list_method_settings(sim: MethodSimulation) -> dict[str, Any]:
     sizes = list[tuple[int, Any]]()
     # A site's loader has the run's batch size, and the server does not know of it.
     if isinstance(clients, LoaderClients) and clients.here is None:
-        sizes = [(client, one.batch_size) for client, one in enumerate(clients.options) if one]
+        sizes = [
+            (client, loader.batch_size) for client, loader in enumerate(clients.options) if loader
+        ]
     protocol_names = [field.name for field in fields(sim.protocol) if field.compare]
     return {
         "strategy": sim.method,

@@ -35,11 +35,11 @@ def parse_source(source: str | bytes) -> ast.Module | None:
 def select_imported_statements(module: ast.Module) -> list[ast.AST]:
     """Return a module's statements, without the blocks that an import skips."""
     statements = list[ast.AST]()
-    for one in module.body:
-        if isinstance(one, ast.If) and ast.unparse(one.test) in _FALSE_AT_IMPORT:
-            statements += one.orelse
+    for statement in module.body:
+        if isinstance(statement, ast.If) and ast.unparse(statement.test) in _FALSE_AT_IMPORT:
+            statements += statement.orelse
         else:
-            statements.append(one)
+            statements.append(statement)
     return statements
 
 
@@ -49,8 +49,8 @@ def find_function(function: FunctionType) -> list[ast.AST]:
     if id(code) not in _found:
         file = inspect.getfile(function)
         linecache.checkcache(file)
-        place = code.co_name, code.co_firstlineno
-        trees = _index_functions("".join(linecache.getlines(file))).get(place, [])
+        name_and_line = code.co_name, code.co_firstlineno
+        trees = _index_functions("".join(linecache.getlines(file))).get(name_and_line, [])
         _found[id(code)] = code, trees
     _, trees = _found[id(code)]
     return trees
@@ -79,26 +79,30 @@ def digest_trees(trees: list[ast.AST]) -> str:
     `ast.dump` differs between versions of Python, which add optional fields. These are omitted
     while they are empty.
     """
-    words = list[str]()
+    tokens = list[str]()
     pending: list[Any] = [trees]
     while pending:
         node = pending.pop()
         if isinstance(node, ast.Constant):
-            words.append(ascii(node.value))
+            tokens.append(ascii(node.value))
         elif isinstance(node, ast.AST):
-            members = {key: one for key, one in ast.iter_fields(node) if one not in (None, [])}
+            members = {
+                key: child for key, child in ast.iter_fields(node) if child not in (None, [])
+            }
             if isinstance(node, ast.JoinedStr):
                 # Some versions add empty strings to the parts of an f-string.
-                members["values"] = [one for one in node.values if getattr(one, "value", 0) != ""]
-            words.append(f"{type(node).__name__}{[*members]}")
+                members["values"] = [
+                    child for child in node.values if getattr(child, "value", 0) != ""
+                ]
+            tokens.append(f"{type(node).__name__}{[*members]}")
             pending += members.values()
         elif isinstance(node, list):
-            items = [one for one in node if not _has_no_effect(one)]
-            words.append(f"[{len(items)}]")
+            items = [child for child in node if not _has_no_effect(child)]
+            tokens.append(f"[{len(items)}]")
             pending += items
         else:
-            words.append(ascii(node))
-    return digest_text(" ".join(words))
+            tokens.append(ascii(node))
+    return digest_text(" ".join(tokens))
 
 
 def _has_no_effect(node: Any) -> bool:

@@ -165,17 +165,24 @@ def _list_members(value: Any, uses_repr: bool) -> dict[str, Any]:
     """Return an object's attributes by name; with `uses_repr`, only what its repr shows."""
     if isinstance(value, nn.Module):
         attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
-        public = {name: one for name, one in attributes.items() if not name.startswith("_")}
-        state = {name: one for name, one in value.state_dict().items() if "." not in name}
+        public = {name: member for name, member in attributes.items() if not name.startswith("_")}
+        state = {name: member for name, member in value.state_dict().items() if "." not in name}
         return public | state | dict(value.named_children())
-    shows = type(value).__repr__
-    if not uses_repr or shows is object.__repr__:
-        names = [one.name for one in fields(value)] if is_dataclass(value) else []
+    repr_method = type(value).__repr__
+    if not uses_repr or repr_method is object.__repr__:
+        names = [member.name for member in fields(value)] if is_dataclass(value) else []
         return {name: getattr(value, name, None) for name in names} | _get_attributes(value)
     # The repr that `dataclass` generates is a wrapper.
-    is_generated = hasattr(shows, "__wrapped__") or shows in (stable_repr, Chain.__repr__)
+    is_generated = hasattr(repr_method, "__wrapped__") or repr_method in (
+        stable_repr,
+        Chain.__repr__,
+    )
     if is_dataclass(value) and is_generated:
-        return {one.name: getattr(value, one.name, None) for one in fields(value) if one.repr}
+        return {
+            member.name: getattr(value, member.name, None)
+            for member in fields(value)
+            if member.repr
+        }
     return {"repr": shorten_text(repr(value))}
 
 

@@ -76,10 +76,10 @@ def _list_members(value: Any, mentioned: Collection[str], is_unpacked: bool) -> 
         return {}
     is_small = len(members) <= _MOST_ITEMS
     return {
-        key: one
-        for key, one in members.items()
+        key: member
+        for key, member in members.items()
         if isinstance(key, str | int)
-        and (is_unpacked or key in mentioned or (is_small and is_definition(one)))
+        and (is_unpacked or key in mentioned or (is_small and is_definition(member)))
     }
 
 
@@ -97,5 +97,5 @@ def format_setting(name: str, value: Any) -> str | None:
     if len(items) > _MOST_VALUES or _DEVICE_NAME.search(name):
         return None
     texts = [item for item in items if isinstance(item, str)]
-    is_place = any(map(_PLACE.search, texts)) or (texts and _PATH_NAME.search(name))
-    return None if is_place else format_plain(value)
+    is_path_or_device = any(map(_PLACE.search, texts)) or (texts and _PATH_NAME.search(name))
+    return None if is_path_or_device else format_plain(value)

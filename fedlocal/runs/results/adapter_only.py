@@ -37,35 +37,39 @@ def should_save_adapter_only(
     """
     if has_stored_base(model):
         return True
-    if not (is_requested or any(_ATTRIBUTE in vars(one) for one in model.modules())):
+    if not (is_requested or any(_ATTRIBUTE in vars(module) for module in model.modules())):
         return False
     if _find_peft_model(model) is None:
         log.warning(_NO_EFFECT, _NO_PEFT)
         return False
-    if lost := list_unsaved_tensors(model, trained):
-        reason = f"the adapter lacks the trained {lost[0]}; list its layer in modules_to_save"
+    if unsaved := list_unsaved_tensors(model, trained):
+        reason = f"the adapter lacks the trained {unsaved[0]}; list its layer in modules_to_save"
         log.warning(_NO_EFFECT, reason)
-    return not lost
+    return not unsaved
 
 
 def check_whole_model(path: Path) -> None:
     """Raise ValueError if a path to weights leads to a peft adapter without its base model."""
-    places = [path, path / ADAPTER]
+    candidates = [path, path / ADAPTER]
     if path.name.startswith("adapter_"):
-        places.append(path.parent)
+        candidates.append(path.parent)
     elif path.name.startswith("model.") and not path.exists():
-        places.append(path.with_name(path.stem.replace("model", ADAPTER)))
-    for place in places:
-        if (place / "adapter_config.json").is_file():
+        candidates.append(path.with_name(path.stem.replace("model", ADAPTER)))
+    for folder in candidates:
+        if (folder / "adapter_config.json").is_file():
             raise ValueError(
-                f"{place} holds an adapter without its base model; load it with"
-                f" peft.PeftModel.from_pretrained(base, {str(place)!r}), and add is_trainable=True"
+                f"{folder} holds an adapter without its base model; load it with"
+                f" peft.PeftModel.from_pretrained(base, {str(folder)!r}), and add is_trainable=True"
                 " to train it further"
             )
 
 
 def _find_peft_model(model: nn.Module) -> nn.Module | None:
     """Return the peft model, unless there is none or a pretrained model lies outside it."""
-    found = [one for one in model.modules() if hasattr(one, "save_pretrained")]
-    is_single = found and hasattr(found[0], "peft_config") and {*found} <= {*found[0].modules()}
-    return found[0] if is_single else None
+    pretrained = [module for module in model.modules() if hasattr(module, "save_pretrained")]
+    is_single = (
+        pretrained
+        and hasattr(pretrained[0], "peft_config")
+        and {*pretrained} <= {*pretrained[0].modules()}
+    )
+    return pretrained[0] if is_single else None

@@ -59,10 +59,10 @@ class Shares(NamedTuple):
         clients = self.clients
         seen = np.zeros(len(self.clients.x), dtype=bool)
         for client in range(len(clients)):
-            held = np.unique(clients.examples(client))
-            held = held[~seen[held]]
-            seen[held] = True
-            for rows in np.array_split(held, 1 + len(held) // AT_ONCE):
+            indices = np.unique(clients.examples(client))
+            indices = indices[~seen[indices]]
+            seen[indices] = True
+            for rows in np.array_split(indices, 1 + len(indices) // AT_ONCE):
                 x = np.c_[np.ones(len(rows)), clients.x[rows].cpu().double().numpy(force=True)]
                 yield rows, x[:, self.columns], clients.y[rows].numpy(force=True)
 
@@ -71,7 +71,7 @@ class Shares(NamedTuple):
         total = Sums(0.0, 0 * at, np.zeros((len(at), len(at))))
         for _, x, y in self.parts():
             pairs: Any = zip(total, compute_likelihood_sums(x, y, at), strict=True)
-            total = Sums(*(before + part for before, part in pairs))
+            total = Sums(*(subtotal + part for subtotal, part in pairs))
         return total
 
 
@@ -96,10 +96,10 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
         return []
     terms = [INTERCEPT, *terms]
     # At zero coefficients the information matrix is X'X / 4; row 0 of X'X counts each level.
-    products = Shares(clients, [*range(len(terms))]).sums(np.zeros(len(terms))).information
-    references = _choose_reference_levels(terms, frequencies=products[0])
+    gram = Shares(clients, [*range(len(terms))]).sums(np.zeros(len(terms))).information
+    references = _choose_reference_levels(terms, frequencies=gram[0])
     reported = [index for index in range(len(terms)) if index not in references.values()]
-    design = Shares(clients, _find_independent_inputs(products, reported))
+    design = Shares(clients, _find_independent_inputs(gram, reported))
     fit = _unscale_fit(_fit_model(design), [terms[index] for index in design.columns])
     num_groups = _count_groups(clients)
     rows = []
@@ -109,11 +109,11 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
         reference = terms[references[term.column]].level if term.level is not None else None
         labels = {"column": term.column, "level": term.level, "against": reference}
         rows.append(labels | statistics | {"filled": term.filled, "note": note})
-    if lost := dict.fromkeys(row["column"] for row in rows if row["note"] == SEPARATES):
+    if separating := dict.fromkeys(row["column"] for row in rows if row["note"] == SEPARATES):
         log.warning(
             "%s has no odds ratios for columns that separate the classes perfectly: %s",
             COEFFICIENTS,
-            ", ".join(lost),
+            ", ".join(separating),
         )
     return rows
 
@@ -149,15 +149,15 @@ def _summarize_coefficient(
     return statistics, ""
 
 
-def _find_independent_inputs(products: FloatArray, places: Sequence[int]) -> list[int]:
+def _find_independent_inputs(gram: FloatArray, candidates: Sequence[int]) -> list[int]:
     """Return the inputs that are linearly independent of the inputs before them."""
-    rest = products.copy()
-    kept = list[int]()
-    for place in places:
-        if rest[place, place] > DEPENDENT * products[place, place] > 0:
-            kept.append(place)
-            rest -= np.outer(rest[place], rest[place]) / rest[place, place]
-    return kept
+    residual = gram.copy()
+    independent = list[int]()
+    for index in candidates:
+        if residual[index, index] > DEPENDENT * gram[index, index] > 0:
+            independent.append(index)
+            residual -= np.outer(residual[index], residual[index]) / residual[index, index]
+    return independent
 
 
 def _count_groups(clients: Clients) -> int:
@@ -170,29 +170,29 @@ def _count_groups(clients: Clients) -> int:
     return count if count < len(clients.held) else 0
 
 
-def _fit_model(shares: Shares) -> Fit:
+def _fit_model(design: Shares) -> Fit:
     """Fit the logistic regression, with a cluster-robust covariance if the examples have groups."""
-    fit = fit_by_newton(shares.sums, len(shares.columns))
-    ties = shares.clients.ties
-    if ties is None or not (groups := _count_groups(shares.clients)):
+    fit = fit_by_newton(design.sums, len(design.columns))
+    ties = design.clients.ties
+    if ties is None or not (groups := _count_groups(design.clients)):
         return fit
-    held = shares.clients.held
-    size = len(shares.columns)
+    examples = design.clients.held
+    size = len(design.columns)
     scores = np.zeros((ties.count, size))
-    for rows, x, y in shares.parts():
+    for rows, x, y in design.parts():
         residuals = compute_residuals(x @ fit.coefficients, y)
         np.add.at(scores, ties.groups[rows], x * residuals[:, None])
     # The sandwich estimator of Liang and Zeger, with the usual factor for small samples.
-    factor = groups / max(1, groups - 1) * (len(held) - 1) / max(1, len(held) - size)
+    factor = groups / max(1, groups - 1) * (len(examples) - 1) / max(1, len(examples) - size)
     return fit._replace(covariance=factor * fit.covariance @ scores.T @ scores @ fit.covariance)
 
 
 def _unscale_fit(fit: Fit, terms: Sequence[Term]) -> Fit:
     """Convert a fit on scaled inputs to the original units of the table."""
-    change = np.diag([1 / term.scale for term in terms])
-    change[0] -= [term.mean / term.scale for term in terms]
-    separating = (change != 0) @ fit.separating
-    return Fit(change @ fit.coefficients, change @ fit.covariance @ change.T, separating)
+    transform = np.diag([1 / term.scale for term in terms])
+    transform[0] -= [term.mean / term.scale for term in terms]
+    separating = (transform != 0) @ fit.separating
+    return Fit(transform @ fit.coefficients, transform @ fit.covariance @ transform.T, separating)
 
 
 def _compute_wald_statistics(coefficient: float, variance: float) -> dict[str, float]:

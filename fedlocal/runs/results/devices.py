@@ -40,9 +40,9 @@ def describe_devices(sim: AnySimulation, engine: object = None) -> str:
 
     Until the nodes have reported their devices, the text has the engine's planned devices.
     """
-    own = f"device {describe_device(get_device(sim))}"
+    server = f"device {describe_device(get_device(sim))}"
     names = node_devices(sim)
     if not names and isinstance(engine, PlansDevices):
         names = [*map(describe_device, engine._planned_devices(get_device(sim)))]
     nodes = ", ".join(f"{count} on {name}" for name, count in Counter(names).items())
-    return f"{own}; nodes: {nodes}" if nodes else own
+    return f"{server}; nodes: {nodes}" if nodes else server

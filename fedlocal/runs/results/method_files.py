@@ -27,12 +27,12 @@ def save_method_models(
     model_file.unlink(missing_ok=True)
     if model is not None:
         _save_model(model, model_file, folder / f"{ADAPTER}{suffix}", adapter_only)
-    place = folder / insert_suffix(CLIENT_MODELS, suffix)
-    shutil.rmtree(place, ignore_errors=True)
-    for client, own in enumerate(client_models):
-        place.mkdir(exist_ok=True)
+    clients_folder = folder / insert_suffix(CLIENT_MODELS, suffix)
+    shutil.rmtree(clients_folder, ignore_errors=True)
+    for client, client_model in enumerate(client_models):
+        clients_folder.mkdir(exist_ok=True)
         client_file = get_client_file(folder, client, suffix)
-        _save_model(own, client_file, place / str(client), adapter_only)
+        _save_model(client_model, client_file, clients_folder / str(client), adapter_only)
 
 
 def get_client_file(folder: Path, client: int, suffix: str = "") -> Path:
@@ -46,14 +46,14 @@ def export_method_models(
     """Write the models for peft or Transformers; see `Result.save_pretrained`."""
     if model is not None:
         _export_model(model, folder)
-    for client, own in enumerate(client_models):
-        _export_model(own, folder / CLIENTS / str(client))
+    for client, client_model in enumerate(client_models):
+        _export_model(client_model, folder / CLIENTS / str(client))
     return folder
 
 
 def list_trained_names(model: nn.Module) -> list[str]:
     """Return the names of the parameters that are not frozen."""
-    return [name for name, one in model.named_parameters() if one.requires_grad]
+    return [name for name, param in model.named_parameters() if param.requires_grad]
 
 
 def _save_model(model: nn.Module, file: Path, adapter_folder: Path, adapter_only: bool) -> None:

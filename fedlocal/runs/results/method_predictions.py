@@ -29,19 +29,19 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
         or isinstance(source.x, CollatedInputs)
     ):
         return None
-    is_away = sim.clients.here is not None or (sim.keeps_models and not sim.population.is_local)
+    is_remote = sim.clients.here is not None or (sim.keeps_models and not sim.population.is_local)
     classes = count_classes(sim.decision, source.y)
-    if not classes or is_away or result.divergence:
+    if not classes or is_remote or result.divergence:
         return None
     if sim.client_test is not None and not site:
         ids = sim.client_ids.tolist()
         names = name_clients(sim.clients)
         sets = [ExampleSet(sim.client_test_source, sim.client_test.rows[k]) for k in ids]
-        places = [names[k] for k in ids]
+        set_names = [names[k] for k in ids]
         models = (result.client_model(k) if sim.keeps_models else result.model for k in ids)
     elif sim.test is not None and (site or classes <= 2) and result.own_models != "parts":
         sets = [sim.test]
-        places = [site or "test set"]
+        set_names = [site or "test set"]
         models = [result.model]
     else:
         return None
@@ -52,7 +52,9 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
     ]
     output, targets = map(torch.cat, zip(*pairs, strict=True))
     evaluated = interpret_outputs(sim.decision, sim.loss, widen_to_float32(output), targets)
-    return build_predictions({"": evaluated}, targets, places, [len(one.rows) for one in sets])
+    return build_predictions(
+        {"": evaluated}, targets, set_names, [len(test_set.rows) for test_set in sets]
+    )
 
 
 def _compute_outputs(

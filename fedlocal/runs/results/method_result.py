@@ -59,16 +59,16 @@ class _FinalClients:
 
     def list_models(self) -> Iterator[nn.Module]:
         """Yield the clients' personalized models if they are in this process."""
-        is_here = self.kind and self.load is not None
-        return (self.read(client)[0] for client in range(self.count if is_here else 0))
+        has_local_models = self.kind and self.load is not None
+        return (self.read(client)[0] for client in range(self.count if has_local_models else 0))
 
     def __getstate__(self) -> dict[str, Any]:
         """Pickle copies of the models and states, in place of the run that holds them."""
         if self.load is None:
             return vars(self)
         copies = [
-            _deep_copy_state((m if self.kind else None, s))
-            for m, s in map(self.load, range(self.count))
+            _deep_copy_state((model if self.kind else None, state))
+            for model, state in map(self.load, range(self.count))
         ]
         return vars(self) | {"load": copies.__getitem__}
 
@@ -126,11 +126,11 @@ class MethodResult(Result):
         summary = super().summary()
         clients = self.clients
         if clients.kind and clients.load is not None:
-            own = [
+            client_digests = [
                 examples_digest(_flatten_parameters(model, self.params))
                 for model in clients.list_models()
             ]
-            digests = "".join([summary["params_sha256"], *own]).encode()
+            digests = "".join([summary["params_sha256"], *client_digests]).encode()
             summary["params_sha256"] = examples_digest(np.frombuffer(digests, np.uint8))
         declared = {DECLARED: clients.directions} if clients.directions else {}
         return summary | {"num_parameters": len(self.params) or clients.size} | declared
@@ -198,7 +198,11 @@ def _collect_clients(
         kind = "parts"
     columns = [name for row in progress.history[-1:] for name in row]
     # The metric's direction does not apply to its count or its standard deviation over clients.
-    declared = {c: find_direction(sim, c) for c in columns if not c.endswith(("_n", "_std"))}
+    declared = {
+        column: find_direction(sim, column)
+        for column in columns
+        if not column.endswith(("_n", "_std"))
+    }
     clients = _FinalClients(
         count=len(sim.clients),
         load=None,
@@ -218,10 +222,14 @@ def _deep_copy_state(value: Any) -> Any:
     memo = dict[int, Any]()
     memo |= {id(t): t.detach().clone() for t in parts if isinstance(t, Tensor) and not t.is_leaf}
     memo |= alias_quantized(parts)
-    bare = [o for o in parts if isinstance(o, torch.optim.Optimizer) and not hasattr(o, "defaults")]
-    memo |= {id(one): object.__new__(type(one)) for one in bare}
-    for one in bare:
-        vars(memo[id(one)]).update(deepcopy(vars(one), memo))
+    uninitialized = [
+        part
+        for part in parts
+        if isinstance(part, torch.optim.Optimizer) and not hasattr(part, "defaults")
+    ]
+    memo |= {id(optimizer): object.__new__(type(optimizer)) for optimizer in uninitialized}
+    for optimizer in uninitialized:
+        vars(memo[id(optimizer)]).update(deepcopy(vars(optimizer), memo))
     return deepcopy(value, memo)
 
 
@@ -241,7 +249,7 @@ def _rewind_to_best(progress: Progress) -> Progress:
 
 def _flatten_parameters(model: nn.Module, like: Tensor) -> Tensor:
     """Return the trained parameters as one vector; the empty vector `like` if there are none."""
-    trained = [one.detach().reshape(-1) for one in model.parameters() if one.requires_grad]
+    trained = [param.detach().reshape(-1) for param in model.parameters() if param.requires_grad]
     return torch.cat([like, *trained])
 
 
@@ -252,7 +260,7 @@ def _list_client_scores(sim: MethodSimulation, state: MethodState) -> tuple[dict
     names = sim.clients.names
     sites = get_client_sites(sim)
     scores = sorted(state.client_scores.items())
-    metrics = dict.fromkeys(name for _, one in scores for name in one.values)
+    metrics = dict.fromkeys(name for _, score in scores for name in score.values)
     return tuple(
         {
             "client": client,
@@ -260,7 +268,7 @@ def _list_client_scores(sim: MethodSimulation, state: MethodState) -> tuple[dict
             **({} if sites is None else {"site": sites[client]}),
             "train_examples": int(sim.clients.sizes[client]),
             "test_examples": len(sim.client_test.rows[client]),
-            **(metrics | one.values),
+            **(metrics | score.values),
         }
-        for client, one in scores
+        for client, score in scores
     )

@@ -46,10 +46,10 @@ def strip_simulation(sim: Simulation) -> Simulation:
     sim = derive_single_process(sim)
     if sim.adaptation is not None or isinstance(sim.strategy.companion, LearnsOnReceipt):
         return sim
-    first = Examples(sim.objective.x[:1].clone(), sim.objective.y[:1].clone())
-    alone = sim.alone_on(first, ConstantPeriod(1))
-    sets = dict.fromkeys(("train", "test", "validation", "client_test"))
-    return replace(alone, origin=DataOrigin(), **sets)
+    first_example = Examples(sim.objective.x[:1].clone(), sim.objective.y[:1].clone())
+    single_client_sim = sim.alone_on(first_example, ConstantPeriod(1))
+    no_datasets = dict.fromkeys(("train", "test", "validation", "client_test"))
+    return replace(single_client_sim, origin=DataOrigin(), **no_datasets)
 
 
 def own_models(
@@ -92,31 +92,31 @@ def own_models(
             " to the last global model; extract the models before pickling or copying",
             stacklevel=2,
         )
-    found = derive_personalized_models(companion, states, received, parts)
-    assert found is not None
+    personalized = derive_personalized_models(companion, states, received, parts)
+    assert personalized is not None
     if companion.tuning_steps == 0:
-        return found
+        return personalized
     if sim is None or sim.adaptation is None:
         raise ValueError(
             f"{type(companion).__name__} adapts a client's model by steps on its examples, which a"
             " pickled or copied result does not keep; extract the models before pickling or"
             " copying"
         )
-    params, personal_parts = found
+    params, personal_parts = personalized
     return fine_tuned(
         sim.adaptation, ids, params, personal_parts, completed_rounds, completed_steps
     )
 
 
 def adapt_model(
-    model: nn.Module, sim: Simulation, given: Any, steps: int, lr: float | None, run_length: When
+    model: nn.Module, sim: Simulation, data: Any, steps: int, lr: float | None, run_length: When
 ) -> nn.Module:
     """Return a copy of a model that is fine-tuned on a new client's examples, in eval mode.
 
     Args:
         model: The model to start from.
         sim: The simulation, which provides the loss, the optimizer and the batch size.
-        given: Inputs and targets of the new client.
+        data: Inputs and targets of the new client.
         steps: Number of plain local steps.
         lr: Learning rate; None continues with that of the run.
         run_length: Numbers of rounds and of local steps at the end of the run.
@@ -128,13 +128,13 @@ def adapt_model(
     objective = replace(sim.objective, in_context=None)
     pixels = sim.clients.pixels
     if objective.task:
-        x, y = SetOpener(pixels=pixels).open_sets({NEW: given})[:2]
+        x, y = SetOpener(pixels=pixels).open_sets({NEW: data})[:2]
     else:
-        x, y = examples(given, NEW, pixels)
+        x, y = examples(data, NEW, pixels)
     if objective.task is None:
         x, y = place_examples(x, y, objective.x, objective.y, NEW)
         check_test(BuiltObjective(objective, sim.start, sim.own), x, y, NEW)
-    x, y = (place_like(one, sim.start, NEW) for one in (x, y))
+    x, y = (place_like(tensor, sim.start, NEW) for tensor in (x, y))
     tuning = replace(sim, objective=objective).alone_on(Examples(x, y), ConstantPeriod(steps))
     if lr is not None:
         check_number("lr", lr, above=0)
@@ -144,16 +144,18 @@ def adapt_model(
     tensors = dict(objective.evaluated.named_parameters())
     tensors |= dict(model.named_parameters()) | dict(model.named_buffers())
     params, *local_rows = [spec.flat(tensors, sim.start)[None] for spec in objective.layout]
-    own = LocalParts(*(row if row.numel() else () for row in local_rows))
+    local_parts = LocalParts(*(row if row.numel() else () for row in local_rows))
     client_ids = np.zeros(1, dtype=np.int64)
     completed_rounds, completed_steps = run_length
-    models, own = fine_tuned(tuning, client_ids, params, own, completed_rounds, completed_steps)
-    return fill_model(model, objective.layout, models[0], take(own, 0))
+    models, local_parts = fine_tuned(
+        tuning, client_ids, params, local_parts, completed_rounds, completed_steps
+    )
+    return fill_model(model, objective.layout, models[0], take(local_parts, 0))
 
 
-def fill_model(model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts) -> nn.Module:
+def fill_model(model: nn.Module, layout: Layout, params: Tensor, parts: LocalParts) -> nn.Module:
     """Return a copy of a model, loaded with shared parameters [P] and any given local parts."""
-    return fill_model_in_place(copy_for_filling(model, layout), layout, x, parts)
+    return fill_model_in_place(copy_for_filling(model, layout), layout, params, parts)
 
 
 def copy_for_filling(model: nn.Module, layout: Layout) -> nn.Module:
@@ -162,24 +164,24 @@ def copy_for_filling(model: nn.Module, layout: Layout) -> nn.Module:
 
 
 def fill_model_in_place(
-    model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts
+    model: nn.Module, layout: Layout, params: Tensor, parts: LocalParts
 ) -> nn.Module:
     """Load shared parameters [P] and any given local parts into a model, and return it."""
     # The model may have cached values of its earlier parameters.
     with training_mode(model):
-        for spec, values in zip_parts_with_specs(layout, x, parts):
+        for spec, values in zip_parts_with_specs(layout, params, parts):
             load_flat_vector(model, values, spec)
     return model
 
 
 def zip_parts_with_specs(
-    layout: Layout, x: Tree, parts: LocalParts
+    layout: Layout, params: Tree, parts: LocalParts
 ) -> Iterator[tuple[ParamSpec, Tensor]]:
     """Yield (spec, flat values) for the shared parameters, personal parameters and buffers.
 
     Absent parts are skipped, and so are class means, which are not in the user's model.
     """
-    for spec, values in zip(layout, (x, *parts), strict=True):
+    for spec, values in zip(layout, (params, *parts), strict=True):
         if is_present(values) and spec.names != (CLASS_MEANS,):
             yield spec, values
 

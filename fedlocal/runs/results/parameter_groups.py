@@ -36,18 +36,18 @@ class GroupWatch:
             yield
             return
         seen = WeakSet[Optimizer]()
-        found = set[str]()
+        descriptions = set[str]()
 
         def read_groups(optimizer: Optimizer, *_: Any) -> None:
             # Only a client's hook has a schedule; the server may have an optimizer too.
             if find_schedule() is not None and optimizer not in seen:
                 seen.add(optimizer)
-                found.update(_describe_groups(optimizer))
+                descriptions.update(_describe_groups(optimizer))
 
         with register_optimizer_step_pre_hook(read_groups):
             yield
-        if found:
-            self.groups = sorted(found - {""})
+        if descriptions:
+            self.groups = sorted(descriptions - {""})
 
 
 def _describe_groups(optimizer: Optimizer) -> list[str]:
@@ -61,9 +61,9 @@ def _list_changes(group: Mapping[str, Any], defaults: Mapping[str, Any]) -> Iter
     """Yield a text such as "lr x 0.1" for each default that a parameter group overrides."""
     # The run's schedule keeps `lr_factor`, and torch's schedulers keep `initial_lr`.
     factor = group.get("lr_factor")
-    rate = group.get("initial_lr", group.get("lr"))
-    if factor is None and rate is not None and defaults.get("lr"):
-        factor = float(rate) / float(defaults["lr"])
+    lr = group.get("initial_lr", group.get("lr"))
+    if factor is None and lr is not None and defaults.get("lr"):
+        factor = float(lr) / float(defaults["lr"])
     if factor is not None and factor != 1:
         yield f"lr x {factor:.4g}"
     for key in _SETTINGS:

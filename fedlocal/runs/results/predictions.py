@@ -44,31 +44,31 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
         return None
     y = sim.objective.y
     by_clients = sim.client_test is not None and not site
-    away = result.has_personal and not isinstance(result.clients, ClientTable)
-    away = away or sim.clients.here is not None
+    is_remote = result.has_personal and not isinstance(result.clients, ClientTable)
+    is_remote = is_remote or sim.clients.here is not None
     classes = count_classes(sim.objective.decision, y)
-    if not classes or away or sim.account is not None or result.divergence:
+    if not classes or is_remote or sim.account is not None or result.divergence:
         return None
     names = name_clients(sim.clients)
     if by_clients:
         sets = list_client_test_sets(sim, sim.client_ids)
-        places = [names[k] for k in sim.client_ids]
-        used = LazyRows(sim.client_ids, result.evaluated_models)
-        used = used if result.own_models else used[:]
+        set_names = [names[k] for k in sim.client_ids]
+        main_models = LazyRows(sim.client_ids, result.evaluated_models)
+        main_models = main_models if result.own_models else main_models[:]
     elif sim.test is not None and (site or classes <= 2):
         sets = [sim.test]
-        places = [site or "test set"]
+        set_names = [site or "test set"]
         shared = result.params[None], LocalParts((), expand(averaged_buffers(result), 1))
-        used = shared if result.own_models in ("", "beside") else None
+        main_models = shared if result.own_models in ("", "beside") else None
     else:
         return None
-    models = {"": used}
-    alone = result.separate == "instead" and not sim.hooks.clients_choose
-    if alone and len(names) <= MOST_CLIENTS:
+    models = {"": main_models}
+    train_alone = result.separate == "instead" and not sim.hooks.clients_choose
+    if train_alone and len(names) <= MOST_CLIENTS:
         for client, name in enumerate(names):
-            one = take(result.evaluated_models(np.array([client])), 0)
-            models[name] = expand(one, len(sets))
-    return _predict_sets(sim, sets, places, models)
+            client_model = take(result.evaluated_models(np.array([client])), 0)
+            models[name] = expand(client_model, len(sets))
+    return _predict_sets(sim, sets, set_names, models)
 
 
 def count_classes(decision: Decision, y: Tensor) -> int:
@@ -87,23 +87,26 @@ def name_clients(clients: Clients) -> list[str]:
 
 @torch.no_grad()
 def _predict_sets(
-    sim: Simulation, sets: list[Examples], places: Sequence[str], models: dict[str, Models | None]
+    sim: Simulation,
+    sets: list[Examples],
+    set_names: Sequence[str],
+    models: dict[str, Models | None],
 ) -> Predictions | None:
     """Return the predictions of each owner's models on the test sets; see `build_predictions`."""
     targets = torch.cat([examples.y for examples in sets])
     evaluated = {
-        owner: evaluated_on(sim.objective, _compute_outputs(sim, sets, some), targets)
-        for owner, some in models.items()
-        if some is not None
+        owner: evaluated_on(sim.objective, _compute_outputs(sim, sets, owner_models), targets)
+        for owner, owner_models in models.items()
+        if owner_models is not None
     }
     sizes = [len(examples.y) for examples in sets]
-    return build_predictions(dict.fromkeys(models) | evaluated, targets, places, sizes)
+    return build_predictions(dict.fromkeys(models) | evaluated, targets, set_names, sizes)
 
 
 def build_predictions(
     models: Mapping[str, Evaluated | None],
     targets: Tensor,
-    places: Sequence[str],
+    set_names: Sequence[str],
     sizes: Sequence[int],
 ) -> Predictions | None:
     """Return the predictions of some models; None unless their outputs give a class per target.
@@ -111,22 +114,26 @@ def build_predictions(
     Args:
         models: The outputs of each owner's model on all sets; None if it has no model.
         targets: The targets of all sets, [n].
-        places: The name of each set.
+        set_names: The name of each set.
         sizes: The number of examples in each set.
     """
-    evaluated = {owner: one for owner, one in models.items() if one is not None}
-    if not evaluated or any(one.rule is None or not one.is_defined for one in evaluated.values()):
+    evaluated = {owner: outputs for owner, outputs in models.items() if outputs is not None}
+    if not evaluated or any(
+        outputs.rule is None or not outputs.is_defined for outputs in evaluated.values()
+    ):
         return None
-    answers = {owner: _extract_classes_and_logits(one) for owner, one in evaluated.items()}
-    classes, logits = next(iter(answers.values()))
+    predictions = {
+        owner: _extract_classes_and_logits(outputs) for owner, outputs in evaluated.items()
+    }
+    classes, logits = next(iter(predictions.values()))
     if len(classes) < len(targets):
         # The loss leaves some targets out.
         return None
-    none = np.full_like(classes, NO_CLASS), np.zeros_like(logits)
-    per_model = [answers.get(owner, none) for owner in models]
+    placeholder = np.full_like(classes, NO_CLASS), np.zeros_like(logits)
+    per_model = [predictions.get(owner, placeholder) for owner in models]
     predicted, logit = map(np.stack, zip(*per_model, strict=True))
     return Predictions(
-        names=np.array(places),
+        names=np.array(set_names),
         client=np.repeat(np.arange(len(sizes)), sizes),
         target=next(iter(evaluated.values())).classes()[0].clip(0),
         owners=np.array([*models]),

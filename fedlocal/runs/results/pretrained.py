@@ -90,15 +90,21 @@ def save_pretrained(
 
 def _find_pretrained_module(model: nn.Module) -> Any:
     """Return the outermost peft or Transformers module, which has `save_pretrained`."""
-    found = [name for name, module in model.named_modules() if hasattr(module, "save_pretrained")]
-    outer = [name for name in found[1:] if found[0] and not name.startswith(f"{found[0]}.")]
-    if not found or outer:
-        has = f"several ({found[0]}, {outer[0]})" if found else "none"
+    candidates = [
+        name for name, module in model.named_modules() if hasattr(module, "save_pretrained")
+    ]
+    siblings = [
+        name
+        for name in candidates[1:]
+        if candidates[0] and not name.startswith(f"{candidates[0]}.")
+    ]
+    if not candidates or siblings:
+        has = f"several ({candidates[0]}, {siblings[0]})" if candidates else "none"
         raise ValueError(
             f"save_pretrained writes one model of peft or Transformers, and this model holds {has};"
             " result.save(FOLDER) writes all of its tensors"
         )
-    return model.get_submodule(found[0])
+    return model.get_submodule(candidates[0])
 
 
 def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
@@ -136,38 +142,50 @@ def _set_ranks_and_alphas(config: Any, layers: Mapping[str, tuple[int, float]]) 
 
     vLLM ignores the patterns: it needs the largest rank as `r`, and scales all by `lora_alpha / r`.
     """
-    usual = max(layers.values())
-    config.r, config.lora_alpha = usual
-    others = {f"(?:^{re.escape(name)})": own for name, own in layers.items() if own != usual}
-    config.rank_pattern = {pattern: rank for pattern, (rank, _) in others.items()}
-    config.alpha_pattern = {pattern: alpha for pattern, (_, alpha) in others.items()}
+    default = max(layers.values())
+    config.r, config.lora_alpha = default
+    exceptions = {
+        f"(?:^{re.escape(name)})": pair for name, pair in layers.items() if pair != default
+    }
+    config.rank_pattern = {pattern: rank for pattern, (rank, _) in exceptions.items()}
+    config.alpha_pattern = {pattern: alpha for pattern, (_, alpha) in exceptions.items()}
 
 
 def _collect_adapter_tensors(model: Any) -> dict[str, Tensor]:
     """Return the tensors that peft saves for all adapters of a model, under unique keys."""
     from peft import get_peft_model_state_dict
 
-    each = (get_peft_model_state_dict(model, None, key, False, False) for key in model.peft_config)
-    return {f"{at}.{name}": t for at, named in enumerate(each) for name, t in named.items()}
+    state_dicts = (
+        get_peft_model_state_dict(model, None, key, False, False) for key in model.peft_config
+    )
+    return {
+        f"{index}.{name}": tensor
+        for index, named in enumerate(state_dicts)
+        for name, tensor in named.items()
+    }
 
 
 def list_unsaved_tensors(model: nn.Module, trained: Collection[str]) -> list[str]:
     """Return the names of the trained tensors that `save_pretrained` leaves out."""
     inner = _find_pretrained_module(model)
     saved = _collect_adapter_tensors(inner) if hasattr(inner, "peft_config") else inner.state_dict()
-    places = {tensor.data_ptr() for tensor in saved.values()}
+    saved_pointers = {tensor.data_ptr() for tensor in saved.values()}
     tensors = model.state_dict()
-    return [name for name in trained if name in tensors and tensors[name].data_ptr() not in places]
+    return [
+        name
+        for name in trained
+        if name in tensors and tensors[name].data_ptr() not in saved_pointers
+    ]
 
 
 def _warn_of_unsaved_tensors(model: nn.Module, trained: Collection[str], folder: Path) -> None:
     """Warn if the model that was exported to `folder` lacks any of the trained tensors."""
-    if lost := list_unsaved_tensors(model, trained):
+    if unsaved := list_unsaved_tensors(model, trained):
         log.warning(
             "%s lacks %d tensors that the run has changed (first: %s), and so is not the trained"
             " model; result.save(FOLDER) writes all tensors, and peft also saves the modules listed"
             " in modules_to_save",
             folder,
-            len(lost),
-            lost[0],
+            len(unsaved),
+            unsaved[0],
         )

@@ -120,8 +120,8 @@ class Result:
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the simulation when pickling: its functions and examples may not transfer."""
-        whole = {"client_params": self.client_params, "server_state": self.server_state}
-        return self.__dict__ | whole | {"model": self.model, "sim": None}
+        expanded = {"client_params": self.client_params, "server_state": self.server_state}
+        return self.__dict__ | expanded | {"model": self.model, "sim": None}
 
     @property
     def _models(self) -> TrainedModels:
@@ -344,9 +344,11 @@ class Result:
         return states
 
     def __repr__(self) -> str:
-        shown = format_last_metrics(self.history)
+        metrics = format_last_metrics(self.history)
         ended = "" if self.is_finished else ", interrupted"
-        return f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{shown}{ended})"
+        return (
+            f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{metrics}{ended})"
+        )
 
 
 def attach_warnings(result: Result) -> None:

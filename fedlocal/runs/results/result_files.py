@@ -50,18 +50,18 @@ def refuse_cli_run_folder(folder: Path) -> None:
         raise ValueError(f"{folder} holds a run of the command fedlocal; give another folder")
 
 
-def replace_non_finite(values: dict[str, Any]) -> dict[str, Any]:
+def replace_non_finite(summary: dict[str, Any]) -> dict[str, Any]:
     """Return a summary with None for NaN and infinity, and with the added flag `diverged`.
 
     An infinite epsilon is kept.
     """
-    lost = [
+    non_finite = [
         key
-        for key, value in values.items()
+        for key, value in summary.items()
         if isinstance(value, float) and not isfinite(value) and key != EPSILON
     ]
-    diverged = bool(lost) or values["divergence"] != ""
-    return values | dict.fromkeys(lost) | {"diverged": diverged}
+    diverged = bool(non_finite) or summary["divergence"] != ""
+    return summary | dict.fromkeys(non_finite) | {"diverged": diverged}
 
 
 def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
@@ -140,8 +140,8 @@ def prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[s
 
     `path` only names the file in a warning.
     """
-    kept = dict[str, Tensor]()
-    places = set[int]()
+    prepared = dict[str, Tensor]()
+    seen_pointers = set[int]()
     for name, tensor in tensors.items():
         values = tensor.detach()
         if values.dtype == torch.complex128:
@@ -150,6 +150,8 @@ def prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[s
             if not torch.equal(values.to(tensor), tensor):
                 log.warning("%s: %s is complex128 and is saved as complex64", path.name, name)
         # safetensors refuses two names for the same memory.
-        kept[name] = values.clone() if values.data_ptr() in places else values.contiguous()
-        places.add(values.data_ptr())
-    return kept
+        prepared[name] = (
+            values.clone() if values.data_ptr() in seen_pointers else values.contiguous()
+        )
+        seen_pointers.add(values.data_ptr())
+    return prepared

@@ -65,10 +65,10 @@ def save_metrics(
     """Write `metrics.csv` of a run from Python, and then the summary that marks it as finished."""
     write_atomically(folder / METRICS_CSV, format_csv(history))
     overrides = [f"{key}={value}" for key, value in settings.items()]
-    about = {
+    metadata = {
         "name": ",".join(overrides) or folder.name,
         "overrides": overrides,
         "config": settings,
         "clock_decided": "it was saved from Python, without the settings of its clock",
     }
-    write_summary(folder, replace_non_finite(summary) | about)
+    write_summary(folder, replace_non_finite(summary) | metadata)

@@ -19,7 +19,7 @@ from fedlocal.utils.atomic import write_atomically
 
 
 def save_rows(
-    parts: Iterable[Mapping[str, Tensor]],
+    blocks: Iterable[Mapping[str, Tensor]],
     count: int,
     path: Path,
     guarantee: Guarantee | None = None,
@@ -28,17 +28,17 @@ def save_rows(
 
     def write(draft: Path) -> None:
         with draft.open("wb") as file:
-            done = 0
-            for part in parts:
-                rows = max(map(len, part.values()), default=0)
+            rows_written = 0
+            for block in blocks:
+                rows = max(map(len, block.values()), default=0)
                 _write_part(
                     file,
-                    memoryview(save(prepare_for_safetensors(part, path))),
-                    first_row=done,
+                    memoryview(save(prepare_for_safetensors(block, path))),
+                    first_row=rows_written,
                     num_rows=rows,
                     total_rows=count,
                 )
-                done += rows
+                rows_written += rows
         write_guarantee(draft, guarantee)
 
     write_atomically(path, write)

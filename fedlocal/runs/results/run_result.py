@@ -117,12 +117,12 @@ def _classify_separate_models(sim: Simulation, state: RunState) -> Separate:
 
 def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) -> Result:
     """Return the result as of the earlier round that ended in `state`, such as the best round."""
-    done = state.round_index
-    before = progress._replace(
-        state=state, history=progress.history[:done], records=progress.records[:done], best=None
+    rounds = state.round_index
+    earlier_progress = progress._replace(
+        state=state, history=progress.history[:rounds], records=progress.records[:rounds], best=None
     )
     # Clients are not evaluated again, because the nodes of a deployment keep no earlier state.
-    result = build_run_result(sim, before, evaluate=False)
+    result = build_run_result(sim, earlier_progress, evaluate=False)
     if sim.account is not None:
         result.privacy[EPSILON_OF_RUN] = sim.account.epsilon(progress.state.round_index)
     return result
@@ -142,7 +142,7 @@ def _list_client_scores(
         scores = sim.population.scores(sim, state, sim.client_ids)
     names = sim.clients.names
     sites = get_client_sites(sim)
-    chosen = sim.hooks.clients_choose
+    has_clusters = sim.hooks.clients_choose
     metrics = list_score_names(scores.values())
     rows = list[dict[str, Any]]()
     for client, score in sorted(scores.items()):
@@ -153,7 +153,7 @@ def _list_client_scores(
             row["site"] = sites[client]
         row["train_examples"] = len(sim.clients.examples(client))
         row["test_examples"] = len(sim.client_test.rows[client])
-        if chosen:
+        if has_clusters:
             row["cluster"] = find_model_index(state.server.anchor, models[client])
         row |= {name.replace(GLOBAL, "global_"): score.values.get(name) for name in metrics}
         rows.append(row)

@@ -48,7 +48,7 @@ def write_site_model(
     trained: Sequence[str],
     merged: Mapping[str, Tensor],
     inputs: Mapping[str, str],
-    about: SiteModel,
+    description: SiteModel,
     guarantee: Guarantee | None = None,
 ) -> None:
     """Write a complete model or its adapters, with the preprocessing of its inputs.
@@ -59,7 +59,7 @@ def write_site_model(
         trained: Names of its trained tensors.
         merged: The weight change that was merged into each layer; see `Result.merged`.
         inputs: The files that describe the preprocessing, by name.
-        about: Description of the model.
+        description: Description of the model.
         guarantee: Epsilon and delta of a private run's model.
     """
     folder.mkdir(parents=True, exist_ok=True)
@@ -78,7 +78,7 @@ def write_site_model(
         save_tensors(tensors, folder / MODEL, guarantee)
     for name, content in inputs.items():
         write_atomically(folder / name, content)
-    text = json.dumps({"format": FORMAT} | asdict(about), indent=1) + "\n"
+    text = json.dumps({"format": FORMAT} | asdict(description), indent=1) + "\n"
     write_checksums(folder, {SITE_MODEL: text.encode()})
     write_atomically(folder / SITE_MODEL, text)
 

@@ -20,12 +20,12 @@ def find_declared_directions(sim: Simulation | None, history: list[Row]) -> dict
     if sim is None:
         return {}
     # Only the history knows the columns of a `ModelMetric`.
-    found = (column for row in history[-1:] for column in row if column.startswith(_SCORED))
-    scored = {column: sim.metrics.find_direction(column) for column in found}
+    score_columns = (column for row in history[-1:] for column in row if column.startswith(_SCORED))
+    directions = {column: sim.metrics.find_direction(column) for column in score_columns}
     # The metric's direction does not apply to its count or its standard deviation over clients.
-    columns = (scored | columns_of(sim)).items()
+    columns = (directions | columns_of(sim)).items()
     return select_direction_overrides(
-        {c: up for c, up in columns if not c.endswith(("_n", "_std"))}
+        {name: is_maximized for name, is_maximized in columns if not name.endswith(("_n", "_std"))}
     )
 
 

@@ -83,15 +83,15 @@ class TrainedModels:
 
     def parts_of(self, client: int) -> tuple[Tensor, LocalParts]:
         """Return one client's shared parameters [P], and its personal parameters and buffers."""
-        models, kept = self._gather_unshared(np.array([client]))
+        models, personal = self._gather_unshared(np.array([client]))
         params = self.rows[client] if is_absent(models) else models[0]
-        return params, take(kept, 0)
+        return params, take(personal, 0)
 
     def personal_tensors(self, clients: IntArray) -> dict[str, Tensor]:
         """Return these clients' personal parameters and buffers by name, each [S, ...]."""
-        models, kept = self._gather_unshared(clients)
+        models, personal = self._gather_unshared(clients)
         named = {}
-        for spec, rows in zip_parts_with_specs(self.layout, models, kept):
+        for spec, rows in zip_parts_with_specs(self.layout, models, personal):
             named |= spec.named(rows)
         return named
 
@@ -100,8 +100,8 @@ class TrainedModels:
         averaged = expand(self.averaged_buffers, len(clients))
         if not self.kind:
             return expand(self.params, len(clients)), LocalParts((), averaged)
-        models, kept = self._gather_unshared(clients)
-        parts = kept._replace(buffers=averaged) if is_absent(kept.buffers) else kept
+        models, personal = self._gather_unshared(clients)
+        parts = personal._replace(buffers=averaged) if is_absent(personal.buffers) else personal
         params = self.rows[clients] if is_absent(models) else models
         return params, parts
 
@@ -128,13 +128,13 @@ class TrainedModels:
         states = self.clients.take(clients)
         if self.companion is None:
             return separate, states.own.parts
-        own = local_parts(states.own, self.averaged_buffers, len(clients))
+        parts = local_parts(states.own, self.averaged_buffers, len(clients))
         return own_models(
             self.companion,
             self.sim,
             ids=clients,
             states=states,
             received=received,
-            parts=own,
+            parts=parts,
             run_length=self.end,
         )

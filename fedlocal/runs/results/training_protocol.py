@@ -48,15 +48,15 @@ def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
 
     These are the settings that a default hook applies, and those that a custom hook had to use.
     """
-    given = sim.protocol
-    steps = _describe_optimizer(given.inner) | {"clip_norm": float(given.clip_norm or 0)}
+    protocol = sim.protocol
+    settings = _describe_optimizer(protocol.inner) | {"clip_norm": float(protocol.clip_norm or 0)}
     if overrides(sim.method, "train"):
         # The hook may keep its optimizer between rounds, or build one of its own.
-        is_used = any(given.list_step_settings())
-        steps = {key: value for key, value in steps.items() if is_used and key != "buffers"}
+        is_used = any(protocol.list_step_settings())
+        settings = {key: value for key, value in settings.items() if is_used and key != "buffers"}
         # Unknown, until `GroupWatch` has seen a step.
-        steps["parameter_groups"] = None
-    return steps | ({} if overrides(sim.method, "aggregate") else {"weights": given.weights})
+        settings["parameter_groups"] = None
+    return settings | ({} if overrides(sim.method, "aggregate") else {"weights": protocol.weights})
 
 
 def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:
@@ -84,6 +84,6 @@ def _describe_weights(mixing: Mixing, reads_losses: bool) -> dict[str, str]:
         return {}
     if (weights := getattr(mixing, "weights", "")) in ("examples", "batch_size"):
         return {"weights": weights}
-    has_own = reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
+    has_special_weights = reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
     is_plain = hasattr(mixing, "weights") or type(mixing).weigh is Mixing.weigh
-    return {"weights": "uniform"} if is_plain and not has_own else {}
+    return {"weights": "uniform"} if is_plain and not has_special_weights else {}
