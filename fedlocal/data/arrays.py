@@ -37,9 +37,11 @@ def as_inputs(values: Any, label: str, allows_nan: bool = False) -> Tensor:
             " std)), and x.long() for token indices"
         )
     if x.dtype == torch.bool:
-        numbers = "x.float()" if isinstance(values, Tensor) else "x.astype('float32')"
-        tokens = "x.long()" if isinstance(values, Tensor) else "x.astype('int64')"
-        raise ValueError(f"{label} is bool; pass {numbers}, or {tokens} for token indices")
+        float_advice = "x.float()" if isinstance(values, Tensor) else "x.astype('float32')"
+        token_advice = "x.long()" if isinstance(values, Tensor) else "x.astype('int64')"
+        raise ValueError(
+            f"{label} is bool; pass {float_advice}, or {token_advice} for token indices"
+        )
     x = x if x.is_floating_point() else x.long()
     if not allows_nan:
         check_finite(x, label)
@@ -151,8 +153,8 @@ def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:
         ValueError: A number that is too large for the dtype.
     """
     # Class indices and tokens keep their integer type.
-    both = values.is_floating_point() and like.is_floating_point()
-    moved = values.to(like.device, like.dtype if both else values.dtype)
+    both_floating = values.is_floating_point() and like.is_floating_point()
+    moved = values.to(like.device, like.dtype if both_floating else values.dtype)
     is_cast = moved.dtype != values.dtype and not isinstance(moved, TensorWithoutMemory)
     if is_cast and not torch.isfinite(moved).all():
         raise ValueError(

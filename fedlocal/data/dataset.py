@@ -33,8 +33,8 @@ NO_TOKEN = -100
 
 def are_token_targets(x: Tensor, y: Tensor) -> bool:
     """Return whether inputs are token indices [n, length] with a class at every position."""
-    whole = not (x.is_floating_point() or y.is_floating_point() or x.dtype == torch.uint8)
-    return whole and y.dim() == 2 and x.shape == y.shape
+    are_indices = not (x.is_floating_point() or y.is_floating_point() or x.dtype == torch.uint8)
+    return are_indices and y.dim() == 2 and x.shape == y.shape
 
 
 def are_masks(x: Tensor, y: Tensor) -> bool:
@@ -133,12 +133,14 @@ class Dataset:
         """Return the inputs (`kind` "x") or the targets ("y") of a split."""
         return getattr(self, f"{kind}_{part}")
 
-    def _tensor(self, part: str) -> Tensor:
+    def _tensor(self, field_name: str) -> Tensor:
         """Convert a field to a tensor; labels and tokens become int64 unless `pixels` is set."""
-        values = as_tensor(getattr(self, part), f"dataset {self.name}: {part}")
-        indices = self.num_tokens if part.startswith("x") else self.num_classes
+        values = as_tensor(getattr(self, field_name), f"dataset {self.name}: {field_name}")
+        num_indices = self.num_tokens if field_name.startswith("x") else self.num_classes
         floating = values.is_floating_point()
-        return values if floating or indices is None or self.pixels is not None else values.long()
+        return (
+            values if floating or num_indices is None or self.pixels is not None else values.long()
+        )
 
     def validate(self) -> None:
         """Reject data that would fail later or silently give misleading results.
@@ -350,32 +352,32 @@ def get_categories(dataset: Dataset) -> NDArray[np.int64] | None:
     return dataset.categories if isinstance(dataset, CategorizedDataset) else None
 
 
-def dataset_from_fields(given: object, source: str) -> Dataset:
+def dataset_from_fields(loaded: object, source: str) -> Dataset:
     """Validate a loader's result, and convert an object with the same fields to a `Dataset`.
 
     Args:
-        given: A `Dataset`, or any object with x_train, y_train, x_test, y_test and num_classes.
+        loaded: A `Dataset`, or any object with x_train, y_train, x_test, y_test and num_classes.
         source: The loader, for messages.
 
     Raises:
         ValueError: A field is missing, or `Dataset` rejects the data.
     """
-    if isinstance(given, Dataset):
-        return given
-    missing = [field for field in _NEEDED if not hasattr(given, field)]
-    if given is None or isinstance(given, dict):
+    if isinstance(loaded, Dataset):
+        return loaded
+    missing = [field for field in _NEEDED if not hasattr(loaded, field)]
+    if loaded is None or isinstance(loaded, dict):
         raise ValueError(
-            f"dataset: {source} returned {'nothing' if given is None else 'a dict'}; return"
+            f"dataset: {source} returned {'nothing' if loaded is None else 'a dict'}; return"
             " (x_train, y_train), (x_train, y_train, x_test, y_test) or a fedlocal.data.Dataset"
         )
     if missing:
         raise ValueError(
-            f"dataset: {source} returned a {type(given).__name__} without {', '.join(missing)};"
+            f"dataset: {source} returned a {type(loaded).__name__} without {', '.join(missing)};"
             f" return fedlocal.data.Dataset(name, {', '.join(_NEEDED)})"
         )
-    needed = {field: getattr(given, field) for field in _NEEDED}
-    optional = {field: getattr(given, field) for field in _OPTIONAL if hasattr(given, field)}
-    return Dataset(str(getattr(given, "name", source)), **needed, **optional)
+    needed = {field: getattr(loaded, field) for field in _NEEDED}
+    optional = {field: getattr(loaded, field) for field in _OPTIONAL if hasattr(loaded, field)}
+    return Dataset(str(getattr(loaded, "name", source)), **needed, **optional)
 
 
 def list_client_ids(ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:

@@ -116,11 +116,11 @@ def one_each(clients: Any) -> list[Any]:
     return listed
 
 
-def report_columns(given: Any, name: str) -> None:
+def report_columns(dataset: Any, name: str) -> None:
     """Log the input and target columns of a Hugging Face `Dataset`; ignore other datasets."""
-    if not is_hugging_face(given):
+    if not is_hugging_face(dataset):
         return
-    columns = columns_of(given, name)
+    columns = columns_of(dataset, name)
     log.warning("columns of the clients: %s", columns)
     if "attention_mask" in columns.others:
         log.warning(
@@ -171,53 +171,57 @@ def check_single_set(test: Any, inputs: Tensor, name: str = "test") -> None:
         )
 
 
-def pair(given: Any, name: str) -> tuple[Any, Any]:
+def pair(dataset: Any, name: str) -> tuple[Any, Any]:
     """Extract the inputs and targets of a dataset, without validating their values.
 
     Raises:
         ValueError: Not a pair, a map-style Dataset of items (x, y), or a list of such items.
     """
-    if isinstance(given, TensorDataset):
-        given = given.tensors
-        if len(given) != 2:
-            raise ValueError(f"{name} is a TensorDataset of {len(given)} tensors; x and y needed")
-    if isinstance(given, tuple) and len(given) == 2:
-        return given
-    if isinstance(given, list) and len(given) == 2 and isinstance(given[0], Tensor | np.ndarray):
-        return given[0], given[1]
-    if isinstance(given, DataLoader):
+    if isinstance(dataset, TensorDataset):
+        dataset = dataset.tensors
+        if len(dataset) != 2:
+            raise ValueError(f"{name} is a TensorDataset of {len(dataset)} tensors; x and y needed")
+    if isinstance(dataset, tuple) and len(dataset) == 2:
+        return dataset
+    if (
+        isinstance(dataset, list)
+        and len(dataset) == 2
+        and isinstance(dataset[0], Tensor | np.ndarray)
+    ):
+        return dataset[0], dataset[1]
+    if isinstance(dataset, DataLoader):
         raise ValueError(
             f"{name} is a DataLoader, whose sampler and collate_fn are not used here; pass the"
             " loaders to simulate itself"
         )
-    if is_hugging_face(given):
-        columns = columns_of(given, name)
-        items = read_transformed_items(given, columns, name)
-        return read_columns(given, columns, name) if items is None else _stacked(items, name)
-    if _is_dataset_dict(given):
+    if is_hugging_face(dataset):
+        columns = columns_of(dataset, name)
+        items = read_transformed_items(dataset, columns, name)
+        return read_columns(dataset, columns, name) if items is None else _stacked(items, name)
+    if _is_dataset_dict(dataset):
         raise ValueError(
-            f"{name} is a DatasetDict of {', '.join(given)}; pass one of them, as given[NAME]"
+            f"{name} is a DatasetDict of {', '.join(dataset)}; pass one of them, as given[NAME]"
         )
-    if isinstance(given, list | Dataset) and not isinstance(given, IterableDataset):
-        return _stacked(given, name)
-    cause = ", whose examples cannot be read by index" * isinstance(given, IterableDataset)
-    raise ValueError(f"{name} is a {_kind(given)}{cause}; pass {_SHOULD_BE}")
+    if isinstance(dataset, list | Dataset) and not isinstance(dataset, IterableDataset):
+        return _stacked(dataset, name)
+    cause = ", whose examples cannot be read by index" * isinstance(dataset, IterableDataset)
+    raise ValueError(f"{name} is a {_kind(dataset)}{cause}; pass {_SHOULD_BE}")
 
 
-def _is_dataset_dict(given: Any) -> bool:
+def _is_dataset_dict(value: Any) -> bool:
     """Return whether this is a `DatasetDict` of Hugging Face, such as train and test."""
-    return isinstance(given, Mapping) and any(map(is_hugging_face, given.values()))
+    return isinstance(value, Mapping) and any(map(is_hugging_face, value.values()))
 
 
-def _stacked(given: Any, name: str) -> tuple[Tensor, Tensor]:
+def _stacked(dataset: Any, name: str) -> tuple[Tensor, Tensor]:
     """Read all items of a map-style dataset, and stack them into inputs and targets."""
-    if not hasattr(given, "__len__") or len(given) == 0:
+    if not hasattr(dataset, "__len__") or len(dataset) == 0:
         raise ValueError(f"{name} has no examples, or has no length; at least 1 is needed")
-    first = read_example(given[0], name, 0)
-    if not isinstance(given, list):
+    first = read_example(dataset[0], name, 0)
+    if not isinstance(dataset, list):
         # The examples and their stack exist at the same time.
-        check_data_fit(name, len(given), 2 * sum(part.nbytes for part in first))
-    others = (read_example(given[row], name, row) for row in range(1, len(given)))
+        check_data_fit(name, len(dataset), 2 * sum(part.nbytes for part in first))
+    others = (read_example(dataset[row], name, row) for row in range(1, len(dataset)))
     inputs, targets = map(list, zip(first, *others, strict=True))
     return _stack(inputs, f"{name}: x"), _stack(targets, f"{name}: y")
 
@@ -240,11 +244,11 @@ def _value(value: Any, label: str) -> Tensor:
 def _stack(values: list[Tensor], label: str) -> Tensor:
     """Stack per-example tensors; raise ValueError for the first of another shape or dtype."""
     forms = [(short(value.dtype), list(value.shape)) for value in values]
-    odd = next((row for row, form in enumerate(forms) if form != forms[0]), None)
-    if odd is not None:
-        error_type = ValueError if forms[odd][1] == forms[0][1] else UnequalShapes
+    bad = next((row for row, form in enumerate(forms) if form != forms[0]), None)
+    if bad is not None:
+        error_type = ValueError if forms[bad][1] == forms[0][1] else UnequalShapes
         raise error_type(
-            f"{label} of example {odd} is {forms[odd][0]} {forms[odd][1]}, and of example 0"
+            f"{label} of example {bad} is {forms[bad][0]} {forms[bad][1]}, and of example 0"
             f" {forms[0][0]} {forms[0][1]}; all examples must have one shape and dtype, or come"
             " from a DataLoader whose collate_fn joins them"
         )
@@ -257,6 +261,6 @@ def _describe_tensor(tensor: Tensor) -> str:
     return f"{short(tensor.dtype)} {list(tensor.shape[1:])}{device}"
 
 
-def _kind(given: Any) -> str:
+def _kind(value: Any) -> str:
     """Return the name of a value's type, for messages."""
-    return type(given).__name__
+    return type(value).__name__

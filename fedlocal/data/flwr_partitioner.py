@@ -60,24 +60,24 @@ def flwr_partition(
         raise ValueError(
             f"partition.name={name} splits columns, but clients must be given whole examples"
         )
-    kind = getattr(partitioner, name)
+    partitioner_class = getattr(partitioner, name)
     column = np.asarray(labels)
-    known = signature(kind).parameters
+    parameters = signature(partitioner_class).parameters
     rows = make_row_indices(len(column))
-    if "seed" not in known and name not in BY_OWNER:
+    if "seed" not in parameters and name not in BY_OWNER:
         np.random.default_rng(seed).shuffle(rows)
     common = {"num_partitions": num_clients, "partition_by": "label", "seed": seed}
-    taken = {key: value for key, value in common.items() if key in known}
+    arguments = {key: value for key, value in common.items() if key in parameters}
     try:
-        chosen = kind(**taken, **options)
+        splitter = partitioner_class(**arguments, **options)
     except (TypeError, ValueError) as error:
         raise ValueError(f"{name}: {error}") from error
-    columns = {"row": rows} | ({"label": column[rows]} if "partition_by" in known else {})
+    columns = {"row": rows} | ({"label": column[rows]} if "partition_by" in parameters else {})
     # Without a given fingerprint, the table would be copied to compute one.
-    chosen.dataset = Dataset(pyarrow.table(columns), fingerprint="rows").with_format("arrow")
-    if (count := chosen.num_partitions) != num_clients:
+    splitter.dataset = Dataset(pyarrow.table(columns), fingerprint="rows").with_format("arrow")
+    if (count := splitter.num_partitions) != num_clients:
         raise ValueError(f"{name} makes {count} parts here, not {num_clients}; give K={count}")
-    return [_read_row_indices(chosen.load_partition(k)) for k in range(num_clients)]
+    return [_read_row_indices(splitter.load_partition(k)) for k in range(num_clients)]
 
 
 def _read_row_indices(partition: Any) -> NDArray[np.int64]:

@@ -34,8 +34,8 @@ class Fold:
     def __post_init__(self) -> None:
         """Raise ValueError unless the fold is one of at least two."""
         check_integer("dataset.folds", self.folds, 2, "; dataset.fold selects one of the folds")
-        every = ",".join(map(str, range(self.folds))) if self.folds <= 10 else "'range(0,FOLDS)'"
-        advice = f"; to run all folds, use a sweep: -m dataset.fold={every}"
+        sweep = ",".join(map(str, range(self.folds))) if self.folds <= 10 else "'range(0,FOLDS)'"
+        advice = f"; to run all folds, use a sweep: -m dataset.fold={sweep}"
         check_integer("dataset.fold", self.fold, 0, advice)
         if self.fold >= self.folds:
             raise ValueError(f"dataset.fold counts from 0 to {self.folds - 1}, got {self.fold}")
@@ -64,32 +64,32 @@ class Fold:
                 "dataset.folds would test on text that is also in the training set, as the"
                 " windows of a text overlap; dataset.held_out tests on a whole client"
             )
-        nothing = np.zeros(count, np.int64)
+        zeros = np.zeros(count, np.int64)
         by_class = dataset.has_labels and not by_place
-        labels = dataset.y_train.cpu().numpy() if by_class else nothing
-        owners = nothing if dataset.client_ids is None else dataset.client_ids
+        labels = dataset.y_train.cpu().numpy() if by_class else zeros
+        client_ids = zeros if dataset.client_ids is None else dataset.client_ids
         if ties is not None:
             labels = ties.rarest(labels)
-            owners = ties.rarest(owners)
+            client_ids = ties.rarest(client_ids)
         if len(labels) < self.folds:
             raise ValueError(
                 f"dataset.folds={self.folds} needs one example or group per fold, but there are"
                 f" only {len(labels)} examples or groups"
             )
-        chosen = np.flatnonzero(self._dealt(labels, owners, by_place) == self.fold)
+        chosen = np.flatnonzero(self._dealt(labels, client_ids, by_place) == self.fold)
         return chosen if ties is None else ties.examples(chosen)[0]
 
-    def _dealt(self, labels: IntArray, owners: IntArray, by_place: bool) -> IntArray:
+    def _dealt(self, labels: IntArray, client_ids: IntArray, by_place: bool) -> IntArray:
         """Return the fold of each example, assigned round-robin in order of client and class.
 
         With `by_place`, the folds of a client's examples do not depend on other clients.
         """
-        order = np.argsort(owners, kind="stable")
+        order = np.argsort(client_ids, kind="stable")
         folds = np.empty_like(labels)
-        ids, starts = np.unique(owners[order], return_index=True)
-        for owner, start, rows in zip(ids, starts, np.split(order, starts[1:]), strict=True):
-            draws = np.random.default_rng([self.seed, abs(owner)]).random(len(rows))
-            turns = (owner if by_place else start) + np.arange(len(rows))
+        ids, starts = np.unique(client_ids[order], return_index=True)
+        for client, start, rows in zip(ids, starts, np.split(order, starts[1:]), strict=True):
+            draws = np.random.default_rng([self.seed, abs(client)]).random(len(rows))
+            turns = (client if by_place else start) + np.arange(len(rows))
             folds[rows[np.lexsort((draws, labels[rows]))]] = turns % self.folds
         return folds
 
@@ -113,16 +113,16 @@ class Site:
                 " does not have; for a table, set dataset.client to the client column"
             )
         names = dataset.client_names
-        owners: dict[str, int] = {str(k if names is None else names[k]): k for k in present}
+        id_by_name: dict[str, int] = {str(k if names is None else names[k]): k for k in present}
         # A name comes before a number.
-        owner = owners.get(str(self.client), self.client)
-        if isinstance(owner, bool) or owner not in present:
-            near = did_you_mean(str(self.client), owners)
+        client_id = id_by_name.get(str(self.client), self.client)
+        if isinstance(client_id, bool) or client_id not in present:
+            hint = did_you_mean(str(self.client), id_by_name)
             raise ValueError(
-                f"dataset.held_out must be one of {', '.join([*owners][:20])}, got"
-                f" {self.client}{near}"
+                f"dataset.held_out must be one of {', '.join([*id_by_name][:20])}, got"
+                f" {self.client}{hint}"
             )
-        return np.flatnonzero(ids == owner)
+        return np.flatnonzero(ids == client_id)
 
 
 def split_off_test_set(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:

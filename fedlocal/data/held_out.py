@@ -36,21 +36,21 @@ class HeldOut(NamedTuple):
         np.savez_compressed(path, client=clients, example=np.concatenate(self.rows))
 
 
-def list_tested_clients(given: Sequence[Any], num_clients: int) -> list[int]:
+def list_tested_clients(client_test: Sequence[Any], num_clients: int) -> list[int]:
     """Return the clients whose entry in `client_test` is not None.
 
     Raises:
         ValueError: A wrong number of entries, or none with examples.
     """
-    if len(given) != num_clients:
+    if len(client_test) != num_clients:
         raise ValueError(
-            f"client_test has {len(given)} entries for {num_clients} clients; give one per"
+            f"client_test has {len(client_test)} entries for {num_clients} clients; give one per"
             " client, None for a client without test examples"
         )
-    own = [k for k, one in enumerate(given) if one is not None]
-    if not own:
+    tested_clients = [k for k, one in enumerate(client_test) if one is not None]
+    if not tested_clients:
         raise ValueError("client_test has no examples of any client; leave it out")
-    return own
+    return tested_clients
 
 
 def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, HeldOut]:
@@ -70,19 +70,19 @@ def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, Hel
     Returns:
         The clients with only their training examples, and the held-out test examples.
     """
-    held = [*map(_list_unique_rows, clients.chunks)]
-    out = _draw_held_out_mask(clients, held, fraction, seed)
-    holders = np.zeros(len(clients.x), np.min_scalar_type(len(clients)))
-    for rows in held:
-        holders[rows] += 1
-    tests = tuple(rows[out[rows]] for rows in held)
-    test_counts = [float(np.divide(1, holders[rows], dtype=float).sum()) for rows in tests]
+    client_rows = [*map(_list_unique_rows, clients.chunks)]
+    is_held_out = _draw_held_out_mask(clients, client_rows, fraction, seed)
+    num_holders = np.zeros(len(clients.x), np.min_scalar_type(len(clients)))
+    for rows in client_rows:
+        num_holders[rows] += 1
+    test_rows = tuple(rows[is_held_out[rows]] for rows in client_rows)
+    test_counts = [float(np.divide(1, num_holders[rows], dtype=float).sum()) for rows in test_rows]
     trained = replace(
         clients,
-        chunks=tuple(_drop_held_out(chunks, out) for chunks in clients.chunks),
+        chunks=tuple(_drop_held_out(chunks, is_held_out) for chunks in clients.chunks),
         counts=clients.counts - test_counts,
     )
-    return trained, HeldOut(clients.x, clients.y, tests)
+    return trained, HeldOut(clients.x, clients.y, test_rows)
 
 
 def _list_unique_rows(chunks: tuple[IntArray, ...]) -> IntArray:
@@ -92,7 +92,7 @@ def _list_unique_rows(chunks: tuple[IntArray, ...]) -> IntArray:
 
 
 def _draw_held_out_mask(
-    clients: Clients, held: list[IntArray], fraction: float, seed: int
+    clients: Clients, client_rows: list[IntArray], fraction: float, seed: int
 ) -> NDArray[np.bool_]:
     """Return whether any client holds out each example of the pool, [n]; see `hold_out`."""
     ties = clients.ties
@@ -100,20 +100,22 @@ def _draw_held_out_mask(
     generator(seed, Purpose.HELD_OUT).shuffle(order)
     if ties is not None and ties.times is not None:
         order = np.argsort(np.lexsort((order, -ties.begins())))
-    groups = held if ties is None else [np.unique(ties.groups[rows]) for rows in held]
-    chosen = np.zeros(len(order), dtype=bool)
-    for own in groups:
-        count = min(ceil(fraction * len(own)), len(own) - 1)
-        first_kept = np.partition(order[own], count)[count]
-        chosen[own[order[own] < first_kept]] = True
-    for own in groups:
-        if chosen[own].all():
+    groups = client_rows if ties is None else [np.unique(ties.groups[rows]) for rows in client_rows]
+    is_held_out = np.zeros(len(order), dtype=bool)
+    for client_groups in groups:
+        count = min(ceil(fraction * len(client_groups)), len(client_groups) - 1)
+        first_kept = np.partition(order[client_groups], count)[count]
+        is_held_out[client_groups[order[client_groups] < first_kept]] = True
+    for client_groups in groups:
+        if is_held_out[client_groups].all():
             # Other clients hold out all examples of this client.
-            chosen[own[np.argmax(order[own])]] = False
-    return chosen if ties is None else chosen[ties.groups]
+            is_held_out[client_groups[np.argmax(order[client_groups])]] = False
+    return is_held_out if ties is None else is_held_out[ties.groups]
 
 
-def _drop_held_out(chunks: tuple[IntArray, ...], out: NDArray[np.bool_]) -> tuple[IntArray, ...]:
+def _drop_held_out(
+    chunks: tuple[IntArray, ...], is_held_out: NDArray[np.bool_]
+) -> tuple[IntArray, ...]:
     """Return a client's chunks without held-out examples, dropping chunks that become empty."""
-    kept = (chunk[~out[chunk]] for chunk in chunks)
+    kept = (chunk[~is_held_out[chunk]] for chunk in chunks)
     return tuple(chunk for chunk in kept if len(chunk))

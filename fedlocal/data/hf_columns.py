@@ -48,16 +48,16 @@ class Columns(NamedTuple):
         return f"target {self.target}, input {', '.join(self.inputs)}{left}"
 
 
-def is_hugging_face(given: Any) -> bool:
+def is_hugging_face(dataset: Any) -> bool:
     """Return whether this is a `datasets.Dataset`."""
-    return type(given).__module__.startswith("datasets.") and hasattr(given, "format")
+    return type(dataset).__module__.startswith("datasets.") and hasattr(dataset, "format")
 
 
 def columns_of(
-    given: Any,
+    dataset: Any,
     name: str,
     target: str | None = None,
-    how: str = IN_PYTHON,
+    advice: str = IN_PYTHON,
     ids: Collection[str] | None = None,
 ) -> Columns:
     """Choose the target and the inputs of a `datasets.Dataset`.
@@ -67,56 +67,56 @@ def columns_of(
     has one number per example.
 
     Args:
-        given: The dataset.
+        dataset: The dataset.
         name: The client or set that holds it, for messages.
         target: Name of the target, where it is known.
-        how: Remedy that the error message gives if the columns are ambiguous.
+        advice: Remedy that the error message gives if the columns are ambiguous.
         ids: The identifier columns; None recognizes them by their names alone.
 
     Raises:
         ValueError: The target or the inputs are ambiguous.
     """
-    kinds = _classify_columns(given)
+    kinds = _classify_columns(dataset)
     listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())
     target = target or _target(kinds)
     if target is None or target not in kinds:
-        raise ValueError(f"{name}: which column is the target? There are {listed}; {how}")
+        raise ValueError(f"{name}: which column is the target? There are {listed}; {advice}")
     others = {key: kind for key, kind in kinds.items() if key != target}
     inputs = _choose_input_columns(others, ids)
     if not inputs:
         raise ValueError(
             f"{name}: which columns are the input for the target {target}? There are {listed};"
-            f" {how}"
+            f" {advice}"
         )
-    left = tuple(key for key in others if key not in inputs)
-    return Columns(target, inputs, others[inputs[0]], left)
+    unused = tuple(key for key in others if key not in inputs)
+    return Columns(target, inputs, others[inputs[0]], unused)
 
 
-def find_target(given: Any) -> str | None:
+def find_target(dataset: Any) -> str | None:
     """Return the name of the target column; None if it is ambiguous."""
-    return _target(_classify_columns(given))
+    return _target(_classify_columns(dataset))
 
 
-def list_scalar_columns(given: Any, target: str | None) -> list[str]:
+def list_scalar_columns(dataset: Any, target: str | None) -> list[str]:
     """Return the scalar columns except the target; [] if the input is an image, text or array."""
-    kinds = {key: kind for key, kind in _classify_columns(given).items() if key != target}
+    kinds = {key: kind for key, kind in _classify_columns(dataset).items() if key != target}
     is_table = all(kinds[key] == "number" for key in _choose_input_columns(kinds))
     return [key for key in kinds if is_table and kinds[key] in ("number", "text")]
 
 
-def _classify_columns(given: Any) -> dict[str, str]:
+def _classify_columns(dataset: Any) -> dict[str, str]:
     """Map each visible column's name to its kind, such as "number", "text" or "image"."""
-    shown = given.format["columns"]
-    return {key: _kind(value) for key, value in given.features.items() if key in shown}
+    shown = dataset.format["columns"]
+    return {key: _kind(value) for key, value in dataset.features.items() if key in shown}
 
 
 def _target(kinds: Mapping[str, str]) -> str | None:
     """Infer the target column from the columns' names and kinds; None if it is ambiguous."""
     usual = [key for key in kinds if key.lower() in _TARGETS]
     classes = [key for key, kind in kinds.items() if kind == "class"]
-    for found in ({*usual, *classes}, {*usual} & {*classes}):
-        if len(found) == 1:
-            return found.pop()
+    for candidates in ({*usual, *classes}, {*usual} & {*classes}):
+        if len(candidates) == 1:
+            return candidates.pop()
     return None
 
 
@@ -132,9 +132,9 @@ def _choose_input_columns(
         return (tokens[0],)
     ids = {*filter(ID_NAME.fullmatch, kinds)} if ids is None else ids
     others = {key: kind for key, kind in kinds.items() if key not in ids} or kinds
-    numbers = all(kind == "number" for kind in others.values())
-    one = len(others) == 1 and {*others.values()} <= {"text", "numbers"}
-    return tuple(others) if numbers or one else ()
+    are_scalars = all(kind == "number" for kind in others.values())
+    is_single_column = len(others) == 1 and {*others.values()} <= {"text", "numbers"}
+    return tuple(others) if are_scalars or is_single_column else ()
 
 
 def _kind(feature: Any) -> str:
@@ -147,14 +147,14 @@ def _kind(feature: Any) -> str:
     return {"ClassLabel": "class", "Image": "image"}.get(kind, kind)
 
 
-def read_columns(given: Any, columns: Columns, name: str) -> tuple[Any, Any]:
+def read_columns(dataset: Any, columns: Columns, name: str) -> tuple[Any, Any]:
     """Return the inputs [n, ...] and targets [n, ...] of a client; see `read_input_columns`.
 
     Raises:
         ValueError: Text, whose indices depend on the examples of all clients; or any cause listed
             for `read_input_columns` and `column_of`.
     """
-    if _kind(given.features[columns.target]) == "text":
+    if _kind(dataset.features[columns.target]) == "text":
         raise ValueError(
             f"{name}: the target {columns.target} is text; before the examples are split among"
             f' clients, encode its classes as integers: .class_encode_column("{columns.target}")'
@@ -164,17 +164,19 @@ def read_columns(given: Any, columns: Columns, name: str) -> tuple[Any, Any]:
             f"{name}: the input {columns.inputs[0]} is text; add its tokens as a column input_ids,"
             " lists of one length, or save the dataset for dataset=huggingface"
         )
-    return read_input_columns(given, columns, name), column_of(given, columns.target, name)
+    return read_input_columns(dataset, columns, name), column_of(dataset, columns.target, name)
 
 
-def read_input_columns(given: Any, columns: Columns, name: str, size: int | None = None) -> Tensor:
+def read_input_columns(
+    dataset: Any, columns: Columns, name: str, size: int | None = None
+) -> Tensor:
     """Return inputs that are not text, [n, ...].
 
     Images become float32 [n, C, H, W] from 0 to 1, as by ToTensor of torchvision; tokens int64;
     numbers keep their floating type, and whole ones become float32.
 
     Args:
-        given: The dataset.
+        dataset: The dataset.
         columns: Its columns.
         name: The client or set that holds it, for messages.
         size: Height and width that images are stretched to; None keeps their size.
@@ -185,8 +187,8 @@ def read_input_columns(given: Any, columns: Columns, name: str, size: int | None
     """
     first = columns.inputs[0]
     if columns.kind == "image":
-        return read_image_column(given, first, f"{name}: {first}", size)
-    arrays = [column_of(given, column, name) for column in columns.inputs]
+        return read_image_column(dataset, first, f"{name}: {first}", size)
+    arrays = [column_of(dataset, column, name) for column in columns.inputs]
     if first in _TOKENS and arrays[0].dtype.kind in "iu":
         return torch.from_numpy(arrays[0].astype(np.int64))
     if columns.kind == "numbers":
@@ -197,7 +199,7 @@ def read_input_columns(given: Any, columns: Columns, name: str, size: int | None
     return torch.cat([as_float_tensor(each[:, None], f"{name}: {key}") for key, each in parts], 1)
 
 
-def column_of(given: Any, column: str, name: str) -> NDArray[Any]:
+def column_of(dataset: Any, column: str, name: str) -> NDArray[Any]:
     """Return a column as an array [n, ...], in its own precision; text as strings.
 
     Raises:
@@ -205,7 +207,7 @@ def column_of(given: Any, column: str, name: str) -> NDArray[Any]:
     """
     label = f"{name}: {column}"
     # Other formats of `datasets` round to float32.
-    values = given.select_columns([column]).with_format("arrow")[:][column].combine_chunks()
+    values = dataset.select_columns([column]).with_format("arrow")[:][column].combine_chunks()
     if values.null_count:
         row = int(values.is_null().to_numpy(zero_copy_only=False).argmax())
         raise ValueError(
@@ -224,26 +226,28 @@ def column_of(given: Any, column: str, name: str) -> NDArray[Any]:
         shape.append(int(lengths[0]) if len(lengths) else 0)
         values = values.flatten()
     array = values.to_numpy(zero_copy_only=False).reshape(shape)
-    return array.astype(str) if _kind(given.features[column]) == "text" else array
+    return array.astype(str) if _kind(dataset.features[column]) == "text" else array
 
 
-def read_transformed_items(given: Any, columns: Columns, name: str) -> list[tuple[Any, Any]] | None:
+def read_transformed_items(
+    dataset: Any, columns: Columns, name: str
+) -> list[tuple[Any, Any]] | None:
     """Return the pairs (x, y) that a dataset with a transform gives; None without a transform.
 
     Raises:
         ValueError: The transform leaves out the input or the target.
     """
-    if given.format["type"] != "custom":
+    if dataset.format["type"] != "custom":
         return None
-    made = given[:]
+    batch = dataset[:]
     # Hugging Face's image processors write to pixel_values.
-    inputs = ("pixel_values",) if "pixel_values" in made else columns.inputs
-    lost = [key for key in (*inputs, columns.target) if key not in made]
-    if lost:
+    inputs = ("pixel_values",) if "pixel_values" in batch else columns.inputs
+    missing = [key for key in (*inputs, columns.target) if key not in batch]
+    if missing:
         raise ValueError(
-            f"{name}: the transform returns {', '.join(made)} without {', '.join(lost)}; let it"
+            f"{name}: the transform returns {', '.join(batch)} without {', '.join(missing)}; let it"
             " keep the names of the columns"
         )
-    parts = [made[key] for key in inputs]
+    parts = [batch[key] for key in inputs]
     x = parts[0] if columns.kind != "number" else [list(row) for row in zip(*parts, strict=True)]
-    return list(zip(x, made[columns.target], strict=True))
+    return list(zip(x, batch[columns.target], strict=True))

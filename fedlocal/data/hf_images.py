@@ -23,9 +23,9 @@ _CMYK = "are CMYK and became RGB without a color profile"
 _DEEP = "have 16 bits per channel, of which the high 8 are read (dataset=npz keeps all 16 bits)"
 
 
-def read_image_column(given: Any, column: str, label: str, size: int | None) -> Tensor:
+def read_image_column(dataset: Any, column: str, label: str, size: int | None) -> Tensor:
     """Decode an image column to float32 [n, C, H, W]; see `read_input_columns` in `hf_columns`."""
-    rows = given.select_columns([column]).with_format(None)
+    rows = dataset.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
     files = (each[column][0].as_py() for each in rows.with_format("arrow"))
     losses = [_loss(file, f"{label} in row {row}") for row, file in enumerate(files)]
@@ -70,9 +70,9 @@ def _loss(file: dict[str, Any] | None, label: str) -> str | None:
         return _DEEP if image.mode[0] not in "IF" and has_high_bit_depth(image) else None
 
 
-def _explain_bad_image(label: str, found: str) -> str:
+def _explain_bad_image(label: str, problem: str) -> str:
     return (
-        f"{label} is {found}; grayscale or RGB images of 8 bits per channel and without"
+        f"{label} is {problem}; grayscale or RGB images of 8 bits per channel and without"
         " transparent pixels are needed: scale other images to 0..255, or load the raw values with"
         " dataset=npz"
     )

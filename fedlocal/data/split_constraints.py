@@ -73,8 +73,8 @@ class Ties:
         order = np.argsort(self.groups, kind="stable")
         sizes = np.bincount(self.groups)
         ends = np.cumsum(sizes)
-        found = []
-        for some in chosen:
-            shifts = np.repeat(ends[some] - np.cumsum(sizes[some]), sizes[some])
-            found.append(np.sort(order[shifts + np.arange(len(shifts))]))
-        return found
+        rows_per_set = []
+        for group_ids in chosen:
+            shifts = np.repeat(ends[group_ids] - np.cumsum(sizes[group_ids]), sizes[group_ids])
+            rows_per_set.append(np.sort(order[shifts + np.arange(len(shifts))]))
+        return rows_per_set

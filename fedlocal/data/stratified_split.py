@@ -66,14 +66,14 @@ def _draw_test_mask(
 
 
 def split_by_position(
-    owners: IntArray | None, count: int, test_fraction: float, seed: int
+    client_ids: IntArray | None, count: int, test_fraction: float, seed: int
 ) -> tuple[IntArray, IntArray]:
     """Split each client's examples by position, independently of contents and other clients.
 
     Otherwise one person could change who else is trained on, which privacy accounting omits.
 
     Args:
-        owners: Client of each example, [n]; None for a single client.
+        client_ids: Client of each example, [n]; None for a single client.
         count: Number n of examples.
         test_fraction: Share of each client's examples to test on; at least one remains for
             training.
@@ -87,15 +87,15 @@ def split_by_position(
     (3, 3)
     """
     check_test_fraction(test_fraction)
-    ids = np.zeros(count, dtype=np.int64) if owners is None else owners
+    ids = np.zeros(count, dtype=np.int64) if client_ids is None else client_ids
     order = np.argsort(ids, kind="stable")
     is_test = np.zeros(count, dtype=bool)
-    found, starts = np.unique(ids[order], return_index=True)
-    for owner, rows in zip(found.tolist(), np.split(order, starts[1:]), strict=True):
-        rng = np.random.default_rng([seed, owner])
+    unique_ids, starts = np.unique(ids[order], return_index=True)
+    for client, rows in zip(unique_ids.tolist(), np.split(order, starts[1:]), strict=True):
+        rng = np.random.default_rng([seed, client])
         # Rounded up or down at random, as owners may have few examples.
-        tested = min(int(test_fraction * len(rows) + rng.random()), len(rows) - 1)
-        is_test[rows[np.argsort(rng.random(len(rows)))[:tested]]] = True
+        num_test = min(int(test_fraction * len(rows) + rng.random()), len(rows) - 1)
+        is_test[rows[np.argsort(rng.random(len(rows)))[:num_test]]] = True
     return np.flatnonzero(~is_test), np.flatnonzero(is_test)
 
 
@@ -122,9 +122,9 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         )
     count = len(dataset.y_train)
     ids = dataset.client_ids
-    classes = dataset.has_labels
+    has_labels = dataset.has_labels
     ties = dataset.ties
-    labels: NDArray[Any] = dataset.y_train.cpu().numpy() if classes else np.zeros(count, "i1")
+    labels: NDArray[Any] = dataset.y_train.cpu().numpy() if has_labels else np.zeros(count, "i1")
     owners = np.zeros(count, np.int64) if ids is None else ids
     if ties is not None:
         labels = ties.rarest(labels)
@@ -205,39 +205,45 @@ def limited(
         raise ValueError(f"{key} must be at least 2 examples, got {limit}")
     if dataset.here is not None:
         raise ValueError(f"{key} cannot be taken from examples on other machines")
-    owners = {"train": dataset.client_ids, "test": dataset.test_client_ids, "val": None}
+    ids_by_split = {"train": dataset.client_ids, "test": dataset.test_client_ids, "val": None}
     if train_only:
-        owners = {"train": dataset.client_ids}
+        ids_by_split = {"train": dataset.client_ids}
     if not by_client:
-        owners = dict.fromkeys(owners)
-    sets = {part: y for part in owners if (y := getattr(dataset, f"y_{part}")) is not None}
-    total = sum(map(len, sets.values()))
+        ids_by_split = dict.fromkeys(ids_by_split)
+    targets_by_split = {
+        part: y for part in ids_by_split if (y := getattr(dataset, f"y_{part}")) is not None
+    }
+    total = sum(map(len, targets_by_split.values()))
     if limit >= total:
         return dataset
     rng = np.random.default_rng(0)
-    clients = np.unique([] if owners["train"] is None else owners["train"])
-    kept = rng.permutation(clients)[: None if train_only else max(1, limit // _OF_EACH)]
+    clients = np.unique([] if ids_by_split["train"] is None else ids_by_split["train"])
+    kept_clients = rng.permutation(clients)[: None if train_only else max(1, limit // _OF_EACH)]
     # The optimum is valid for the full dataset only.
-    changed: dict[str, Any] = {"optimum": None}
-    for part, y in sets.items():
-        ids = owners[part]
-        rows = make_row_indices(len(y)) if ids is None else rows_where(np.isin(ids, kept))
+    new_fields: dict[str, Any] = {"optimum": None}
+    for part, y in targets_by_split.items():
+        ids = ids_by_split[part]
+        rows = make_row_indices(len(y)) if ids is None else rows_where(np.isin(ids, kept_clients))
         classes = np.zeros(len(y), np.int8)
         if dataset.has_labels and not by_place:
             classes = y.numpy(force=True)
         groups = classes if ids is None else ids
         rows = _sample_stratified(rows, groups, max(1, round(limit * len(y) / total)), rng)
         if part == "train":
-            changed |= select_training_rows(dataset, rows)
+            new_fields |= select_training_rows(dataset, rows)
             continue
         for name in (f"x_{part}", f"y_{part}"):
-            changed[name] = subset_of(getattr(dataset, name), rows)
+            new_fields[name] = subset_of(getattr(dataset, name), rows)
         if part == "test" and dataset.test_client_ids is not None:
-            changed["test_client_ids"] = dataset.test_client_ids[rows]
-    fewer = f", {len(kept):,} of {len(clients):,} clients" if len(kept) < len(clients) else ""
-    used = sum(len(changed[f"y_{part}"]) for part in sets)
+            new_fields["test_client_ids"] = dataset.test_client_ids[rows]
+    fewer = (
+        f", {len(kept_clients):,} of {len(clients):,} clients"
+        if len(kept_clients) < len(clients)
+        else ""
+    )
+    used = sum(len(new_fields[f"y_{part}"]) for part in targets_by_split)
     log.warning("%s: %s of %s examples%s", key, f"{used:,}", f"{total:,}", fewer)
-    return replace(dataset, **changed)
+    return replace(dataset, **new_fields)
 
 
 def _sample_stratified(

@@ -29,23 +29,23 @@ def count_classes(labels: ArrayLike, where: str) -> int:
     >>> count_classes([0, 2, 1, 2], "d.npz")
     3
     """
-    found = np.unique(np.asarray(labels))
-    if not len(found):
+    unique_labels = np.unique(np.asarray(labels))
+    if not len(unique_labels):
         return 0
-    low = int(found[0])
-    high = int(found[-1])
+    low = int(unique_labels[0])
+    high = int(unique_labels[-1])
     count = np.size(labels)
     if high >= max(1000, count):
         raise ValueError(
             f"{where}: labels run up to {high} in {count} examples; number the classes from 0"
         )
-    if low >= 0 and len(found) <= high:
+    if low >= 0 and len(unique_labels) <= high:
         log.warning(
             "%s: labels run from %d to %d and %d of the classes 0 to %d have no examples",
             where,
             low,
             high,
-            1 + high - len(found),
+            1 + high - len(unique_labels),
             high,
         )
     return 1 + high
@@ -70,8 +70,12 @@ def detect_label_offset(labels: ArrayLike, num_classes: int | None) -> int:
     >>> detect_label_offset([3, 1], 3)
     1
     """
-    found = np.unique(np.asarray(labels))
-    return int(len(found) > 0 and found[0] > 0 and found[-1] == (num_classes or len(found)))
+    unique_labels = np.unique(np.asarray(labels))
+    return int(
+        len(unique_labels) > 0
+        and unique_labels[0] > 0
+        and unique_labels[-1] == (num_classes or len(unique_labels))
+    )
 
 
 def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y") -> None:
@@ -135,22 +139,22 @@ def check_indices(
     >>> import torch
     >>> check_indices((32, 10), torch.tensor([0, 9, -100]))
     """
-    each = list(targets.shape[1:])
+    target_shape = list(targets.shape[1:])
     outputs = list(output_shape[1:])
-    if not outputs or (targets.is_floating_point() and each == outputs):
+    if not outputs or (targets.is_floating_point() and target_shape == outputs):
         return
-    if each == outputs and _is_one_hot(targets.movedim(1, -1), outputs[0]):
+    if target_shape == outputs and _is_one_hot(targets.movedim(1, -1), outputs[0]):
         raise ValueError(
             f"{name} is one-hot {_rows(targets)}; the loss takes class indices: pass"
             f" {name}.argmax(1)"
         )
-    if each == [*outputs[1:], 1]:
+    if target_shape == [*outputs[1:], 1]:
         raise ValueError(
             f"{name} is {_rows(targets)} and the model's"
             f" output [n, {_format_dims(outputs)}]; the loss"
             f" takes class indices {_rows(targets, outputs[1:])}: pass {name}.squeeze(-1)"
         )
-    if each != outputs[1:]:
+    if target_shape != outputs[1:]:
         return
     if targets.is_floating_point():
         raise ValueError(
@@ -182,34 +186,36 @@ def iterate_target_blocks(targets: Tensor) -> Iterator[Tensor]:
     return (targets[first : first + step] for first in range(0, len(targets), step))
 
 
-def _check_range(targets: Tensor, outputs: int, classes: int, name: str, skip: str) -> None:
+def _check_range(
+    targets: Tensor, outputs: int, classes: int, name: str, ignore_advice: str
+) -> None:
     """Raise ValueError, with a likely fix, if a label is outside 0..classes-1.
 
-    `skip` is a message template that explains how to make the loss ignore a negative label.
+    `ignore_advice` is a message template for how to make the loss ignore a negative label.
     """
     low = int(targets.amin())
     high = int(targets.amax())
     if 0 <= low and high < classes:
         return
-    given = f"labels run from {low} to {high} and the model has {outputs} output"
-    given += f"{'' if outputs == 1 else 's'}, classes are 0 to {classes - 1}: "
+    prefix = f"labels run from {low} to {high} and the model has {outputs} output"
+    prefix += f"{'' if outputs == 1 else 's'}, classes are 0 to {classes - 1}: "
     if low == 1 and high == classes:
-        raise ValueError(f"{given}subtract 1")
+        raise ValueError(f"{prefix}subtract 1")
     if low == -1 and set(targets.unique().tolist()) == {-1, 1}:
-        raise ValueError(f"{given}pass ({name} + 1) // 2")
+        raise ValueError(f"{prefix}pass ({name} + 1) // 2")
     if low < 0:
         below = targets[targets < 0]
         advice = f"leave out the {len(below)} labels below 0"
         if bool((below == low).all()):
-            advice += f", or {skip.format(low)} to skip them"
-        raise ValueError(given + advice)
-    raise ValueError(f"{given}make the model with {high + 1} outputs, or renumber the labels")
+            advice += f", or {ignore_advice.format(low)} to skip them"
+        raise ValueError(prefix + advice)
+    raise ValueError(f"{prefix}make the model with {high + 1} outputs, or renumber the labels")
 
 
 def _is_one_hot(targets: Tensor, classes: int) -> bool:
     ones = targets == 1
-    alone = bool(((targets == 0) | ones).all()) and bool((ones.sum(-1) == 1).all())
-    return targets.shape[-1] > 1 and targets.shape[-1] == classes and alone
+    has_single_one = bool(((targets == 0) | ones).all()) and bool((ones.sum(-1) == 1).all())
+    return targets.shape[-1] > 1 and targets.shape[-1] == classes and has_single_one
 
 
 def _rows(targets: Tensor, shape: Sequence[int] | None = None) -> str:

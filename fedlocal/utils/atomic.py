@@ -83,14 +83,14 @@ def apply_umask(drafts: Path) -> None:
             path.chmod(S_IMODE(mode))
 
 
-def _write(content: Callable[[Path], Any], path: Path) -> None:
+def _write(writer: Callable[[Path], Any], path: Path) -> None:
     """Call a function that writes `path`, and report its failure on a full disk as ENOSPC.
 
     Raises:
         OSError: The disk is full, for which some libraries have errors of their own.
     """
     try:
-        content(path)
+        writer(path)
     except Exception as error:
         if shutil.disk_usage(path.parent).free > FULL:
             raise

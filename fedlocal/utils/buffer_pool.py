@@ -60,8 +60,8 @@ class BufferPool:
 
     def keep(self, tensor: Tensor) -> Tensor:
         """Return a tensor itself if it fills a buffer of the pool, and otherwise a `copy`."""
-        is_own = tensor.is_cpu and (tensor.data_ptr(), tensor.nbytes) in self._used
-        return tensor if is_own and tensor.is_contiguous() else self.copy(tensor)
+        is_pooled = tensor.is_cpu and (tensor.data_ptr(), tensor.nbytes) in self._used
+        return tensor if is_pooled and tensor.is_contiguous() else self.copy(tensor)
 
     def copy(self, tensor: Tensor) -> Tensor:
         """Return a contiguous copy on the same device; a large CPU tensor uses pooled memory."""
@@ -83,12 +83,12 @@ class BufferPool:
         self._used[tensor.data_ptr(), nbytes] = array
         return tensor
 
-    def trim_heap(self, trained: int) -> None:
+    def trim_heap(self, nbytes: int) -> None:
         """Release free heap memory if the heap has grown.
 
-        `trained` is the size of the models trained since the last call; it paces the measurements.
+        `nbytes` is the size of the models trained since the last call; it paces the measurements.
         """
-        self._trained += trained
+        self._trained += nbytes
         if self._trained < MEASURED_AFTER:
             return
         self._trained = 0

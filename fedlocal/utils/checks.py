@@ -66,28 +66,28 @@ def check_number(
         raise ValueError(f"{key} must be finite, got {value}{advice}")
 
 
-def check_types(**given: tuple[Any, type]) -> None:
+def check_types(**arguments: tuple[Any, type]) -> None:
     """Raise ValueError unless each `name=(value, class)` has None or an instance as its value.
 
     >>> check_types(clock=(1.0, dict))
     Traceback (most recent call last):
     ValueError: clock must be a dict, got 1.0; write dict(...)
     """
-    for key, (value, kind) in given.items():
+    for key, (value, kind) in arguments.items():
         if value is not None and not isinstance(value, kind):
             article = "an" if kind.__name__[0] in "AEIOU" else "a"
-            meant = _guess_intended_class(value, kind)
-            advice = "" if isabstract(meant) else f"; write {meant.__name__}(...)"
+            intended = _guess_intended_class(value, kind)
+            advice = "" if isabstract(intended) else f"; write {intended.__name__}(...)"
             raise ValueError(f"{key} must be {article} {kind.__name__}, got {value!r}{advice}")
 
 
-def _guess_intended_class(given: Any, kind: type) -> type:
+def _guess_intended_class(value: Any, kind: type) -> type:
     """Return the subclass of `kind` that a user passed uninstantiated or by name; else `kind`."""
-    name = getattr(given, "__name__", str(given)).replace("_", "").lower()
-    found = [kind]
-    for each in found:
-        found += each.__subclasses__()
-    return next((each for each in found if each.__name__.lower() == name), kind)
+    name = getattr(value, "__name__", str(value)).replace("_", "").lower()
+    classes = [kind]
+    for each in classes:
+        classes += each.__subclasses__()
+    return next((each for each in classes if each.__name__.lower() == name), kind)
 
 
 def did_you_mean(name: str, names: Iterable[str]) -> str:

@@ -45,11 +45,11 @@ class GpuPool:
     [GpuShare(gpu=1, memory=0.5), GpuShare(gpu=1, memory=0.5)]
     """
 
-    def __init__(self, free: Sequence[float], at_once: int) -> None:
-        """Plan `at_once` concurrent jobs, given the `free` fraction of each GPU's memory."""
+    def __init__(self, free: Sequence[float], num_jobs: int) -> None:
+        """Plan `num_jobs` concurrent jobs, given the `free` fraction of each GPU's memory."""
         self._free = free if any(free) else [1.0] * len(free)
         gpus = list[int]()
-        for _ in range(at_once):
+        for _ in range(num_jobs):
             gpus.append(self._find_least_busy(range(len(free)), Counter(gpus)))
         self.shares = [GpuShare(gpu, self._free[gpu] / gpus.count(gpu)) for gpu in gpus]
 

@@ -9,8 +9,8 @@ _SETTING = "glibc.malloc.hugetlb"
 
 def build_huge_pages_env() -> dict[str, str]:
     """Return `GLIBC_TUNABLES` with huge pages on for a new process; a user's setting is kept."""
-    given = os.environ.get(_VARIABLE, "")
-    return {_VARIABLE: given if _SETTING in given else f"{given}:{_SETTING}=1".lstrip(":")}
+    tunables = os.environ.get(_VARIABLE, "")
+    return {_VARIABLE: tunables if _SETTING in tunables else f"{tunables}:{_SETTING}=1".lstrip(":")}
 
 
 def are_huge_pages_requested() -> bool:

@@ -36,11 +36,11 @@ def defer_signals(signals: Sequence[signal.Signals] = SIGNALS) -> Iterator[list[
 
     Threads other than the main one receive no signals, so nothing is deferred there.
     """
-    held: list[int] = []
+    received: list[int] = []
 
-    def note(number: int, frame: FrameType | None) -> None:
-        held.append(number)
-        if sum(each in signals for each in held) > 1:
+    def record_signal(number: int, frame: FrameType | None) -> None:
+        received.append(number)
+        if sum(each in signals for each in received) > 1:
             raise KeyboardInterrupt
         print(
             "fedlocal: stopping after this round; interrupt again to stop immediately",
@@ -48,14 +48,16 @@ def defer_signals(signals: Sequence[signal.Signals] = SIGNALS) -> Iterator[list[
         )
 
     if threading.current_thread() is not threading.main_thread():
-        yield held
+        yield received
         return
-    announced = [number for number in ANNOUNCED if callable(signal.getsignal(number))]
-    before = {number: signal.signal(number, note) for number in (*signals, *announced)}
+    scheduler_signals = [number for number in ANNOUNCED if callable(signal.getsignal(number))]
+    previous_handlers = {
+        number: signal.signal(number, record_signal) for number in (*signals, *scheduler_signals)
+    }
     try:
-        yield held
+        yield received
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
-        for number in {*held} & {*announced}:
+        for number in {*received} & {*scheduler_signals}:
             signal.raise_signal(number)

@@ -19,17 +19,17 @@ def lazy(
         homes: Submodule of each public name.
     """
 
-    def load(name: str) -> Any:
+    def import_attribute(name: str) -> Any:
         if name not in homes:
             if name.islower() and _has_subpackage(package, name):
                 return import_module(f"{package}.{name}")
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         return getattr(import_module(f"{package}.{homes[name]}"), name)
 
-    def names() -> list[str]:
+    def list_names() -> list[str]:
         return sorted({*vars(sys.modules[package]), *homes})
 
-    return load, names
+    return import_attribute, list_names
 
 
 def _has_subpackage(package: str, name: str) -> bool:

@@ -63,11 +63,11 @@ def compute_likelihood_sums(
     return Sums(likelihood, x.T @ compute_residuals(logits, y), (x.T * weights) @ x)
 
 
-def fit_by_newton(sums: Callable[[FloatArray], Sums], size: int) -> Fit:
+def fit_by_newton(compute_sums: Callable[[FloatArray], Sums], size: int) -> Fit:
     """Return the maximum-likelihood coefficients, for inputs of about unit size.
 
     Args:
-        sums: Function that returns the `Sums` over all examples at given coefficients. The inputs
+        compute_sums: Returns the `Sums` over all examples at given coefficients. The inputs
             must be linearly independent.
         size: Number d of coefficients.
 
@@ -76,20 +76,22 @@ def fit_by_newton(sums: Callable[[FloatArray], Sums], size: int) -> Fit:
     >>> float(np.exp(fit.coefficients[0]).round(9))
     3.0
     """
-    at = step = np.zeros(size)
-    now = sums(at)
+    coefficients = step = np.zeros(size)
+    current = compute_sums(coefficients)
     for _ in range(STEPS):
-        step = np.linalg.lstsq(now.information, now.gradient, rcond=1e-15)[0]
-        gain = float(step @ now.gradient)
+        step = np.linalg.lstsq(current.information, current.gradient, rcond=1e-15)[0]
+        gain = float(step @ current.gradient)
         # A whole step may overshoot where inputs have outliers.
-        for share in 0.5 ** np.arange(30):
-            then = sums(at + share * step)
-            if then.likelihood >= now.likelihood - 1e-12 * abs(now.likelihood):
-                at = at + share * step
-                now = then
+        for step_scale in 0.5 ** np.arange(30):
+            candidate = compute_sums(coefficients + step_scale * step)
+            if candidate.likelihood >= current.likelihood - 1e-12 * abs(current.likelihood):
+                coefficients = coefficients + step_scale * step
+                current = candidate
                 break
         if gain < GAIN:
             break
     # No coefficient is determined once every example is certain.
-    separating = (np.abs(step) > GROWING) | (now.likelihood > -1e-3)
-    return Fit(at, np.linalg.pinv(now.information, rcond=1e-15).astype(float), separating)
+    separating = (np.abs(step) > GROWING) | (current.likelihood > -1e-3)
+    return Fit(
+        coefficients, np.linalg.pinv(current.information, rcond=1e-15).astype(float), separating
+    )

@@ -106,10 +106,10 @@ def _read_ulimit_headroom() -> Iterator[int]:
     except ImportError:  # Windows
         return
     used = psutil.Process().memory_info()
-    for limit, taken in (("RLIMIT_AS", used.vms), ("RLIMIT_DATA", getattr(used, "data", 0))):
-        most, _ = resource.getrlimit(getattr(resource, limit))
-        if most != resource.RLIM_INFINITY:
-            yield most - taken
+    for limit, used_bytes in (("RLIMIT_AS", used.vms), ("RLIMIT_DATA", getattr(used, "data", 0))):
+        soft_limit, _ = resource.getrlimit(getattr(resource, limit))
+        if soft_limit != resource.RLIM_INFINITY:
+            yield soft_limit - used_bytes
 
 
 def _read_cgroup_headroom() -> Iterator[int]:
@@ -120,15 +120,17 @@ def _read_cgroup_headroom() -> Iterator[int]:
         _, controller, name = line.split(":", 2)
         if controller not in _FILES:
             continue
-        limit, usage, cache = _FILES[controller]
+        limit_file, usage_file, cache_key = _FILES[controller]
         top = _GROUPS / controller
         folder = top / name.lstrip("/")
         # Limits of ancestor cgroups apply too. In a container, the path may be the host's.
         for group in (folder, *folder.parents):
-            if group.is_relative_to(top) and (group / limit).exists():
-                most = (group / limit).read_text(encoding="utf-8").strip()
-                if most != "max":
+            if group.is_relative_to(top) and (group / limit_file).exists():
+                limit_text = (group / limit_file).read_text(encoding="utf-8").strip()
+                if limit_text != "max":
                     stat_text = (group / "memory.stat").read_text(encoding="utf-8")
                     stat = dict(map(str.split, stat_text.splitlines()))
-                    unused_bytes = int(most) - int((group / usage).read_text(encoding="utf-8"))
-                    yield unused_bytes + int(stat.get(cache, 0))
+                    unused_bytes = int(limit_text) - int(
+                        (group / usage_file).read_text(encoding="utf-8")
+                    )
+                    yield unused_bytes + int(stat.get(cache_key, 0))

@@ -30,7 +30,7 @@ def refusing_huge_models() -> Iterator[None]:
     total = 0
     alive: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
 
-    def count(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+    def count_parameter(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
         nonlocal total
         if not parameter.is_cpu or nn.parameter.is_lazy(parameter):
             return
@@ -42,7 +42,7 @@ def refusing_huge_models() -> Iterator[None]:
             _check(total, 1, available)
 
     try:
-        with register_module_parameter_registration_hook(count):
+        with register_module_parameter_registration_hook(count_parameter):
             yield
     except RuntimeError as error:
         # Under a `ulimit`, the allocation fails before its parameter is registered.

@@ -70,7 +70,7 @@ def ignore_stdio_errors() -> None:
         if stream is not None and stream is getattr(sys, f"__{name}__"):
             stream.flush()
             file = LastingFile(stream.fileno(), "w", closefd=False)
-            lasting = io.TextIOWrapper(
+            tolerant_stream = io.TextIOWrapper(
                 file if stream.write_through else io.BufferedWriter(file),
                 stream.encoding,
                 # Escape what the terminal cannot encode; by default only stderr does so.
@@ -78,4 +78,4 @@ def ignore_stdio_errors() -> None:
                 line_buffering=stream.line_buffering,
                 write_through=stream.write_through,
             )
-            setattr(sys, name, lasting)
+            setattr(sys, name, tolerant_stream)

@@ -151,7 +151,7 @@ def explain_parse_errors(path: Path, content: str, advice: str = "") -> Iterator
 
 
 def check_unpacked_size(
-    path: Path, size: int, advice: str, always: int = SMALL_ARRAY, times: int = MAX_TIMES
+    path: Path, size: int, advice: str, min_limit: int = SMALL_ARRAY, times: int = MAX_TIMES
 ) -> None:
     """Reject a file whose content takes far more memory than its size on disk.
 
@@ -159,14 +159,14 @@ def check_unpacked_size(
         path: The file.
         size: Bytes that its content takes.
         advice: What to do if the size is right.
-        always: Bytes that a file of any size may take.
+        min_limit: Bytes that a file of any size may take.
         times: Largest ratio of memory to file size for larger files.
 
     Raises:
-        FileRefused: `size` is above both `always` and `times` times the file's size.
+        FileRefused: `size` is above both `min_limit` and `times` times the file's size.
     """
     packed = path.stat().st_size
-    if size > max(always, times * packed):
+    if size > max(min_limit, times * packed):
         raise FileRefused(
             f"{path}: {packed} bytes that take {size / 1e9:.2g} GB or more of memory, over"
             f" {times} times as much; {advice}"

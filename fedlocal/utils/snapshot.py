@@ -195,10 +195,10 @@ def _is_same_text(a: Any, b: Any) -> bool:
     return repr(a) == repr(b)
 
 
-def _list_differences(before: Mapping[Any, Any], now: Mapping[Any, Any]) -> list[Any]:
+def _list_differences(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> list[Any]:
     """Return the keys that were added, removed or given another value."""
-    changed = [key for key in now if key not in before or not _is_same(before[key], now[key])]
-    return changed + [key for key in before if key not in now]
+    changed = [key for key in after if key not in before or not _is_same(before[key], after[key])]
+    return changed + [key for key in before if key not in after]
 
 
 @cache
@@ -217,9 +217,9 @@ def _read_attributes(owner: Any) -> dict[str, Any]:
         members = vars(owner).items()
         return {n: v for n, v in members if not n.startswith("__") and not hasattr(v, "__get__")}
     slots, ignored = _classify_members(type(owner))
-    found = {name: getattr(owner, name) for name in slots if hasattr(owner, name)}
-    found |= getattr(owner, "__dict__", {})
-    return {n: v for n, v in found.items() if n not in ignored} if ignored else found
+    attributes = {name: getattr(owner, name) for name in slots if hasattr(owner, name)}
+    attributes |= getattr(owner, "__dict__", {})
+    return {n: v for n, v in attributes.items() if n not in ignored} if ignored else attributes
 
 
 def _write_attributes(owner: Any, values: dict[str, Any]) -> None:

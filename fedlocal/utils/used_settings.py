@@ -7,19 +7,19 @@ from typing import Any
 OWN_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 
-def read_used_settings(about: Mapping[str, Any]) -> dict[str, Any]:
+def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Return the effective value of each setting that a run overrode; None if it used no value.
 
     Args:
-        about: Metadata from the run's folder: the summary, or the origin.
+        metadata: Metadata from the run's folder: the summary, or the origin.
 
     >>> strategy = {"_target_": "strategies.diloco", "lr": 0.001}
     >>> read_used_settings({"config": {"lr": 0.3, "strategy": strategy}})
     {'lr': 0.001}
     """
-    if "used" in about:
-        return about["used"]
-    strategy = (about.get("config") or {}).get("strategy")
+    if "used" in metadata:
+        return metadata["used"]
+    strategy = (metadata.get("config") or {}).get("strategy")
     if not isinstance(strategy, Mapping) or strategy.get("_target_") not in OWN_LR:
         return {}
     return {"lr": strategy["lr"]}
@@ -31,9 +31,9 @@ def apply_used_settings(overrides: Sequence[str], used: Mapping[str, Any]) -> li
     >>> apply_used_settings(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
     ['strategy=diloco', 'lr=0.001']
     """
-    pairs = [(one, one.lstrip("+").partition("=")[0]) for one in overrides]
+    pairs = [(override, override.lstrip("+").partition("=")[0]) for override in overrides]
     return [
-        f"{key}={used[key]}" if key in used else one
-        for one, key in pairs
-        if used.get(key, one) is not None
+        f"{key}={used[key]}" if key in used else override
+        for override, key in pairs
+        if used.get(key, override) is not None
     ]

@@ -97,10 +97,10 @@ class Clients:
             ValueError: A client's examples are invalid, or incompatible with those of other
                 clients.
         """
-        given = one_each(clients)
-        names = [f"client {i}" for i in range(len(given))]
-        report_columns(given[0], names[0])
-        pairs = [examples(each, name) for each, name in zip(given, names, strict=True)]
+        datasets = one_each(clients)
+        names = [f"client {i}" for i in range(len(datasets))]
+        report_columns(datasets[0], names[0])
+        pairs = [examples(each, name) for each, name in zip(datasets, names, strict=True)]
         check_alike(pairs, names)
         sizes = np.array([len(x) for x, _ in pairs])
         check_data_fit("clients", int(sizes.sum()), sum(part[0].nbytes for part in pairs[0]))

@@ -9,42 +9,42 @@ from fedlocal.utils.checks import check_integer
 BatchSize = int | tuple[int, ...] | None
 
 
-def is_per_client(given: Any) -> bool:
+def is_per_client(batch_size: Any) -> bool:
     """Return whether a `batch_size` is a sequence or an array."""
-    is_sequence = isinstance(given, Sequence) and not isinstance(given, str | bytes)
-    return is_sequence or getattr(given, "ndim", 0) > 0
+    is_sequence = isinstance(batch_size, Sequence) and not isinstance(batch_size, str | bytes)
+    return is_sequence or getattr(batch_size, "ndim", 0) > 0
 
 
-def list_sizes(given: Any) -> list[int]:
+def list_sizes(batch_size: Any) -> list[int]:
     """Return the numbers in a `batch_size`, with 0 for full batches.
 
     >>> list_sizes(None), list_sizes(8), list_sizes((8, 32))
     ([0], [8], [8, 32])
     """
-    return [*map(int, given)] if is_per_client(given) else [given or 0]
+    return [*map(int, batch_size)] if is_per_client(batch_size) else [batch_size or 0]
 
 
-def check_batch_size(given: Any) -> None:
+def check_batch_size(batch_size: Any) -> None:
     """Raise ValueError unless a `batch_size` is None, a count or a list of positive counts."""
-    if is_per_client(given) and len(given):
-        for place, size in enumerate(given):
+    if is_per_client(batch_size) and len(batch_size):
+        for place, size in enumerate(batch_size):
             check_integer(
                 f"batch_size[{place}]",
                 size,
                 1,
                 "; for a full batch, give at least the client's number of examples",
             )
-    elif given is not None:
-        check_integer("batch_size", given, 0, "; 0 takes the full batch")
+    elif batch_size is not None:
+        check_integer("batch_size", batch_size, 0, "; 0 takes the full batch")
 
 
-def assign_sizes(given: Any, count: int) -> BatchSize:
+def assign_sizes(batch_size: Any, count: int) -> BatchSize:
     """Resolve `batch_size` for `count` clients; a short list repeats cyclically, as in `Clock`.
 
     >>> assign_sizes([8, 32], 3), assign_sizes([8, 8], 3)
     ((8, 32, 8), 8)
     """
-    sizes = list_sizes(given)
+    sizes = list_sizes(batch_size)
     if len(sizes) > count:
         raise ValueError(
             f"batch_size has {len(sizes)} entries, and the run has K={count}; give at most one"

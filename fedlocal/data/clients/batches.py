@@ -44,18 +44,18 @@ def draw_batches(
 
 
 def draw_pairs(
-    chunks: Chunks, steps: int, batch_size: int | None, rng: np.random.Generator, least: int = 1
+    chunks: Chunks, steps: int, batch_size: int | None, rng: np.random.Generator, min_size: int = 1
 ) -> IntArray:
     """Draw two disjoint mini-batches for each step, [steps, 2 b].
 
     Both batches have b examples and are interleaved, so padding at the end of a row is at the end
     of both. A client with fewer examples than two batches splits all of them at random in every
-    step, and leaves one out if their number is odd. If either batch would get fewer than `least`
+    step, and leaves one out if their number is odd. If either batch would get fewer than `min_size`
     examples, both batches hold all examples.
     """
-    every = np.concatenate(chunks)
-    if len(every) < 2 * least:
-        return np.broadcast_to(np.repeat(every, 2), (steps, 2 * len(every)))
+    all_rows = np.concatenate(chunks)
+    if len(all_rows) < 2 * min_size:
+        return np.broadcast_to(np.repeat(all_rows, 2), (steps, 2 * len(all_rows)))
     columns = [
         pool[_draw_shuffled_batches(rng, len(pool), 2 * quota, steps)]
         for pool, quota in plan_pairs(chunks, batch_size)
@@ -70,8 +70,8 @@ def plan_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, i
         For each pool of examples, its indices and the number that it contributes to each batch.
     """
     if batch_size is None or 2 * batch_size > len(chunks[0]):
-        every = np.concatenate(chunks)
-        return [(every, len(every) // 2)]
+        all_rows = np.concatenate(chunks)
+        return [(all_rows, len(all_rows) // 2)]
     pools = merge_into_pools(chunks, batch_size)
     return [(pool, min(quota, len(pool) // 2)) for pool, quota in pools]
 
@@ -88,16 +88,16 @@ def interleave_pairs(columns: list[IntArray]) -> IntArray:
 
 def merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
     """Merge a client's small chunks; return each pool with its number of examples per batch."""
-    own, *others = chunks
-    if batch_size is None or batch_size >= len(own):
-        return [(chunk, len(chunk)) for chunk in (own, *others)]
-    pools = [[own]]
-    for chunk in others:
-        if batch_size * len(chunk) < len(own):
+    primary, *redundant = chunks
+    if batch_size is None or batch_size >= len(primary):
+        return [(chunk, len(chunk)) for chunk in (primary, *redundant)]
+    pools = [[primary]]
+    for chunk in redundant:
+        if batch_size * len(chunk) < len(primary):
             pools[-1].append(chunk)
         else:
             pools.append([chunk])
-    share = batch_size / len(own)
+    share = batch_size / len(primary)
     joined = [pool[0] if len(pool) == 1 else np.concatenate(pool) for pool in pools]
     return [(pool, min(len(pool), int(share * len(pool) + 0.5))) for pool in joined]
 

@@ -32,8 +32,8 @@ def check_chunks(clients: Sequence[Chunks], num_counts: int, pool_size: int) -> 
                 " partition with min_size of at least 1"
             )
     if not all(_are_in_bounds(part, pool_size) for part in iterate_indices(clients)):
-        each = (_are_in_bounds(np.concatenate(chunks), pool_size) for chunks in clients)
-        client = next(client for client, fine in enumerate(each) if not fine)
+        validity = (_are_in_bounds(np.concatenate(chunks), pool_size) for chunks in clients)
+        client = next(client for client, is_valid in enumerate(validity) if not is_valid)
         raise ValueError(f"client {client} holds indices outside 0..{pool_size - 1}")
 
 
@@ -42,8 +42,8 @@ def iterate_indices(clients: Sequence[Chunks]) -> Iterator[IntArray]:
 
     An array that several clients share is yielded once.
     """
-    every = [chunk for chunks in clients for chunk in chunks]
-    distinct = [*dict(zip(map(id, every), every, strict=True)).values()]
+    all_chunks = [chunk for chunks in clients for chunk in chunks]
+    distinct = [*dict(zip(map(id, all_chunks), all_chunks, strict=True)).values()]
     parts = np.cumsum([*map(len, distinct)]) // BLOCK
     cuts = np.flatnonzero(np.diff(parts, prepend=-1, append=-1))
     for low, high in pairwise(cuts.tolist()):

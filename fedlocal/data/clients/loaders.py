@@ -67,12 +67,15 @@ class LoaderClients(Clients):
             size = self.select_size(client, batch_size)
             return draw_batches(self.chunks[client], steps, size, rng)
         rows = self.examples(client)
-        chances = options.weights / options.weights.sum()
+        probabilities = options.weights / options.weights.sum()
         (width,) = self.batch_quotas(client, batch_size)
         if options.replacement:
-            return rng.choice(rows, (steps, width), p=chances)
-        whole = self.count_draws(client) // width
-        passes = [rng.choice(rows, (whole, width), False, chances) for _ in range(0, steps, whole)]
+            return rng.choice(rows, (steps, width), p=probabilities)
+        batches_per_epoch = self.count_draws(client) // width
+        passes = [
+            rng.choice(rows, (batches_per_epoch, width), False, probabilities)
+            for _ in range(0, steps, batches_per_epoch)
+        ]
         return np.concatenate(passes)[:steps]
 
     def select_size(self, client: int, batch_size: BatchSize) -> int | None:
@@ -125,8 +128,8 @@ def apply_loader_options(
         ]
     elif all(options):
         batch_size = max(sizes.values())
-    given = {one.name: getattr(clients, one.name) for one in fields(Clients)}
-    return LoaderClients(**given, options=tuple(options)), batch_size
+    client_fields = {one.name: getattr(clients, one.name) for one in fields(Clients)}
+    return LoaderClients(**client_fields, options=tuple(options)), batch_size
 
 
 def draw_client_batches(
@@ -143,11 +146,11 @@ def _select_options(clients: Clients, client: int) -> LoaderOptions | None:
     inputs = cast(StreamedInputs, clients.x)
     examples = inputs.stream.examples
     rows = inputs.rows[clients.examples(client)]
-    owner = int(examples.find_sets(rows[:1])[0])
-    options = examples.sets[owner].options
+    dataset_index = int(examples.find_sets(rows[:1])[0])
+    options = examples.sets[dataset_index].options
     if options is None or options.weights is None:
         return options
-    weights = options.weights[rows - examples.starts[owner]]
+    weights = options.weights[rows - examples.starts[dataset_index]]
     if not weights.any():
         raise ValueError(
             f"the WeightedRandomSampler gives all examples of client {client} the weight 0; leave"

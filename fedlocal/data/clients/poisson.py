@@ -23,28 +23,28 @@ def draw_poisson(
         part.start + np.flatnonzero(rng.random(part.stop - part.start) < expected / count)
         for part in blocks(steps * count)
     )
-    step, joined = np.divmod(np.concatenate([*draws]), count)
+    step, sampled = np.divmod(np.concatenate([*draws]), count)
     sizes = np.bincount(step, minlength=steps)
     # Batches of nearly all rounds have this width, so that a step is traced once.
-    usual = min(count, ceil(expected + 4 * sqrt(expected)))
-    order = _pad_batches(step, joined, sizes, max(usual, sizes.max()))
+    usual_width = min(count, ceil(expected + 4 * sqrt(expected)))
+    order = _pad_batches(step, sampled, sizes, max(usual_width, sizes.max()))
     return examples[order], np.stack([sizes, np.full(steps, expected)], axis=1)
 
 
-def _pad_batches(step: IntArray, joined: IntArray, sizes: IntArray, width: int) -> IntArray:
+def _pad_batches(step: IntArray, sampled: IntArray, sizes: IntArray, width: int) -> IntArray:
     """Return each step's examples, padded with the first unsampled examples, [steps, width].
 
     Args:
         step: Step of each sampled example, sorted, [m].
-        joined: The sampled examples, increasing within a step, [m].
+        sampled: The sampled examples, increasing within a step, [m].
         sizes: Number of sampled examples in each step, [steps].
         width: At least the largest of the sizes.
     """
-    joins = np.zeros((len(sizes), width), dtype=bool)
-    joins[step[joined < width], joined[joined < width]] = True
-    others = np.argsort(joins, axis=1, kind="stable")
-    order = np.empty_like(others)
+    is_sampled = np.zeros((len(sizes), width), dtype=bool)
+    is_sampled[step[sampled < width], sampled[sampled < width]] = True
+    unsampled_first = np.argsort(is_sampled, axis=1, kind="stable")
+    order = np.empty_like(unsampled_first)
     is_real = np.arange(width) < sizes[:, None]
-    order[is_real] = joined
-    order[~is_real] = others[~is_real[:, ::-1]]
+    order[is_real] = sampled
+    order[~is_real] = unsampled_first[~is_real[:, ::-1]]
     return order

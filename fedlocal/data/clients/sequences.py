@@ -31,10 +31,10 @@ _POOL_STRIDE = 1 << 40
 _CACHED_CLIENTS = 1 << 14
 
 
-def check_batch_order(given: Any) -> None:
+def check_batch_order(batch_order: Any) -> None:
     """Raise ValueError for an unknown `batch_order`."""
-    if given not in get_args(BatchOrder):
-        raise ValueError(f"batch_order must be round, epoch or replacement, got {given!r}")
+    if batch_order not in get_args(BatchOrder):
+        raise ValueError(f"batch_order must be round, epoch or replacement, got {batch_order!r}")
 
 
 @dataclass(eq=False)
@@ -62,13 +62,13 @@ class _Pool:
         `create_rng` returns the random generator for a block's index.
         """
         parts = list[IntArray]()
-        number, offset = divmod(position, self.block_steps)
+        block_index, offset = divmod(position, self.block_steps)
         while steps > 0 or not parts:
-            if self._last is None or self._last[0] != number:
-                self._last = number, self.draw_block(create_rng(number))
+            if self._last is None or self._last[0] != block_index:
+                self._last = block_index, self.draw_block(create_rng(block_index))
             parts.append(self._last[1][offset : offset + steps])
             steps -= len(parts[-1])
-            number += 1
+            block_index += 1
             offset = 0
         return self.rows[parts[0] if len(parts) == 1 else np.concatenate(parts)]
 

@@ -16,23 +16,23 @@ from fedlocal.utils.run_warnings import get_logger, log_once
 log = get_logger(__name__)
 
 
-def walk_sets(sets: Iterable[Any]) -> Iterator[Any]:
+def walk_sets(datasets: Iterable[Any]) -> Iterator[Any]:
     """Yield each dataset and, recursively, the contents of loaders, subsets and concatenations."""
-    for given in sets:
-        yield given
-        yield from walk_sets(_list_parts(given))
+    for dataset in datasets:
+        yield dataset
+        yield from walk_sets(_list_parts(dataset))
 
 
-def has_attribute(sets: Iterable[Any], key: str) -> bool:
+def has_attribute(datasets: Iterable[Any], key: str) -> bool:
     """Return whether any dataset, or a dataset that it wraps, has the attribute `key`."""
-    return any(_get_attribute(one, key) is not None for one in walk_sets(sets))
+    return any(_get_attribute(one, key) is not None for one in walk_sets(datasets))
 
 
-def read_attribute(named: Mapping[str, Any], x: Tensor, key: str) -> NDArray[Any]:
+def read_attribute(datasets: Mapping[str, Any], x: Tensor, key: str) -> NDArray[Any]:
     """Read a per-example attribute of datasets, such as `client_ids`, as integers or strings [n].
 
     Args:
-        named: The user's sets, by their names in messages.
+        datasets: The user's sets, by their names in messages.
         x: Their opened inputs, which know the examples that a loader's sampler has selected.
         key: The name of the attribute.
 
@@ -40,12 +40,12 @@ def read_attribute(named: Mapping[str, Any], x: Tensor, key: str) -> NDArray[Any
         ValueError: A set does not have one integer or string for each example.
     """
     reader = _Reader(key)
-    parts = [reader.read(given, name) for name, given in named.items()]
+    parts = [reader.read(dataset, name) for name, dataset in datasets.items()]
     opened = x.stream.examples.sets if isinstance(x, StreamedInputs) else ()
     for at, one in enumerate(opened):
         if one.options and one.items is not one.options.loader.dataset:
             parts[at] = parts[at][one.items.indices]
-    return _convert_values(np.concatenate(parts), f"{next(iter(named))}: {key}")
+    return _convert_values(np.concatenate(parts), f"{next(iter(datasets))}: {key}")
 
 
 class _Reader:
@@ -68,42 +68,42 @@ class _Reader:
             self._known[id(given)] = values
         return self._known[id(given)]
 
-    def _collect(self, given: Any, name: str) -> NDArray[np.object_]:
+    def _collect(self, dataset: Any, name: str) -> NDArray[np.object_]:
         """Read the attribute from a dataset, or else assemble it from the datasets it wraps."""
-        if (listed := _get_attribute(given, self._key)) is not None:
-            if getattr_static(given, self._key, None) is None:
+        if (listed := _get_attribute(dataset, self._key)) is not None:
+            if getattr_static(dataset, self._key, None) is None:
                 log_once(
                     log,
-                    f"{type(given).__name__} has {self._key} only through __getattr__; they are"
+                    f"{type(dataset).__name__} has {self._key} only through __getattr__; they are"
                     " wrong if it reorders its examples, so give it that attribute itself",
                 )
             return _list_values(listed, f"{name}: {self._key}")
-        parts = [self.read(part, name) for part in _list_parts(given)]
+        parts = [self.read(part, name) for part in _list_parts(dataset)]
         if not parts:
             raise ValueError(
-                f"{name}: a {type(given).__name__} has no {self._key}, but other parts do; give"
+                f"{name}: a {type(dataset).__name__} has no {self._key}, but other parts do; give"
                 " them to all parts"
             )
-        if isinstance(given, Subset):
-            return parts[0][[*map(int, given.indices)]]
+        if isinstance(dataset, Subset):
+            return parts[0][[*map(int, dataset.indices)]]
         return np.concatenate(parts)
 
 
-def _list_parts(given: Any) -> Sequence[Any]:
+def _list_parts(dataset: Any) -> Sequence[Any]:
     """Return the datasets directly inside a `Subset`, `DataLoader` or `ConcatDataset`."""
-    if isinstance(given, Subset | DataLoader):
-        return [given.dataset]
-    return given.datasets if isinstance(given, ConcatDataset) else ()
+    if isinstance(dataset, Subset | DataLoader):
+        return [dataset.dataset]
+    return dataset.datasets if isinstance(dataset, ConcatDataset) else ()
 
 
-def _get_attribute(given: Any, key: str) -> Any:
+def _get_attribute(dataset: Any, key: str) -> Any:
     """Return a dataset's attribute; None if it is missing, or only forwarded by a torch wrapper."""
     # A wrapper's `__getattr__` would give the values of the wrapped set, in that set's order.
-    if _list_parts(given) and getattr_static(given, key, None) is None:
+    if _list_parts(dataset) and getattr_static(dataset, key, None) is None:
         return None
     # A `__getattr__` that looks names up in a dict raises KeyError.
     with suppress(AttributeError, LookupError, NotImplementedError):
-        return getattr(given, key)
+        return getattr(dataset, key)
 
 
 def _list_values(listed: Any, where: str) -> NDArray[np.object_]:

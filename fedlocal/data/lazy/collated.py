@@ -109,14 +109,14 @@ class CollatedStream(Stream):
 
     def _request_pair(self, row: int) -> Request:
         """Request an example with its neighbor, since some `collate_fn`s mix examples."""
-        owner = int(self.examples.find_sets(np.array([row]))[0])
-        start, end = self.examples.starts[owner : owner + 2]
-        size = 1 if self._has_single_batches(owner) else min(2, end - start)
+        dataset_index = int(self.examples.find_sets(np.array([row]))[0])
+        start, end = self.examples.starts[dataset_index : dataset_index + 2]
+        size = 1 if self._has_single_batches(dataset_index) else min(2, end - start)
         return Request(min(row, end - size) + np.arange(size))
 
-    def _has_single_batches(self, owner: int) -> bool:
+    def _has_single_batches(self, dataset_index: int) -> bool:
         """Return whether the dataset at this index is read in batches of one example."""
-        options = self.examples.sets[owner].options
+        options = self.examples.sets[dataset_index].options
         return options.batch_size == 1 if options else self._is_single
 
     def _find_labels(
@@ -128,31 +128,33 @@ class CollatedStream(Stream):
         labels, and the list is missing or, without `has_forward`, contradicts the sample.
         """
         listed = join_labels([one.items for one in self.examples.sets], {})
-        found = stack_labels([one.label for one in sample])
-        if found is None or (has_forward and listed is not None):
+        sample_labels = stack_labels([one.label for one in sample])
+        if sample_labels is None or (has_forward and listed is not None):
             return listed
-        if listed is not None and listed[select_sample(count)].tolist() == found.tolist():
-            return listed.to(found.dtype)
+        if listed is not None and listed[select_sample(count)].tolist() == sample_labels.tolist():
+            return listed.to(sample_labels.dtype)
         warn_of_full_pass(self.name, count)
         blocks = np.split(np.arange(count), range(_BLOCK, count, _BLOCK))
         labels = list[float | None]()
-        firsts = dict[int, Example]()
-        for rows, read in zip(blocks, self.prefetcher.iterate([*map(Survey, blocks)]), strict=True):
-            self._check_shapes(rows, read, firsts)
-            labels += [one.label for one in read]
+        first_examples = dict[int, Example]()
+        for rows, metadata in zip(
+            blocks, self.prefetcher.iterate([*map(Survey, blocks)]), strict=True
+        ):
+            self._check_shapes(rows, metadata, first_examples)
+            labels += [one.label for one in metadata]
         return stack_labels(labels)
 
     def _check_shapes(
-        self, rows: IntArray, examples: Sequence[Example], firsts: dict[int, Example]
+        self, rows: IntArray, examples: Sequence[Example], first_examples: dict[int, Example]
     ) -> None:
         """Raise ValueError if default collation cannot stack an example with its dataset's first.
 
-        `firsts` maps each dataset's index to the first example seen, and is updated in place.
+        `first_examples` maps each dataset's index to the first example seen; it is updated.
         """
-        for owner, one in zip(self.examples.find_sets(rows).tolist(), examples, strict=True):
-            first = firsts.setdefault(owner, one)
-            is_stacked = self.examples.sets[owner].collate is default_collate
-            if one.shapes != first.shapes and is_stacked and not self._has_single_batches(owner):
+        for index, one in zip(self.examples.find_sets(rows).tolist(), examples, strict=True):
+            first = first_examples.setdefault(index, one)
+            is_stacked = self.examples.sets[index].collate is default_collate
+            if one.shapes != first.shapes and is_stacked and not self._has_single_batches(index):
                 raise ValueError(
                     f"{one.name} cannot be stacked with {first.name}: their arrays have the shapes"
                     f" {[*one.shapes]} and {[*first.shapes]}; give all examples one shape, or pass"

@@ -22,10 +22,10 @@ from fedlocal.vectors.global_rng import set_global_seeds
 log = get_logger(__name__)
 
 
-def can_stream(given: Any) -> bool:
+def can_stream(dataset: Any) -> bool:
     """Return whether a set is a `Dataset` that may compute its examples when they are read."""
-    is_dataset = isinstance(given, Dataset) and not isinstance(given, TensorDataset)
-    return is_dataset or is_hugging_face(given)
+    is_dataset = isinstance(dataset, Dataset) and not isinstance(dataset, TensorDataset)
+    return is_dataset or is_hugging_face(dataset)
 
 
 def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> StreamedInputs:

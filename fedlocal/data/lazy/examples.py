@@ -159,8 +159,8 @@ class LazyExamples:
 
     def name_item(self, row: int) -> str:
         """Return the name of an example in messages."""
-        owner = int(self.find_sets(np.array(row)))
-        return self.sets[owner].name_item(int(row - self.starts[owner]))
+        dataset_index = int(self.find_sets(np.array(row)))
+        return self.sets[dataset_index].name_item(int(row - self.starts[dataset_index]))
 
     @contextmanager
     def locate(self, request: Request) -> Iterator[list[tuple[LazySet, int, int]]]:
@@ -171,12 +171,19 @@ class LazyExamples:
         rows, seeds = request
         if seeds is None:
             seeds = _as_seeds(derive_client_keys(0, Purpose.EVALUATION, rows, 0))
-        owners = self.find_sets(rows)
-        sets = [self.sets[owner] for owner in owners.tolist()]
+        dataset_indices = self.find_sets(rows)
+        sets = [self.sets[dataset_index] for dataset_index in dataset_indices.tolist()]
         with seed_globals(0), ExitStack() as restored:
             for one in dict.fromkeys(sets):
                 restored.enter_context(one.generators.restore_after())
-            yield [*zip(sets, (rows - self.starts[owners]).tolist(), seeds.tolist(), strict=True)]
+            yield [
+                *zip(
+                    sets,
+                    (rows - self.starts[dataset_indices]).tolist(),
+                    seeds.tolist(),
+                    strict=True,
+                )
+            ]
 
     def digest_listings(self) -> bytes:
         """Hash the names and sizes of the datasets' files, and the options of their loaders."""
@@ -190,7 +197,7 @@ class LazyExamples:
         return digest_values(options).encode() * bool(options)
 
 
-def open_set(given: Any, name: str) -> LazySet:
+def open_set(dataset: Any, name: str) -> LazySet:
     """Wrap a `DataLoader`, map-style `Dataset`, list of examples or arrays for lazy reading.
 
     Raises:
@@ -198,12 +205,12 @@ def open_set(given: Any, name: str) -> LazySet:
     """
     collate = default_collate
     options = None
-    if isinstance(given, DataLoader):
-        _check_indexed(given.dataset, name)
-        collate = given.collate_fn
-        items, options = read_loader(given, name)
+    if isinstance(dataset, DataLoader):
+        _check_indexed(dataset.dataset, name)
+        collate = dataset.collate_fn
+        items, options = read_loader(dataset, name)
     else:
-        items = _Rows(given, name) if is_arrays(given) else given
+        items = _Rows(dataset, name) if is_arrays(dataset) else dataset
         _check_indexed(items, name)
     if len(items) == 0:
         raise ValueError(f"{name} has no examples; at least 1 is needed")
@@ -218,10 +225,10 @@ def is_read_error(error: Exception) -> bool:
     return has_note or isinstance(error, FileRefused)
 
 
-def is_arrays(given: Any) -> bool:
+def is_arrays(dataset: Any) -> bool:
     """Return whether a dataset is given as whole arrays [n, ...] rather than example by example."""
-    is_pair = isinstance(given, list) and len(given) == 2 and is_array(given[0])
-    return is_pair or isinstance(given, tuple)
+    is_pair = isinstance(dataset, list) and len(dataset) == 2 and is_array(dataset[0])
+    return is_pair or isinstance(dataset, tuple)
 
 
 def _check_indexed(items: Any, name: str) -> None:

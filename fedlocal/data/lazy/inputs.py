@@ -133,15 +133,18 @@ class StreamedInputs(TensorWithoutMemory):
         `rows` and `draws` are [G, B]; see `read_batch`. `targets` selects targets over inputs.
         """
         counts = np.count_nonzero(draws, axis=1)
-        real = np.flatnonzero(counts).tolist()
+        active_clients = np.flatnonzero(counts).tolist()
         requests = [
-            Request(self.rows[rows[g, : counts[g]]], draws[g, : counts[g]] - 1) for g in real
+            Request(self.rows[rows[g, : counts[g]]], draws[g, : counts[g]] - 1)
+            for g in active_clients
         ]
-        batches = dict(zip(real, self.stream.read_step(requests, not targets), strict=True))
-        for client, (line, size) in enumerate(zip(values, counts, strict=True)):
+        batches = dict(
+            zip(active_clients, self.stream.read_step(requests, not targets), strict=True)
+        )
+        for client, (client_values, size) in enumerate(zip(values, counts, strict=True)):
             for part, batch in (
-                (line[:size], batches.get(client)),
-                (line[size:], self.stream.first),
+                (client_values[:size], batches.get(client)),
+                (client_values[size:], self.stream.first),
             ):
                 if batch is not None and len(part):
                     part.copy_((batch.y if targets else batch.x).reshape(-1, *part.shape[1:]))
@@ -248,18 +251,23 @@ def _shape_examples(
 
 
 def _read_for_many(
-    info: Any, dims: Sequence[Any], handle: int, rows: Tensor, draws: Tensor | None, *form: Any
+    info: Any,
+    dims: Sequence[Any],
+    handle: int,
+    rows: Tensor,
+    draws: Tensor | None,
+    *output_spec: Any,
 ) -> tuple[Tensor, int]:
     """Read the batches of all mapped clients; this is the vmap rule of `READ_EXAMPLES`."""
 
-    def lead(values: Tensor, dim: int | None) -> Tensor:
+    def move_batch_dim_first(values: Tensor, dim: int | None) -> Tensor:
         if dim is None:
             return values.expand(info.batch_size, *values.shape)
         return values.movedim(dim, 0)
 
-    batched_rows = lead(rows, dims[1])
-    batched_draws = None if draws is None else lead(draws, dims[2])
-    return READ_EXAMPLES(handle, batched_rows, batched_draws, *form), 0
+    batched_rows = move_batch_dim_first(rows, dims[1])
+    batched_draws = None if draws is None else move_batch_dim_first(draws, dims[2])
+    return READ_EXAMPLES(handle, batched_rows, batched_draws, *output_spec), 0
 
 
 # The read is a custom operator, so it is opaque to torch's compiler.

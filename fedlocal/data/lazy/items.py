@@ -89,14 +89,14 @@ class _UserItems(ItemReader):
         self._like = torch.empty(0, dtype=x.dtype, device="cpu")
 
     def read(self, request: Request) -> list[Any]:
-        with self._examples.locate(request._replace(rows=self._rows[request.rows])) as places:
-            return [owner.read_item(row, seed) for owner, row, seed in places]
+        with self._examples.locate(request._replace(rows=self._rows[request.rows])) as locations:
+            return [dataset.read_item(row, seed) for dataset, row, seed in locations]
 
     def collate(self, items: list[Any], seed: int) -> Any:
-        with self._examples.locate(Request(self._rows[:1])) as places, seed_globals(seed):
-            owner, row, _ = places[0]
+        with self._examples.locate(Request(self._rows[:1])) as locations, seed_globals(seed):
+            dataset, row, _ = locations[0]
             # The function may be called twice, and may remove entries of its examples.
-            batch = owner.join(lambda: [*map(copy, items)], row)
+            batch = dataset.join(lambda: [*map(copy, items)], row)
         return place_batch(batch, self._like)
 
 

@@ -16,56 +16,56 @@ from torch.utils.data import ConcatDataset, Subset
 from fedlocal.data.hf_columns import column_of, find_target, is_hugging_face
 
 
-def join_labels(sets: Sequence[Any], known: dict[int, Tensor | None]) -> Tensor | None:
+def join_labels(datasets: Sequence[Any], label_cache: dict[int, Tensor | None]) -> Tensor | None:
     """Concatenate the class labels that datasets list, as in `targets`; None unless all do.
 
     Args:
-        sets: The datasets.
-        known: Cache of each visited dataset's labels, by `id`; clients may share a dataset.
+        datasets: The datasets.
+        label_cache: Cache of each visited dataset's labels, by `id`; clients may share a dataset.
     """
-    for given in sets:
-        if id(given) not in known:
-            known[id(given)] = _find_labels(given, known)
-    found = [labels for given in sets if (labels := known[id(given)]) is not None]
-    return torch.cat(found) if len(found) == len(sets) else None
+    for dataset in datasets:
+        if id(dataset) not in label_cache:
+            label_cache[id(dataset)] = _find_labels(dataset, label_cache)
+    found = [labels for dataset in datasets if (labels := label_cache[id(dataset)]) is not None]
+    return torch.cat(found) if len(found) == len(datasets) else None
 
 
-def _find_labels(given: Any, known: dict[int, Tensor | None]) -> Tensor | None:
+def _find_labels(dataset: Any, label_cache: dict[int, Tensor | None]) -> Tensor | None:
     """Return a dataset's class labels [n] from its `targets`, `labels` or target column; or None.
 
-    `known` caches the labels of wrapped datasets by `id`.
+    `label_cache` caches the labels of wrapped datasets by `id`.
     """
-    if isinstance(given, ConcatDataset):
-        return join_labels(given.datasets, known)
-    if isinstance(given, Subset):
-        whole = join_labels([given.dataset], known)
-        return None if whole is None else whole[torch.as_tensor(given.indices, dtype=torch.int64)]
-    if is_hugging_face(given):
+    if isinstance(dataset, ConcatDataset):
+        return join_labels(dataset.datasets, label_cache)
+    if isinstance(dataset, Subset):
+        whole = join_labels([dataset.dataset], label_cache)
+        return None if whole is None else whole[torch.as_tensor(dataset.indices, dtype=torch.int64)]
+    if is_hugging_face(dataset):
         try:
-            listed = column_of(given, find_target(given) or "", "dataset")
+            listed = column_of(dataset, find_target(dataset) or "", "dataset")
         except ValueError:
             return None
     else:
-        listed = getattr(given, "targets", getattr(given, "labels", None))
+        listed = getattr(dataset, "targets", getattr(dataset, "labels", None))
     try:
         labels = np.asarray(listed)
     except (RuntimeError, TypeError, ValueError):
         return None
-    is_transformed = getattr(given, "target_transform", None) is not None
-    if is_transformed or labels.dtype.kind not in "iu" or labels.shape != (len(given),):
+    is_transformed = getattr(dataset, "target_transform", None) is not None
+    if is_transformed or labels.dtype.kind not in "iu" or labels.shape != (len(dataset),):
         return None
     return torch.from_numpy(labels.astype(np.int64))
 
 
-def find_file(given: Any, index: int) -> str | None:
+def find_file(dataset: Any, index: int) -> str | None:
     """Return the path of an example if its set lists `samples`, as an `ImageFolder` does."""
-    if isinstance(given, Subset):
-        return find_file(given.dataset, given.indices[index])
-    if isinstance(given, ConcatDataset):
-        part = bisect_right(given.cumulative_sizes, index)
-        return find_file(given.datasets[part], index - [0, *given.cumulative_sizes][part])
-    samples = getattr(given, "samples", None)
-    if not isinstance(samples, list) or len(samples) != len(given):
+    if isinstance(dataset, Subset):
+        return find_file(dataset.dataset, dataset.indices[index])
+    if isinstance(dataset, ConcatDataset):
+        part = bisect_right(dataset.cumulative_sizes, index)
+        return find_file(dataset.datasets[part], index - [0, *dataset.cumulative_sizes][part])
+    samples = getattr(dataset, "samples", None)
+    if not isinstance(samples, list) or len(samples) != len(dataset):
         return None
     path = next(iter(samples[index]), None) if isinstance(samples[index], tuple) else None
     return str(path) if isinstance(path, str | PathLike) else None

@@ -100,11 +100,11 @@ def warn_of_unused_options(loaders: Mapping[str, LoaderOptions], is_evaluated: b
         loaders: The options of each loader, by the name of its dataset.
         is_evaluated: Whether the loaders are for evaluation rather than training.
     """
-    found = dict[str, str]()
+    dataset_by_option = dict[str, str]()
     for name, options in loaders.items():
         for unused in _list_unused(options, is_evaluated):
-            found.setdefault(unused, name)
-    for unused, name in found.items():
+            dataset_by_option.setdefault(unused, name)
+    for unused, name in dataset_by_option.items():
         log.warning("%s: the run does not use the DataLoader's %s", name, unused)
 
 
@@ -159,13 +159,15 @@ def _check_weights(sampler: WeightedRandomSampler, count: int, name: str) -> Flo
     return weights
 
 
-def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[list[int], int, float]:
+def _survey_sampler(
+    start_epoch: Callable[[], Iterable[Any]], count: int
+) -> tuple[list[int], int, float]:
     """Run a custom sampler; return its example indices, median batch size and `epoch_share`.
 
     If the epochs differ or never end, the indices are the union over many epochs.
 
     Args:
-        start: Returns the batches of indices of a new epoch.
+        start_epoch: Returns the batches of indices of a new epoch.
         count: The number of examples in the loader's dataset.
     """
     limit = _ENDLESS * count
@@ -174,7 +176,7 @@ def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[lis
     def list_epoch() -> list[int]:
         rows = list[int]()
         sizes.clear()
-        for batch in start():
+        for batch in start_epoch():
             rows += map(int, batch)
             sizes.append(len(batch))
             if len(rows) > limit:

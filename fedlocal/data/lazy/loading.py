@@ -25,12 +25,15 @@ _REREAD = 2
 
 
 def load_pairs(
-    named: Mapping[str, Any], seed: int | None, cleanup: ExitStack, note_draw: Callable[[], None]
+    datasets_by_name: Mapping[str, Any],
+    seed: int | None,
+    cleanup: ExitStack,
+    note_draw: Callable[[], None],
 ) -> tuple[list[tuple[Any, Any]], bool]:
     """Load datasets of (x, y) pairs into memory, applying their transforms once.
 
     Args:
-        named: The datasets, by their names in messages.
+        datasets_by_name: The datasets, by their names in messages.
         seed: Seed of the random transforms; None leaves the global generators alone.
         cleanup: Receives callbacks that restore the datasets' generators after the last dataset.
         note_draw: Called if loading draws random numbers that only the seed makes reproducible.
@@ -42,37 +45,45 @@ def load_pairs(
     Raises:
         ValueError: The pairs of a set cannot be stacked.
     """
-    datasets = {name: one for name, one in named.items() if can_stream(one) and _has_items(one)}
-    lists = (one for one in named.values() if isinstance(one, list) and one and not is_arrays(one))
+    datasets = {
+        name: one for name, one in datasets_by_name.items() if can_stream(one) and _has_items(one)
+    }
+    lists = (
+        one
+        for one in datasets_by_name.values()
+        if isinstance(one, list) and one and not is_arrays(one)
+    )
     if not all(is_plain_pair(one[0]) for one in lists):
         return [], False
     if not datasets:
-        return [pair(given, name) for name, given in named.items()], False
-    found = {id(one): one for given in datasets.values() for one in find_generators(given)}
-    own = OwnGenerators([*found.values()])
-    cleanup.enter_context(own.restore_after())
+        return [pair(dataset, name) for name, dataset in datasets_by_name.items()], False
+    generators_by_id = {
+        id(one): one for dataset in datasets.values() for one in find_generators(dataset)
+    }
+    generators = OwnGenerators([*generators_by_id.values()])
+    cleanup.enter_context(generators.restore_after())
     with nullcontext() if seed is None else seed_globals(seed % (1 << 32)):
-        if own.is_unseeded:
+        if generators.is_unseeded:
             note_draw()
-            own.seed(torch.initial_seed() + crc32(next(iter(named)).encode()))
-        before = read_global_states()
-        own_states = own.read_states()
+            generators.seed(torch.initial_seed() + crc32(next(iter(datasets_by_name)).encode()))
+        global_states = read_global_states()
+        dataset_states = generators.read_states()
         pairs = []
         unseen = {name: one for name, one in datasets.items() if not is_hugging_face(one)}
-        for name, given in named.items():
-            started = _Started(unseen.pop(name)) if name in unseen else None
-            if started and not is_plain_pair(started.first):
+        for name, dataset in datasets_by_name.items():
+            peeked = _Started(unseen.pop(name)) if name in unseen else None
+            if peeked and not is_plain_pair(peeked.first):
                 return [], False
-            if started and read_global_states() != before:
+            if peeked and read_global_states() != global_states:
                 note_draw()
                 if seed is not None:
                     # Read each remaining set's first item, to match the draws of stored runs.
                     _ = [unseen.pop(later)[0] for later in [*unseen]]
-                    started = None
-            pairs.append(pair(started or given, name))
-        if read_global_states() != before:
+                    peeked = None
+            pairs.append(pair(peeked or dataset, name))
+        if read_global_states() != global_states:
             note_draw()
-        elif own.read_states() == own_states:
+        elif generators.read_states() == dataset_states:
             # A further read could take the numbers of a generator that later sets use too.
             cleanup.callback(_inspect, datasets, has_drawn=False)
             return pairs, False
@@ -93,8 +104,12 @@ def _inspect(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
     return any(one.is_random for one in sample)
 
 
-def _has_items(given: Any) -> bool:
-    return hasattr(given, "__len__") and not isinstance(given, IterableDataset) and len(given) > 0
+def _has_items(dataset: Any) -> bool:
+    return (
+        hasattr(dataset, "__len__")
+        and not isinstance(dataset, IterableDataset)
+        and len(dataset) > 0
+    )
 
 
 class _Started(Dataset[Any]):

@@ -88,65 +88,73 @@ class SetOpener:
     cleanup: ExitStack = field(default_factory=ExitStack)
     has_drawn: bool = False
 
-    def open_sets(self, named: Mapping[str, Any], is_evaluated: bool = False) -> JoinedSets:
-        """Open and concatenate datasets, which `named` holds by their names in messages.
+    def open_sets(self, datasets: Mapping[str, Any], is_evaluated: bool = False) -> JoinedSets:
+        """Open and concatenate datasets, which `datasets` holds by their names in messages.
 
         `is_evaluated` marks test or validation data.
 
         Raises:
             ValueError: A set cannot be read by index, or an example that is read is invalid.
         """
-        given = named.values()
-        is_asked = self.stream and not all(map(is_arrays, given))
-        is_collated = (is_asked and self.has_hooks) or any(map(self._needs_collation, given))
-        is_lazy = any(isinstance(one, DataLoader) for one in given)
-        if is_collated or is_lazy or (self.stream and any(map(can_stream, given))):
-            joined = self._open_lazily(named, may_stack=not is_collated)
+        user_datasets = datasets.values()
+        wants_stream = self.stream and not all(map(is_arrays, user_datasets))
+        is_collated = (wants_stream and self.has_hooks) or any(
+            map(self._needs_collation, user_datasets)
+        )
+        is_lazy = any(isinstance(one, DataLoader) for one in user_datasets)
+        if is_collated or is_lazy or (self.stream and any(map(can_stream, user_datasets))):
+            joined = self._open_lazily(datasets, may_stack=not is_collated)
         else:
             # Under one seed, generated test examples would repeat the training examples.
-            offset = crc32(next(iter(named)).encode()) if is_evaluated else 0
+            offset = crc32(next(iter(datasets)).encode()) if is_evaluated else 0
             seed = None if self.seed is None else self.seed + offset
-            joined = self._load(named, seed, may_collate=is_asked and self.is_eager)
-        if is_asked and joined.lazy is None:
-            joined = joined._replace(lazy=self._open_examples(named))
-        _report(named, joined, is_evaluated)
+            joined = self._load(datasets, seed, may_collate=wants_stream and self.is_eager)
+        if wants_stream and joined.lazy is None:
+            joined = joined._replace(lazy=self._open_examples(datasets))
+        _report(datasets, joined, is_evaluated)
         return joined
 
-    def _needs_collation(self, given: Any) -> bool:
+    def _needs_collation(self, dataset: Any) -> bool:
         """Return whether a dataset's batches must reach the model as `collate_fn` returns them."""
-        if is_arrays(given):
-            return not is_plain_pair(given)
-        if isinstance(given, DataLoader):
-            is_plain = given.collate_fn is default_collate and not is_hugging_face(given.dataset)
+        if is_arrays(dataset):
+            return not is_plain_pair(dataset)
+        if isinstance(dataset, DataLoader):
+            is_plain = dataset.collate_fn is default_collate and not is_hugging_face(
+                dataset.dataset
+            )
             return self.has_forward or self.is_eager or not is_plain
-        return self.has_forward or (isinstance(given, TensorDataset) and len(given.tensors) != 2)
+        return self.has_forward or (
+            isinstance(dataset, TensorDataset) and len(dataset.tensors) != 2
+        )
 
-    def _load(self, named: Mapping[str, Any], seed: int | None, may_collate: bool) -> JoinedSets:
+    def _load(self, datasets: Mapping[str, Any], seed: int | None, may_collate: bool) -> JoinedSets:
         """Load datasets of (x, y) pairs into memory, or else open them lazily.
 
         With `may_collate`, pairs that fail validation are collated and reach the model unchanged.
         """
         try:
-            found, is_random = load_pairs(named, seed, self.cleanup, self.note_draw)
+            raw_pairs, is_random = load_pairs(datasets, seed, self.cleanup, self.note_draw)
         except ValueError as error:
             is_ragged = isinstance(error, UnequalShapes) and not self.is_single
             if is_ragged or isinstance(error, DataTooLarge) or is_missing_value_error(error):
                 raise
-            return self._open_lazily(named, refusal=error)
-        if not found:
-            return self._open_lazily(named)
+            return self._open_lazily(datasets, refusal=error)
+        if not raw_pairs:
+            return self._open_lazily(datasets)
         try:
-            pairs = [self.check_pair(one, name) for name, one in zip(named, found, strict=True)]
+            pairs = [
+                self.check_pair(one, name) for name, one in zip(datasets, raw_pairs, strict=True)
+            ]
         except ValueError as error:
             if not may_collate or is_missing_value_error(error, allows_nan=True):
                 raise
-            return self._open_lazily(named, refusal=error)
+            return self._open_lazily(datasets, refusal=error)
         try:
-            check_alike(pairs, [*named])
+            check_alike(pairs, [*datasets])
         except ValueError as error:
             if len({(x.shape[1:], y.shape[1:]) for x, y in pairs}) == 1 and not may_collate:
                 raise
-            return self._open_lazily(named, refusal=error)
+            return self._open_lazily(datasets, refusal=error)
         sizes = [len(x) for x, _ in pairs]
         if len(pairs) > 1:
             check_data_fit("clients", sum(sizes), sum(part[0].nbytes for part in pairs[0]))
@@ -162,17 +170,20 @@ class SetOpener:
         return examples(given, name, self.pixels)
 
     def _open_lazily(
-        self, named: Mapping[str, Any], may_stack: bool = False, refusal: ValueError | None = None
+        self,
+        datasets: Mapping[str, Any],
+        may_stack: bool = False,
+        refusal: ValueError | None = None,
     ) -> JoinedSets:
         """Open datasets for reading on demand: as (x, y) pairs if possible, and else collated.
 
         Args:
-            named: The datasets, by their names in messages.
+            datasets: The datasets, by their names in messages.
             may_stack: Whether to try streaming the examples as pairs of one shape.
             refusal: The error from loading the datasets, which is raised if this fails too.
         """
         try:
-            lazy = self._open_examples(named)
+            lazy = self._open_examples(datasets)
         except ValueError as error:
             raise refusal or error from None
         workers = max([self.workers, *(one.num_workers for one in lazy.loaders)])
@@ -183,7 +194,9 @@ class SetOpener:
         accumulating = [one.name for one in sample if one.fault == ACCUMULATING]
         if faulty is not None:
             self._report_fault(faulty.fault, faulty.name)
-        has_pairs = all(one.is_pair for one in sample) or any(map(is_hugging_face, named.values()))
+        has_pairs = all(one.is_pair for one in sample) or any(
+            map(is_hugging_face, datasets.values())
+        )
         is_converted = lazy.loaders and any(one.is_converted for one in sample)
         is_random = any(one.is_random for one in sample)
         if may_stack and has_pairs and not is_converted and faulty is None:
@@ -211,14 +224,14 @@ class SetOpener:
         sizes = [len(one.items) for one in lazy.sets]
         return JoinedSets(x, x.stream.targets, sizes, is_random, lazy)
 
-    def _open_examples(self, named: Mapping[str, Any]) -> LazyExamples:
-        return LazyExamples([self._open_set(given, name) for name, given in named.items()])
+    def _open_examples(self, datasets: Mapping[str, Any]) -> LazyExamples:
+        return LazyExamples([self._open_set(dataset, name) for name, dataset in datasets.items()])
 
-    def _open_set(self, given: Any, name: str) -> LazySet:
+    def _open_set(self, dataset: Any, name: str) -> LazySet:
         """Wrap one dataset for lazy reading; a user's `forward` gets Hugging Face tensors."""
-        if self.has_forward and is_hugging_face(given) and given.format["type"] is None:
-            given = given.with_format("torch", columns=given.format["columns"])
-        return open_set(given, name)
+        if self.has_forward and is_hugging_face(dataset) and dataset.format["type"] is None:
+            dataset = dataset.with_format("torch", columns=dataset.format["columns"])
+        return open_set(dataset, name)
 
     def _report_fault(self, fault: str, name: str) -> None:
         """Raise ValueError with the message template `fault`, filled with an example's name.
@@ -239,9 +252,9 @@ def warn_of_random_evaluation(name: str) -> None:
     )
 
 
-def _report(named: Mapping[str, Any], joined: JoinedSets, is_evaluated: bool) -> None:
+def _report(datasets: Mapping[str, Any], joined: JoinedSets, is_evaluated: bool) -> None:
     """Warn where the run reads the examples differently from a plain `DataLoader` loop."""
-    name, first = next(iter(named.items()))
+    name, first = next(iter(datasets.items()))
     if joined.lazy is not None:
         loaders = {one.name: one.options for one in joined.lazy.sets if one.options}
         warn_of_unused_options(loaders, is_evaluated)

@@ -48,15 +48,15 @@ class OwnGenerators:
     def seed(self, seed: int) -> None:
         """Reseed each generator with a seed derived from `seed`."""
         for number, generator in zip(self._numbers, self.generators, strict=True):
-            own = int(np.random.SeedSequence([seed, number]).generate_state(1)[0])
+            derived_seed = int(np.random.SeedSequence([seed, number]).generate_state(1)[0])
             if isinstance(generator, np.random.Generator):
-                _set_state(generator, type(generator.bit_generator)(own).state)
+                _set_state(generator, type(generator.bit_generator)(derived_seed).state)
             elif isinstance(generator, np.random.RandomState):
-                _set_state(generator, np.random.RandomState(own).get_state())
+                _set_state(generator, np.random.RandomState(derived_seed).get_state())
             elif isinstance(generator, torch.Generator):
-                generator.manual_seed(own)
+                generator.manual_seed(derived_seed)
             else:
-                generator.seed(own)
+                generator.seed(derived_seed)
 
     @contextmanager
     def restore_after(self) -> Iterator[None]:
@@ -76,8 +76,8 @@ def find_generators(dataset: Any) -> list[Any]:
 
 def find_used_generators(function: Any) -> list[Any]:
     """Find the random generators in a callable's attributes, closure, globals and arguments."""
-    of_python = getattr(random.random, "__self__", None)
-    return [one for one in _search_generators(function, _list_used) if one is not of_python]
+    global_rng = getattr(random.random, "__self__", None)
+    return [one for one in _search_generators(function, _list_used) if one is not global_rng]
 
 
 def read_global_states() -> list[bytes]:

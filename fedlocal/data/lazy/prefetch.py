@@ -177,16 +177,16 @@ class Prefetcher:
 
     def _start_workers(self) -> Iterator[Any]:
         """Start a `DataLoader` with the user's worker settings, and return its result iterator."""
-        users = [one for one in self.examples.loaders if one.num_workers]
-        ahead = max((one.prefetch_factor or _AHEAD for one in users), default=_AHEAD)
-        contexts = filter(None, (one.multiprocessing_context for one in users))
+        user_loaders = [one for one in self.examples.loaders if one.num_workers]
+        ahead = max((one.prefetch_factor or _AHEAD for one in user_loaders), default=_AHEAD)
+        contexts = filter(None, (one.multiprocessing_context for one in user_loaders))
         loader = DataLoader(
             Reader(self.examples),
             batch_size=None,
             sampler=_schedule_tasks(self._queues, ahead * self.workers),
             num_workers=self.workers,
             prefetch_factor=ahead,
-            timeout=max((one.timeout for one in users), default=0),
+            timeout=max((one.timeout for one in user_loaders), default=0),
             multiprocessing_context=next(contexts, None) or _choose_start_method(),
             collate_fn=keep_result,
             worker_init_fn=set_up_worker,
@@ -219,18 +219,18 @@ def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Re
     next. No queue gets more than `ahead` batches in advance.
     """
     unfinished = {n: one for n, one in queues.items() if one.submitted < len(one.requests)}
-    following = next((n for n, one in queues.items() if not one.is_started), None)
+    next_to_start = next((n for n, one in queues.items() if not one.is_started), None)
     candidates = [
         (not one.is_started, one.submitted - one.taken, n)
         for n, one in unfinished.items()
-        if (one.is_started or n == following) and one.submitted - one.taken < ahead
+        if (one.is_started or n == next_to_start) and one.submitted - one.taken < ahead
     ]
     if not candidates:
         return None
-    _, _, number = min(candidates)
-    queue = unfinished[number]
+    _, _, queue_id = min(candidates)
+    queue = unfinished[queue_id]
     queue.submitted += 1
-    return number, queue.submitted - 1, queue.requests[queue.submitted - 1]
+    return queue_id, queue.submitted - 1, queue.requests[queue.submitted - 1]
 
 
 def _choose_start_method() -> str:

@@ -57,9 +57,9 @@ class Source:
         streamed = self.x.iterate(requests) if isinstance(self.x, StreamedInputs) else None
         for request in requests:
             ids = torch.tensor(request.rows, device=self.x.device)
-            x, read = (self.x[ids], None) if streamed is None else next(streamed)
+            x, streamed_y = (self.x[ids], None) if streamed is None else next(streamed)
             y = self.y[ids]
-            y = y if read is None else read.to(y).view(y.shape)
+            y = y if streamed_y is None else streamed_y.to(y).view(y.shape)
             yield x if self.scale is None else self.scale.numbers(x), y
 
     def read(self, rows: IntArray) -> Any:
@@ -143,9 +143,9 @@ def split_rows(x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True) ->
     if not isinstance(x, StreamedInputs) or not len(rows) or not has_own_batches(x):
         return _cut(rows, size)
     examples = x.stream.examples
-    owners = examples.find_sets(x.rows[rows])
-    starts = [0, *np.flatnonzero(np.diff(owners)) + 1]
-    loaders = (examples.sets[owner].options for owner in owners[starts])
+    dataset_indices = examples.find_sets(x.rows[rows])
+    starts = [0, *np.flatnonzero(np.diff(dataset_indices)) + 1]
+    loaders = (examples.sets[index].options for index in dataset_indices[starts])
     return [
         batch
         for options, part in zip(loaders, np.split(rows, starts[1:]), strict=True)

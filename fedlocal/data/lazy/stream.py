@@ -130,7 +130,10 @@ class ExampleStream(Stream):
     def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
         """Read examples in blocks with fixed transform seeds; yield (slice of `rows`, batch)."""
         blocks = self._read_blocks(rows)
-        return ((at, self._check(Request(rows[at]), batch)) for at, batch in blocks)
+        return (
+            (block_slice, self._check(Request(rows[block_slice]), batch))
+            for block_slice, batch in blocks
+        )
 
     def take_inputs(self, request: Request) -> Tensor:
         """Return the inputs of one client's step, which the caller may overwrite.
@@ -154,17 +157,17 @@ class ExampleStream(Stream):
         They are kept until this thread's next step, since a step may compute several gradients.
         """
         keys = [*map(_make_request_key, requests)]
-        kept = self._step.batches
-        usable = (key for key in keys if key in kept and (len(kept[key].x) or not needs_inputs))
-        self._step.batches = recent = {key: kept[key] for key in usable}
-        due = {
+        cached = self._step.batches
+        usable = (key for key in keys if key in cached and (len(cached[key].x) or not needs_inputs))
+        self._step.batches = recent = {key: cached[key] for key in usable}
+        pending = {
             key: self.find_queue(request)
             for key, request in zip(keys, requests, strict=True)
             if key not in recent
         }
-        for queue, _ in due.values():
+        for queue, _ in pending.values():
             queue.is_started = True
-        for key, (queue, index) in due.items():
+        for key, (queue, index) in pending.items():
             recent[key] = self._check(queue.requests[index], self.prefetcher.take(queue, index))
         return [recent[key] for key in keys]
 
@@ -172,16 +175,16 @@ class ExampleStream(Stream):
         """Read examples in blocks without validating them; yield (slice of `rows`, batch)."""
         size = min(_BLOCK, max(1, -(-len(rows) // max(1, self.prefetcher.workers))))
         places = [slice(start, start + size) for start in range(0, len(rows), size)]
-        batches = self.prefetcher.iterate([Request(rows[at]) for at in places])
+        batches = self.prefetcher.iterate([Request(rows[block_slice]) for block_slice in places])
         return zip(places, batches, strict=True)
 
     def _read_targets(self, count: int) -> Tensor:
         """Read all examples for their targets."""
         warn_of_full_pass(self.name, count)
         targets = self.first.y.new_empty(count, *self.first.y.shape[1:])
-        for at, batch in self._read_blocks(np.arange(count)):
+        for block_slice, batch in self._read_blocks(np.arange(count)):
             _check_same_form(self.first, batch)
-            targets[at] = batch.y
+            targets[block_slice] = batch.y
         return targets
 
     def _check(self, request: Request, batch: Pairs) -> Pairs:

@@ -90,8 +90,8 @@ def iterate_values(value: Any, depth: int = _DEPTH) -> Iterator[Any]:
         array = np.asarray(value)
         yield from iterate_values(array.tolist(), depth) if array.dtype.hasobject else [array]
     elif depth and not (ismodule(value) or isinstance(value, type | Dataset)):
-        held = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
-        parts = (held[key] for key in sorted(held, key=str))
+        members = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
+        parts = (members[key] for key in sorted(members, key=str))
         for part in value if isinstance(value, tuple | list) else parts:
             yield from iterate_values(part, depth - 1)
 

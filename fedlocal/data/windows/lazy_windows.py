@@ -77,14 +77,14 @@ class LazyWindows(TensorWithoutMemory):
             result = first._without_loading(func, args[1:], kwargs)
             if result is not NotImplemented:
                 return result
-        shares = writes(func) or not returns_new(func)
+        shares_memory = writes(func) or not returns_new(func)
 
-        def ordinary(value: Any) -> Any:
+        def materialize(value: Any) -> Any:
             if not isinstance(value, cls):
                 return value
-            return value._shared() if shares else value._values()
+            return value._shared() if shares_memory else value._values()
 
-        args, kwargs = map_aggregate((args, kwargs), ordinary)
+        args, kwargs = map_aggregate((args, kwargs), materialize)
         return func(*args, **kwargs)
 
     def _without_loading(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

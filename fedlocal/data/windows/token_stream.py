@@ -94,12 +94,12 @@ class TokenStream:
         """Return the smallest and the largest of tokens[start:stop], reading two blocks at most."""
         first = -(-start // BLOCK)
         last = stop // BLOCK
-        found = [*self.scan.lows[first:last], *self.scan.highs[first:last]]
+        candidates = [*self.scan.lows[first:last], *self.scan.highs[first:last]]
         self.check_unchanged()
         for edge in (start, min(first * BLOCK, stop)), (max(last * BLOCK, start), stop):
             if len(tokens := self.tokens[slice(*edge)]):
-                found += int(tokens.min()), int(tokens.max())
-        return min(found), max(found)
+                candidates += int(tokens.min()), int(tokens.max())
+        return min(candidates), max(candidates)
 
     def check_unchanged(self) -> None:
         """Raise FileRefused if the tokens may differ from those that were scanned."""
@@ -112,10 +112,10 @@ class MappedStream(TokenStream):
     """Tokens [n] in a memory-mapped file, whose scan is kept for later processes."""
 
     def __init__(
-        self, mapped: np.memmap[Any, Any], most: int | None, path: Path, stamp: Stamp
+        self, mapped: np.memmap[Any, Any], max_tokens: int | None, path: Path, stamp: Stamp
     ) -> None:
-        """Wrap the first `most` mapped tokens; `stamp` was taken before the file was mapped."""
-        super().__init__(np.asarray(mapped)[:most])
+        """Wrap the first `max_tokens` tokens; `stamp` was taken before the file was mapped."""
+        super().__init__(np.asarray(mapped)[:max_tokens])
         self._map: Any = mapped.base
         self._path = path
         self._stamp = stamp
@@ -150,18 +150,18 @@ _MAPPED = WeakValueDictionary[tuple[Path, Stamp, int | None, str], MappedStream]
 
 
 def open_mapped_stream(
-    path: Path, most: int | None, layout: str, map_file: Callable[[], np.memmap[Any, Any]]
+    path: Path, limit: int | None, layout: str, map_file: Callable[[], np.memmap[Any, Any]]
 ) -> MappedStream:
-    """Return a stream of a file's first `most` tokens; call `map_file` unless one is open.
+    """Return a stream of a file's first `limit` tokens; call `map_file` unless one is open.
 
     `layout` names how `map_file` interprets the bytes; only maps of the same layout are shared.
     """
     path = path.resolve()
     stamp = Stamp.of(path)
-    stream = _MAPPED.get((path, stamp, most, layout))
+    stream = _MAPPED.get((path, stamp, limit, layout))
     if stream is None:
         _wait_for_next_tick(stamp)
-        stream = _MAPPED[path, stamp, most, layout] = MappedStream(map_file(), most, path, stamp)
+        stream = _MAPPED[path, stamp, limit, layout] = MappedStream(map_file(), limit, path, stamp)
     return stream
 
 

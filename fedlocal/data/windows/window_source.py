@@ -92,12 +92,12 @@ class WindowSource:
         """
         windows = self.windows_of(rows)
         result = np.empty((len(rows), len(columns)), np.int64)
-        for index, here in self._group_by_span(rows):
+        for index, in_span in self._group_by_span(rows):
             stream = self.spans[index].stream
             # Before the read, since reading a truncated map ends the process; and after it.
             stream.check_unchanged()
             view = self._views[index][:, columns.start : columns.stop]
-            result[here] = view[windows[here] - self._starts[index]]
+            result[in_span] = view[windows[in_span] - self._starts[index]]
             stream.check_unchanged()
             if result.size > BLOCK // 2:
                 stream.release_pages()
@@ -123,13 +123,13 @@ class WindowSource:
         """Return the smallest and the largest token in some columns of all rows."""
         # Then these columns cover each span without gaps.
         if self.chosen is None and len(columns) >= self.context:
-            each = [
+            ranges = [
                 stream.extremes(
                     start + columns.start, start + (n - 1) * self.context + columns.stop
                 )
                 for (_, stream, start, _), n in zip(self.spans, self.counts, strict=True)
             ]
-            return min(low for low, _ in each), max(high for _, high in each)
+            return min(low for low, _ in ranges), max(high for _, high in ranges)
         return self.extremes_by_reading(columns)
 
     def extremes_by_reading(self, columns: range) -> tuple[int, int]:

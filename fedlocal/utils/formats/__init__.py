@@ -142,8 +142,8 @@ def with_former_settings(config: Any, version: str) -> Any:
     >>> with_former_settings({"dataset": {"_target_": "fedlocal.data.npz"}}, "0.2.0")
     {'dataset': {'_target_': 'fedlocal.data.npz', 'reading': 1}}
     """
-    began = parse_release(version)
-    later = [settings for brought, settings in FORMER_SETTINGS.items() if began < brought]
+    run_release = parse_release(version)
+    later = [settings for release, settings in FORMER_SETTINGS.items() if run_release < release]
     if has_former_client_tests(config, version):
         config = config | {"partition": config["partition"] | {FORMER_CLIENT_TESTS: True}}
     return _add_legacy_settings(config, later) if later else config
@@ -199,13 +199,15 @@ def _add_legacy_settings(
         return config
     target = str(config.get("_target_"))
     name = present_name(target) or target
-    place = name if name.startswith(KNOWN) else group
+    component = name if name.startswith(KNOWN) else group
     # The first change after the run began tells what was done then.
-    former = {key: value for each in reversed(later) for key, value in each.get(place, {}).items()}
-    if "reading" in former and config.get("reading") in range(1, former["reading"]):
+    legacy = {
+        key: value for each in reversed(later) for key, value in each.get(component, {}).items()
+    }
+    if "reading" in legacy and config.get("reading") in range(1, legacy["reading"]):
         # A run that asked for a still earlier reading, or began with it, keeps that one.
-        del former["reading"]
-    return {key: _add_legacy_settings(each, later, key) for key, each in config.items()} | former
+        del legacy["reading"]
+    return {key: _add_legacy_settings(each, later, key) for key, each in config.items()} | legacy
 
 
 def with_lost_metrics(row: dict[str, Any]) -> dict[str, Any]:
@@ -216,8 +218,8 @@ def with_lost_metrics(row: dict[str, Any]) -> dict[str, Any]:
     >>> with_lost_metrics({"test_loss": nan, "test_accuracy": 0.9})
     {'test_loss': nan, 'test_accuracy': nan}
     """
-    lost = [name for name in ("test_", "validation_") if isnan(row.get(f"{name}loss") or 0)]
+    diverged = [name for name in ("test_", "validation_") if isnan(row.get(f"{name}loss") or 0)]
     return {
-        key: nan if value is not None and key.startswith(tuple(lost)) else value
+        key: nan if value is not None and key.startswith(tuple(diverged)) else value
         for key, value in row.items()
     }
