@@ -66,6 +66,7 @@ def _digest_run(sim: Simulation, version: str) -> str:
 def _list_run_parts(sim: Simulation) -> dict[str, Any]:
     """Return the settings and tensors that the legacy digest covers, by name and in its order."""
     objective = sim.objective
+    local_parts = zip(_OWN, sim.own, strict=True)
     optional = {
         "privacy": objective.private,
         "accumulate": objective.accumulate > 1 and f"accumulate={objective.accumulate}",
@@ -89,9 +90,7 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
         "precision": objective.precision,
         "clip_norm": objective.clip_norm,
         **{_FROZEN + name: tensor for name, tensor in objective.constants.items()},
-        **{
-            name: part for name, part in zip(_OWN, sim.own, strict=True) if isinstance(part, Tensor)
-        },
+        **{name: part for name, part in local_parts if isinstance(part, Tensor)},
         **{name: value for name, value in optional.items() if value},
     }
 
@@ -160,15 +159,11 @@ def find_changed_settings(checkpoint_folder: Path, sim: AnySimulation) -> list[s
     Raises:
         ValueError: The file is damaged.
     """
-    if not (checkpoint_folder / CALL_SETTINGS).is_file():
+    path = checkpoint_folder / CALL_SETTINGS
+    if not path.is_file():
         return []
-    with explain_parse_errors(
-        checkpoint_folder / CALL_SETTINGS, "the settings of a run", "remove the file"
-    ):
-        stored = {
-            key: str(text)
-            for key, text in read_json(checkpoint_folder / CALL_SETTINGS)["settings"].items()
-        }
+    with explain_parse_errors(path, "the settings of a run", "remove the file"):
+        stored = {key: str(text) for key, text in read_json(path)["settings"].items()}
     return [
         f"{key}: {stored[key]} -> {text}"
         for key, text in _describe_settings(sim).items()
@@ -264,11 +259,9 @@ def _describe_object(value: Any) -> str:
         return f"{value.__module__}.{value.__qualname__}"
     class_path = f"{type(value).__module__}.{type(value).__qualname__}"
     if not isinstance(value, nn.Module):
-        return (
-            f"{class_path} {describe_value(vars(value))}"
-            if hasattr(value, "__dict__")
-            else class_path
-        )
+        if not hasattr(value, "__dict__"):
+            return class_path
+        return f"{class_path} {describe_value(vars(value))}"
     attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
     public = {key: member for key, member in attributes.items() if not key.startswith("_")}
     children = {key: describe_value(member) for key, member in value.named_children()}
