@@ -32,7 +32,7 @@ def split_proportionally(totals: ArrayLike, shares: NDArray[np.float64]) -> IntA
 
 
 def level_down(caps: IntArray, total: int) -> IntArray:
-    """Return the most even whole numbers that stay below `caps` and sum to `total`.
+    """Split `total` into whole numbers as evenly as possible, each at most its entry of `caps`.
 
     The largest entries are lowered to one common level; `total` must not exceed the sum of caps.
 

@@ -72,7 +72,10 @@ def classes_per_client(
 
 
 def _explain_class_mismatch(holds: NDArray[np.bool_], classes: int, min_size: int) -> str:
-    """Return why clients do not hold `classes` classes under an assignment [C, K]."""
+    """Return the reason, for a warning, why some clients do not hold exactly `classes` classes.
+
+    `holds` [C, K] is True where class c is assigned to client k.
+    """
     num_classes, num_clients = holds.shape
     if classes > num_classes:
         return f"the data have only {num_classes}"
@@ -89,7 +92,7 @@ def _explain_class_mismatch(holds: NDArray[np.bool_], classes: int, min_size: in
 def _assign_classes(
     class_sizes: IntArray, num_clients: int, classes: int, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
-    """Draw which clients hold which classes, [C, K]."""
+    """Assign about `classes` random classes to each client; return a class-client mask [C, K]."""
     most = np.minimum(class_sizes, num_clients)
     total = min(max(num_clients * classes, len(most)), int(most.sum()))
     order = rng.permutation(len(most))

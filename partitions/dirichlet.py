@@ -66,14 +66,21 @@ def dirichlet(
 def _counts(
     class_sizes: IntArray, alphas: NDArray[np.float64], rng: np.random.Generator
 ) -> IntArray:
-    """Divide classes of these sizes [C] among the clients of `alphas` [K]; return [C, K]."""
+    """Draw the number of examples of each class at each client, [C, K].
+
+    Each of the `class_sizes` [C] is split in Dirichlet shares with concentrations `alphas` [K].
+    """
     return split_proportionally(class_sizes, draw_dirichlet_shares(rng, alphas, len(class_sizes)))
 
 
 def _capped_counts(
     class_sizes: IntArray, alphas: NDArray[np.float64], rng: np.random.Generator
 ) -> IntArray:
-    """Divide one class after another among the clients below the mean size; return [C, K]."""
+    """Draw the number of examples of each class at each client, [C, K], with self-balancing.
+
+    The classes are split one after another as in `_counts`, each among
+    only the clients that are still below the mean size.
+    """
     counts = np.zeros((len(class_sizes), len(alphas)), dtype=np.int64)
     held = np.zeros(len(alphas), dtype=np.int64)
     mean_size = class_sizes.sum() / len(alphas)

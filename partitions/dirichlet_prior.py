@@ -66,7 +66,10 @@ def dirichlet_prior(
 def _draw(
     size: int, prior: NDArray[np.float64], left: IntArray, rng: np.random.Generator
 ) -> IntArray:
-    """Draw one client's class counts [C] from its prior, capped by the examples `left`."""
+    """Draw the class counts [C] of one client with `size` examples from its class `prior` [C].
+
+    No count exceeds `left` [C], the number of unassigned examples of each class.
+    """
     # Draws beyond the rest of a class are redrawn from the other classes. The distribution is that
     # of drawing one example at a time, with at most one iteration per exhausted class.
     taken = np.zeros_like(left)
@@ -82,7 +85,11 @@ def _draw(
 def _draw_examples(
     size: int, prior: NDArray[np.float64], left: IntArray, rng: np.random.Generator
 ) -> IntArray:
-    """Draw one client's class counts [C], weighting each remaining example by the prior."""
+    """Draw `size` unassigned examples for one client, and return their class counts [C].
+
+    Each example is weighted by the `prior` [C] of its class. `left` [C] is the number of
+    unassigned examples of each class.
+    """
     # The largest log-weights plus Gumbel noise are a weighted sample without replacement.
     classes = np.repeat(np.arange(len(left)), left)
     log_prior = np.log(np.maximum(prior, np.finfo(np.float64).tiny))

@@ -131,6 +131,7 @@ class Partition(tuple[IntArray, ...]):
 
 
 def _check_increasing(indices: ArrayLike) -> IntArray:
+    """Return the indices as int64; raise ValueError unless they are increasing integers [n]."""
     array = np.asarray(indices)
     integers = array.size == 0 or array.dtype.kind in "iu"
     if array.ndim != 1 or not integers or not (array[1:] > array[:-1]).all():
@@ -143,6 +144,7 @@ def _check_increasing(indices: ArrayLike) -> IntArray:
 
 
 def _sort_indices(indices: ArrayLike, client: int) -> IntArray:
+    """Return a client's indices as sorted int64; raise ValueError unless distinct integers [n]."""
     array = np.asarray(indices)
     if array.ndim == 0:
         raise ValueError(
@@ -168,6 +170,7 @@ def _sort_indices(indices: ArrayLike, client: int) -> IntArray:
 
 
 def _check_clients_and_indices(split: Partition, num_clients: int, num_examples: int) -> None:
+    """Raise ValueError for a wrong number of clients, an empty client or an index out of range."""
     if len(split) != num_clients:
         raise ValueError(
             f"the scheme returned {len(split)} clients, but num_clients={num_clients}; it must"

@@ -93,7 +93,15 @@ def redundant(
 
 
 def _count_extra_examples(own: Partition, mu: float, copies: int) -> int:
-    """Return the number of extra examples per client, before capping at those it does not own."""
+    """Return the number of redundant examples that each client should store.
+
+    The number is not yet capped at the examples that a client does not own.
+
+    Args:
+        own: The disjoint partition before any copies are added.
+        mu: Redundant fraction of the whole dataset.
+        copies: Minimum number of copies of each example, not counting the original.
+    """
     sizes = np.array([len(chunk) for chunk in own], dtype=np.int64)
     total = int(sizes.sum())
     return max(round(mu * total), int(level_down(total - sizes, copies * total).max()))
@@ -117,7 +125,7 @@ def _take(own: Partition, client: int, extra: int, rng: np.random.Generator) -> 
 def _balance_copies(
     clients: list[list[IntArray]], own: Partition, copies: int, rng: np.random.Generator
 ) -> list[list[IntArray]]:
-    """Exchange copies until every example has at least `copies`.
+    """Return each client's chunks, changed so that all examples have `copies` copies or more.
 
     One pass is enough. After it a client has no surplus copy, or holds all examples that lack one.
     An example with a surplus copy is held by more clients, its owner included, than one that lacks
@@ -152,7 +160,18 @@ def _exchange(
     copies: int,
     rng: np.random.Generator,
 ) -> list[IntArray]:
-    """Swap surplus copies for missing ones; update `counts`; return groups, whole chunks first."""
+    """Replace one client's copies of over-replicated examples with under-replicated examples.
+
+    Args:
+        groups: The client's chunks. The first holds its original examples, and does not change.
+        lacking: Indices of the examples that have too few copies.
+        counts: Number of copies of each example, [n]; updated in place.
+        copies: Minimum number of copies of each example.
+        rng: Generator that chooses the examples.
+
+    Returns:
+        The client's new chunks: first those that stay whole, then all other examples as one.
+    """
     if not len(lacking):
         return groups
     held = np.zeros(len(counts), dtype=bool)
@@ -176,7 +195,7 @@ def _exchange(
 
 
 def _merge_small_last_chunk(groups: list[IntArray], total: int, num_clients: int) -> list[IntArray]:
-    """Return the groups, with a small last one merged into the previous one.
+    """Merge a client's last two copied chunks if the last is smaller than half a mean chunk.
 
     A mini-batch holds examples from every chunk: a chunk of one would be in every mini-batch.
     """

@@ -70,7 +70,7 @@ def earth_movers_distance(partition: Partition, labels: ArrayLike) -> NDArray[np
 
 
 def distances(counts: IntArray, labels: ArrayLike) -> NDArray[np.float64]:
-    """Return the `earth_movers_distance` of clients with these counts of each class, [K, C]."""
+    """Return each client's `earth_movers_distance` [K] from the label histogram `counts` [K, C]."""
     _, overall = count_distinct(np.asarray(labels))
     totals = counts.sum(axis=1, keepdims=True)
     apart = np.abs(counts / np.maximum(totals, 1) - overall / overall.sum()).sum(axis=1)
@@ -100,21 +100,34 @@ def overlap_matrix(partition: Partition) -> IntArray:
 
 
 def _count_by_product(shared: list[NDArray[Any]], count: int) -> IntArray:
-    """Count the shared positions of each pair of clients by a product of indicators, [K, K]."""
+    """Count the examples that each pair of clients shares, [K, K], by a matrix product.
+
+    Args:
+        shared: For each client, the sorted positions of its examples among all
+            examples that have several holders.
+        count: Number of examples that have several holders.
+    """
     overlap = np.zeros((len(shared), len(shared)), dtype=np.int64)
     for start in range(0, count, _BLOCK):
         block = np.zeros((len(shared), _BLOCK), dtype=np.float32)
         for row, places in zip(block, shared, strict=True):
-            low, high = places.searchsorted(
-                np.array([start, min(start + _BLOCK, count)], places.dtype)
-            )
+            bounds = np.array([start, min(start + _BLOCK, count)], places.dtype)
+            low, high = places.searchsorted(bounds)
             row[places[low:high] - start] = 1
         overlap += (block @ block.T).astype(np.int64)
     return overlap
 
 
 def _count_by_pairs(shared: list[NDArray[Any]], holders: IntArray) -> IntArray:
-    """Count the shared positions pair by pair, [K, K]; fast if few clients share a position."""
+    """Count the examples that each pair of clients shares, [K, K], by enumerating the pairs.
+
+    This is fast if every example has few holders. The diagonal is 0.
+
+    Args:
+        shared: For each client, the sorted positions of its examples among all
+            examples that have several holders.
+        holders: Number of clients that hold each of these examples.
+    """
     num_clients = len(shared)
     holders = holders.astype(np.int64)
     ends = np.cumsum(holders)
@@ -145,7 +158,7 @@ def multiplicity(partition: Partition) -> IntArray:
 
 
 def _count_holders(partition: Partition) -> NDArray[Any]:
-    """Return the `multiplicity` in a small unsigned type."""
+    """Return the number of clients that hold each example, in a small unsigned integer type."""
     holders = np.zeros(_infer_dataset_size(partition), dtype=np.min_scalar_type(len(partition)))
     for _, held in _examples(partition):
         np.add.at(holders, held, holders.dtype.type(1))

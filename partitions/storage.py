@@ -80,9 +80,9 @@ def load_npz(path: str | PathLike[str]) -> Partition:
                 f"{path} is not a partition, it holds {sorted(arrays)}; "
                 "pass a file written by save_npz"
             )
-        indices, ends, clients = (
-            arrays[name] for name in ("indices", "chunk_offsets", "client_offsets")
-        )
+        indices = arrays["indices"]
+        ends = arrays["chunk_offsets"]
+        clients = arrays["client_offsets"]
     chunks = [indices[low:high] for low, high in pairwise(ends)]
     return Partition.from_chunks(chunks[low:high] for low, high in pairwise(clients))
 
@@ -101,6 +101,7 @@ def _statistics(partition: Partition, labels: ArrayLike) -> dict[str, Any]:
 
 
 def _list_chunks(partition: Partition) -> list[IntArray]:
+    """Return the chunks (index arrays) of all clients as one flat list, in client order."""
     return [chunk for chunks in partition.chunks for chunk in chunks]
 
 
@@ -112,4 +113,5 @@ def _measure_chunks(partition: Partition) -> tuple[IntArray, IntArray]:
 
 
 def _compute_offsets(lengths: IntArray) -> IntArray:
+    """Return the start of each of the consecutive segments of these lengths, and the total."""
     return np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(lengths)])

@@ -35,9 +35,10 @@ from fedlocal.vectors.rng import Purpose, generator
 
 
 class PairState(NamedTuple):
-    """State of `PairAverage`.
+    """State of `PairAverage`: the adjacency matrix of the communication graph.
 
-    links: 1 where clients i and j are neighbors, else 0, [K, K].
+    Attributes:
+        links: 1 where clients i and j are neighbors, else 0, [K, K].
     """
 
     links: Tensor
@@ -48,6 +49,10 @@ class PairAverage(Mixing):
     """Pairwise averaging of an arriving client's model with a random neighbor's model.
 
     For client i and neighbor j: x_i, x_j <- (x_i + x_j) / 2, then x_i <- x_i + update of client i.
+
+    Attributes:
+        graph: Undirected communication graph of the clients.
+        seed: Seed of the random choice of neighbors.
     """
 
     graph: Graph

@@ -29,9 +29,10 @@ Ascent = Literal["projected", "exponentiated"]
 
 
 class MixtureState(NamedTuple):
-    """State of `WorstMixture`.
+    """Server state of `WorstMixture`: the learned aggregation weights.
 
-    weights: The clients' mixture weights lambda, which sum to 1, [K].
+    Attributes:
+        weights: The clients' mixture weights lambda, which sum to 1, [K].
     """
 
     weights: Tensor
@@ -41,9 +42,11 @@ class MixtureState(NamedTuple):
 class WorstMixture(Mixing, ReadsSums):
     """Aggregation by a weighted mean whose weights grow with the clients' losses F.
 
-    ascent: "projected" projects lambda + gamma F onto the probability simplex, and needs every
-        client in every round. "exponentiated" multiplies lambda by exp(gamma F); clients that do
-        not take part keep their weights, and the others share the rest.
+    Attributes:
+        gamma: Learning rate of the aggregation weights lambda.
+        ascent: "projected" projects lambda + gamma F onto the probability simplex, and needs every
+            client in every round. "exponentiated" multiplies lambda by exp(gamma F); clients that
+            do not take part keep their weights, and the others share the rest.
     """
 
     gamma: float
@@ -59,7 +62,10 @@ class WorstMixture(Mixing, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Also require fresh public copies, honest losses and, if "projected", every client."""
+        """Also require updates that are relative to the global model, and honest losses.
+
+        Projected ascent requires full participation as well.
+        """
         needed = {Guarantee.FRESH_PUBLIC_COPY, Guarantee.HONEST_REPORTS}
         if self.ascent == "projected":
             needed.add(Guarantee.FULL_PARTICIPATION)
@@ -67,7 +73,7 @@ class WorstMixture(Mixing, ReadsSums):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The aggregate is not the plain mean of the updates."""
+        """Break `PLAIN_MEAN`: the aggregate is not the plain mean of the updates."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def init(self, x: Tensor, num_clients: int) -> MixtureState:
@@ -95,7 +101,7 @@ def _shares(weights: Tensor) -> Tensor:
 
 
 def onto_simplex(point: Tensor) -> Tensor:
-    """Return the nearest point [K] whose entries are at least 0 and sum to 1.
+    """Project a point [K] onto the probability simplex: entries at least 0 that sum to 1.
 
     Reference: Duchi, Shalev-Shwartz, Singer, Chandra. 2008. https://doi.org/10.1145/1390156.1390191
 

@@ -62,7 +62,10 @@ class GradientAtStart(Correction):
 
 @dataclass(frozen=True)
 class MeanGradient(Mixing, ReadsSums):
-    """The negative mean of the mini-batch gradients of all clients, each counted once."""
+    """An aggregation rule that returns the negative mean of all clients' mini-batch gradients.
+
+    Every mini-batch counts once, so a client's weight is proportional to its number of steps.
+    """
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
@@ -82,10 +85,11 @@ class MeanGradient(Mixing, ReadsSums):
 
 
 class DualState(NamedTuple):
-    """State of `DualAveraging`.
+    """State of the server optimizer `DualAveraging`.
 
-    dual: z, the sum of mean gradients, [A, P].
-    moved: w(t) - w(1), [A, P].
+    Attributes:
+        dual: Sum of the mean gradients of all rounds so far (z), [A, P].
+        moved: Current global model minus the initial model, w(t) - w(1), [A, P].
     """
 
     dual: Tensor
@@ -98,6 +102,10 @@ class DualAveraging(OuterOptimiser):
 
     This is dual averaging: z <- z + g, w(t+1) = w(1) - z / beta(t+1), where g is the mean gradient
     of round t, and t is counted from 1.
+
+    Attributes:
+        lr: Base learning rate in beta(t) = 1 / lr + sqrt(t / expected_examples).
+        expected_examples: Expected number of examples per round; inf keeps beta constant.
     """
 
     lr: float

@@ -36,12 +36,13 @@ PLAIN = SGD(1.0)
 
 
 class OwnShare(NamedTuple):
-    """State of `Mixture`.
+    """Per-client state of `Mixture`: the local model and its interpolation weight.
 
-    own: The client's local model, [P].
-    buffers: State of the local model's optimizer.
-    share: Weight of the local model in the personalized model, [].
-    is_first: 1 before the first step of a round in which `share` is learned, else 0.
+    Attributes:
+        own: The client's local model, [P].
+        buffers: State of the local model's optimizer.
+        share: Weight of the local model in the personalized model, [].
+        is_first: 1 before the first step of a round in which `share` is learned, else 0.
     """
 
     own: Tensor
@@ -54,8 +55,13 @@ class OwnShare(NamedTuple):
 class Mixture(Companion):
     """A personalized model that interpolates between a local model and the global model.
 
-    The personalized model is share * local model + (1 - share) * global model. `inner` is the
-    optimizer of the local model.
+    The personalized model is share * local model + (1 - share) * global model.
+
+    Attributes:
+        share: Initial weight of the local model (the paper's alpha), in [0, 1].
+        learns: Whether each client learns its `share`, by one gradient step per round.
+        weight_decay: Weight decay, which is applied at the personalized model.
+        inner: Optimizer of the local model.
     """
 
     share: float = 0.25

@@ -52,11 +52,12 @@ class EachArrival(WeightedMean):
 
 
 class DelayedState(NamedTuple):
-    """State of `DelayedNesterov`.
+    """State of the server optimizer `DelayedNesterov`.
 
-    velocity: The momentum buffer m, [A, P].
-    total: Sum of the pseudo-gradients since m last changed, [A, P].
-    summed: Number of pseudo-gradients in `total`, [].
+    Attributes:
+        velocity: The momentum buffer m, [A, P].
+        total: Sum of the pseudo-gradients since m last changed, [A, P].
+        summed: Number of pseudo-gradients in `total`, [].
     """
 
     velocity: Tensor
@@ -100,10 +101,16 @@ class DelayedNesterov(OuterOptimiser):
     def move(
         self, pseudo_grad: Tensor, state: DelayedState, senders: int = 1
     ) -> tuple[Tensor, DelayedState]:
-        """Return the update and the next state of a server with this number of senders.
+        """Take one optimizer step; return the model update and the next optimizer state.
+
+        Args:
+            pseudo_grad: The negated update that has arrived.
+            state: The optimizer state before the step.
+            senders: Number of clients that send to this server, which is N if `size` is None.
 
         Raises:
-            ValueError: The shares of the momentum would add up to more than 1.
+            ValueError: `activation` exceeds 1 / N, so the shares of the momentum would add up to
+                more than 1.
         """
         size = self.size or senders
         share = self.activation

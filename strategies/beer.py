@@ -49,18 +49,24 @@ SIGN = ScaledSign()
 
 
 class Copies(NamedTuple):
-    """Public copies of one vector per client, [K, P], and the states of their compressors."""
+    """Public copies of the clients' vectors, as their neighbors reconstruct them from messages.
+
+    Attributes:
+        values: One public copy per client, [K, P].
+        links: States of the compressors that encode the updates of these copies.
+    """
 
     values: Tensor
     links: Tree
 
 
 class Tracked(NamedTuple):
-    """State of `CompressedTracking`.
+    """State of BEER's gradient tracking (`CompressedTracking`) for all clients.
 
-    models: H, the public copies of the clients' models.
-    trackers: G, the public copies of the clients' gradient estimates.
-    correction: The next gradient estimates V minus the next gradients, [K, P].
+    Attributes:
+        models: H, the public copies of the clients' models.
+        trackers: G, the public copies of the clients' gradient estimates.
+        correction: The next gradient estimates V minus the next gradients, [K, P].
     """
 
     models: Copies
@@ -77,6 +83,10 @@ class CompressedTracking(EncodedOnGraph):
 
         V <- V + step (W - I) G + g - previous g
         X <- X + step (W - I) H - lr V
+
+    Attributes:
+        step: Consensus step size, in (0, 1].
+        compressor: Compressor of the differences between the vectors and their public copies.
     """
 
     step: float
@@ -125,7 +135,11 @@ class CompressedTracking(EncodedOnGraph):
 
 @dataclass(frozen=True)
 class _DifferencePair(Compressor):
-    """Sends two vectors [2, P] as differences to their public copies; decodes to [2 P]."""
+    """A compressor of a client's model and gradient estimate, stacked as [2, P].
+
+    Each vector is sent as the compressed difference from its public copy. Decoding returns the two
+    differences concatenated, [2 P].
+    """
 
     compressor: Compressor
 
@@ -154,7 +168,14 @@ class _DifferencePair(Compressor):
 
 @dataclass(frozen=True)
 class TrackingOnClients(OnClients):
-    """Client-side BEER: the server returns step (W - I) H and the correction for the next step."""
+    """BEER with the model updates and the compression computed on the clients.
+
+    The server sends each client its gossip term, step (W - I) H in `CompressedTracking`, and the
+    gradient correction for its next step.
+
+    Attributes:
+        rule: The equivalent server-side rule, which holds the hyperparameters.
+    """
 
     rule: CompressedTracking
 
@@ -188,6 +209,7 @@ class TrackingOnClients(OnClients):
 
 
 def _has_optional_field(layout: Tree) -> bool:
+    """Return whether a message layout contains, at any depth, a field that may be omitted."""
     inside = isinstance(layout, tuple) and any(map(_has_optional_field, layout))
     return inside or isinstance(layout, OptionalField)
 

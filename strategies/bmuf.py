@@ -36,9 +36,10 @@ from fedlocal.utils.checks import check_number
 
 
 class BlockState(NamedTuple):
-    """State of `BlockMomentum`.
+    """State of the server optimizer `BlockMomentum`.
 
-    update: Delta_t, [A, P].
+    Attributes:
+        update: Momentum buffer: the filtered model update of the last round (Delta_t), [A, P].
     """
 
     update: Tensor
@@ -51,6 +52,11 @@ class BlockMomentum(OuterOptimiser):
     Delta <- eta Delta + zeta (after - before), where before is the global model, and after is the
     mean of the clients' models. The global model moves by Delta; with `nesterov` it moves by
     Delta + eta (Delta - previous Delta).
+
+    Attributes:
+        block_lr: Server learning rate (zeta).
+        block_momentum: Server momentum (eta), in [0, 1).
+        nesterov: Whether the global model looks one momentum step ahead.
     """
 
     block_lr: float = 1.0

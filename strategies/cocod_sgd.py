@@ -43,9 +43,10 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 
 class OwnProgress(NamedTuple):
-    """State that a client keeps between rounds.
+    """A client's update of the last round, which it adds to the next mean model.
 
-    progress: Model at the end of the last round minus the transmitted model at its start, [P].
+    Attributes:
+        progress: Model at the end of the last round minus the transmitted model at its start, [P].
     """
 
     progress: Tensor

@@ -38,9 +38,10 @@ from fedlocal.slots.strategy import Strategy
 
 
 class LocalError(NamedTuple):
-    """State that a client keeps between rounds.
+    """The accumulated compression error that a client keeps between rounds.
 
-    error: e_i, the difference between the client's model and the global model, [P].
+    Attributes:
+        error: e_i, the difference between the client's model and the global model, [P].
     """
 
     error: Tensor
@@ -48,7 +49,7 @@ class LocalError(NamedTuple):
 
 @dataclass(frozen=True)
 class Bifurcated(WeightedMean):
-    """Average the messages; each client starts from the global model plus its local error."""
+    """A mean of updates after which each client adds its compression error to the global model."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:

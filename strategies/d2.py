@@ -30,14 +30,16 @@ from fedlocal.slots.mixing.on_graph import OnGraph, check_static_graph
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
-# With a margin to -1/3, near which noise is amplified without bound.
+# A mixing matrix W with an eigenvalue this low is replaced by (W + I) / 2. The value leaves a
+# margin to -1/3, near which noise is amplified without bound.
 LEAST_EIGENVALUE = -0.3
 
 
 class Diffused(NamedTuple):
-    """State of `ExactDiffusion`.
+    """State of `ExactDiffusion`: the correction that each client adds before gossip.
 
-    correction: Each model's last change minus its own local step, [K, P]; the rows sum to zero.
+    Attributes:
+        correction: Each model's last change minus its own local step, [K, P]; the rows sum to zero.
     """
 
     correction: Tensor
@@ -52,7 +54,10 @@ class ExactDiffusion(OnGraph):
     """
 
     def is_lazy(self, num_clients: int) -> bool:
-        """Return whether (W + I) / 2 takes the place of W."""
+        """Return whether gossip uses the lazy mixing matrix (W + I) / 2 instead of W.
+
+        The lazy matrix keeps the rule stable if the smallest eigenvalue of W is too negative.
+        """
         return 1 - spread(self.graph, num_clients) <= LEAST_EIGENVALUE
 
     def describe(self, num_clients: int) -> str:

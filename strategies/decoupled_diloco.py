@@ -43,9 +43,10 @@ from .streaming_diloco import streaming_diloco
 
 
 class Unmerged(NamedTuple):
-    """State of `MeanByTokens`.
+    """Server state of `MeanByTokens`: the step counts behind the aggregation weights.
 
-    steps: Local steps of each client since each fragment was last merged, [fragments, K].
+    Attributes:
+        steps: Local steps of each client since each fragment was last merged, [fragments, K].
     """
 
     steps: Tensor
@@ -56,13 +57,16 @@ class MeanByTokens(PartialMean, ReadsSums):
     """A weighted mean of the clients' updates to a fragment, with weights by token count.
 
     A client's weight is tokens^2 / steps, computed as steps * (batch size)^2.
+
+    Attributes:
+        mask: Split of the parameters into fragments, one of which is aggregated per round.
     """
 
     mask: Fragments
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Also break `EQUAL_WEIGHTS`."""
+        """Also break `EQUAL_WEIGHTS`: clients are weighted by their token counts."""
         return super().breaks | {Guarantee.EQUAL_WEIGHTS}
 
     def init(self, x: Tensor, num_clients: int) -> Unmerged:
@@ -120,7 +124,7 @@ class LengthAndDirection(MeanByTokens):
 
 
 def _normalize_rows(rows: Tensor) -> Tensor:
-    """Return the rows [..., P] with length 1; a row of zeros stays zero."""
+    """Scale the rows [..., P] to an L2 norm of 1; a row of zeros stays zero."""
     lengths = length(rows).unsqueeze(-1)
     return rows / torch.where(lengths > 0, lengths, 1.0)
 
@@ -184,11 +188,21 @@ def decoupled_diloco(
         "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
     )
     check_without("decoupled_diloco", reason, momentum=momentum, nesterov=nesterov)
-    settings = stripes, outer_lr, outer_momentum, weight_decay, betas
     streaming = streaming_diloco(
-        lr, period, fragments, delay, 0.0, *settings,
-        decayed=decayed, uplink=uplink, downlink=downlink,
-    )  # fmt: skip
+        lr=lr,
+        period=period,
+        fragments=fragments,
+        delay=delay,
+        mix=0.0,
+        stripes=stripes,
+        outer_lr=outer_lr,
+        outer_momentum=outer_momentum,
+        weight_decay=weight_decay,
+        betas=betas,
+        decayed=decayed,
+        uplink=uplink,
+        downlink=downlink,
+    )
     return replace(
         streaming,
         period=Quorum(streaming.period, clients=quorum, grace=grace),

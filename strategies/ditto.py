@@ -31,7 +31,12 @@ PLAIN = SGD(1.0)
 
 
 class OwnModel(NamedTuple):
-    """State of `Ditto`: the personalized model v, [P], and the state of its optimizer."""
+    """Per-client state of `Ditto`.
+
+    Attributes:
+        model: The personalized model v, [P].
+        buffers: State of the personalized model's optimizer.
+    """
 
     model: Tensor
     buffers: Tree
@@ -56,7 +61,7 @@ class Ditto(Companion):
     batched_fields: ClassVar[tuple[str, ...]] = ("pull",)
 
     def __post_init__(self) -> None:
-        """Raise ValueError if a number is negative."""
+        """Raise ValueError if `pull` is negative or `lr` is not positive."""
         check_number("pull", self.pull, "; 0 is local training, the paper tries 0.1 to 2", least=0)
         if self.lr is not None:
             check_number("own_lr", self.lr, above=0)

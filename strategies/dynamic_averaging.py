@@ -40,11 +40,12 @@ from fedlocal.utils.checks import check_number
 
 
 class DynamicState(NamedTuple):
-    """State of `AverageOnAlarm`.
+    """Server state of `AverageOnAlarm`: the last average and the last drift check.
 
-    reference: r, the last average, [P].
-    alarms: 1 for each client that exceeded the threshold at the last check, [K].
-    averaged: Whether the last check led to an average, 0 or 1, [].
+    Attributes:
+        reference: r, the last average, [P].
+        alarms: 1 for each client that exceeded the threshold at the last check, [K].
+        averaged: Whether the last check led to an average, 0 or 1, [].
     """
 
     reference: Tensor

@@ -38,10 +38,11 @@ from .diloco import diloco
 
 
 class EagerState(NamedTuple):
-    """State of `EagerMean`.
+    """State of `EagerMean`: the delayed updates and the outer optimizers of all clients.
 
-    before: The clients' updates in the previous round, [K, P].
-    outer: State of the clients' outer optimizers.
+    Attributes:
+        before: The clients' updates in the previous round, [K, P].
+        outer: State of the clients' outer optimizers.
     """
 
     before: Tensor

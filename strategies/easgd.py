@@ -34,19 +34,22 @@ from fedlocal.utils.checks import check_number
 
 
 class OwnModel(NamedTuple):
-    """A client's memory between rounds.
+    """The local model that an EASGD client keeps between rounds.
 
-    own: x^i at the end of the last round, before the pull, [P].
+    Attributes:
+        own: The client's model x^i at the end of the last round, before it is pulled toward the
+            center, [P].
     """
 
     own: Tensor
 
 
 class ElasticState(NamedTuple):
-    """State of `ElasticAveraging`.
+    """Server state of `ElasticAveraging`.
 
-    own: Each client's model at its last upload, [K, P].
-    centre: z, [P].
+    Attributes:
+        own: Each client's model at its last upload, [K, P].
+        centre: The center model z, [P].
     """
 
     own: Tensor

@@ -31,9 +31,10 @@ from fedlocal.vectors.trees import weighted_mean
 
 
 class ServerMomentum(NamedTuple):
-    """State of `MeanAhead`.
+    """Server state of `MeanAhead`.
 
-    velocity: m, the last change of theta, [P].
+    Attributes:
+        velocity: Momentum buffer m: the last change of the server's model theta, [P].
     """
 
     velocity: Tensor
@@ -56,7 +57,11 @@ class MeanAhead(WeightedMean, ReadsSums):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """Also break `AVERAGING_SERVER`: after another outer step, theta would be unknown."""
+        """Also break `PLAIN_MEAN` and `AVERAGING_SERVER`.
+
+        After a further step of a server optimizer, the mean model theta could not be recovered
+        from the broadcast model.
+        """
         return super().breaks | {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER}
 
     def init(self, x: Tensor, num_clients: int) -> ServerMomentum:

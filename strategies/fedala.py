@@ -41,6 +41,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 from .fedavg import fedavg
 
+# Fraction of a client's examples on which the blending weights are learned.
 _SAMPLE_SHARE = 0.8
 _LOSS_WINDOW = 10
 _LOSS_TOLERANCE = 0.1
@@ -48,10 +49,11 @@ _MAX_PASSES = 100
 
 
 class LastAndWeights(NamedTuple):
-    """State of `LearnedStart`.
+    """Per-client state of `LearnedStart`: the last local model and the blending weights.
 
-    last: The client's model after its last local steps, [P].
-    weights: Element-wise weights of the global model in its blend with `last`, [P].
+    Attributes:
+        last: The client's model after its last local steps, [P].
+        weights: Element-wise weights of the global model in its blend with `last`, [P].
     """
 
     last: Tensor
@@ -64,7 +66,12 @@ class LearnedStart(Companion):
 
     The blending weights are trained to reduce the client's loss.
 
-    first: Index of the first parameter whose blending weight is learned; set by `bind`.
+    Attributes:
+        lr: Learning rate of the blending weights.
+        steps: Number of full-batch gradient steps on the blending weights per round.
+        last_tensors: Number of the model's last parameter tensors that are blended; 0 blends all.
+        first: Index of the first parameter whose blending weight is learned; set by `bind`.
+        weight_decay: Weight decay, which is applied at the blended model.
     """
 
     lr: float = 1.0
@@ -115,10 +122,12 @@ class LearnedStart(Companion):
 
 
 class BlendState(NamedTuple):
-    """State of `MiniBatchStart`.
+    """Per-client state of `MiniBatchStart`.
 
-    last, weights: See `LastAndWeights`.
-    rounds: Number of rounds that the client has finished, counted up to 2, [].
+    Attributes:
+        last: The client's model after its last local steps, [P].
+        weights: Element-wise weights of the global model in its blend with `last`, [P].
+        rounds: Number of rounds that the client has finished, counted up to 2, [].
     """
 
     last: Tensor
@@ -164,6 +173,7 @@ class MiniBatchStart(LearnedStart, LearnsOnReceipt, ReplacesDefault):
 
 
 def _has_converged(losses: list[float]) -> bool:
+    """Return whether the standard deviation of the most recent losses is below the tolerance."""
     return len(losses) > _LOSS_WINDOW and pstdev(losses[-_LOSS_WINDOW:]) < _LOSS_TOLERANCE
 
 
@@ -203,6 +213,8 @@ def fedala(
         weight_decay: Weight decay of the clients' optimizer.
     """
     shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
-    kind, steps = (MiniBatchStart, 0) if weight_steps is None else (LearnedStart, weight_steps)
-    own = kind(weight_lr, steps, last_tensors, weight_decay=weight_decay)
+    if weight_steps is None:
+        own = MiniBatchStart(weight_lr, 0, last_tensors, weight_decay=weight_decay)
+    else:
+        own = LearnedStart(weight_lr, weight_steps, last_tensors, weight_decay=weight_decay)
     return replace(shared, companion=own)

@@ -29,10 +29,12 @@ from fedlocal.utils.checks import check_number
 
 
 class Moments(NamedTuple):
-    """State of `AMSGrad`, each [A, P].
+    """State of the server optimizer `AMSGrad`.
 
-    mean, square: m_t and v_t, the running moments of pseudo-gradients.
-    largest: Maximum of eps and all v_t so far.
+    Attributes:
+        mean: Running first moment of the pseudo-gradients (m_t), [A, P].
+        square: Running second moment of the pseudo-gradients (v_t), [A, P].
+        largest: Element-wise maximum of eps and all second moments so far, [A, P].
     """
 
     mean: Tensor

@@ -24,7 +24,7 @@ from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree
 
 Staleness = Literal["constant", "hinge", "polynomial"]
-# The paper's values of a.
+# The paper's value of the parameter `a` for each staleness function.
 DECAY = {"constant": 0.0, "hinge": 10.0, "polynomial": 0.5}
 
 
@@ -59,10 +59,11 @@ class ModelMixing(Mixing):
         return frozenset({Guarantee.LOSSLESS_DOWNLINK})
 
     def trust(self, staleness: Tensor) -> Tensor:
-        """Return the weight s for the staleness of each model, [S]."""
+        """Return the staleness discount s of each arriving model, [S]; 1 if it is not stale."""
         if self.staleness == "hinge":
             return 1 / (1 + self.a * (staleness - self.b).clamp(min=0))
-        return (1 + staleness) ** -(self.a if self.staleness == "polynomial" else 0.0)
+        exponent = self.a if self.staleness == "polynomial" else 0.0
+        return (1 + staleness) ** -exponent
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

@@ -34,10 +34,11 @@ from fedlocal.vectors.trees import Tree
 
 
 class UpdateBuffer(NamedTuple):
-    """State of `BufferedMean`.
+    """Server state of `BufferedMean`: the updates that wait to be applied.
 
-    total: Weighted sum of the updates since the server's last step, [P].
-    changes: Number of these updates, [].
+    Attributes:
+        total: Weighted sum of the updates since the server's last step, [P].
+        changes: Number of these updates, [].
     """
 
     total: Tensor
@@ -61,7 +62,7 @@ class BufferedMean(Mixing):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The aggregate is not the plain mean of the updates."""
+        """Break `PLAIN_MEAN`: the aggregate is not the plain mean of the updates."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def init(self, x: Tensor, num_clients: int) -> UpdateBuffer:

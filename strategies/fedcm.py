@@ -33,9 +33,10 @@ from fedlocal.vectors.trees import Tree
 
 
 class ServerDirection(NamedTuple):
-    """State that the server broadcasts.
+    """The server's last update direction, which FedCM broadcasts with the model.
 
-    direction: Delta, the negated last change of the model divided by the learning rate, [P].
+    Attributes:
+        direction: Delta, the negated last change of the model divided by the learning rate, [P].
     """
 
     direction: Tensor

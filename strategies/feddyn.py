@@ -38,16 +38,19 @@ from fedlocal.vectors.trees import Tree
 class ClientState(NamedTuple):
     """State of `DynamicRegulariser`, one per client.
 
-    own: g_k, [P]. Its plain mean over all clients is alpha * scaled_h.
+    Attributes:
+        own: The client's gradient estimate g_k, the linear term of its regularizer, [P]. Its plain
+            mean over all clients is alpha * `ServerState.scaled_h`.
     """
 
     own: Tensor
 
 
 class ServerState(NamedTuple):
-    """State of `CorrectedMean`.
+    """State of FedDyn's server optimizer, `CorrectedMean`.
 
-    scaled_h: h / alpha, the negated sum of all clients' changes so far divided by K, [A, P].
+    Attributes:
+        scaled_h: h / alpha, the negated sum of all clients' changes so far divided by K, [A, P].
     """
 
     scaled_h: Tensor
@@ -55,7 +58,11 @@ class ServerState(NamedTuple):
 
 @dataclass(frozen=True)
 class DynamicRegulariser(Correction):
-    """Step along the gradient of the regularized loss, g - g_k + alpha (x - start)."""
+    """A gradient correction that adds FedDyn's linear and proximal terms to the client's loss.
+
+    A local step follows g - g_k + alpha (x - start), where g is the gradient at the local model x,
+    g_k is the client's state, and start is the global model of the round.
+    """
 
     alpha: float
     batched_fields: ClassVar[tuple[str, ...]] = ("alpha",)

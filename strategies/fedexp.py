@@ -31,9 +31,10 @@ from fedlocal.vectors.trees import weighted_mean
 
 
 class LastAnchor(NamedTuple):
-    """State of `Extrapolation`.
+    """The previous global model, which FedExP averages with the current model for evaluation.
 
-    last: Global model before the last round, [P].
+    Attributes:
+        last: Global model before the last round, [P].
     """
 
     last: Tensor
@@ -65,7 +66,7 @@ class Extrapolation(WeightedMean, ReadsSums, ReadsMeanSquare):
 
     @property
     def unstated(self) -> frozenset[Guarantee]:
-        """No guarantee is left undeclared: the rule reads the updates as they are."""
+        """Leave no guarantee undeclared: this rule rejects none of the clients' updates."""
         return frozenset()
 
     def init(self, x: Tensor, num_clients: int) -> LastAnchor:

@@ -36,9 +36,10 @@ from fedlocal.vectors.trees import Tree
 
 
 class LastReceived(NamedTuple):
-    """State of a client.
+    """The previous global model that a client received, which defines its SAM perturbation.
 
-    last: Model from which the client's last round started, [P]; at first the initial model.
+    Attributes:
+        last: Model from which the client's last round started, [P]; at first the initial model.
     """
 
     last: Tensor
@@ -59,7 +60,7 @@ class GloballySharpnessAware(SharpnessAware):
 
     @property
     def learns(self) -> bool:
-        """Return False: the perturbation does not overlap with any other correction."""
+        """Return False: the perturbation may be chained with a learned drift correction."""
         return False
 
     def init(self, x: Tensor) -> LastReceived:

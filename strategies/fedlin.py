@@ -36,9 +36,10 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 
 class MeanGradient(NamedTuple):
-    """State that the server broadcasts.
+    """The mean gradient that FedLin's server broadcasts before the local steps.
 
-    mean: Mean of the cohort's full gradients at the start of the round, [P].
+    Attributes:
+        mean: Mean of the cohort's full gradients at the start of the round, [P].
     """
 
     mean: Tensor

@@ -45,15 +45,18 @@ from fedlocal.vectors.trees import Tree, is_absent
 
 @dataclass(frozen=True)
 class NormalisedMean(WeightedMean, ReadsSums):
-    """The weighted mean of the normalized updates, times the cohort's mean length.
+    """FedNova's aggregation rule, which normalizes each update by the client's local work.
 
-    A client's length is |a_i|_1 times its learning rates, which is exact under any schedule.
-    With the proximal term, the length uses the mean learning rate, which is exact if the learning
-    rate changes only between rounds.
+    The result is the weighted mean of the normalized updates, times the cohort's mean local work.
+    A client's local work (`Round.lengths`) is the distance that its steps would move along a
+    constant gradient of 1: |a_i|_1 times its learning rates, which is exact under any schedule.
+    With the proximal term it uses the mean learning rate, which is exact if the learning rate
+    changes only between rounds.
 
     Attributes:
-        momentum, nesterov: Momentum of the local steps, whose state is reset every round.
+        momentum: Momentum of the local steps, whose state is reset every round.
         mu: Weight of the proximal term.
+        nesterov: Whether the local steps use Nesterov momentum.
     """
 
     momentum: float = 0.0
@@ -63,7 +66,7 @@ class NormalisedMean(WeightedMean, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Also require linear steps and a reset optimizer state, which determine the length."""
+        """Also require linear steps and a reset optimizer state, which determine local work."""
         return super().requires | {Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS}
 
     @property
@@ -81,7 +84,7 @@ class NormalisedMean(WeightedMean, ReadsSums):
         return move.unsqueeze(0), state
 
     def _normalized(self, info: Round) -> Quotients:
-        """Return the weighted mean of the changes, each divided by its client's length."""
+        """Return the aggregation weights, each divided by its client's local work."""
         lengths = info.lengths
         if is_absent(lengths):
             rates = info.step_sums / self.reach(info.steps, torch.zeros_like(info.steps))
@@ -107,7 +110,10 @@ class NormalisedMean(WeightedMean, ReadsSums):
 
 @dataclass(frozen=True)
 class ConvexNormalizedMean(NormalisedMean, ReadsSums):
-    """The mean of the updates, weighted by each client's weight divided by its length."""
+    """Flower's variant of FedNova, a convex combination of the clients' updates.
+
+    Each client's weight is divided by its local work, and the results are scaled to sum to 1.
+    """
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

@@ -41,10 +41,11 @@ SERVER_LR = {"sgd": 1.0, "adam": 0.03, "yogi": 0.03, "adagrad": 0.1}
 
 
 class AdaptiveState(NamedTuple):
-    """State of `Adaptive`.
+    """State of the server optimizer `Adaptive`: the first and second moment estimates.
 
-    mean: m_t, the running mean of pseudo-gradients, [A, P].
-    square: v_t, their accumulated squares, [A, P].
+    Attributes:
+        mean: m_t, the running mean of pseudo-gradients, [A, P].
+        square: v_t, their accumulated squares, [A, P].
     """
 
     mean: Tensor
@@ -101,8 +102,11 @@ class Adaptive(OuterOptimiser):
 class BiasCorrectedState(NamedTuple):
     """State of `BiasCorrectedAdaptive` after t steps.
 
-    mean, square: See `AdaptiveState`.
-    mean_scale, square_scale: 1 - beta1^t and 1 - beta2^t, [A, 1].
+    Attributes:
+        mean: Running mean of the pseudo-gradients, [A, P].
+        square: Accumulated squares of the pseudo-gradients, [A, P].
+        mean_scale: Bias correction of `mean`, 1 - beta1^t, [A, 1].
+        square_scale: Bias correction of `square`, 1 - beta2^t, [A, 1].
     """
 
     mean: Tensor
@@ -183,11 +187,10 @@ def fedopt(
     if bias_correction and not is_corrected:
         warn(f"bias_correction has no effect with optimizer={optimiser}", stacklevel=3)
     adaptive = BiasCorrectedAdaptive if is_corrected else Adaptive
-    outer = (
-        OuterSGD(server_lr, beta1)
-        if optimiser == "sgd"
-        else adaptive(optimiser, server_lr, beta1, beta2, tau, accumulator)
-    )
+    if optimiser == "sgd":
+        outer = OuterSGD(server_lr, beta1)
+    else:
+        outer = adaptive(optimiser, server_lr, beta1, beta2, tau, accumulator)
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         period=period_of(period, epochs),

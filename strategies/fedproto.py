@@ -41,8 +41,13 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 class MeanOfClasses(Mixing):
     """Average each class's prototype (mean features) over the clients that saw the class.
 
-    shape: Classes by features, plus a last column that marks the classes with a prototype.
-    by_steps: Weight features and clients by learning rate and momentum, as fedlocal 0.3 did.
+    Attributes:
+        ld: Weight of the prototype loss (the paper's lambda).
+        layer: Name of the layer that outputs the features; None uses the last layer's input.
+        weights: Weights of the clients in a prototype: "uniform", or "examples" of the class.
+        shape: Shape of the prototype table; set by `bind`. It has a row per class, a column per
+            feature, and a last column that marks the classes with a prototype.
+        by_steps: Weight features and clients by learning rate and momentum, as fedlocal 0.3 did.
     """
 
     ld: float = 1.0

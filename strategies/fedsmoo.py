@@ -36,18 +36,20 @@ from .feddyn import CorrectedMean, DynamicRegulariser
 
 
 class Disagreement(NamedTuple):
-    """State and report of a client.
+    """A client's dual variable for its SAM perturbation, which it keeps and also uploads.
 
-    dual: mu_i, the sum of its perturbations so far minus the server's perturbations, [P].
+    Attributes:
+        dual: mu_i, the sum of the client's perturbations so far minus the server's, [P].
     """
 
     dual: Tensor
 
 
 class Perturbation(NamedTuple):
-    """State that the server broadcasts.
+    """The global SAM perturbation that FedSMOO's server broadcasts.
 
-    shared: s, of length rho along the cohort's mean mu_i, [P].
+    Attributes:
+        shared: The perturbation s, of norm rho along the cohort's mean dual variable mu_i, [P].
     """
 
     shared: Tensor
@@ -73,7 +75,7 @@ class JointlySharpnessAware(SharpnessAware, ReadsSums):
 
     @property
     def learns(self) -> bool:
-        """Return False: the learned perturbation does not overlap with any other correction."""
+        """Return False: the perturbation may be chained with a learned drift correction."""
         return False
 
     def init(self, x: Tensor) -> Disagreement:

@@ -78,10 +78,11 @@ def fedspeed(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
     """
-    parts = PartlySharpnessAware(rho, share), DynamicRegulariser(alpha)
+    sam = PartlySharpnessAware(rho, share)
+    regularizer = DynamicRegulariser(alpha)
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov),
-        correction=with_decay(weight_decay, *parts),
+        correction=with_decay(weight_decay, sam, regularizer),
         period=period_of(period),
         outer=CorrectedMean(),
     )

@@ -31,10 +31,11 @@ from fedlocal.vectors.trees import weighted_mean
 
 
 class LastUpdates(NamedTuple):
-    """State of `RememberedMean`. Updates are divided by the learning rate of their round.
+    """The updates that `RememberedMean` stores, each divided by its round's learning rate.
 
-    last: Each client's last update, [P]; zeros before its first round.
-    mean: Mean of these updates over all clients, [P].
+    Attributes:
+        last: Each client's last update, [P]; zeros before its first round.
+        mean: Mean of these updates over all clients, [P].
     """
 
     last: ClientTable
@@ -54,7 +55,7 @@ class RememberedMean(Mixing):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The aggregate is not the plain mean of the updates."""
+        """Break `PLAIN_MEAN`: the aggregate is not the plain mean of the updates."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def init(self, x: Tensor, num_clients: int) -> LastUpdates:

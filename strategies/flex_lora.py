@@ -46,7 +46,9 @@ class BestFactors(MeanOfProducts):
             # `info.scale` must scale the update of the product B A, not of its factors.
             models = torch.cat([models, anchor])
             weights = torch.cat([weights, weights.new_full((1,), 1 - info.scale)])
-        moved, before, after = map(self.spec.named, (move, anchor[0], models))
+        moved = self.spec.named(move)
+        before = self.spec.named(anchor[0])
+        after = self.spec.named(models)
         for _, a, b, *_ in self.spec.adapters:
             best = _fit_low_rank_factors(after[a], weights[:, None, None] * after[b])
             for name, factor in zip((a, b), best, strict=True):
@@ -55,9 +57,16 @@ class BestFactors(MeanOfProducts):
 
 
 def _fit_low_rank_factors(a: Tensor, b: Tensor) -> tuple[Tensor, Tensor]:
-    """Return A and B of rank r for the sum of b [S, outputs, r] @ a [S, r, inputs].
+    """Compute the best rank-r approximation B A of the sum of S products b @ a, by SVD.
 
     Two QR decompositions leave a core of at most S r rows, however wide the layer is.
+
+    Args:
+        a: The clients' LoRA factors A, [S, r, inputs].
+        b: The clients' LoRA factors B times their aggregation weights, [S, outputs, r].
+
+    Returns:
+        The factor A [r, inputs] and the factor B [outputs, r].
     """
     rank = a.shape[1]
     left, of_b = torch.linalg.qr(torch.cat(b.unbind(), 1))

@@ -47,6 +47,10 @@ class NewAdapters(Adapters):
     """LoRA adapters that are reinitialized in every round.
 
     The rows of A beyond a client's rank start at 0, and therefore stay 0.
+
+    Attributes:
+        ranks: LoRA ranks, assigned to the clients cyclically; empty uses the model's largest rank.
+        spec: Layout of the parameters; set by `bind`.
     """
 
     ranks: tuple[int, ...] = ()
@@ -59,7 +63,7 @@ class NewAdapters(Adapters):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Require a barrier, and uncompressed links, which FLoRA replaces to send factors."""
+        """Require synchronous rounds and no compression: FLoRA sets its own compressors."""
         links = {Guarantee.LOSSLESS_UPLINK, Guarantee.LOSSLESS_DOWNLINK}
         return frozenset({Guarantee.BARRIER, *links})
 
@@ -122,6 +126,7 @@ class NewAdapters(Adapters):
         return rows
 
     def _rank(self, client: int) -> int:
+        """Return the client's LoRA rank; `ranks` is assigned to the clients cyclically."""
         return self.ranks[client % len(self.ranks)]
 
 
@@ -138,11 +143,14 @@ class MergedProducts(MeanOfProducts):
     ) -> tuple[Tensor, Tree]:
         assert self.spec is not None
         move = weighted_mean(received, info.weights)
-        moved, read, sent = map(self.spec.named, (move, info.read, received))
+        moved = self.spec.named(move)
+        read = self.spec.named(info.read)
+        sent = self.spec.named(received)
         for adapter in self.spec.adapters:
             a, b = (read[name] + sent[name] for name in (adapter.a, adapter.b))
-            stacked = a.flatten(0, 1), torch.cat((info.weights[:, None, None] * b).unbind(), 1)
-            moved[adapter.base].copy_(adapter.change(*stacked))
+            stacked_a = a.flatten(0, 1)
+            stacked_b = torch.cat((info.weights[:, None, None] * b).unbind(), 1)
+            moved[adapter.base].copy_(adapter.change(stacked_a, stacked_b))
             moved[adapter.a].zero_()
             moved[adapter.b].zero_()
         return move[None], state

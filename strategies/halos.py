@@ -48,11 +48,13 @@ from .diloco import diloco
 class RegionServer(NamedTuple):
     """State of a regional server, except for the regional model.
 
-    momentum: State of the regional optimizer.
-    merged: Regional model after the last merge, [P].
-    message: Vector in transit, [P]: the region's pseudo-gradient, then the global model in reply.
-    updates: Number of client updates since the last merge, [].
-    sent: Number of messages sent so far, [].
+    Attributes:
+        momentum: State of the regional optimizer.
+        merged: Regional model after the last merge, [P].
+        message: Vector in transit, [P]: the region's pseudo-gradient, then the global model in
+            reply.
+        updates: Number of client updates since the last merge, [].
+        sent: Number of messages sent so far, [].
     """
 
     momentum: DelayedState
@@ -63,12 +65,13 @@ class RegionServer(NamedTuple):
 
 
 class Servers(NamedTuple):
-    """State of `MergedOnArrival`.
+    """State of the regional servers and the global server in `MergedOnArrival`.
 
-    regions: Region of each client, [K].
-    servers: State of each regional server.
-    model: Global model, [P].
-    momentum: State of the global optimizer.
+    Attributes:
+        regions: Region of each client, [K].
+        servers: State of each regional server.
+        model: Global model, [P].
+        momentum: State of the global optimizer.
     """
 
     regions: Tensor
@@ -77,7 +80,7 @@ class Servers(NamedTuple):
     momentum: DelayedState
 
     def having(self, region: int, **fields: Any) -> "Servers":
-        """Return the state with these fields of one regional server replaced."""
+        """Return a copy in which the given `RegionServer` fields of one region are replaced."""
         servers = [*self.servers]
         servers[region] = servers[region]._replace(**fields)
         return self._replace(servers=tuple(servers))
@@ -148,6 +151,14 @@ class MergedOnArrival(AsynchronousRegions):
 
 
 def _build_server_optimizer(level: str, lr: float, momentum: float, buffer: int) -> DelayedNesterov:
+    """Check the hyperparameters of a server, and build its Delayed Nesterov optimizer.
+
+    Args:
+        level: "region" or "outer", the prefix of the arguments' names in error messages.
+        lr: Learning rate, which multiplies a single update.
+        momentum: Nesterov momentum, in [0, 1).
+        buffer: Number of arriving updates between two updates of the momentum buffer.
+    """
     check_number(f"{level}_lr", lr, above=0)
     check_momentum(f"{level}_momentum", momentum)
     check_integer(f"{level}_buffer", buffer, 1, "; 1 is plain Nesterov momentum")

@@ -38,13 +38,14 @@ from .fedavg import fedavg
 
 
 class Shares(NamedTuple):
-    """State of `MeansOfRegions`.
+    """Server state of `MeansOfRegions`, for K clients in G regions.
 
-    regions: Region of each client, [K].
-    rows: For each region, a row of `anchor` that holds its model, [G].
-    weights: Sum of each region's weights in the rounds since the last global mean, [G].
-    rounds: Rounds with updates so far, [].
-    model: The last global mean, [P].
+    Attributes:
+        regions: Region of each client, [K].
+        rows: For each region, a row of `anchor` that holds its model, [G].
+        weights: Sum of each region's weights in the rounds since the last global mean, [G].
+        rounds: Rounds with updates so far, [].
+        model: The last global mean, [P].
     """
 
     regions: Tensor
@@ -56,7 +57,12 @@ class Shares(NamedTuple):
 
 @dataclass(frozen=True)
 class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
-    """Average within each region, and across the regions in every `every`-th round."""
+    """An aggregation rule that averages within each region, and periodically across the regions.
+
+    Attributes:
+        every: Number of rounds between two global aggregations.
+        mean: Rule that gives the clients' aggregation weights.
+    """
 
     every: int = 2
     mean: WeightedMean = WeightedMean("examples")

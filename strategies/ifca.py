@@ -35,9 +35,10 @@ from fedlocal.vectors.trees import weighted_sums
 
 
 class Choices(NamedTuple):
-    """State of `ClusterMeans`.
+    """Server state of `ClusterMeans`: the cluster assignment of each client.
 
-    last: Last choice of each client, [K]; -1 before its first round.
+    Attributes:
+        last: Index of the model that each client chose last, [K]; -1 before its first round.
     """
 
     last: Tensor
@@ -49,6 +50,12 @@ class ClusterMeans(WeightedMean, ReadsSums):
 
     Each client chooses one of `clusters` models. A model that no client has chosen does not change.
     Evaluation uses the model that is the latest choice of the most clients.
+
+    Attributes:
+        clusters: Number of models on the server.
+        spread: Relative scale of the noise with which all models but the first are initialized.
+            None forms the models by clustering the updates of the first round.
+        seed: Seed of that noise.
     """
 
     clusters: int = 2
@@ -68,7 +75,7 @@ class ClusterMeans(WeightedMean, ReadsSums):
 
     @property
     def clients_choose(self) -> bool:
-        """Whether there is more than one model."""
+        """Whether each client chooses among several models, which needs more than one cluster."""
         return self.clusters > 1
 
     @property
@@ -133,7 +140,7 @@ class ClusterMeans(WeightedMean, ReadsSums):
 
 
 def _members(choices: Tensor, count: int) -> Tensor:
-    """Return which clients have chosen each of `count` models, [J, S]."""
+    """Return a mask [J, S] that is True where client s chose model j of the `count` models."""
     return choices == torch.arange(count, device=choices.device)[:, None]
 
 

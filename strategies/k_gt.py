@@ -50,7 +50,7 @@ class GradientTracking(Correction):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Require every client in every round, and local steps whose mean direction is z_i."""
+        """Require every client in every round, and updates that reveal the mean step direction."""
         rounds = {Guarantee.FULL_PARTICIPATION, Guarantee.BARRIER, Guarantee.HONEST_REPORTS}
         steps = {Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS, Guarantee.EQUAL_STEPS}
         return frozenset(rounds | steps)

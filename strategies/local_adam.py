@@ -79,9 +79,9 @@ def local_adam(
     """
     reason = "Adam's momentum is the first of betas. Set betas instead"
     check_without("local_adam", reason, momentum=momentum, nesterov=nesterov)
-    settings = lr, "average", (betas[0], betas[1]), eps, weight_decay
+    betas = (betas[0], betas[1])
     if bias_correction:
-        inner = decaying(AdamW(*settings), decayed)
+        inner = decaying(AdamW(lr, "average", betas, eps, weight_decay), decayed)
     else:
-        inner = UncorrectedAdam(*settings, decayed=decayed)
+        inner = UncorrectedAdam(lr, "average", betas, eps, weight_decay, decayed=decayed)
     return Strategy(inner=inner, period=period_of(period), mixing=WeightedMean(weights))

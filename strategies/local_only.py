@@ -33,7 +33,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Alone(Mixing):
-    """No aggregation: row k of `anchor` [K, P] is client k's model, which only client k trains."""
+    """An aggregation rule that averages nothing, so that every client trains alone.
+
+    Row k of `anchor` [K, P] is the model of client k, and receives only that client's updates.
+    """
 
     suits_clients: ClassVar[bool] = True
     keeps_buffers: ClassVar[bool] = True

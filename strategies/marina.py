@@ -50,7 +50,8 @@ class FullOrCompressed(Steered):
     """A compressor that sends an uncompressed or a compressed message, as a coin flip decides.
 
     If the coin flip is 1, the message is v - h, uncompressed, where h is the sum of the client's
-    earlier messages. Otherwise the message is C(v).
+    earlier messages. Otherwise the message is C(v). v is the client's step direction, and C is the
+    wrapped compressor.
     """
 
     # Another correction would act on differences of gradients.
@@ -77,10 +78,11 @@ class FullOrCompressed(Steered):
 
 
 class Points(NamedTuple):
-    """State of a client.
+    """Per-client state of `GradientChange`: the previous model and the full gradient.
 
-    previous: Model of the previous round, [P].
-    full: Gradient over all examples, [P]; () between rounds.
+    Attributes:
+        previous: Model of the previous round, [P].
+        full: Gradient over all examples, [P]; () between rounds.
     """
 
     previous: Tensor
@@ -89,11 +91,15 @@ class Points(NamedTuple):
 
 @dataclass(frozen=True)
 class GradientChange(Correction, ReadsSums):
-    """Step along the full gradient if the coin flip is 1, else the mini-batch gradient's change.
+    """MARINA's gradient correction, which selects a full gradient or a gradient difference.
+
+    If the round's shared coin flip is 1, the step follows the full-batch gradient. Otherwise it
+    follows the mini-batch gradient at the current model minus that at the previous model.
 
     Attributes:
         probability: Probability that the coin flip is 1. `bind` replaces None with 1 / (1 + omega),
             where omega is the compressor's variance.
+        compressor: Compressor of the gradient differences, used here only for omega.
     """
 
     probability: float | None

@@ -41,10 +41,11 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 
 class ServerStatistics(NamedTuple):
-    """Statistics that the server broadcasts.
+    """The gradient statistics that Mime's server broadcasts with the model.
 
-    momentum: s, [P].
-    mean: c, the cohort's mean gradient, [P]; () in MimeLite.
+    Attributes:
+        momentum: The server's momentum buffer s, [P].
+        mean: The cohort's mean gradient c, [P]; () in MimeLite.
     """
 
     momentum: Tensor
@@ -101,6 +102,7 @@ class FrozenMomentum(Correction, ReadsSums):
         return self._update(control, weighted_mean(reports, info.weights), info)
 
     def _update(self, control: ServerStatistics, mean: Tensor, info: Round) -> ServerStatistics:
+        """Update the server's momentum with the cohort's `mean` gradient [P] and weight decay."""
         mean = mean + self.weight_decay * weighted_mean(info.read, info.weights)
         momentum = self.momentum * control.momentum + (1 - self.momentum) * mean
         return control._replace(momentum=momentum)

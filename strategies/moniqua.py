@@ -56,6 +56,12 @@ class ModuloGossip(EncodedOnGraph):
 
     x_i <- x_i + step sum_j w_ij (x-hat_j - x-hat_i) - lr g_i, where x-hat_j is the model of client
     j as client i decodes it, and g_i is the gradient of client i.
+
+    Attributes:
+        theta: Assumed upper bound on the difference between two neighbors in any parameter.
+        bits: Number of bits sent per parameter.
+        rounding: Rounding of the quantizer, "stochastic" or "nearest".
+        step: Consensus step size, in (0, 1].
     """
 
     theta: float
@@ -76,7 +82,7 @@ class ModuloGossip(EncodedOnGraph):
 
     @property
     def span(self) -> float:
-        """The modulus: twice theta, with room for the error of the rounding."""
+        """The modulus of the transmitted values: 2 `theta`, plus a margin for rounding errors."""
         delta = 2.0**-self.bits / (2 if self.rounding == "nearest" else 1)
         return 2 * self.theta / (1 - 2 * delta)
 
@@ -92,16 +98,15 @@ class ModuloGossip(EncodedOnGraph):
     ) -> tuple[Tensor, Tree]:
         levels = 2**self.bits
         span = self.span
-        up = (
-            0.5
-            if self.rounding == "nearest"
-            else draw_shared_uniforms(models.shape[1:], info, models)
-        )
+        if self.rounding == "nearest":
+            up = 0.5
+        else:
+            up = draw_shared_uniforms(models.shape[1:], info, models)
         sent = torch.floor(models * (levels / span) + up).remainder(levels) * (span / levels)
         move = changes.clone()
         for i, (nodes, weights) in enumerate(_list_neighbors(self.graph, info, models)):
             own = models[i]
-            # Each x-hat less the node's own model.
+            # Each neighbor's decoded model (x-hat) minus the model of client i.
             read = _apply_centered_modulo(sent[nodes] - own, span)
             move[i] += self.step * (weights @ (read - _apply_centered_modulo(sent[i] - own, span)))
             if ((own + read - models[nodes]).abs() > span / 2).any():
@@ -115,7 +120,7 @@ class ModuloGossip(EncodedOnGraph):
 
 @dataclass(frozen=True)
 class _LowBits(Compressor, SharesNoise):
-    """Rounds to integers at random, and sends their lowest bits."""
+    """A compressor that rounds stochastically to integers and sends their lowest `bits` bits."""
 
     bits: int
 
@@ -137,7 +142,14 @@ class _LowBits(Compressor, SharesNoise):
 
 @dataclass(frozen=True)
 class ModuloOnClients(OnClients):
-    """Client-side Moniqua: the server decodes each neighbor's message relative to the client's."""
+    """Moniqua with the quantization computed on the clients.
+
+    To compute a client's gossip term, the server decodes each neighbor's message relative to that
+    client's message.
+
+    Attributes:
+        rule: The equivalent server-side rule, which holds the hyperparameters.
+    """
 
     rule: ModuloGossip
 
@@ -153,9 +165,8 @@ class ModuloOnClients(OnClients):
         return self.rule.init(x, num_clients)
 
     def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
-        return widen_to_float32(local.start) * (2**self.rule.bits / self.rule.span), NodeMemory(
-            local.trained
-        )
+        scaled_model = widen_to_float32(local.start) * (2**self.rule.bits / self.rule.span)
+        return scaled_model, NodeMemory(local.trained)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

@@ -48,6 +48,11 @@ class GossipMomentum(OnGraph):
     delta <- momentum delta + lr W Delta - pull (phi - W phi), then phi <- phi + delta.
     phi holds the clients' models, Delta their updates, and delta their momentum buffers. W is the
     mixing matrix.
+
+    Attributes:
+        lr: Learning rate of the outer step.
+        momentum: Momentum of the outer step, in [0, 1).
+        pull: Weight of the term that moves a model toward the gossip average W phi.
     """
 
     lr: float
@@ -75,7 +80,14 @@ class GossipMomentum(OnGraph):
 
 @dataclass(frozen=True)
 class MomentumOnClients(OnClients):
-    """Client-side NoLoCo: the server returns delta's gossip term and whether there is a partner."""
+    """NoLoCo with the outer momentum step computed on the clients.
+
+    The server sends each client the gossip term of its momentum update, and a flag that says
+    whether the client has a partner in the round.
+
+    Attributes:
+        rule: The equivalent server-side rule, which holds the hyperparameters.
+    """
 
     rule: GossipMomentum
 

@@ -42,10 +42,12 @@ from fedlocal.utils.checks import check_number
 
 
 class OwnAndPublicCopy(NamedTuple):
-    """State that a client keeps between rounds.
+    """A client's local model and the server's copy of it, which the client keeps between rounds.
 
-    own: x_i at the end of the last round, before the pull, [P].
-    public_copy: The server's copy of x_i, [P].
+    Attributes:
+        own: The client's model x_i at the end of the last round, before it is pulled toward the
+            global model, [P].
+        public_copy: The server's copy of x_i, [P].
     """
 
     own: Tensor
@@ -53,10 +55,11 @@ class OwnAndPublicCopy(NamedTuple):
 
 
 class AnchorState(NamedTuple):
-    """State of `LateAnchor`.
+    """Server state of `LateAnchor`.
 
-    public_copies: The server's copies of all x_i, [K, P].
-    velocity: v, [P].
+    Attributes:
+        public_copies: The server's copies of all clients' models, [K, P].
+        velocity: Momentum buffer v of the global model, [P].
     """
 
     public_copies: Tensor

@@ -44,7 +44,14 @@ Form = Literal["first_order", "difference"]
 
 @dataclass(frozen=True)
 class LookAhead(Tuned):
-    """Train the global model on its loss after one adaptation step with learning rate `lr`."""
+    """Train the global model on its loss after one adaptation step of size `lr`, as in MAML.
+
+    Attributes:
+        form: "first_order" omits the Hessian from the meta-gradient. "difference" estimates the
+            Hessian-vector product by a finite difference.
+        delta: Size of the finite difference, as a multiple of the gradient at the adapted model.
+        weight_decay: Factor of the L2 term in the clients' losses.
+    """
 
     form: Form = "first_order"
     delta: float = 1e-3

@@ -55,7 +55,7 @@ class FairMean(Mixing, ReadsSums):
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
-        """The aggregate is not the plain mean of the updates."""
+        """Break `PLAIN_MEAN`: the aggregate is not the plain mean of the updates."""
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
@@ -72,7 +72,7 @@ class FairMean(Mixing, ReadsSums):
         return (weighted_mean(received, powers) / total).unsqueeze(0), state
 
     def _powers(self, losses: Tensor) -> Tensor:
-        """Return F^q up to a common factor, [S]."""
+        """Return the aggregation weights loss^q, [S], up to a common factor."""
         # Divide by the largest loss to avoid overflow; this factor cancels in `mix`.
         return (losses / losses.max()) ** self.q
 

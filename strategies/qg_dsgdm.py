@@ -60,9 +60,8 @@ class QuasiGlobalMomentum(OnGraph):
         if self.nesterov:
             steps = changes + beta * steps
         move = steps + pull(self.graph, info.round_index, models + steps)
-        return move, OuterState(
-            beta * state.velocity + (1 - beta) * recover_direction(move, info.lr)
-        )
+        velocity = beta * state.velocity + (1 - beta) * recover_direction(move, info.lr)
+        return move, OuterState(velocity)
 
 
 def qg_dsgdm(

@@ -39,11 +39,12 @@ if TYPE_CHECKING:
 
 
 class Relayed(NamedTuple):
-    """State of `RelaySum`.
+    """State of `RelaySum`: the last message along each directed edge of the tree.
 
-    start: The initial model, [P].
-    messages: Last relayed sums of the models minus `start`, [2 (K - 1), P]. The second half holds
-        the messages in the reverse direction of each edge.
+    Attributes:
+        start: The initial model, [P].
+        messages: Last relayed sums of the models minus `start`, [2 (K - 1), P]. The second half
+            holds the messages in the reverse direction of each edge.
     """
 
     start: Tensor
@@ -89,7 +90,12 @@ class RelaySum(OnGraph):
 
 @lru_cache(maxsize=4)
 def _build_message_routes(graph: Graph, num_clients: int) -> tuple[Tensor, "csr_array"]:
-    """Return the senders [M] of the M messages, and the receivers' incidence matrix [K, M]."""
+    """List the M messages of a round, one in each direction of every edge of the graph.
+
+    Returns:
+        The sender of each message, [M], and a sparse matrix [K, M] that is 1 where client k
+        receives message m.
+    """
     from scipy.sparse import csr_array
 
     one, other = build_adjacency(graph, 0, num_clients).nonzero()

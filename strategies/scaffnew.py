@@ -40,12 +40,14 @@ from .vrl_sgd import DriftCorrection
 
 
 class SkipState(NamedTuple):
-    """State of a client.
+    """Per-client state of Scaffnew's drift correction, `SkipCorrection`.
 
-    drift: h_i, [P].
-    local: The client's model as the server decoded it at the end of its last round, [P].
-    step_sum: gamma / p of that round, []; zero before the first round.
-    steps: Steps so far in the current round, [].
+    Attributes:
+        drift: The client's control variate h_i, [P].
+        local: The client's model as the server decoded it at the end of its last round, [P].
+        step_sum: Mean learning rate of that round times the expected number of local steps
+            (gamma / p), []; zero before the first round.
+        steps: Number of local steps so far in the current round, [].
     """
 
     drift: Tensor

@@ -39,13 +39,13 @@ from fedlocal.vectors.trees import Tree
 class Increments(Steered):
     """A compressor that sends the increment of the client's control variate.
 
-    The message is -d_i, and `rate` is the paper's alpha. The shift is the server's control variate
-    c, which the server broadcasts.
+    The message is the negated increment, -d_i. `rate` (the paper's alpha) scales it before the
+    compression. The shift is the server's control variate c, which the server broadcasts.
     """
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Require equal local steps; a client that misses a round keeps its c_i."""
+        """Require equal local steps; a client that misses a round keeps its control variate."""
         return frozenset({Guarantee.EQUAL_STEPS})
 
     def rate_of(self, size: int) -> float:

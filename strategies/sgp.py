@@ -35,10 +35,11 @@ if TYPE_CHECKING:
 
 
 class PushSumState(NamedTuple):
-    """State of `PushSum`.
+    """State of `PushSum`, in which the model of client i is x_i / w_i.
 
-    numerators: x_i, [K, P].
-    weights: w_i, [K]; their sum is always K.
+    Attributes:
+        numerators: The clients' unnormalized models x_i, [K, P].
+        weights: The clients' push-sum weights w_i, [K]; their sum is always K.
     """
 
     numerators: Tensor
@@ -71,10 +72,9 @@ class PushSum(OwnModels):
 
     def init(self, x: Tensor, num_clients: int) -> PushSumState:
         check_graph(self.graph, num_clients, rows=False, nonnegative=True)
-        turns = range(self.graph.rounds(num_clients))
-        if not all(
-            (get_sparse_matrix(self.graph, t, num_clients).diagonal() > 0).all() for t in turns
-        ):
+        rounds = range(self.graph.rounds(num_clients))
+        matrices = (get_sparse_matrix(self.graph, t, num_clients) for t in rounds)
+        if not all((matrix.diagonal() > 0).all() for matrix in matrices):
             raise ValueError(
                 f"graph={self.graph}: a node that keeps no share of its own model may lose all its"
                 " weight; make the diagonal positive"

@@ -40,12 +40,13 @@ if TYPE_CHECKING:
 
 
 class InPeriod(NamedTuple):
-    """State of `AveragedPushSum`.
+    """State of `AveragedPushSum` during a period, the rounds between two exact averages.
 
-    gossip: State of push-sum.
-    start: The clients' common model at the start of the period, [1, P].
-    step_sum: Sum of the learning rates in the period so far, [].
-    outer: State of the outer optimizer.
+    Attributes:
+        gossip: State of push-sum.
+        start: The clients' common model at the start of the period, [1, P].
+        step_sum: Sum of the learning rates in the period so far, [].
+        outer: State of the outer optimizer.
     """
 
     gossip: PushSumState
@@ -98,10 +99,11 @@ class AveragedPushSum(OnGraph):
 
 
 class Counted(NamedTuple):
-    """State of `RestartedMomentum`.
+    """State of the client optimizer `RestartedMomentum`.
 
-    velocity: The momentum buffer v, [P].
-    rounds: Number of rounds since the buffer was reset to zero, [].
+    Attributes:
+        velocity: The momentum buffer v, [P].
+        rounds: Number of rounds since the buffer was reset to zero, [].
     """
 
     velocity: Tensor

@@ -52,6 +52,15 @@ def squarm_sgd(
         weight_decay: Weight decay of the clients' optimizer.
         nesterov: Whether the clients use Nesterov momentum.
     """
-    trigger = threshold, threshold_exponent
-    base = weight_decay, momentum, nesterov and momentum != 0
-    return sparq_sgd(lr, period, graph, gossip_step, compressor, *trigger, *base)
+    return sparq_sgd(
+        lr=lr,
+        period=period,
+        graph=graph,
+        gossip_step=gossip_step,
+        compressor=compressor,
+        threshold=threshold,
+        threshold_exponent=threshold_exponent,
+        weight_decay=weight_decay,
+        momentum=momentum,
+        nesterov=nesterov and momentum != 0,
+    )
