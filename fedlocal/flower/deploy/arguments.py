@@ -89,16 +89,16 @@ def _build_parser() -> argparse.ArgumentParser:
         help="validity of the SuperLink's certificate in days (default: %(default)s)",
     )
 
-    again = commands.add_parser("renew", help="create a new certificate and key for the SuperLink")
-    again.add_argument(
+    renew = commands.add_parser("renew", help="create a new certificate and key for the SuperLink")
+    renew.add_argument(
         "folder", type=Path, metavar="DIR", help="the folder that init created, with ca.key"
     )
-    again.add_argument(
+    renew.add_argument(
         "--host",
         nargs="+",
         help="host names and IP addresses (default: those of the old certificate)",
     )
-    again.add_argument(
+    renew.add_argument(
         "--days",
         type=int,
         default=_DAYS,
@@ -107,8 +107,8 @@ def _build_parser() -> argparse.ArgumentParser:
 
     commands.add_parser("freeze", help="print this machine's versions, for constraints.txt")
     _add_membership(commands)
-    digest = commands.add_parser("hash", help="print an app's hash, for [allow] in node.toml")
-    digest.add_argument(
+    hash_command = commands.add_parser("hash", help="print an app's hash, for [allow] in node.toml")
+    hash_command.add_argument(
         "app", type=Path, nargs="?", metavar="APP", help="the folder of `run --app`, if any"
     )
 
@@ -166,14 +166,14 @@ def _build_parser() -> argparse.ArgumentParser:
     node.add_argument("--stock", action="store_true", help="has no effect")
 
     submit = commands.add_parser("run", help="start or resume a run, and show its progress")
-    show = commands.add_parser("status", help="show the runs and the sites, or one node")
+    status = commands.add_parser("status", help="show the runs and the sites, or one node")
     stop = commands.add_parser("stop", help="end runs after their current round")
-    show.add_argument(
+    status.add_argument(
         "superlink", type=Path, metavar="DIR", help="folder of the SuperLink or a node"
     )
     stop.add_argument("--folder", type=Path, help="folder of the run to end (default: all runs)")
-    for one in (submit, stop):
-        one.add_argument("superlink", type=Path, metavar="DIR", help="the SuperLink's folder")
+    for command in (submit, stop):
+        command.add_argument("superlink", type=Path, metavar="DIR", help="the SuperLink's folder")
     submit.add_argument(
         "overrides", nargs="*", metavar="KEY=VALUE", help="settings, as for the command fedlocal"
     )
@@ -182,13 +182,13 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     submit.add_argument("--app", type=Path, help="folder with your own code, for all machines")
     submit.add_argument("--detach", action="store_true", help="return once the run is submitted")
-    show.add_argument("--json", action="store_true", help="print JSON")
+    status.add_argument("--json", action="store_true", help="print JSON")
 
-    told = commands.add_parser(
+    describe = commands.add_parser(
         "describe",
         help="create columns.json, so that all nodes preprocess their tables identically",
     )
-    add_arguments(told)
+    add_arguments(describe)
 
     doctor = commands.add_parser("doctor", help="check a folder, its data and the SuperLink")
     doctor.add_argument(
@@ -229,8 +229,8 @@ def _add_membership(commands: Any) -> None:
 
     admit = commands.add_parser("admit", help="register sites, and write the roster of all sites")
     revoke = commands.add_parser("revoke", help="remove sites, and write the roster of the others")
-    for one in (admit, revoke):
-        one.add_argument("superlink", type=Path, metavar="DIR", help="the SuperLink's folder")
+    for command in (admit, revoke):
+        command.add_argument("superlink", type=Path, metavar="DIR", help="the SuperLink's folder")
     admit.add_argument("requests", type=Path, nargs="*", metavar="REQUEST", help="a site's request")
     revoke.add_argument("names", nargs="+", metavar="NAME", help="a site's name")
 

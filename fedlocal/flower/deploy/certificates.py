@@ -55,9 +55,9 @@ def server_certificate(authority: Signed, hosts: Sequence[str], days: int) -> Si
     Raises:
         ValueError: An invalid host name or IP address, or a validity out of range.
     """
-    left = (authority.certificate.not_valid_after_utc - datetime.now(UTC)).days
-    if not 1 <= days <= left:
-        raise ValueError(f"a certificate can last 1 to {left} days here, got {days}")
+    days_left = (authority.certificate.not_valid_after_utc - datetime.now(UTC)).days
+    if not 1 <= days <= days_left:
+        raise ValueError(f"a certificate can last 1 to {days_left} days here, got {days}")
     names = [_parse_host_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
     key = ec.generate_private_key(ec.SECP256R1())
     issuer = authority.certificate.subject
@@ -167,9 +167,9 @@ def _parse_host_name(host: str) -> x509.GeneralName:
     return x509.DNSName(host.lower())
 
 
-def _name(common: str) -> x509.Name:
+def _name(common_name: str) -> x509.Name:
     """Return the X.509 name that consists of one common name."""
-    return x509.Name([x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, common)])
+    return x509.Name([x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, common_name)])
 
 
 def _prepare_certificate(

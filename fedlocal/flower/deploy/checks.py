@@ -85,22 +85,22 @@ def node_key(folder: Path) -> str:
 def partition(config: Mapping[str, Value]) -> str:
     """Check that the node's `partition-id` is from 0 to `num-partitions` - 1."""
     index = config.get("partition-id")
-    number = config.get("num-partitions")
-    if not isinstance(index, int) or not isinstance(number, int) or not 0 <= index < number:
+    count = config.get("num-partitions")
+    if not isinstance(index, int) or not isinstance(count, int) or not 0 <= index < count:
         raise ValueError(
-            f"partition-id must be 0 to num-partitions - 1, got {index} of {number}; see node.toml"
+            f"partition-id must be 0 to num-partitions - 1, got {index} of {count}; see node.toml"
         )
-    return f"{index} of {number}"
+    return f"{index} of {count}"
 
 
 def keys(config: Mapping[str, Value]) -> str:
     """Check that no key of the node config is misspelled; apps may have custom keys."""
-    others = sorted(config.keys() - KEYS)
-    for key in others:
-        if near := did_you_mean(key, KEYS):
-            raise ValueError(f"unknown key node-config.{key}{near}; see node.toml")
-    if others:
-        return f"left to your own apps: {', '.join(others)}"
+    custom_keys = sorted(config.keys() - KEYS)
+    for key in custom_keys:
+        if suggestion := did_you_mean(key, KEYS):
+            raise ValueError(f"unknown key node-config.{key}{suggestion}; see node.toml")
+    if custom_keys:
+        return f"left to your own apps: {', '.join(custom_keys)}"
     return "no unknown key in node.toml"
 
 
@@ -147,19 +147,19 @@ def data(config: Mapping[str, Value], is_pinned: bool = False) -> str:
 def state(config: Mapping[str, Value]) -> str:
     """Check that the folder of the persistent state is writable."""
     path = Path(str(config["state"]))
-    there = next(parent for parent in (path, *path.parents) if parent.exists())
-    if (there != path and not there.is_dir()) or not os.access(there, os.W_OK):
-        raise ValueError(f"{path}: {there} cannot be written by this user")
+    existing = next(parent for parent in (path, *path.parents) if parent.exists())
+    if (existing != path and not existing.is_dir()) or not os.access(existing, os.W_OK):
+        raise ValueError(f"{path}: {existing} cannot be written by this user")
     return f"{path} can be written"
 
 
-def _check_validity(certificate: certificates.x509.Certificate, path: Path, way_out: str) -> str:
+def _check_validity(certificate: certificates.x509.Certificate, path: Path, remedy: str) -> str:
     """Return a certificate's expiry date; raise ValueError unless it is currently valid."""
     begin = certificate.not_valid_before_utc
     end = certificate.not_valid_after_utc
     if not begin <= datetime.now(UTC) <= end:
         raise ValueError(
             f"{path} is valid from {begin:%Y-%m-%d} to {end:%Y-%m-%d}, and today is"
-            f" {datetime.now(UTC):%Y-%m-%d}; {way_out}, if this clock is right"
+            f" {datetime.now(UTC):%Y-%m-%d}; {remedy}, if this clock is right"
         )
     return f"{end:%Y-%m-%d}"

@@ -153,8 +153,8 @@ def _superlink(options: argparse.Namespace) -> int:
         began = monotonic()
         with managed(folder):
             code = start()
-        has_run = any(one.is_active for one in load_submissions(folder))
-        if not code or not has_run or monotonic() - began < _STARTING_SECONDS:
+        has_active_run = any(submission.is_active for submission in load_submissions(folder))
+        if not code or not has_active_run or monotonic() - began < _STARTING_SECONDS:
             return code
         print("the SuperLink starts again for its unfinished run", file=sys.stderr, flush=True)
 
@@ -197,22 +197,22 @@ def _operate(options: argparse.Namespace) -> int:
 
 def _doctor(options: argparse.Namespace) -> int:
     """Print the diagnostic checks of a folder; return 1 if any has failed, otherwise 0."""
-    checks = examine(options.folder, insecure=options.insecure)
-    for check in checks:
+    results = examine(options.folder, insecure=options.insecure)
+    for check in results:
         print(visible(str(check)))
-    bad = sum(not check.ok for check in checks)
-    print(f"{len(checks)} checks, {bad or 'none'} failed")
-    return 1 if bad else 0
+    num_failed = sum(not check.ok for check in results)
+    print(f"{len(results)} checks, {num_failed or 'none'} failed")
+    return 1 if num_failed else 0
 
 
-def _run(folder: Path, program: Program, beside: Program | None, dry_run: bool) -> int:
+def _run(folder: Path, program: Program, helper: Program | None, dry_run: bool) -> int:
     """Print the commands of a program and its helper, and run them unless `dry_run`."""
-    for one in (program, beside):
+    for one in (program, helper):
         if one is not None:
             print(programs.shown(one), flush=True)
     if dry_run:
         return 0
-    code = supervise(program, beside)
+    code = supervise(program, helper)
     if code:
         print(visible(_ENDED.format(folder=folder)), file=sys.stderr)
     return code
@@ -226,8 +226,8 @@ def _read_node_flags(options: argparse.Namespace) -> dict[str, Value]:
         "data": options.data,
         "state": options.state,
     }
-    given = {key: value for key, value in flags.items() if value is not None}
-    return make_paths_absolute(given | dict(options.set), Path.cwd())
+    set_flags = {key: value for key, value in flags.items() if value is not None}
+    return make_paths_absolute(set_flags | dict(options.set), Path.cwd())
 
 
 if __name__ == "__main__":

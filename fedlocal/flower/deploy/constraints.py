@@ -24,16 +24,16 @@ def format_constraints() -> str:
         f"# For Python {sysconfig.get_python_version()}. In a clone of fedlocal:"
         f" uv pip install -c {CONSTRAINTS} .\n"
         "# Do not pass this file to -r: fedlocal is not on PyPI.\n"
-    ) + "".join(f"{name}=={found}\n" for name, found in versions.items() if found)
+    ) + "".join(f"{name}=={installed}\n" for name, installed in versions.items() if installed)
 
 
 def check_versions(file: Path, is_coordinator: bool) -> str:
     """Check that this machine has the pinned versions; the packages of extras may be absent."""
     required = _list_dependencies(with_extras=False)
     differences = [
-        f"{name} is {found or 'not installed'} here and pinned to {pinned}"
+        f"{name} is {installed or 'not installed'} here and pinned to {pinned}"
         for name, pinned in _read_pins(file).items()
-        if (found := _find_version(name)) != pinned and (found or name in required)
+        if (installed := _find_version(name)) != pinned and (installed or name in required)
     ]
     if differences:
         raise ValueError("; ".join([*differences, _describe_remedy(file, is_coordinator)]))

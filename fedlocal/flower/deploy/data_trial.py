@@ -47,39 +47,39 @@ def try_data(data: str, classes: str | None, columns: str | None, is_pinned: boo
 def _try_function(data: str) -> str:
     """Call a site's data loading function, given as FILE.py:NAME, and summarize its dataset."""
     try:
-        held = load_from_function(data, stream=True, has_loss=True)
+        dataset = load_from_function(data, stream=True, has_loss=True)
     except Exception as error:
         print_exception(error)
         raise ValueError(f"{data} fails with {describe_error(error)}") from error
-    found = _describe_data(held) if is_plain(held) else _describe_structured(held)
-    for kind, names in zip(("inputs", "targets"), held.columns, strict=True):
+    summary = _describe_data(dataset) if is_plain(dataset) else _describe_structured(dataset)
+    for kind, names in zip(("inputs", "targets"), dataset.columns, strict=True):
         if names:
-            found += f"; the {kind} are {listed(names, _MOST_COLUMNS)}"
-    return found
+            summary += f"; the {kind} are {listed(names, _MOST_COLUMNS)}"
+    return summary
 
 
-def _describe_structured(held: Dataset) -> str:
+def _describe_structured(dataset: Dataset) -> str:
     """Return a one-line summary of a dataset that needs `dataset.structured=true`."""
-    x = held.x_train
+    x = dataset.x_train
     shape = "" if isinstance(x, CollatedInputs) else f" {list(x.shape[1:])}"
     num_train = len(x)
-    num_test = 0 if held.y_test is None else len(held.y_test)
+    num_test = 0 if dataset.y_test is None else len(dataset.y_test)
     sizes = f"{num_train} examples{shape}, {num_test} test examples"
     return f"{sizes}; a run needs dataset.structured=true; {summarize_inputs(x)}"
 
 
-def _describe_data(held: Dataset, form: str = "") -> str:
-    """Return a one-line summary of a dataset; `form`, if given, replaces the input shape."""
-    y = held.y_train
-    preparation = held.preparation
+def _describe_data(dataset: Dataset, shape_text: str = "") -> str:
+    """Return a one-line summary of a dataset; `shape_text`, if given, replaces the input shape."""
+    y = dataset.y_train
+    preparation = dataset.preparation
     kind = f"regression targets {list(y.shape)}"
     if not y.is_floating_point():
         kind = f"classes {y.unique().tolist()}"
-    found = f"{len(y)} examples {form or list(held.input_shape)}, {kind}"
-    if held.y_test is not None:
-        found += f"; {len(held.y_test)} test examples"
-    found += f"; {summarize_inputs(held.x_train)}"
+    summary = f"{len(y)} examples {shape_text or list(dataset.input_shape)}, {kind}"
+    if dataset.y_test is not None:
+        summary += f"; {len(dataset.y_test)} test examples"
+    summary += f"; {summarize_inputs(dataset.x_train)}"
     if preparation is None or not preparation.columns:
-        return found
-    names = listed(list_stored_columns(held), _MOST_COLUMNS)
-    return f"{found}; the target is {preparation.target.name}, the inputs are {names}"
+        return summary
+    names = listed(list_stored_columns(dataset), _MOST_COLUMNS)
+    return f"{summary}; the target is {preparation.target.name}, the inputs are {names}"

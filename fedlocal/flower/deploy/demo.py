@@ -45,19 +45,21 @@ def run_demo(options: Namespace) -> int:
     """Set up a deployment in a new folder, train, predict, and stop all of its processes."""
     if options.target and not options.data:
         raise ValueError("--target names a column of your own tables; give them with --data A B C")
-    given: list[Path] = options.data or []
-    if missing := [table for table in given if not table.is_file()]:
+    user_tables: list[Path] = options.data or []
+    if missing := [table for table in user_tables if not table.is_file()]:
         raise FileNotFoundError(f"no file {missing[0]}; --data takes one table for each site")
     folder: Path = options.folder or Path(strftime("outputs/demo-%Y%m%d-%H%M%S"))
     folders.check_empty(folder)
     folders.create_private_folder(folder)
-    paths = [str(one.absolute()) for one in given] or [write_table(folder, one) for one in SITES]
+    paths = [str(one.absolute()) for one in user_tables] or [
+        write_table(folder, one) for one in SITES
+    ]
     tables: dict[str, str] = dict(zip(SITES, map(quote, paths), strict=True))
-    for site, table in zip(SITES, given, strict=False):
+    for site, table in zip(SITES, user_tables, strict=False):
         print(visible(f"site {site} holds {table}"))
     _print_command(f"cd {quote(str(folder))}")
     with open_shell(folder) as shell:
-        _describe_tables(shell, tables, options.target if given else "outcome")
+        _describe_tables(shell, tables, options.target if user_tables else "outcome")
         _create_sites(shell)
         _train_and_predict(shell, tables)
     print(visible(f"the demo has finished; its results are in {folder / 'runs/1'}"))

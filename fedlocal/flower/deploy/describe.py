@@ -90,15 +90,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def describe(options: argparse.Namespace) -> int:
     """Describe a table or merge descriptions; print JSON to stdout and a summary to stderr."""
-    ours = logging.getLogger("fedlocal")
+    logger = logging.getLogger("fedlocal")
     handler = _Lines()
-    ours.addHandler(handler)
+    logger.addHandler(handler)
     try:
         text, notes = _build_description(options)
     except ValueError as error:
         raise ValueError(rewrite_as_flags(str(error))) from error
     finally:
-        ours.removeHandler(handler)
+        logger.removeHandler(handler)
     print(text, end="")
     for note in notes:
         _print_note(note)
@@ -112,29 +112,32 @@ def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
 
     files: list[Path] = options.files
     values = {name: getattr(options, name) for name in (*OF_ALL, *OF_ONE)}
-    given: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
+    flags: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
     if all(file.suffix == ".json" for file in files):
-        for name in [name for name in OF_ONE if given.pop(name, None) is not None]:
+        for name in [name for name in OF_ONE if flags.pop(name, None) is not None]:
             _print_note(f"--{name} has no effect here; pass it when you describe each table")
-        told = {str(file): description.read_description(file) for file in files}
-        made = joining.join(told, **given)
-        return made.to_json(), [*made.lines(), *comparison.overview_of_all(told, made).lines()]
+        descriptions = {str(file): description.read_description(file) for file in files}
+        merged = joining.join(descriptions, **flags)
+        return merged.to_json(), [
+            *merged.lines(),
+            *comparison.overview_of_all(descriptions, merged).lines(),
+        ]
     if len(files) > 1:
         raise ValueError("give one table to describe, or several .json descriptions to merge")
     _check_no_budget(files[0], options.node)
-    found, overview = description.described(files[0], **given)
-    text = json.dumps(found, indent=1, ensure_ascii=False) + "\n"
-    return text, [*description.lines(found), *overview.lines()]
+    table_description, overview = description.described(files[0], **flags)
+    text = json.dumps(table_description, indent=1, ensure_ascii=False) + "\n"
+    return text, [*description.lines(table_description), *overview.lines()]
 
 
 def _check_no_budget(table: Path, node: Path | None) -> None:
     """Raise ValueError if the table may belong to a node with a privacy budget."""
     if node is not None:
         require_file(node / NODE_SETTINGS)
-    around = [one for one in table.absolute().parents if exists(one / NODE_SETTINGS)]
-    near = [Path(), *Path().glob("*/"), *table.parent.glob("*/")]
-    candidates = [node, *around] if node else (around or near)
-    hint = "" if node or around else ", or give --node if the table belongs to another node"
+    enclosing = [parent for parent in table.absolute().parents if exists(parent / NODE_SETTINGS)]
+    nearby = [Path(), *Path().glob("*/"), *table.parent.glob("*/")]
+    candidates = [node, *enclosing] if node else (enclosing or nearby)
+    hint = "" if node or enclosing else ", or give --node if the table belongs to another node"
     for folder in candidates:
         if _has_budget(folder / NODE_SETTINGS):
             raise ValueError(

@@ -77,11 +77,11 @@ def examine(folder: Path, insecure: bool = False) -> list[Check]:
 def _superlink(folder: Path, insecure: bool) -> list[Check]:
     """Run the checks of a SuperLink's folder."""
     ca = None if insecure else folder / folders.CA
-    found = [_check("programs", _installed), *_check_constraints(folder)]
-    found += _check_service(find_superlink(folder))
+    results = [_check("programs", _installed), *_check_constraints(folder)]
+    results += _check_service(find_superlink(folder))
     if not insecure:
-        found += _check_superlink_files(folder)
-    return [*found, _check("port", lambda: network_checks.port(load_port(folder), ca))]
+        results += _check_superlink_files(folder)
+    return [*results, _check("port", lambda: network_checks.port(load_port(folder), ca))]
 
 
 def _check_superlink_files(folder: Path) -> list[Check]:
@@ -118,8 +118,8 @@ def _check_constraints(folder: Path) -> list[Check]:
     if not (folder / CONSTRAINTS).exists():
         return []
     is_coordinator = (folder / SUPERLINK_SETTINGS).exists()
-    found = _check("versions", lambda: check_versions(folder / CONSTRAINTS, is_coordinator))
-    return [found if found.ok else Caution(found.name, True, found.text)]
+    result = _check("versions", lambda: check_versions(folder / CONSTRAINTS, is_coordinator))
+    return [result if result.ok else Caution(result.name, True, result.text)]
 
 
 def _check_service(service: Service | None) -> list[Check]:
@@ -133,11 +133,11 @@ def _check_service(service: Service | None) -> list[Check]:
 def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
     """Check a site's pinned preprocessing and privacy budget, and warn of unset privacy rules."""
     limits = rules.limits
-    found: list[Check] = []
+    results: list[Check] = []
     if limits.preparation:
-        found.append(_check("preparation", lambda: _describe_pinned_file(limits)))
+        results.append(_check("preparation", lambda: _describe_pinned_file(limits)))
     if limits.epsilon:
-        return [*found, _check("budget", lambda: _describe_spent_budget(limits))]
+        return [*results, _check("budget", lambda: _describe_spent_budget(limits))]
     risks = {
         "epsilon": "nothing bounds what runs reveal about a single row",
         "least_rows": "a score or a loss may be that of one row",
@@ -148,11 +148,11 @@ def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
         # Both rules need a table, but the risk remains.
         del risks["preparation"]
         risk = risks.pop("epsilon")
-        found.append(Caution("privacy", True, f"only tables can have a budget, so {risk}"))
+        results.append(Caution("privacy", True, f"only tables can have a budget, so {risk}"))
     if rules.secure_aggregation:
         risks["fixed_weights"] = "two runs with different weights can reveal this site's update"
-    lacking = (key for key in risks if key not in limits.list_keys())
-    return found + [Caution(f"allow.{key}", True, f"not set, so {risks[key]}") for key in lacking]
+    unset = (key for key in risks if key not in limits.list_keys())
+    return results + [Caution(f"allow.{key}", True, f"not set, so {risks[key]}") for key in unset]
 
 
 def _is_table(data: str) -> bool:
@@ -185,9 +185,9 @@ def _describe_spent_budget(limits: Limits) -> str:
 
 def _check_node_files(folder: Path) -> list[Check]:
     """Check a node's roster, CA certificate and private key."""
-    pinned = _check("roster", lambda: load_roster(folder / ROSTER).fingerprint)
+    roster_check = _check("roster", lambda: load_roster(folder / ROSTER).fingerprint)
     return [
-        *([pinned] if (folder / ROSTER).exists() else []),
+        *([roster_check] if (folder / ROSTER).exists() else []),
         _check("authority", lambda: checks.authority(folder / folders.CA)),
         _check("private key", lambda: checks.secret(folder / folders.NODE_KEY)),
         _check("key", lambda: checks.node_key(folder)),
@@ -197,14 +197,14 @@ def _check_node_files(folder: Path) -> list[Check]:
 def _check_node_settings(settings: NodeSettings, is_pinned: bool) -> list[Check]:
     """Check the node config and the data; `is_pinned` says whether `allow.preparation` is set."""
     config = settings.node_config
-    found = [
+    results = [
         _check("partition", lambda: checks.partition(config)),
         _check("keys", lambda: checks.keys(config)),
         _check("data", lambda: checks.data(config, is_pinned)),
     ]
     if "state" in config:
-        found.append(_check("state", lambda: checks.state(config)))
-    return found
+        results.append(_check("state", lambda: checks.state(config)))
+    return results
 
 
 def _connection(superlink: str, ca: Path | None) -> list[Check]:
@@ -213,15 +213,15 @@ def _connection(superlink: str, ca: Path | None) -> list[Check]:
     if not reached.ok:
         return [reached]
     try:
-        about = network_checks.answer(superlink, ca)
+        info = network_checks.answer(superlink, ca)
     except (OSError, ValueError) as error:
         return [reached, Check("SuperLink", False, str(error))]
     encrypted = "not encrypted" if ca is None else "encrypted, with this deployment's certificate"
     return [
         reached,
         Check("SuperLink", True, encrypted),
-        _check("software", lambda: network_checks.same_software(about)),
-        _check("clock", lambda: network_checks.clock(about)),
+        _check("software", lambda: network_checks.same_software(info)),
+        _check("clock", lambda: network_checks.clock(info)),
     ]
 
 
@@ -229,7 +229,7 @@ def _check_deployment(folder: Path) -> list[Check]:
     """Check all machines' folders within the folder that `fedlocal-deploy init` created."""
     superlink = folder / folders.SUPERLINK
     nodes = folders.node_folders(folder)
-    found = [
+    results = [
         _check("authority's key", lambda: checks.secret(folder / folders.CA_KEY)),
         *_check_superlink_files(superlink),
         *_check_constraints(superlink),
@@ -237,14 +237,14 @@ def _check_deployment(folder: Path) -> list[Check]:
     ]
     # With a roster, the server assigns the partitions.
     if nodes and not (superlink / ROSTER).exists():
-        found.append(
+        results.append(
             _check("partitions", lambda: checks.unique_partitions([*map(load_node, nodes)]))
         )
     for node in nodes:
-        found.append(_check(f"node {node.name} name", _build_host_check(superlink, node)))
-        of_node = [*_check_node_files(node), *_check_service(find_supernode(node))]
-        found += [Check(f"node {node.name} {c.name}", c.ok, c.text) for c in of_node]
-    return found
+        results.append(_check(f"node {node.name} name", _build_host_check(superlink, node)))
+        node_results = [*_check_node_files(node), *_check_service(find_supernode(node))]
+        results += [Check(f"node {node.name} {c.name}", c.ok, c.text) for c in node_results]
+    return results
 
 
 def _build_host_check(superlink: Path, node: Path) -> Callable[[], str]:
@@ -264,9 +264,9 @@ def _installed() -> str:
     return ", ".join(f"{name} {version}" for name, version in software().items())
 
 
-def _check(name: str, examination: Callable[[], str]) -> Check:
+def _check(name: str, check: Callable[[], str]) -> Check:
     """Run one check, which returns its finding, or fails by raising ValueError or OSError."""
     try:
-        return Check(name, True, examination())
+        return Check(name, True, check())
     except (ValueError, OSError) as error:
         return Check(name, False, str(error))

@@ -84,14 +84,14 @@ def create_deployment(
     for holder in (folder, folder / SUPERLINK):
         _write(holder / CA, ca)
     _write_server_credentials(folder / SUPERLINK, server)
-    named = {"names": [*names]} if names else {}
-    _write(folder / SUPERLINK / SUPERLINK_SETTINGS, tomli_w.dumps({"port": port} | named))
+    names_entry = {"names": [*names]} if names else {}
+    _write(folder / SUPERLINK / SUPERLINK_SETTINGS, tomli_w.dumps({"port": port} | names_entry))
     (folder / SUPERLINK / NODES).mkdir()
     for index in range(num_nodes or 0):
         config = {"partition-id": index, "num-partitions": num_nodes}
         name = names[index] if names else str(index)
-        own = {"site-name": name} if names else {}
-        _create_node(folder, name, ca, NodeSettings(address(hosts[0], port), config | own))
+        name_entry = {"site-name": name} if names else {}
+        _create_node(folder, name, ca, NodeSettings(address(hosts[0], port), config | name_entry))
     pins = format_constraints()
     for machine in (folder / SUPERLINK, *node_folders(folder)):
         _write(machine / CONSTRAINTS, pins)
@@ -188,8 +188,8 @@ def site_names(superlink: Path) -> list[str]:
 
 def node_folders(folder: Path) -> list[Path]:
     """Return the nodes' folders of a whole deployment, in the order of their numbers."""
-    found = (entry.parent for entry in (folder / NODES).glob(f"*/{NODE_SETTINGS}"))
-    return sorted(found, key=lambda node: (len(node.name), node.name))
+    nodes = (entry.parent for entry in (folder / NODES).glob(f"*/{NODE_SETTINGS}"))
+    return sorted(nodes, key=lambda node: (len(node.name), node.name))
 
 
 def _write_server_credentials(superlink: Path, server: certificates.Signed) -> None:

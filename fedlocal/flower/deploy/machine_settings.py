@@ -70,11 +70,11 @@ def load_node(node: Path) -> NodeSettings:
         )
     if not isinstance(superlink, str) or not isinstance(config, dict):
         raise ValueError(f'{file}: needs superlink = "HOST:PORT" and a table [node-config]')
-    odd = [key for key, value in config.items() if not isinstance(value, Value)]
-    if odd:
+    bad = [key for key, value in config.items() if not isinstance(value, Value)]
+    if bad:
         raise ValueError(
-            f"{file}: node-config takes text, numbers, true and false; {odd[0]} is none of these"
-            + ("; rules follow a line [allow]" if odd[0] in ("apps", "settings") else "")
+            f"{file}: node-config takes text, numbers, true and false; {bad[0]} is none of these"
+            + ("; rules follow a line [allow]" if bad[0] in ("apps", "settings") else "")
         )
     return NodeSettings(superlink, make_paths_absolute(config, node))
 
@@ -101,12 +101,12 @@ def choose_node_folders(node: Path) -> dict[str, Value]:
     return {**folders, "site-folder": abspath(node)}
 
 
-def make_paths_absolute(config: Mapping[str, Value], origin: Path) -> dict[str, Value]:
+def make_paths_absolute(config: Mapping[str, Value], base_dir: Path) -> dict[str, Value]:
     """Return the settings with absolute paths, since the app runs elsewhere."""
     resolved = dict(config)
     for key, value in config.items():
         if key in PATHS and isinstance(value, str) and value:
-            resolved[key] = abspath(origin / Path(value).expanduser())
+            resolved[key] = abspath(base_dir / Path(value).expanduser())
     return resolved
 
 
@@ -117,10 +117,10 @@ def address(host: str, port: int) -> str:
 
 def split_address(superlink: str) -> tuple[str, int]:
     """Split HOST:PORT into (host, port); raise ValueError for any other form."""
-    host, _, number = superlink.rpartition(":")
-    if not host or not number.isdigit() or "/" in host:
+    host, _, port = superlink.rpartition(":")
+    if not host or not port.isdigit() or "/" in host:
         raise ValueError(f"superlink must be HOST:PORT without https://, got {superlink!r}")
-    return host.strip("[]"), int(number)
+    return host.strip("[]"), int(port)
 
 
 def require_file(path: Path) -> Path:

@@ -126,8 +126,8 @@ class Manager:
     def _recover(self) -> None:
         """Queue the runs that the previous SuperLink process left unfinished."""
         for submission in load_submissions(self._superlink):
-            is_cut = submission.state == "running" and not self._run_of(submission).end
-            if is_cut or (submission.state == "failed" and submission.resumes):
+            was_interrupted = submission.state == "running" and not self._run_of(submission).end
+            if was_interrupted or (submission.state == "failed" and submission.resumes):
                 self._set(submission, "queued", "the SuperLink was restarted")
 
     def _run_of(self, submission: Submission) -> FlowerRun:
@@ -179,17 +179,17 @@ class Manager:
 
     def _submit(self, submission: Submission) -> int:
         """Start an attempt with `flwr run`; return its id, or raise RuntimeError."""
-        place = locate_submission(self._superlink, submission.folder)
+        submission_dir = locate_submission(self._superlink, submission.folder)
         config = {
             "overrides": shlex.join(submission.overrides),
             "folder": submission.folder,
             "directory": submission.directory,
             "sites": " ".join(list_run_sites(self._superlink, submission)),
         }
-        file = place / "run-config.toml"
+        file = submission_dir / "run-config.toml"
         write_atomically(file, tomli_w.dumps(config), SECRET)
-        command = [programs.flower("flwr"), "run", str(place / "app"), programs.CONNECTION]
-        done = subprocess.run(
+        command = [programs.flower("flwr"), "run", str(submission_dir / "app"), programs.CONNECTION]
+        result = subprocess.run(
             [*command, "--run-config", str(file), "--format", "json"],
             env=os.environ | programs.environment(programs.home_of(self._superlink)),
             stdin=subprocess.DEVNULL,
@@ -199,11 +199,11 @@ class Manager:
             timeout=START_SECONDS,
             check=False,
         )
-        if found := re.search(r'"run-id": "(\d+)"', done.stdout):
-            return int(found[1])
-        reason = done.stdout + done.stderr
+        if match := re.search(r'"run-id": "(\d+)"', result.stdout):
+            return int(match[1])
+        reason = result.stdout + result.stderr
         with suppress(ValueError, KeyError):
-            reason = json.loads(done.stdout)["error-message"]
+            reason = json.loads(result.stdout)["error-message"]
         raise RuntimeError(f"flwr run failed: {' '.join(reason.split())[-500:]}")
 
     def _set(

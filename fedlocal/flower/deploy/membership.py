@@ -115,8 +115,8 @@ def pin_roster(site: Path, path: Path) -> Roster:
         raise ValueError(f"{site} is not a site's folder; `fedlocal-deploy request` makes one")
     roster = load_roster(path)
     name = roster.name_of(load_private_key(site))
-    if (site / REQUEST).exists() and name != (asked := _read_request(site / REQUEST)[0]):
-        raise ValueError(f"{path} has this site's key under the name {name}, and not {asked}")
+    if (site / REQUEST).exists() and name != (requested := _read_request(site / REQUEST)[0]):
+        raise ValueError(f"{path} has this site's key under the name {name}, and not {requested}")
     with explain_parse_errors(path, "a roster"):
         split_address(roster.superlink)
         certificates.x509.load_pem_x509_certificate(roster.authority.encode())
@@ -153,8 +153,8 @@ def _keys(superlink: Path) -> dict[str, str]:
 
 def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
     """Replace the deployment's sites with `keys`; safe to repeat after an interruption."""
-    before = _keys(superlink)
-    if keys != before and (runs := [one for one in load_submissions(superlink) if one.is_active]):
+    old_keys = _keys(superlink)
+    if keys != old_keys and (runs := [one for one in load_submissions(superlink) if one.is_active]):
         raise ValueError(
             f"sites can change only between runs, and {runs[0].folder} is {runs[0].state}; wait"
             " for it, or use `fedlocal-deploy stop`"
@@ -164,10 +164,10 @@ def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
     authority = read_text(superlink / folders.CA)
     roster = Roster(keys, superlink_address, authority)
     # After an interruption, `_keys` must still find the keys whose files are removed below.
-    save_roster(Roster(before, superlink_address, authority), superlink / ROSTER)
-    for name in before.keys() - keys.keys():
+    save_roster(Roster(old_keys, superlink_address, authority), superlink / ROSTER)
+    for name in old_keys.keys() - keys.keys():
         (superlink / REVOKED).mkdir(exist_ok=True)
-        write_atomically(superlink / REVOKED / f"{fingerprint(before[name])}.pub", before[name])
+        write_atomically(superlink / REVOKED / f"{fingerprint(old_keys[name])}.pub", old_keys[name])
         (superlink / folders.NODES / f"{name}.pub").unlink(missing_ok=True)
     (superlink / folders.NODES).mkdir(exist_ok=True)
     for name, key in keys.items():

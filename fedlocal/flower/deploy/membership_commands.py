@@ -42,14 +42,14 @@ def pin(options: Namespace) -> int:
     if options.roster is None:
         _show(load_roster(options.folder / ROSTER))
         return 0
-    before = None
+    previous = None
     # Pinning also replaces a damaged roster.
     with suppress(OSError, ValueError):
-        before = load_roster(options.folder / ROSTER)
+        previous = load_roster(options.folder / ROSTER)
     roster = membership.pin_roster(options.folder, options.roster)
     _show(roster)
-    if before is not None:
-        for change, one, other in (("added", roster, before), ("removed", before, roster)):
+    if previous is not None:
+        for change, one, other in (("added", roster, previous), ("removed", previous, roster)):
             if names := [name for name, key in one.keys.items() if other.keys.get(name) != key]:
                 print(f"keys {change} since the last pinned roster: {', '.join(names)}")
     print("compare the fingerprint with every other site on this roster, by phone")

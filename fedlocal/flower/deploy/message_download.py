@@ -32,7 +32,7 @@ def _download_and_store(
     receive: Callable[[], _Received],
     pull_object: Callable[[int, str], bytes],
     confirm_message_received: Callable[[int, str], None],
-    **others: Any,
+    **kwargs: Any,
 ) -> int | None:
     """Call Flower's `_pull_and_store_message`, `store`, with callbacks that download first.
 
@@ -61,7 +61,7 @@ def _download_and_store(
             receive=receive_whole,
             pull_object=lambda _, object_id: contents[object_id],
             confirm_message_received=lambda *_: None,
-            **others,
+            **kwargs,
         )
     finally:
         # Flower's threads may keep the callbacks until the next garbage collection.

@@ -106,12 +106,12 @@ def port(listen_port: int, ca: Path | None) -> str:
 
 def reachable(superlink: str, is_encrypted: bool = True) -> str:
     """Check that a program listens at the SuperLink's address, or at that of the HTTP proxy."""
-    host, number = split_address(superlink)
+    host, port_number = split_address(superlink)
     proxy = getproxies().get("https" if is_encrypted else "http") or getproxies().get("all")
     if proxy and host not in _DIRECT and not proxy_bypass(superlink):
         return f"the HTTP proxy {_reach_proxy(proxy)}, for {superlink}"
     try:
-        with socket.create_connection((host, number), timeout=5):
+        with socket.create_connection((host, port_number), timeout=5):
             return superlink
     except socket.gaierror as error:
         raise ValueError(
@@ -119,7 +119,7 @@ def reachable(superlink: str, is_encrypted: bool = True) -> str:
         ) from error
     except TimeoutError as error:
         raise ValueError(
-            f"no answer from {superlink} for 5 s; does a firewall block port {number}?"
+            f"no answer from {superlink} for 5 s; does a firewall block port {port_number}?"
         ) from error
     except OSError as error:
         raise ValueError(
@@ -132,9 +132,9 @@ def _reach_proxy(proxy: str) -> str:
     try:
         url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
         host = url.hostname or ""
-        number = url.port or (443 if url.scheme == "https" else 80)
-        with socket.create_connection((host, number), timeout=5):
-            return address(host, number)
+        port_number = url.port or (443 if url.scheme == "https" else 80)
+        with socket.create_connection((host, port_number), timeout=5):
+            return address(host, port_number)
     except (OSError, ValueError) as error:
         reason = error if isinstance(error, OSError) else "invalid URL"
         raise ValueError(f"the HTTP proxy cannot be reached ({reason}); {_PROXY_ADVICE}") from error
@@ -142,9 +142,9 @@ def _reach_proxy(proxy: str) -> str:
 
 def answer(superlink: str, ca: Path | None) -> About:
     """Query the SuperLink at HOST:PORT; turn TLS failures into a ValueError with advice."""
-    host, number = split_address(superlink)
+    host, port_number = split_address(superlink)
     try:
-        return query_superlink(host, number, None if ca is None else require_file(ca))
+        return query_superlink(host, port_number, None if ca is None else require_file(ca))
     except ssl.SSLCertVerificationError as error:
         raise ValueError(
             f"{superlink} has no certificate for this name from {CA} next to node.toml"
@@ -162,26 +162,26 @@ def answer(superlink: str, ca: Path | None) -> About:
         ) from error
 
 
-def same_software(about: About) -> str:
+def same_software(info: About) -> str:
     """Check that this machine and the SuperLink have the same Python and package versions."""
-    here = software()
-    differ = [
-        f"{name} {here[name]} here and {about.software.get(name)} there"
-        for name in here
-        if _normalize_version(name, here[name])
-        != _normalize_version(name, about.software.get(name, ""))
+    local = software()
+    differences = [
+        f"{name} {local[name]} here and {info.software.get(name)} there"
+        for name in local
+        if _normalize_version(name, local[name])
+        != _normalize_version(name, info.software.get(name, ""))
     ]
-    if differ:
+    if differences:
         raise ValueError(
-            f"{'; '.join(differ)}; install the same versions on both machines, and restart"
+            f"{'; '.join(differences)}; install the same versions on both machines, and restart"
             " their services"
         )
-    return ", ".join(f"{name} {version}" for name, version in here.items())
+    return ", ".join(f"{name} {version}" for name, version in local.items())
 
 
-def clock(about: About) -> str:
+def clock(info: About) -> str:
     """Check that this clock is close enough to the SuperLink's for Flower to accept signatures."""
-    ahead = time.time() - about.time
+    ahead = time.time() - info.time
     text = f"{abs(ahead):.1f} s {'ahead of' if ahead > 0 else 'behind'} the SuperLink's"
     if not -BEHIND_SECONDS < ahead < AHEAD_SECONDS:
         raise ValueError(f"this clock is {text}; set it (timedatectl set-ntp true)")

@@ -64,10 +64,10 @@ def start(
 
     `mark` comes from `new_mark`. `output` receives both stdout and stderr.
     """
-    own = {MARK: mark, PARENT: str(os.getpid())}
+    tracking_env = {MARK: mark, PARENT: str(os.getpid())}
     process = subprocess.Popen(
         program.command,
-        env={**os.environ, **program.environment, **own},
+        env={**os.environ, **program.environment, **tracking_env},
         cwd=cwd,
         stdin=subprocess.DEVNULL,
         stdout=output,
@@ -89,8 +89,8 @@ def kill(running: Running) -> None:
 
 def kill_marked(mark: str) -> None:
     """Kill every process with this environment marker, including those started meanwhile."""
-    while found := find_marked(mark):
-        for process in found:
+    while processes := find_marked(mark):
+        for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         time.sleep(0.02)
@@ -106,12 +106,12 @@ def find_marked(mark: str) -> list[psutil.Process]:
     ]
 
 
-def supervise(program: Program, beside: Program | None = None) -> int:
+def supervise(program: Program, helper: Program | None = None) -> int:
     """Run a program in the foreground, pass SIGTERM and SIGINT on, and leave no process behind.
 
     Args:
         program: The program.
-        beside: Helper that is started with the program and ends by itself. If the helper fails, the
+        helper: Helper that is started with the program and ends by itself. If the helper fails, the
             program is ended.
 
     Returns:
@@ -123,12 +123,12 @@ def supervise(program: Program, beside: Program | None = None) -> int:
             running.append(start(program, new_mark()))
             if received:
                 running[0].process.send_signal(received[-1])
-            helped = beside is None or _run_helper(running[0], beside)
+            helper_ok = helper is None or _run_helper(running[0], helper)
             code = running[0].process.wait()
         finally:
             for one in running:
                 kill(one)
-    if not helped:
+    if not helper_ok:
         return 1
     if received:
         return 0
@@ -156,9 +156,9 @@ def _forward_signals(running: list[Running]) -> Iterator[list[int]]:
             signal.signal(number, handler)
 
 
-def _run_helper(running: Running, beside: Program) -> bool:
+def _run_helper(running: Running, helper_program: Program) -> bool:
     """Run the helper until either process ends; if it fails, stop the program and return False."""
-    helper = start(beside, new_mark(running.mark))
+    helper = start(helper_program, new_mark(running.mark))
     try:
         while helper.process.poll() is None and running.process.poll() is None:
             time.sleep(0.05)

@@ -90,13 +90,13 @@ def main() -> None:
     )
 
 
-def _parse_superlink_flags(given: list[str]) -> argparse.Namespace:
+def _parse_superlink_flags(flags: list[str]) -> argparse.Namespace:
     """Parse the port, the database and the certificate among the flags of flower-superlink."""
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--port", type=int, required=True)
     for name in ("--database", "--ssl-certfile", "--ssl-keyfile", "--ssl-ca-certfile"):
         parser.add_argument(name)
-    return parser.parse_known_args(given)[0]
+    return parser.parse_known_args(flags)[0]
 
 
 def _end_with_parent() -> None:
@@ -153,8 +153,8 @@ def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
         path = scope["raw_path"]
         request = _build_upstream_request(server, scope, receive)
         try:
-            answer = activate if _is_activation(scope) else partial(server.send, stream=True)
-            response = await answer(request)
+            send_upstream = activate if _is_activation(scope) else partial(server.send, stream=True)
+            response = await send_upstream(request)
         except httpx.TransportError:
             await send({"type": "http.response.start", "status": 503, "headers": []})
             await send({"type": "http.response.body"})
@@ -166,13 +166,15 @@ def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
         if 0 < errors[path] <= MOST_ERRORS:
             response.status_code = 503
         try:
-            answering = asyncio.create_task(_answer(response, send))
-            gone = asyncio.create_task(_disconnected(receive))
-            await asyncio.wait((answering, gone), return_when=asyncio.FIRST_COMPLETED)
-            gone.cancel()
-            if answering.done():
-                answering.result()
-            answering.cancel()
+            response_task = asyncio.create_task(_answer(response, send))
+            disconnect_task = asyncio.create_task(_disconnected(receive))
+            await asyncio.wait(
+                (response_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED
+            )
+            disconnect_task.cancel()
+            if response_task.done():
+                response_task.result()
+            response_task.cancel()
         finally:
             await response.aclose()
 
@@ -194,8 +196,8 @@ def _build_upstream_request(
     if scope["client"]:
         # For the SuperLink's log.
         headers.append((b"x-forwarded-for", scope["client"][0].encode()))
-    named = dict(scope["headers"])
-    has_body = b"transfer-encoding" in named or named.get(b"content-length", b"0") != b"0"
+    incoming = dict(scope["headers"])
+    has_body = b"transfer-encoding" in incoming or incoming.get(b"content-length", b"0") != b"0"
     target = scope["raw_path"]
     if scope["query_string"]:
         target += b"?" + scope["query_string"]

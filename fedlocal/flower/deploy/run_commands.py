@@ -57,21 +57,23 @@ def run(
     """
     _check_running(superlink)
     path = os.path.abspath((folder or Path(strftime("outputs/%Y-%m-%d/%H-%M-%S"))).expanduser())
-    if odd := [one for one in overrides if len(one.splitlines()) != 1]:
-        raise ValueError(f"a setting must be one line of text, got {odd[0]!r}")
-    has_runtime = any(one.lstrip("+").startswith("runtime=") for one in overrides)
+    if invalid := [override for override in overrides if len(override.splitlines()) != 1]:
+        raise ValueError(f"a setting must be one line of text, got {invalid[0]!r}")
+    has_runtime = any(override.lstrip("+").startswith("runtime=") for override in overrides)
     default_runtime = [] if has_runtime else ["runtime=flower"]
-    wanted = Submission(path, [*default_runtime, *overrides], os.getcwd())
-    before = load_submission(superlink, path)
-    if before is None or not before.is_active:
+    submission = Submission(path, [*default_runtime, *overrides], os.getcwd())
+    earlier = load_submission(superlink, path)
+    if earlier is None or not earlier.is_active:
         # Repeating a finished run only delivers its model, which does not need all sites.
-        is_done = before and before.state == "finished" and before.overrides == wanted.overrides
-        if not is_done and (advice := advise_on_roster(superlink, wanted)):
+        is_done = (
+            earlier and earlier.state == "finished" and earlier.overrides == submission.overrides
+        )
+        if not is_done and (advice := advise_on_roster(superlink, submission)):
             _print_escaped(advice)
-        _submit(superlink, wanted, app)
-    elif before.overrides != wanted.overrides:
+        _submit(superlink, submission, app)
+    elif earlier.overrides != submission.overrides:
         raise ValueError(
-            f"{path} is in use by a run with other settings ({shlex.join(before.overrides)}); stop"
+            f"{path} is in use by a run with other settings ({shlex.join(earlier.overrides)}); stop"
             " that run, or give another folder"
         )
     if detach:
@@ -85,13 +87,13 @@ def run(
 def status(folder: Path, as_json: bool) -> int:
     """Print the runs and the sites of a SuperLink's folder, or the state of a node's folder."""
     if (folder / NODE_SETTINGS).is_file():
-        found = read_node_status(folder)
-        lines = format_node_status(found)
+        report = read_node_status(folder)
+        lines = format_node_status(report)
     else:
         load_port(folder)
-        found = read_superlink_status(folder, ControlApi(folder))
-        lines = format_superlink_status(found)
-    _print_escaped(json.dumps(found, indent=2) if as_json else "\n".join(lines))
+        report = read_superlink_status(folder, ControlApi(folder))
+        lines = format_superlink_status(report)
+    _print_escaped(json.dumps(report, indent=2) if as_json else "\n".join(lines))
     return 0
 
 
@@ -133,9 +135,9 @@ def stop(superlink: Path, folder: Path | None = None) -> int:
 def _check_running(superlink: Path) -> None:
     """Wait briefly for the SuperLink to start; raise ValueError if it is not running."""
     load_port(superlink)
-    end = monotonic() + STARTING_SECONDS
+    deadline = monotonic() + STARTING_SECONDS
     while not is_in_use(superlink / SUBMITTED):
-        if monotonic() > end:
+        if monotonic() > deadline:
             command = _format_command("superlink", superlink)
             raise ValueError(f"the SuperLink is not running; start it with `{command}`")
         sleep(PAUSE_SECONDS)
@@ -155,18 +157,18 @@ def _submit(superlink: Path, submission: Submission, app: Path | None) -> None:
 def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
     """Wait for a run to end, across SuperLink restarts; print and return its final state."""
     run_log = _RunLog(ControlApi(superlink))
-    said = ""
+    last_notice = ""
     try:
         while True:
             if (submission := load_submission(superlink, folder)) is None:
                 raise ValueError(f"the submission of {folder} has been removed from {superlink}")
-            news = submission.message and f"{submission.message}; the run starts again"
+            notice = submission.message and f"{submission.message}; the run starts again"
             if not is_in_use(superlink / SUBMITTED):
-                news = "the SuperLink is not running; the run resumes when it starts"
+                notice = "the SuperLink is not running; the run resumes when it starts"
             # Before the log, which blocks until the attempt ends.
-            if submission.is_active and news and said != news:
-                said = news
-                _print_escaped(news)
+            if submission.is_active and notice and last_notice != notice:
+                last_notice = notice
+                _print_escaped(notice)
             if with_log and submission.run_id:
                 with suppress(ConnectionError):
                     run_log.show(submission.run_id)
@@ -178,8 +180,8 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
             f"\nno longer waiting; `{_format_command('status', superlink)}` shows the run"
         )
         sys.exit(INTERRUPTED)
-    done = read_latest_metrics(Path(folder)).get("round")
-    after = f" after round {done}" if done else ""
+    last_round = read_latest_metrics(Path(folder)).get("round")
+    after = f" after round {last_round}" if last_round else ""
     reason = "" if run_log.last_error.endswith(submission.message) else submission.message
     reason_suffix = f": {reason}" if reason else ""
     _print_escaped(f"run {folder} has {submission.state}{after}{reason_suffix}")

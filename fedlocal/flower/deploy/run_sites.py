@@ -71,10 +71,10 @@ def _is_secure(submission: Submission) -> bool:
 
 def _list_remaining_sites(superlink: Path, names: list[str]) -> list[str]:
     """Return those of a run's sites whose keys have been neither revoked nor replaced."""
-    present = load_roster(superlink / ROSTER).keys
+    current = load_roster(superlink / ROSTER).keys
     rosters = [keys for _, keys in _read_rosters(superlink) if [*keys] == names]
-    kept = ([name for name in names if present.get(name) == keys[name]] for keys in rosters)
-    return max(kept, key=len, default=names)
+    candidates = ([name for name in names if current.get(name) == keys[name]] for keys in rosters)
+    return max(candidates, key=len, default=names)
 
 
 def _find_roster(superlink: Path, names: list[str]) -> Path | None:

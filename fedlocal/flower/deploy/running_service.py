@@ -49,10 +49,10 @@ def advise_restart(service: Service | None) -> str:
     )
 
 
-def _find_service(name: str, folder: Path, locked: Path) -> Service | None:
-    """Return the service that runs with `folder`, by its lock on `locked` or by its process."""
-    if is_in_use(locked):
-        version = read_lock_version(locked)
+def _find_service(name: str, folder: Path, lock_dir: Path) -> Service | None:
+    """Return the service that runs with `folder`, by its lock on `lock_dir` or by its process."""
+    if is_in_use(lock_dir):
+        version = read_lock_version(lock_dir)
         return Service(name, version, version not in ("", identify_code()))
     # A node holds no lock before version 0.7, or if its folder is read-only.
     started = _find_start_time(f"flower-{name.lower()}", folder)

@@ -30,7 +30,7 @@ def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
         online = None
     sites = [site for one in submissions for site in load_sites(Path(one.folder))]
     versions = {site.name: site.version for site in sites if site.version}
-    answers = dict(sorted((site.name, site.last_answer) for site in sites))
+    last_answers = dict(sorted((site.name, site.last_answer) for site in sites))
     keys = {
         key.stem: ssh_as_pem(key.read_bytes()).strip() for key in folders.public_keys(superlink)
     }
@@ -44,7 +44,7 @@ def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
             {
                 "name": name,
                 "connected": keys.get(name) in (online or ()) if is_known else None,
-                "last_answer": answers.get(name) or None,
+                "last_answer": last_answers.get(name) or None,
                 "version": versions.get(name),
             }
             for name in folders.site_names(superlink)

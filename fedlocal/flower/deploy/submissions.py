@@ -79,8 +79,8 @@ def load_submission(superlink: Path, folder: str) -> Submission | None:
 
 def load_submissions(superlink: Path) -> list[Submission]:
     """Return the submissions that can be read, the oldest first."""
-    found = filter(None, map(_read, (superlink / SUBMITTED).glob(f"*/{FILE}")))
-    return sorted(found, key=lambda one: one.submitted)
+    submissions = filter(None, map(_read, (superlink / SUBMITTED).glob(f"*/{FILE}")))
+    return sorted(submissions, key=lambda one: one.submitted)
 
 
 def _read(path: Path) -> Submission | None:

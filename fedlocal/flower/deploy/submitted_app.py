@@ -23,34 +23,36 @@ MOST_BYTES = 10 << 20
 _OTHER = ("pyvenv.cfg", SUPERLINK_SETTINGS, ORIGIN)
 
 
-def store_app(source: Path | None, into: Path) -> None:
-    """Replace `into` by an app with the code in `source`, which needs no pyproject.toml.
+def store_app(source: Path | None, destination: Path) -> None:
+    """Replace `destination` by an app with the code in `source`, which needs no pyproject.toml.
 
     Raises:
         FileNotFoundError: The source is not a folder.
         ValueError: It is too large, or its pyproject.toml is invalid.
     """
     files = [] if source is None else _collect_app_files(source)
-    own = None if source is None else source / PROJECT
-    project = _complete_pyproject(read_toml(own) if own is not None and own.exists() else {})
-    shutil.rmtree(into, ignore_errors=True)
-    into.mkdir(parents=True)
+    user_file = None if source is None else source / PROJECT
+    project = _complete_pyproject(
+        read_toml(user_file) if user_file is not None and user_file.exists() else {}
+    )
+    shutil.rmtree(destination, ignore_errors=True)
+    destination.mkdir(parents=True)
     for file in files:
         assert source is not None
-        (into / file).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(source / file, into / file)
-    (into / PROJECT).write_text(tomli_w.dumps(project), encoding="utf-8")
+        (destination / file).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source / file, destination / file)
+    (destination / PROJECT).write_text(tomli_w.dumps(project), encoding="utf-8")
 
 
-def _complete_pyproject(given: dict[str, Any]) -> dict[str, Any]:
+def _complete_pyproject(pyproject: dict[str, Any]) -> dict[str, Any]:
     """Complete a pyproject.toml with what Flower and the manager need."""
     defaults = {"name": "fedlocal-run", "version": "1.0.0", "description": "A run of fedlocal"}
-    project = defaults | {"license": "Apache-2.0"} | given.get("project", {})
-    tool = given.get("tool", {})
+    project = defaults | {"license": "Apache-2.0"} | pyproject.get("project", {})
+    tool = pyproject.get("tool", {})
     components = {"serverapp": SERVER_APP, "clientapp": CLIENT_APP}
     app = {"publisher": "fedlocal", "components": components} | tool.get("flwr", {}).get("app", {})
     app["config"] = dict.fromkeys(KEYS, "") | app.get("config", {})
-    return given | {"project": project, "tool": tool | {"flwr": {"app": app}}}
+    return pyproject | {"project": project, "tool": tool | {"flwr": {"app": app}}}
 
 
 def _collect_app_files(source: Path) -> list[Path]:

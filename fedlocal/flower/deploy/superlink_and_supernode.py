@@ -151,10 +151,10 @@ def flower(name: str) -> str:
     Raises:
         FileNotFoundError: It is not installed.
     """
-    found = shutil.which(name, path=str(_SCRIPTS)) or shutil.which(name)
-    if found is None:
+    path = shutil.which(name, path=str(_SCRIPTS)) or shutil.which(name)
+    if path is None:
         raise FileNotFoundError(f"there is no program {name}; uv pip install 'flwr[simulation]'")
-    return found
+    return path
 
 
 def shown(program: Program) -> str:

@@ -54,9 +54,9 @@ def main() -> None:
         download_messages_first()
         retry_during_outages()
     if "--launcher" in sys.argv:
-        at = sys.argv.index("--launcher")
-        launcher = _start_launcher(sys.argv[:at], *sys.argv[at + 1 :])
-        del sys.argv[at:]
+        flag_index = sys.argv.index("--launcher")
+        launcher = _start_launcher(sys.argv[:flag_index], *sys.argv[flag_index + 1 :])
+        del sys.argv[flag_index:]
         threading.Thread(target=_end_with_launcher, args=(launcher,), daemon=True).start()
     else:
         threading.Thread(target=_end_with_helpers, args=(proxy,), daemon=True).start()
@@ -116,14 +116,14 @@ def _end_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
 
 def _end_with_helpers(proxy: subprocess.Popen[bytes] | None) -> None:
     """Block until the proxy or Flower's SuperExec has exited, then exit with code 1."""
-    known = _poll_superexecs()
+    alive_by_pid = _poll_superexecs()
     # An ended SuperExec is a zombie until it is waited for, and then absent.
-    while all(known.values()):
+    while all(alive_by_pid.values()):
         if proxy is not None and proxy.poll() is not None:
             print("the proxy has ended, and no node can connect without it", file=sys.stderr)
             _exit(1)
         time.sleep(1)
-        known = dict.fromkeys(known, False) | _poll_superexecs()
+        alive_by_pid = dict.fromkeys(alive_by_pid, False) | _poll_superexecs()
     time.sleep(_GRACE_SECONDS)
     print("the SuperExec has ended, and no app can start without it", file=sys.stderr)
     _exit(1)
@@ -141,12 +141,12 @@ def _end_with_parent() -> None:
 
 def _poll_superexecs() -> dict[int, bool]:
     """Return whether each SuperExec that this process has started still runs, by id."""
-    found = {}
+    alive_by_pid = {}
     for child in psutil.Process().children():
         with suppress(psutil.NoSuchProcess):
             if child.name()[:15] == _SUPEREXEC:
-                found[child.pid] = child.status() != psutil.STATUS_ZOMBIE
-    return found
+                alive_by_pid[child.pid] = child.status() != psutil.STATUS_ZOMBIE
+    return alive_by_pid
 
 
 def _exit(code: int) -> None:

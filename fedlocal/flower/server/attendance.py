@@ -31,7 +31,7 @@ def round_ranges(
         answered = record.clients[(record.steps > 0) | (record.uplink_bytes > 0)]
         for site in np.unique(site_of[answered]).tolist():
             rounds[site].append(number)
-    return [[*_group_consecutive(own)] for own in rounds]
+    return [[*_group_consecutive(site_rounds)] for site_rounds in rounds]
 
 
 def summarize_sites(

@@ -23,7 +23,7 @@ def mark_lost_sites(registry: SiteRegistry, state: RunState | None) -> None:
     # Nodes without names have their partition ids in place of the deployment's names.
     if {*registry.names} & {site.name for site in registry.sites}:
         registry.lost |= {
-            p for p, one in enumerate(registry.sites) if one.name not in registry.names
+            p for p, member in enumerate(registry.sites) if member.name not in registry.names
         }
     for partition in registry.lost:
         registry.sites[partition].keeps_models = False
@@ -31,13 +31,15 @@ def mark_lost_sites(registry: SiteRegistry, state: RunState | None) -> None:
 
 def check_continuation(sim: Simulation, registry: SiteRegistry, state: RunState) -> None:
     """Announce newly lost sites; raise ConfigError if the run cannot continue without them."""
-    if not (new := sorted(registry.lost - {*read_lost_sites(state)})):
+    if not (newly_lost := sorted(registry.lost - {*read_lost_sites(state)})):
         return
-    lost = named(registry.sites[p] for p in new)
-    count = len(registry.sites)
-    if count - len(registry.lost) < FEWEST_SITES:
+    lost = named(registry.sites[p] for p in newly_lost)
+    num_sites = len(registry.sites)
+    if num_sites - len(registry.lost) < FEWEST_SITES:
         raise ConfigError(f"the run has lost {lost}, and masks need {FEWEST_SITES} sites")
-    if has_full_batch_client(sim, list_remaining_clients(len(sim.clients), count, registry.lost)):
+    if has_full_batch_client(
+        sim, list_remaining_clients(len(sim.clients), num_sites, registry.lost)
+    ):
         raise ConfigError(f"the run has lost {lost}: {FULL_BATCHES}")
     log.warning(
         "the run continues without %s: it skips round %d and resets any control variates. The sums"

@@ -64,11 +64,11 @@ def sum_uploads(
     like = sim.start
     choice = tree_map(lambda t: t.to(like.device), stack([uploads[k].choice for k in members]))
     sums = UploadSums(sim, state, plan, members, choice)
-    for places in order_longest_first(plan.steps_of(members))[:, None]:
-        ids = members[places]
+    for positions in order_longest_first(plan.steps_of(members))[:, None]:
+        ids = members[positions]
         upload = tree_map(lambda t: t.to(like.device)[None], uploads.pop(ids[0]))
         noise = draw_link_noise(
             sim.strategy.uplink, Purpose.UPLINK, ids, plan.round_index, sim.seed, like
         )
-        sums.put(places, (upload, noise))
+        sums.put(positions, (upload, noise))
     return Answers(members, reached, *sums.result())

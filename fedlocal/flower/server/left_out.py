@@ -85,7 +85,11 @@ def describe_refusals(nodes: Mapping[int, LeftOut]) -> str:
     The text follows the words "refused by" in an error message.
     """
     names: dict[str, list[str]] = {}
-    for node, one in nodes.items():
-        if one.objection.is_lasting:
-            names.setdefault(one.objection.reason, []).append(describe_node(node, one.objection))
-    return "; and by ".join(f"{', '.join(who)}: {reason}" for reason, who in names.items())
+    for node, excluded in nodes.items():
+        if excluded.objection.is_lasting:
+            names.setdefault(excluded.objection.reason, []).append(
+                describe_node(node, excluded.objection)
+            )
+    return "; and by ".join(
+        f"{', '.join(nodes_named)}: {reason}" for reason, nodes_named in names.items()
+    )

@@ -66,20 +66,20 @@ class MaskedExchange:
         while True:
             missing = requests.keys() - registry.present() or self._collect_offers(requests)
             registry.check_data_faults(requests, {})
-            longest = LONGEST_PAUSE
+            max_pause = LONGEST_PAUSE
             if not missing:
                 sums = self._attempt(requests, write, weights, shapes)
                 if not (missing := requests.keys() - self._offers.keys()):
                     registry.mark_awaited(())
                     return sums
                 # Some sites have already applied the change of the global model.
-                requests = {p: one._replace(whole=True) for p, one in requests.items()}
-                longest = LONGEST_RETRY if next(attempts) >= ATTEMPTS else LONGEST_PAUSE
-            wait.pause(missing, longest)
+                requests = {p: request._replace(whole=True) for p, request in requests.items()}
+                max_pause = LONGEST_RETRY if next(attempts) >= ATTEMPTS else LONGEST_PAUSE
+            wait.pause(missing, max_pause)
 
     def _collect_offers(self, requests: dict[int, Request]) -> set[int]:
         """Request missing key offers; return the partition ids of the sites that still lack one."""
-        asked = {p: one for p, one in requests.items() if p not in self._offers}
+        asked = {p: request for p, request in requests.items() if p not in self._offers}
         content = write_offer_request(self.registry.run_spec, self.registry.token)
         replies = ask_sites(self.registry, "train", asked, dict.fromkeys(asked, content))
         for partition, reply in replies.items():

@@ -57,12 +57,12 @@ class MaskedRounds(Guarded):
             info = now.received.info._replace(fraction=1.0)
             now = now._replace(received=now.received._replace(info=info))
         members = now.plan.members
-        sites = len(self.sites) - len(self.lost)
+        num_sites = len(self.sites) - len(self.lost)
         sums = [build_upload_summands(sim)]
         if sim.strategy.correction.needs_gradient_exchange:
             sums.append(build_gradient_summands(sim))
         up = self._shares(sim, sum(count_reply_bytes(one.shapes) for one in sums))[members]
-        terms = self._shares(sim, len(sums) * count_terms_bytes(sites, len(members)))[members]
+        terms = self._shares(sim, len(sums) * count_terms_bytes(num_sites, len(members)))[members]
         down = now.record.downlink_bytes + terms
         return now._replace(record=now.record._replace(uplink_bytes=up, downlink_bytes=down))
 
@@ -83,22 +83,22 @@ class MaskedRounds(Guarded):
         extensions = {**dict(state.extensions), _LOST: tuple(sorted(self.lost))}
         return state._replace(server=server, extensions=extensions)
 
-    def _divergence(self, sim: Simulation, now: Outcome) -> str:
+    def _divergence(self, sim: Simulation, outcome: Outcome) -> str:
         """Return the reason why the round has diverged; "" if it has not."""
-        if now.answers.uploads is None:
+        if outcome.answers.uploads is None:
             return ""
-        failed = ~has_finite_reports(now.answers.uploads).numpy()
+        failed = ~has_finite_reports(outcome.answers.uploads).numpy()
         # Without a sum the run cannot continue, even if the guard is off.
         if failed.any():
             owners = map_clients_to_partitions(len(sim.clients), len(self.sites))
-            partitions = np.unique(owners[now.answers.members[failed]]).tolist()
+            partitions = np.unique(owners[outcome.answers.members[failed]]).tolist()
             return (
                 f"a number at {named(self.sites[p] for p in partitions)} is not finite, or too"
                 f" large for secure aggregation ({largest(1):.0e} in float32 updates, otherwise"
                 f" {largest(2):.0e}); check lr and the scale of the data"
             )
-        is_good = self.options.mode == "off" or is_finite(now.after.server)
-        return "" if is_good else reason(sim, now.answers.members, failed)
+        is_good = self.options.mode == "off" or is_finite(outcome.after.server)
+        return "" if is_good else reason(sim, outcome.answers.members, failed)
 
     def _shares(self, sim: Simulation, nbytes: int) -> IntArray:
         """Divide the bytes of each site's one message among its clients, [K]."""

@@ -90,14 +90,16 @@ class MethodNodes(RemoteSites, MethodPopulation):
         """Return the requests to these clients' sites by partition id; `steps=None` evaluates."""
         members = np.array(sorted(ids), dtype=np.int64)
         requests = {}
-        places = map_clients_to_partitions(len(sim.clients), len(self.registry.sites))[members]
-        for partition in np.unique(places).tolist():
-            own = members[places == partition]
+        partitions = map_clients_to_partitions(len(sim.clients), len(self.registry.sites))[members]
+        for partition in np.unique(partitions).tolist():
+            site_members = members[partitions == partition]
             # The steps only place the round in the schedule; 0 marks an evaluation.
-            index, first, longest = steps or (state.round_index, 0, 0)
-            counts = np.full(len(own), longest)
-            current = np.zeros(len(own), bool)
-            plan = RoundPlan(index, first, own, own, counts, current, scores=steps is None)
+            index, first_step, max_steps = steps or (state.round_index, 0, 0)
+            counts = np.full(len(site_members), max_steps)
+            current = np.zeros(len(site_members), bool)
+            plan = RoundPlan(
+                index, first_step, site_members, site_members, counts, current, scores=steps is None
+            )
             requests[partition] = Request(plan, whole=True)
         return requests
 
@@ -115,7 +117,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
         """
         remote = state.clients
         contents = {}
-        written = dict[Any, bytes]()
+        payloads = dict[Any, bytes]()
         for partition, request in requests.items():
             members = request.plan.members
             rows = dict[Any, int]()
@@ -125,14 +127,14 @@ class MethodNodes(RemoteSites, MethodPopulation):
             ]
             for client, key in zip(members.tolist(), keys, strict=True):
                 rows.setdefault(key, len(rows))
-                if key not in written:
-                    written[key] = write_payload(messages[client])
+                if key not in payloads:
+                    payloads[key] = write_payload(messages[client])
             delivery = Delivery(
                 request.plan,
                 remote.counted[members],
                 np.array([rows[key] for key in keys]),
                 whole=True,
-                payloads=tuple(written[key] for key in rows),
+                payloads=tuple(payloads[key] for key in rows),
             )
             content = write_train_request(
                 TrainRequest(remote.run, self.registry.run_spec, delivery),

@@ -54,16 +54,16 @@ def deliver_models(
         is_finished: False if the run was stopped.
     """
     sites = registry.sites
-    done = state.round_index
+    rounds_done = state.round_index
     clients = {
         partition: list_partition_clients(len(sim.clients), partition, len(sites))
         for partition, site in enumerate(sites)
-        if site.keeps_models and site.model_round != done
+        if site.keeps_models and site.model_round != rounds_done
     }
     clients = {partition: ids for partition, ids in clients.items() if len(ids)}
     if not clients:
         return True
-    guarantee = None if sim.account is None else get_guarantee(sim.account.report(done))
+    guarantee = None if sim.account is None else get_guarantee(sim.account.report(rounds_done))
     ids = np.concatenate([*clients.values()])
     closing = write_closing_records(name, is_finished, guarantee)
     if isinstance(sim, MethodSimulation):
@@ -76,7 +76,7 @@ def deliver_models(
             write_requests = partial(request_contents, sim, state, registry.run_spec, sites=sites)
         else:
             params = _load_global_model(sim, state, folder)
-            closing.update(write_global_model(sim, params, state.server.buffers, done))
+            closing.update(write_global_model(sim, params, state.server.buffers, rounds_done))
             write_requests = partial(_write_without_broadcast, state, registry.run_spec)
 
     def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
@@ -87,7 +87,7 @@ def deliver_models(
     )
     served = [p for p, ids in clients.items() if {*ids.tolist()} <= written.keys()]
     for partition in served:
-        sites[partition].model_round = done
+        sites[partition].model_round = rounds_done
     registry.save()
     if served:
         print(f"the model is in the node's folder models/ at {named(sites[p] for p in served)}")

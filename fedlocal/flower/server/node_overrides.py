@@ -16,9 +16,9 @@ def resolve_aliases(overrides: str) -> str:
     """Replace aliases in a line of overrides by the canonical keys, which site rules check."""
     if not ALIAS.search(overrides):
         return overrides
-    given = shlex.split(overrides)
-    stored = Aliases.from_config(compose(overrides).cfg).resolve_overrides(given)
-    return overrides if stored == given else shlex.join(stored)
+    original = shlex.split(overrides)
+    resolved = Aliases.from_config(compose(overrides).cfg).resolve_overrides(original)
+    return overrides if resolved == original else shlex.join(resolved)
 
 
 def inline_preprocessing(overrides: str) -> str:
@@ -29,11 +29,11 @@ def inline_preprocessing(overrides: str) -> str:
     if KEY not in overrides:
         return overrides
     dataset = compose(overrides).cfg.dataset
-    given = dataset.preparation
-    if "own" not in dataset or given is None or given.lstrip().startswith("{"):
+    source = dataset.preparation
+    if "own" not in dataset or source is None or source.lstrip().startswith("{"):
         return overrides
-    text = json.dumps(read_json(Path(given).expanduser()))
+    text = json.dumps(read_json(Path(source).expanduser()))
     # JSON may write any character by its code, and Hydra has other uses for these.
-    for written, code in (("\\\\", "5c"), ('\\"', "22"), ("'", "27"), ("$", "24")):
-        text = text.replace(written, f"\\u00{code}")
+    for character, code in (("\\\\", "5c"), ('\\"', "22"), ("'", "27"), ("$", "24")):
+        text = text.replace(character, f"\\u00{code}")
     return " ".join([overrides, shlex.quote(f"{KEY}'{text}'")])

@@ -34,10 +34,10 @@ def find_objection(
             f"partition {machine.partition} already belongs to site {holder.name} on node"
             f" {holder.machine.node}; give every SuperNode a partition-id of its own"
         )
-    before = sites[machine.partition]
-    is_number = str(machine.partition) in (before.name, greeting.name)
-    if has_begun and before.last_answer and before.name != greeting.name and not is_number:
-        return Objection(f"its partition {machine.partition} belongs to site {before.name}")
+    known_site = sites[machine.partition]
+    is_number = str(machine.partition) in (known_site.name, greeting.name)
+    if has_begun and known_site.last_answer and known_site.name != greeting.name and not is_number:
+        return Objection(f"its partition {machine.partition} belongs to site {known_site.name}")
     if not machine.outline:
         return None
     connected = {p: one.machine.outline for p, one in greetings.items()}
@@ -45,14 +45,14 @@ def find_objection(
         f"site {site.name}{' before' * (p == machine.partition)}": connected.get(p, site.outline)
         for p, site in enumerate(sites)
     }
-    own = f"site {greeting.name}"
-    if outlines.get(own):
-        own += f" on node {machine.node}"
+    label = f"site {greeting.name}"
+    if outlines.get(label):
+        label += f" on node {machine.node}"
     # Sites without an outline have provisional names, and the new site must come last.
     outlines = {name: text for name, text in outlines.items() if text}
     try:
         read_decision(machine.outline)
-        check_machines_agree({"the server": outline} | outlines | {own: machine.outline})
+        check_machines_agree({"the server": outline} | outlines | {label: machine.outline})
     except ValueError as error:
         return Objection(str(error), is_lasting=True)
     return None

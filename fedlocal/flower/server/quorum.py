@@ -90,8 +90,8 @@ def gather(
         NodesMissing: Too few sites answer within the patience, or a site has a lasting fault.
         Stopped: The operator has asked the run to stop while it waits.
     """
-    counted = {p for p, one in requests.items() if least is None or len(one.plan.members)}
-    needed = len(counted) if least is None else min(least, len(counted))
+    quorum_sites = {p for p, one in requests.items() if least is None or len(one.plan.members)}
+    needed = len(quorum_sites) if least is None else min(least, len(quorum_sites))
     values = dict[int, Any]()
     reached = np.array([], dtype=np.int64)
     pending = requests
@@ -99,40 +99,40 @@ def gather(
     wait = Wait(registry, needed)
     tracing = sim.tracing if isinstance(sim, Simulation) else None
     # The closing message needs no site, so no fault ends it.
-    watched = counted if needed else ()
+    watched = quorum_sites if needed else ()
     refusals = dict[int, RecordDict]()
     while pending:
         present = registry.present()
-        registry.check_data_faults(watched, {}, len(counted) - needed)
+        registry.check_data_faults(watched, {}, len(quorum_sites) - needed)
         asked = {p: request for p, request in pending.items() if p in present}
         reader = _ReplyReader(read, _count_parallel_downloads(sim), {})
         replies = ask_sites(registry, kind, asked, write(asked), reader, tracing)
-        settled = process_replies(
+        processed = process_replies(
             sim, asked, replies, read, registry.sites, may_reset, reader.values
         )
-        registry.check_data_faults(watched, replies, len(counted) - needed)
+        registry.check_data_faults(watched, replies, len(quorum_sites) - needed)
         refusals |= replies
-        values |= settled.values
-        reached = np.union1d(reached, settled.reached)
-        for partition in asked.keys() - settled.again.keys():
+        values |= processed.values
+        reached = np.union1d(reached, processed.reached)
+        for partition in asked.keys() - processed.again.keys():
             answered.add(partition)
             registry.sites[partition].note_answer()
         # These sites gave a fixable cause, so they are retried even if enough others answered.
-        mended = {
+        retryable = {
             p
-            for p, again in settled.again.items()
-            if _can_retry_succeed(asked[p], again, replies.get(p))
+            for p, retry in processed.again.items()
+            if _can_retry_succeed(asked[p], retry, replies.get(p))
         }
-        pending = {p: one for p, one in (pending | settled.again).items() if p not in answered}
-        if len(answered & counted) >= needed:
-            pending = {p: one for p, one in pending.items() if p in mended}
-        elif not mended:
+        pending = {p: one for p, one in (pending | processed.again).items() if p not in answered}
+        if len(answered & quorum_sites) >= needed:
+            pending = {p: one for p, one in pending.items() if p in retryable}
+        elif not retryable:
             is_failing = any(one.attempts >= ATTEMPTS for one in pending.values())
-            wait.pause(counted & {*pending}, LONGEST_RETRY if is_failing else LONGEST_PAUSE)
+            wait.pause(quorum_sites & {*pending}, LONGEST_RETRY if is_failing else LONGEST_PAUSE)
     registry.mark_awaited(())
     if kind == "train":
         registry.faults.count_round(
-            {registry.sites[p].name for p in answered & counted},
+            {registry.sites[p].name for p in answered & quorum_sites},
             {registry.sites[p].name: one for p, one in refusals.items()},
             any(one.plan.gradients_only for one in requests.values()),
         )
@@ -154,7 +154,7 @@ class Wait:
         self._seconds = 1.0
         self._awaited = set[int]()
 
-    def pause(self, missing: set[int], longest: float) -> None:
+    def pause(self, missing: set[int], max_seconds: float) -> None:
         """Log the missing sites and sleep; raise NodesMissing after `patience_seconds`."""
         registry = self._registry
         sites = [registry.sites[p] for p in sorted(missing)]
@@ -169,13 +169,13 @@ class Wait:
             needed = format_count(self._needed, "site")
             log.warning("the round needs %s, and waits for %s", needed, named(sites))
         registry.wait(self._seconds)
-        self._seconds = min(2 * self._seconds, longest)
+        self._seconds = min(2 * self._seconds, max_seconds)
 
 
 def ask_sites(
     registry: SiteRegistry,
     kind: str,
-    asked: dict[int, Request],
+    requests: dict[int, Request],
     contents: dict[int, RecordDict],
     reader: _ReplyReader | None = None,
     tracing: TraceStatus | None = None,
@@ -185,7 +185,7 @@ def ask_sites(
     Args:
         registry: The sites.
         kind: Type of Flower's messages.
-        asked: The request to each site, by partition id.
+        requests: The request to each site, by partition id.
         contents: The serialized requests, by partition id.
         reader: If given, it stores the decoded replies, and only refusals are returned.
         tracing: The run's tracing status, which adopts what the nodes report.
@@ -194,27 +194,29 @@ def ask_sites(
         BudgetSpent: The privacy budget of the run or of a site does not cover the requests.
         ConfigError: A site declines its request.
     """
-    if not asked:
+    if not requests:
         return {}
-    plans = {p: one.plan for p, one in asked.items() if NEW_OFFER not in contents[p]}
+    plans = {p: one.plan for p, one in requests.items() if NEW_OFFER not in contents[p]}
     record = registry.step_record if kind == "train" and plans else None
     if (
         record is not None
-        and len(asked) > 1
-        and (first := record.find_exhausted(plans)) is not None
+        and len(requests) > 1
+        and (exhausted := record.find_exhausted(plans)) is not None
     ):
         # If this site refuses, the others do not pay for a round that cannot count.
-        others = {p: one for p, one in asked.items() if p != first}
-        replies = ask_sites(registry, kind, {first: asked[first]}, contents, reader, tracing)
+        others = {p: one for p, one in requests.items() if p != exhausted}
+        replies = ask_sites(
+            registry, kind, {exhausted: requests[exhausted]}, contents, reader, tracing
+        )
         # Its budget has been raised, or its reply is lost.
-        del record.steps_left[first]
+        del record.steps_left[exhausted]
         return replies | ask_sites(registry, kind, others, contents, reader, tracing)
     if record is not None:
         record.charge(plans)
-    partitions = {registry.node_of(p): p for p in asked}
+    partitions = {registry.node_of(p): p for p in requests}
     by_node = {node: prepare_content(registry, p, contents[p]) for node, p in partitions.items()}
     names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
-    group = str(next(iter(asked.values())).plan.round_index)
+    group = str(next(iter(requests.values())).plan.round_index)
     replies = dict[int, RecordDict]()
     at_once = None if reader is None else reader.at_once
     for node, content in stream_replies(
@@ -234,7 +236,7 @@ def ask_sites(
         if reader is None or read_refusal(content):
             replies[partition] = content
         else:
-            plan = asked[partition].plan
+            plan = requests[partition].plan
             site = registry.sites[partition].name
             reader.values[partition] = read_values(plan, content, reader.read, site)
             # Free its bytes before the next download; Flower keeps records in reference cycles.
@@ -271,8 +273,8 @@ def check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> No
             raise BudgetSpent(reason) if has_budget else ConfigError(reason)
 
 
-def _can_retry_succeed(before: Request, again: Request, reply: RecordDict | None) -> bool:
+def _can_retry_succeed(previous: Request, retry: Request, reply: RecordDict | None) -> bool:
     """Return whether the next request to a site can succeed where the last one failed."""
-    is_other = (before.whole, before.afresh) != (again.whole, again.afresh)
+    is_different = (previous.whole, previous.afresh) != (retry.whole, retry.afresh)
     has_changed = reply is not None and read_refusal_cause(reply) in CHANGES
-    return is_other or (has_changed and again.attempts < ATTEMPTS)
+    return is_different or (has_changed and retry.attempts < ATTEMPTS)

@@ -142,8 +142,12 @@ class RemoteSites(OnSites, CountsEvaluations):
 
     def _site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
         sites = self.registry.sites
-        places = map_clients_to_partitions(len(sim.clients), len(sites)).tolist()
-        return None if are_numbered(sites) else tuple(sites[place].name for place in places)
+        partitions = map_clients_to_partitions(len(sim.clients), len(sites)).tolist()
+        return (
+            None
+            if are_numbered(sites)
+            else tuple(sites[partition].name for partition in partitions)
+        )
 
 
 @dataclass(frozen=True, eq=False)
@@ -187,10 +191,10 @@ class FlowerNodes(RemoteSites):
         A client that does not answer is not asked to train either.
         """
         plan = plan._replace(gradients_only=True)
-        found, _ = self.request_training(sim, state, plan, create_model_reader(sim, plan))
-        members = plan.members[np.isin(plan.members, list(found))]
-        none = sim.start.new_zeros(0, len(sim.start))
-        return members, torch.stack([found[int(c)] for c in members]) if found else none
+        gradients, _ = self.request_training(sim, state, plan, create_model_reader(sim, plan))
+        members = plan.members[np.isin(plan.members, list(gradients))]
+        empty = sim.start.new_zeros(0, len(sim.start))
+        return members, torch.stack([gradients[int(c)] for c in members]) if gradients else empty
 
     def losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
         """Raise NotImplementedError; `check_flower_messages` refuses loss-based sampling."""
@@ -241,10 +245,10 @@ class FlowerNodes(RemoteSites):
     ) -> tuple[dict[int, Any], IntArray]:
         """Return the members' replies by client, and the clients that got the broadcast."""
         self.registry.check_stop()
-        least = None if needs_all_sites(sim) else self.min_nodes
+        min_sites = None if needs_all_sites(sim) else self.min_nodes
         self.cache.clear()
         with self.count_training(sim.evaluate.every):
-            return self._gather("train", sim, state, plan, read, least)
+            return self._gather("train", sim, state, plan, read, min_sites)
 
     def _gather(
         self,
@@ -253,7 +257,7 @@ class FlowerNodes(RemoteSites):
         state: RunState,
         plan: RoundPlan,
         read: Read,
-        least: int | None,
+        min_sites: int | None,
     ) -> tuple[dict[int, Any], IntArray]:
         """Send a plan to the sites; see `fedlocal.flower.server.quorum.gather` for the arguments.
 
@@ -263,7 +267,7 @@ class FlowerNodes(RemoteSites):
         requests = round_requests(sim, state.clients, plan)
         write = partial(self.write_requests, sim, state)
         requests = {p: one for p, one in requests.items() if p not in self.registry.lost}
-        return gather(sim, self.registry, kind, requests, write, read, least)
+        return gather(sim, self.registry, kind, requests, write, read, min_sites)
 
     def write_requests(
         self, sim: Simulation, state: RunState, requests: dict[int, Request]

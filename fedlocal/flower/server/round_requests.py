@@ -73,11 +73,11 @@ def round_requests(sim: Simulation, remote: RemoteClients, plan: RoundPlan) -> d
     """Return the request to each partition's node; none for nodes without a sampled client."""
     requests = {}
     for partition in range(len(remote.machines)):
-        here = list_partition_clients(len(sim.clients), partition, len(remote.machines))
-        invited = np.isin(plan.invited, here)
-        members = np.isin(plan.members, here)
+        site_clients = list_partition_clients(len(sim.clients), partition, len(remote.machines))
+        invited = np.isin(plan.invited, site_clients)
+        members = np.isin(plan.members, site_clients)
         current = plan.current[invited]
-        part = plan._replace(
+        site_plan = plan._replace(
             invited=plan.invited[invited],
             current=current,
             members=plan.members[members],
@@ -85,7 +85,7 @@ def round_requests(sim: Simulation, remote: RemoteClients, plan: RoundPlan) -> d
         )
         if len(current):
             whole = not (sim.messages.has_changes and current.all())
-            requests[partition] = Request(part, whole)
+            requests[partition] = Request(site_plan, whole)
     return requests
 
 
@@ -200,7 +200,7 @@ def process_replies(
     """
     values: dict[int, Any] = {}
     reached = np.array([], dtype=np.int64)
-    again = {}
+    retries = {}
     for partition, request in pending.items():
         if already_read and partition in already_read:
             outcome = _accept_values(request, already_read[partition])
@@ -211,8 +211,8 @@ def process_replies(
         if outcome.reached:
             reached = np.union1d(reached, request.plan.invited)
         if outcome.retry is not None:
-            again[partition] = outcome.retry
-    return Settled(values, reached, again)
+            retries[partition] = outcome.retry
+    return Settled(values, reached, retries)
 
 
 class Outcome(NamedTuple):
@@ -240,7 +240,7 @@ def _outcome(
     """Read one site's reply or refusal, and decide whether and how to retry."""
     if content is None:
         return Outcome({}, False, request)
-    again = request._replace(attempts=request.attempts + 1)
+    retry = request._replace(attempts=request.attempts + 1)
     if (refused := read_refusal(content)) is not None:
         cause, text = refused
         if cause == HOOK_FAILED and not isinstance(sim, Simulation):
@@ -249,17 +249,17 @@ def _outcome(
         if cause not in CHANGES:
             log.warning("site %s cannot run %s: %s", site, _round(request.plan), text)
         if cause == STALE and not request.whole:
-            again = request._replace(whole=True)
+            retry = request._replace(whole=True)
         elif cause == LOST and may_reset and not request.afresh:
-            again = _request_state_reset(sim, request, text, site)
-        return Outcome({}, False, again)
+            retry = _request_state_reset(sim, request, text, site)
+        return Outcome({}, False, retry)
     return _accept_values(request, read_values(request.plan, content, read, site))
 
 
 def _accept_values(request: Request, values: dict[int, Any]) -> Outcome:
     """Return the outcome of a decoded reply, with a retry if any member's value is missing."""
-    again = request._replace(attempts=request.attempts + 1)
-    return Outcome(values, True, None if len(values) == len(request.plan.members) else again)
+    retry = request._replace(attempts=request.attempts + 1)
+    return Outcome(values, True, None if len(values) == len(request.plan.members) else retry)
 
 
 def read_values(plan: RoundPlan, content: RecordDict, read: Read, site: str) -> dict[int, Any]:
@@ -287,16 +287,16 @@ def _round(plan: RoundPlan) -> str:
     return f"round {plan.round_index + (not is_evaluation)}"
 
 
-def _request_state_reset(sim: AnySimulation, request: Request, text: str, site: str) -> Request:
+def _request_state_reset(sim: AnySimulation, request: Request, reason: str, site: str) -> Request:
     """Return a request that resets the clients' states, if the strategy allows it.
 
     A lost residual or momentum buffer costs some progress; a drift, a control variate or a model
     that the client keeps must match state on the server, and cannot be reset.
     """
-    kept = sim.fresh_client() if isinstance(sim, Simulation) else None
-    if kept is None or any(True for _ in leaves((kept.correction, kept.mixing, kept.own))):
+    client = sim.fresh_client() if isinstance(sim, Simulation) else None
+    if client is None or any(True for _ in leaves((client.correction, client.mixing, client.own))):
         raise RuntimeError(
-            f"the run cannot continue: at site {site}, {text}, and the method needs that state."
+            f"the run cannot continue: at site {site}, {reason}, and the method needs that state."
             " Start SuperNodes with 'state=FOLDER' in --node-config, so that the state survives a"
             " restart"
         )

@@ -49,15 +49,20 @@ def create_registry(
     if isinstance(sim, Simulation):
         _check_strategy_run(sim, is_masked(job))
     run_spec = RunSpec(inline_preprocessing(overrides), digest_shared_run(sim))
-    own = add_schema(outline(job.preparation), job.schema)
+    data_outline = add_schema(outline(job.preparation), job.schema)
     return SiteRegistry(
-        grid, run_spec, timeout_seconds, patience_seconds, outline=own, parts=describe_parts(sim)
+        grid,
+        run_spec,
+        timeout_seconds,
+        patience_seconds,
+        outline=data_outline,
+        parts=describe_parts(sim),
     )
 
 
-def _check_strategy_run(sim: Simulation, has_masks: bool) -> None:
+def _check_strategy_run(sim: Simulation, is_secure: bool) -> None:
     """Raise if a strategy cannot run on Flower, and warn of metrics that will stay empty."""
-    if has_masks:
+    if is_secure:
         check_maskable(sim)
     check_flower_messages(sim)
     check_columns_measured(sim, away=True)
@@ -96,9 +101,9 @@ def restore_sites(registry: SiteRegistry, folder: Path) -> int:
         site.examples = machine.examples
         site.is_awaited = False
         registry.node_names[machine.node] = site.name
-    done = len(saved.progress.history)
-    registry.exchanged = load_payload_count(folder, done)
-    return done
+    rounds_done = len(saved.progress.history)
+    registry.exchanged = load_payload_count(folder, rounds_done)
+    return rounds_done
 
 
 def wait_for_sites(
@@ -153,12 +158,12 @@ def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> N
         raise ConfigError(f"runtime.min_nodes={min_nodes} is more than the run's {count} sites")
     if needs_all_sites(sim):
         is_asynchronous = isinstance(sim, Simulation) and not has_cohorts(sim)
-        other = (
+        alternative = (
             "runtime.arrivals=real" if is_asynchronous else "a method such as fedavg or scaffold"
         )
         raise ConfigError(
             f"runtime.min_nodes={min_nodes} is less than the run's {count} sites, and the method"
-            f" needs every client; leave min_nodes out, or use {other}"
+            f" needs every client; leave min_nodes out, or use {alternative}"
         )
 
 

@@ -117,9 +117,9 @@ def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
     composed = compose(line)
     folder = place.folder
     # Nodes lack the run's folder, so the overrides must include the settings stored there.
-    kept = keep_settings(composed.cfg, composed.overrides, folder)
-    kept += keep_split(composed.cfg, folder)
-    line = " ".join([resolve_aliases(line), *(shlex.quote(f"++{one}") for one in kept)])
+    stored = keep_settings(composed.cfg, composed.overrides, folder)
+    stored += keep_split(composed.cfg, folder)
+    line = " ".join([resolve_aliases(line), *(shlex.quote(f"++{one}") for one in stored)])
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     warn_of_limits(job)
@@ -185,9 +185,9 @@ class _ServerRun:
         while True:
             # The closing message needs the last checkpoint.
             keep = any(site.keeps_models for site in registry.sites) or job.checkpoint.keep
-            kept = replace(job, checkpoint=replace(job.checkpoint, keep=keep))
+            job_to_run = replace(job, checkpoint=replace(job.checkpoint, keep=keep))
             try:
-                run_job(kept, folder, self._about(cfg), self.place.sweep)
+                run_job(job_to_run, folder, self._about(cfg), self.place.sweep)
                 return
             except DataChanged:
                 job, cfg = self._follow_data()
@@ -292,9 +292,9 @@ class _ServerRun:
             check_same_arrivals(self.job, folder)
         # Otherwise the warning about changed code would come twice.
         if has_begun and self.job.checkpoint.strict:
-            now, unread = self._create_origin(self.composed.cfg)
-            record = create_job_record(self.job, now, reads_all=False)
-            check_command(folder, now, record, True, unread)
+            origin, unread = self._create_origin(self.composed.cfg)
+            record = create_job_record(self.job, origin, reads_all=False)
+            check_command(folder, origin, record, True, unread)
 
     def _create_origin(self, cfg: DictConfig) -> tuple[Origin, Collection[str]]:
         """Return (the run's provenance record, the keys of the settings that it does not read)."""
@@ -331,12 +331,12 @@ class _ServerRun:
         """Return the job and its configuration, rebuilt for the sites' current state."""
         job, cfg = build_with_counts(self.job, self.composed.cfg, self.registry.sites)
         sim = adopt_site_scoring(job.simulation, build_scoring(cfg), self._list_outlines())
-        least = self.min_nodes or 1
+        min_nodes = self.min_nodes or 1
         if isinstance(sim, MethodSimulation):
-            sim = replace(sim, population=MethodNodes(self.registry, least))
+            sim = replace(sim, population=MethodNodes(self.registry, min_nodes))
         else:
             sim = self._count_requests(sim, cfg) if isinstance(sim.account, SiteAccount) else sim
-            sim = replace(sim, population=self._create_nodes(sim, least))
+            sim = replace(sim, population=self._create_nodes(sim, min_nodes))
             sim = add_secure_aggregation(sim, self.registry) if is_masked(job) else sim
         if has_models_on_nodes(sim):
             sim = replace(sim, keep_best=None)
@@ -351,13 +351,13 @@ class _ServerRun:
         )
         return job, cfg
 
-    def _create_nodes(self, sim: Simulation, least: int) -> FlowerNodes:
+    def _create_nodes(self, sim: Simulation, quorum: int) -> FlowerNodes:
         if has_cohorts(sim):
-            return FlowerNodes(self.registry, least, cache=self.cache)
+            return FlowerNodes(self.registry, quorum, cache=self.cache)
         store = UpdateStore(self.place.folder / CHECKPOINT)
         if is_live(sim.clock):
-            return RealOrderNodes(self.registry, least, store=store, dispatcher=self._dispatcher)
-        return AsynchronousNodes(self.registry, least, store=store)
+            return RealOrderNodes(self.registry, quorum, store=store, dispatcher=self._dispatcher)
+        return AsynchronousNodes(self.registry, quorum, store=store)
 
     @cached_property
     def _dispatcher(self) -> Dispatcher:
@@ -366,10 +366,10 @@ class _ServerRun:
     def _follow_data(self) -> tuple[Job, DictConfig]:
         """Rebuild the job with the sites' current data, and update the checkpoint to match."""
         saved = self._checkpoint()
-        done = 0 if saved is None else len(saved.progress.history)
-        check_changes(self.job, self.registry, done)
+        rounds_done = 0 if saved is None else len(saved.progress.history)
+        check_changes(self.job, self.registry, rounds_done)
         self._check_scoring()
-        adopt_data(self.registry, done)
+        adopt_data(self.registry, rounds_done)
         self.registry.save()
         job, cfg = self._with_sites()
         if saved is not None:

@@ -44,16 +44,16 @@ def list_changed_sites(registry: SiteRegistry) -> list[tuple[Site, Greeting]]:
     ]
 
 
-def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
+def check_changes(job: Job, registry: SiteRegistry, rounds_done: int) -> None:
     """Raise ConfigError if a site's data have changed and the run cannot continue with them.
 
-    `done` is the number of completed rounds.
+    `rounds_done` is the number of completed rounds.
     """
-    changed = [(site, now) for site, now in list_changed_sites(registry) if site.examples]
+    changed = [(site, greeting) for site, greeting in list_changed_sites(registry) if site.examples]
     if not changed:
         return
-    for site, now in changed:
-        if reason := explain_unknown_split(site, now):
+    for site, greeting in changed:
+        if reason := explain_unknown_split(site, greeting):
             raise ConfigError(
                 f"the run stops, because site {site.name} cannot keep its split: {reason}. Then"
                 " repeat the command to resume, or start a new run in another folder with another"
@@ -63,7 +63,7 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
         reason = "Masked sums from before and after the change could reveal that site's update"
     elif job.simulation.account is not None:
         reason = "The privacy account holds only for the data that the run began with"
-    elif done and _has_state_from_data(job.simulation):
+    elif rounds_done and _has_state_from_data(job.simulation):
         reason = (
             "The method keeps a state for each client, which was computed from the earlier data"
         )
@@ -74,18 +74,18 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
             )
     else:
         return
-    changes = "; ".join(_describe_site_change(site, now) for site, now in changed)
+    changes = "; ".join(_describe_site_change(site, greeting) for site, greeting in changed)
     raise ConfigError(
         f"{changes}. {reason}, so the run stops. Restore the data and repeat the command to"
         " resume, or start a new run in another folder with another seed"
     )
 
 
-def adopt_data(registry: SiteRegistry, done: int) -> None:
-    """Switch the run to the sites' current data, after `done` rounds."""
+def adopt_data(registry: SiteRegistry, rounds_done: int) -> None:
+    """Switch the run to the sites' current data, after `rounds_done` rounds."""
     for site, greeting in list_changed_sites(registry):
         rows = greeting.machine.examples
-        change = {"after_round": done, "rows_before": site.examples, "rows_after": rows}
+        change = {"after_round": rounds_done, "rows_before": site.examples, "rows_after": rows}
         if site.examples:
             log.warning(
                 "%s; the run continues with the new data", _describe_site_change(site, greeting)
@@ -93,8 +93,8 @@ def adopt_data(registry: SiteRegistry, done: int) -> None:
             # A server that was killed before its next checkpoint sees the change again.
             if change not in site.data_changes:
                 site.data_changes.append(change)
-        elif done:
-            log.warning("site %s joins after round %d with %d rows", site.name, done, rows)
+        elif rounds_done:
+            log.warning("site %s joins after round %d with %d rows", site.name, rounds_done, rows)
         site.examples = rows
         site.data_version = greeting.data_version
         site.outline = greeting.machine.outline
@@ -184,9 +184,9 @@ def _add_row_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
         tested = [outline.get("tested") for outline in outlines]
         if any(count is not None for count in tested):
             # Without groups, a site holds out this fraction, but trains on at least one example.
-            share = cfg.evaluate.client_fraction
+            fraction = cfg.evaluate.client_fraction
             cfg.dataset.tested = [
-                min(ceil(share * n) if count is None else max(count, 0), n - 1)
+                min(ceil(fraction * n) if count is None else max(count, 0), n - 1)
                 for n, count in zip(examples, tested, strict=True)
             ]
     return cfg

@@ -15,21 +15,21 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: int) -> None:
+def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, rounds_done: int) -> None:
     """Warn of sites whose image scaling may not match the pretrained weights.
 
     A run resumed from a version before 0.7 also gets `has_images` in its sites' data outlines.
 
-    `done` is the number of completed rounds.
+    `rounds_done` is the number of completed rounds.
     """
-    is_resumed = 0 < done < job.simulation.rounds
+    is_resumed = 0 < rounds_done < job.simulation.rounds
     corrected = list[Site]()
-    others = list[Site]()
+    without_images = list[Site]()
     for partition, greeting in sorted(registry.greetings.items()):
         site = registry.sites[partition]
         if not read_outline(greeting.machine.outline).get("has_images"):
-            others.append(site)
-        elif done and not (stored := read_outline(site.outline)).get("has_images"):
+            without_images.append(site)
+        elif rounds_done and not (stored := read_outline(site.outline)).get("has_images"):
             if is_resumed:
                 site.outline = json.dumps(stored | {"has_images": True})
             corrected.append(site)
@@ -41,13 +41,13 @@ def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: i
             " and in predictions, which versions before 0.7 omitted; run again in a new folder to"
             " correct all rounds",
             named(corrected),
-            done + 1,
+            rounds_done + 1,
         )
-    if 0 < len(others) < len(registry.greetings):
+    if 0 < len(without_images) < len(registry.greetings):
         log.warning(
             "folders of images get the scaling that the pretrained weights expect, but the scaling"
             " at %s is unknown; see docs/site-data.md",
-            named(others),
+            named(without_images),
         )
 
 

@@ -41,8 +41,8 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
             sim = limit_rounds_to_budget(replace(sim, goal=instantiate_group("goal", cfg.goal)))
     except ValueError as error:
         raise ConfigError(str(error)) from error
-    given = cfg.dataset.get("preparation")
-    if given and not cfg.dataset.learnt and read_public_file(given).learnt:
+    source = cfg.dataset.get("preparation")
+    if source and not cfg.dataset.learnt and read_public_file(source).learnt:
         # A site recognizes the statistics of its own table only by the file's name.
         advice = "there is no privacy cost if they come from the rows of other people"
         cost = PrivacyCost("the statistics in dataset.preparation", None, advice)
@@ -52,7 +52,7 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
 
 
 def check_site_budgets(
-    sim: Simulation, greetings: Mapping[int, Greeting], done: int
+    sim: Simulation, greetings: Mapping[int, Greeting], rounds_done: int
 ) -> dict[int, float]:
     """Return the DP-SGD steps that each site's privacy budget allows; warn if they are too few.
 
@@ -60,22 +60,22 @@ def check_site_budgets(
         ConfigError: The run cannot have a single round.
     """
     assert isinstance(sim.account, SiteAccount)
-    first = sim.account.planned.after(1)
-    before = sim.account.planned.after(done)
-    end = sim.account.planned.after(sim.rounds)
+    first_steps = sim.account.planned.after(1)
+    past_steps = sim.account.planned.after(rounds_done)
+    total_steps = sim.account.planned.after(sim.rounds)
     covered = dict[int, float]()
     for client, greeting in sorted(greetings.items()):
         if (budget := read_noise_report(greeting.machine.outline)[1]) is None:
             continue
         site = sim.account.sites[client][1]
         left = covered[client] = budget.count_steps(*site)
-        if left >= (needed := end[client] - before[client]):
+        if left >= (needed := total_steps[client] - past_steps[client]):
             continue
-        found = f"the budget of site {greeting.name} covers {left} of the {needed} steps ahead"
-        advice = _advise_on_noise(budget.find_least_noise(site.rate, int(end[client])))
-        if done == 0 and left < first[client]:
-            raise ConfigError(f"{found}, which is less than a round; {advice}")
-        log.warning("%s, so the run will end early; %s", found, advice)
+        problem = f"the budget of site {greeting.name} covers {left} of the {needed} steps ahead"
+        advice = _advise_on_noise(budget.find_least_noise(site.rate, int(total_steps[client])))
+        if rounds_done == 0 and left < first_steps[client]:
+            raise ConfigError(f"{problem}, which is less than a round; {advice}")
+        log.warning("%s, so the run will end early; %s", problem, advice)
     return covered
 
 
@@ -97,16 +97,16 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
     # Any one round may be repeated.
     steps = totals[-1] + np.diff(totals, axis=0).max(0, initial=0)
     for client, budget in budgets.items():
-        own = account.sites[client][1]
-        if budget.count_steps(*own) < steps[client]:
-            noises[client] = budget.find_least_noise(own.rate, int(steps[client]))
+        planned = account.sites[client][1]
+        if budget.count_steps(*planned) < steps[client]:
+            noises[client] = budget.find_least_noise(planned.rate, int(steps[client]))
     for client, noise in noises.items():
-        name, own = account.sites[client]
-        if noise > MOST_RAISE * own.noise:
+        name, planned = account.sites[client]
+        if noise > MOST_RAISE * planned.noise:
             raise ConfigError(
                 f"the budget of site {name} does not cover this run, even at {MOST_RAISE} times the"
-                f" noise {own.noise:.3g} of privacy.epsilon={account.calibration[0]:g}, and nothing"
-                f" was charged; {_advise_on_noise(max(noises.values()))}"
+                f" noise {planned.noise:.3g} of privacy.epsilon={account.calibration[0]:g}, and"
+                f" nothing was charged; {_advise_on_noise(max(noises.values()))}"
             )
     return noises
 
@@ -129,6 +129,6 @@ def _advise_on_noise(noise: float) -> str:
 
 def print_epsilons(report: Mapping[str, Any]) -> None:
     """Print each site's epsilon in a privacy report, if it has any."""
-    sites = [one for one in report.get("sites", ()) if one["epsilon"] is not None]
-    if each := ", ".join(f"{one['name']} {float(one['epsilon']):.3g}" for one in sites):
-        print(visible(f"epsilon of this run at delta {report['delta']:g}: {each}"), flush=True)
+    sites = [site for site in report.get("sites", ()) if site["epsilon"] is not None]
+    if epsilons := ", ".join(f"{site['name']} {float(site['epsilon']):.3g}" for site in sites):
+        print(visible(f"epsilon of this run at delta {report['delta']:g}: {epsilons}"), flush=True)

@@ -147,7 +147,7 @@ class SiteRegistry:
         is_new = not self.sites
         began = monotonic()
         pause = 0.5
-        said = ""
+        last_message = ""
         if is_new:
             self._claims = {}
             self._resize(expected or len(self.names) or 1)
@@ -158,9 +158,9 @@ class SiteRegistry:
             refusing = sum(one.objection.is_lasting for one in self._match_left_out().values())
             is_complete = len(present) + refusing >= count
             # Without a node, the number of sites is only a guess.
-            least = needed(count) if present or not is_new else count
-            is_time = waited >= min(GRACE_SECONDS, self.patience_seconds)
-            if len(present) >= least and (is_complete or is_time):
+            min_sites = needed(count) if present or not is_new else count
+            is_grace_over = waited >= min(GRACE_SECONDS, self.patience_seconds)
+            if len(present) >= min_sites and (is_complete or is_grace_over):
                 break
             absent = {*range(len(self.sites))} - present - self.lost
             missing = [self.sites[p] for p in sorted(absent)]
@@ -170,17 +170,17 @@ class SiteRegistry:
             if is_complete:
                 raise NodesMissing(f"the run is refused by {describe_refusals(self._left_out)}")
             if waited > self.patience_seconds:
-                raise self.missing_error(missing, least)
+                raise self.missing_error(missing, min_sites)
             is_known = present or expected or self.names or not is_new
             message = f"waiting for {named(missing) if is_known else 'the sites'}"
-            if message != said:
-                said = message
+            if message != last_message:
+                last_message = message
                 self.report(message)
             self.wait(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
         self._claims = None
         self.mark_awaited(())
-        if least and self._match_left_out():
+        if min_sites and self._match_left_out():
             # A run that is asked to stop still writes and delivers its model.
             self.check_stop()
             if self._is_folder_free():
@@ -191,12 +191,12 @@ class SiteRegistry:
         """Return the connected sites' partition ids; warn when a site leaves or returns."""
         present = self._connect()
         absent = {*range(len(self.sites))} - present - self.lost
-        for partitions, news in (
+        for partitions, status in (
             (absent - self._absent, "absent"),
             (self._absent - absent, "back"),
         ):
             for partition in sorted(partitions):
-                log.warning("site %s is %s", self.sites[partition].name, news)
+                log.warning("site %s is %s", self.sites[partition].name, status)
         self._absent = absent
         return present
 
@@ -392,10 +392,10 @@ class SiteRegistry:
         with_name = objection._replace(site=objection.site or self.node_names.get(node, ""))
         if refusal is not None:
             objection = with_name
-        before = self._left_out.get(node)
-        if before is None or before.objection != objection:
+        previous = self._left_out.get(node)
+        if previous is None or previous.objection != objection:
             log.warning("%s is left out: %s", describe_node(node, with_name), objection.reason)
-        pause = 1.0 if before is None else min(2 * before.pause, LONGEST_RETRY)
+        pause = 1.0 if previous is None else min(2 * previous.pause, LONGEST_RETRY)
         self._left_out[node] = LeftOut(objection, pause, monotonic() + pause, refusal)
         for partition, site in enumerate(self.sites):
             if site.name == objection.site and partition not in self.greetings:

@@ -62,8 +62,8 @@ def explain_unknown_split(site: Site, greeting: Greeting) -> str:
 def warn_of_legacy_split(site: Site, greeting: Greeting) -> None:
     """Warn if a run of version 0.7 or earlier may have trained on a site's held-out rows."""
     status = read_split_status(greeting.machine.outline)
-    is_earlier = site.examples and status and read_split_status(site.outline) != RECORDED
-    if not is_earlier or explain_unknown_split(site, greeting):
+    is_legacy = site.examples and status and read_split_status(site.outline) != RECORDED
+    if not is_legacy or explain_unknown_split(site, greeting):
         return
     if rounds := [one["after_round"] for one in site.data_changes if one["after_round"]]:
         log.warning(

@@ -88,12 +88,12 @@ class StepRecord:
         if not self._requested.steps.any():
             self.noises = fit_noise_to_budgets(self.sim, sites)
             for client, noise in self.noises.items():
-                name, own = self._account.sites[client]
+                name, calibrated = self._account.sites[client]
                 log.warning(
                     "site %s adds noise %g in place of %.3g, so that the run fits its budget",
                     name,
                     noise,
-                    own.noise,
+                    calibrated.noise,
                 )
         self._account = apply_noises(self._account, self.noises)
 
@@ -112,9 +112,9 @@ class StepRecord:
         Its rounds are limited to the `done` completed ones and those that the budget still covers.
         """
         planned = self._account.planned
-        further = range(done + 1, self.sim.rounds + 1)
+        remaining = range(done + 1, self.sim.rounds + 1)
         extra = self._requested.steps - planned.after(done)
-        count = bisect_left(further, True, key=lambda n: self._exceeds(extra + planned.after(n)))
+        count = bisect_left(remaining, True, key=lambda n: self._exceeds(extra + planned.after(n)))
         facts = {**self._account.facts, **self.facts}
         account = replace(self._account, requested=self._requested, facts=facts)
         rounds = done if ENDED in facts else min(done + count, self.sim.rounds)
@@ -195,26 +195,26 @@ def open_step_record(
     """
     record = StepRecord(sim, folder / REQUESTED_STEPS)
     is_finished = (folder / SUMMARY).exists()
-    done = 0 if progress is None else len(progress.history)
+    rounds_done = 0 if progress is None else len(progress.history)
     restarts = [] if progress is None else list_restarts(progress)
     if is_finished:
         report = read_json(folder / SUMMARY).get("privacy") or {}
-        done = len(read_rows(folder))
+        rounds_done = len(read_rows(folder))
         restarts = [Restart(**x) for x in report.get(RESTARTS, ())]
-    if not (was_attempted or done):
+    if not (was_attempted or rounds_done):
         record.save()
     elif record.path.exists():
         record.load()
-    elif done and any(read_noise_report(site.outline)[0] for site in sites):
+    elif rounds_done and any(read_noise_report(site.outline)[0] for site in sites):
         raise ConfigError(
             f"{record.path} is missing, and epsilon is unknown without it; restore it"
         )
     else:
-        record.reconstruct(restarts, done + (not is_finished))
+        record.reconstruct(restarts, rounds_done + (not is_finished))
         log.warning(
             "%s began with noise from its seed, so its epsilon does not hold against the server or"
             " the sites; only further rounds have noise that they cannot subtract",
             folder,
         )
     record.fix_noises(sites)
-    return record, record.apply(done)
+    return record, record.apply(rounds_done)

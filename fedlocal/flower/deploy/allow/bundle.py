@@ -47,8 +47,11 @@ class Bundle:
         folder = apps / self.hash
         if not folder.exists():
             apps.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with TemporaryDirectory(dir=apps) as draft, ZipFile(BytesIO(self.content)) as archive:
-                archive.extractall(Path(draft, "app"))
-                Path(draft, "app").rename(folder)
+            with (
+                TemporaryDirectory(dir=apps) as temp_dir,
+                ZipFile(BytesIO(self.content)) as archive,
+            ):
+                archive.extractall(Path(temp_dir, "app"))
+                Path(temp_dir, "app").rename(folder)
         sys.path.insert(0, str(folder))
         return resolve_name(self.client_app)

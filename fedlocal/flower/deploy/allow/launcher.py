@@ -41,8 +41,8 @@ def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
     while os.getppid() == parent:
         if (claim := api.acquire()) is None:
             time.sleep(_IDLE_SECONDS)
-        elif child := _fork():
-            _wait_for_child(child, parent)
+        elif child_pid := _fork():
+            _wait_for_child(child_pid, parent)
         else:
             _run_and_exit(partial(api.serve, claim, partial(reply_to, node_folder, claim.kind)))
 
@@ -109,11 +109,11 @@ def _unload_fedlocal() -> None:
         del sys.modules[name]
 
 
-def _wait_for_child(child: int, parent: int) -> None:
+def _wait_for_child(child_pid: int, parent_pid: int) -> None:
     """Wait for a child process to exit; kill it if the launcher's parent exits first."""
-    while not os.waitpid(child, os.WNOHANG)[0]:
-        if os.getppid() != parent:
-            os.kill(child, signal.SIGKILL)
+    while not os.waitpid(child_pid, os.WNOHANG)[0]:
+        if os.getppid() != parent_pid:
+            os.kill(child_pid, signal.SIGKILL)
         time.sleep(_BUSY_SECONDS)
 
 

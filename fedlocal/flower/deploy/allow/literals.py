@@ -64,7 +64,7 @@ def parts_of(value: Any) -> Iterator[Any]:
 
 
 def _parse_setting(text: str, parser: OverridesParser) -> Setting:
-    if not (found := _ASSIGNMENT.fullmatch(text)) or REMOVED in text:
+    if not (assignment := _ASSIGNMENT.fullmatch(text)) or REMOVED in text:
         raise refusal(text, "is not of the form KEY=VALUE")
     try:
         value = parser.parse_overrides([text])[0].value()
@@ -72,7 +72,7 @@ def _parse_setting(text: str, parser: OverridesParser) -> Setting:
         raise refusal(text, "cannot be parsed") from None
     if not all(map(_is_literal, [text, *parts_of(value)])):
         raise refusal(text, "has an interpolation, a sweep or a nested _target_; give a literal")
-    return Setting(text, found[1], value)
+    return Setting(text, assignment[1], value)
 
 
 def _is_literal(part: object) -> bool:

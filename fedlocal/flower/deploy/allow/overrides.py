@@ -38,49 +38,52 @@ _ADVICE = "the site can add it to allow.settings"
 
 
 def check_overrides(
-    settings: Sequence[Setting], further: Collection[str], files: Mapping[str, bytes]
+    settings: Sequence[Setting], allowed: Collection[str], files: Mapping[str, bytes]
 ) -> None:
     """Raise NotAllowed for the first override that the site does not accept.
 
     Args:
         settings: The overrides, in order.
-        further: The site's `allow.settings`.
+        allowed: The site's `allow.settings`.
         files: The files of the allowed app.
     """
-    last = {setting.key: setting for setting in settings}
+    last_by_key = {setting.key: setting for setting in settings}
     datasets = {setting.text for setting in settings if setting.key == "dataset"}
-    further = {*further, *(_resolve_rule(rule, last) for rule in further)}
+    allowed = {*allowed, *(_resolve_rule(rule, last_by_key) for rule in allowed)}
     for setting in settings:
-        if setting.text.lstrip("+") in further:
+        if setting.text.lstrip("+") in allowed:
             continue
         if target := find_dotted_target(f"{setting.key}/{setting.value}"):
             # The dotted form names a class or a function, as `strategy._target_` does.
-            if not any(f"{key}={target}" in further for key in ("strategy", "strategy._target_")):
+            if not any(f"{key}={target}" in allowed for key in ("strategy", "strategy._target_")):
                 _check_target(setting, files)
         elif setting.key in OPTIONS:
-            _check_option(setting, further)
+            _check_option(setting, allowed)
         elif setting.key.endswith("._target_") or _is_forward_target(setting):
             _check_target(setting, files)
-        elif setting.key not in further:
-            _check_value(setting, last[setting.key], datasets == {"dataset=on_nodes"})
+        elif setting.key not in allowed:
+            _check_value(setting, last_by_key[setting.key], datasets == {"dataset=on_nodes"})
 
 
-def _resolve_rule(rule: str, given: Mapping[str, Setting]) -> str:
+def _resolve_rule(rule: str, settings: Mapping[str, Setting]) -> str:
     """Return an entry of `allow.settings` with any spelling alias in its key resolved.
 
-    The entry is unchanged if the key may belong to a user's component. `given` holds the run's
+    The entry is unchanged if the key may belong to a user's component. `settings` holds the run's
     last override of each key.
     """
-    if not (found := _ALIASED_KEY.match(rule)):
+    if not (match := _ALIASED_KEY.match(rule)):
         return rule
-    owner = found["owner"]
+    owner = match["owner"]
     # Unless the compressor's group is given, an experiment or a strategy chooses it.
-    groups = given.keys() & {owner.partition(".")[0]} or given.keys() & {"strategy", "experiment"}
-    is_builtin = all(given[group].value in OPTIONS[group] for group in groups)
-    is_replaced = any(key.endswith(f"{owner}._target_") for key in given)
+    groups = settings.keys() & {owner.partition(".")[0]} or settings.keys() & {
+        "strategy",
+        "experiment",
+    }
+    is_builtin = all(settings[group].value in OPTIONS[group] for group in groups)
+    is_replaced = any(key.endswith(f"{owner}._target_") for key in settings)
     if not (groups and is_builtin) or is_replaced:
         return rule
-    return rule[: found.start("alias")] + respell(found["alias"]) + rule[found.end() :]
+    return rule[: match.start("alias")] + respell(match["alias"]) + rule[match.end() :]
 
 
 def _is_forward_target(setting: Setting) -> bool:
@@ -90,11 +93,11 @@ def _is_forward_target(setting: Setting) -> bool:
     )
 
 
-def _check_option(setting: Setting, further: Collection[str]) -> None:
+def _check_option(setting: Setting, allowed: Collection[str]) -> None:
     """Raise NotAllowed for a config group option that neither fedlocal nor the site accepts."""
     text, group, value = setting
     for option in value if isinstance(value, list) else [value]:
-        if option not in (None, *OPTIONS[group]) and f"{group}={option}" not in further:
+        if option not in (None, *OPTIONS[group]) and f"{group}={option}" not in allowed:
             raise refusal(text, f"is not an accepted option; {_ADVICE} as {group}=OPTION")
 
 

@@ -88,10 +88,10 @@ def _decide_admission(node_folder: Path, task: Task) -> Rules | NotAllowed:
     return rules
 
 
-def _report_failure(what: str, error: Exception) -> NotAllowed:
+def _report_failure(problem: str, error: Exception) -> NotAllowed:
     """Print an error locally; return a refusal without its text, which may quote site files."""
-    print(visible(f"{what}: {error}"), file=sys.stderr, flush=True)
-    return NotAllowed("", f"{what}; the node's own output gives the reason")
+    print(visible(f"{problem}: {error}"), file=sys.stderr, flush=True)
+    return NotAllowed("", f"{problem}; the node's own output gives the reason")
 
 
 def _refuse(reason: str, task: Task, message: Message, context: Context) -> Message:
@@ -103,10 +103,10 @@ def _refuse(reason: str, task: Task, message: Message, context: Context) -> Mess
     return Message(add_sender(write_refusal(DIFFERENT, reason), str(site)), reply_to=message)
 
 
-def _run(bundle: Bundle, apps: Path, message: Message, context: Context) -> Message:
-    """Unpack the app under `apps` and run it; an exception becomes an error reply."""
+def _run(bundle: Bundle, apps_folder: Path, message: Message, context: Context) -> Message:
+    """Unpack the app under `apps_folder` and run it; an exception becomes an error reply."""
     try:
-        return bundle.load(apps)(message, context)
+        return bundle.load(apps_folder)(message, context)
     except Exception as error:
         traceback.print_exc()
         reason = f"{type(error).__name__}: {error}"

@@ -70,12 +70,12 @@ def load_rules(node_folder: Path) -> Rules | None:
     table = read_toml(file) if file.exists() else {}
     section = table.pop(SECTION, None)
     try:
-        for stray in _find_misplaced_rules(table):
-            text = f"{stray} has no effect as a rule; rules belong in a section named [{SECTION}]"
+        for key in _find_misplaced_rules(table):
+            text = f"{key} has no effect as a rule; rules belong in a section named [{SECTION}]"
             # Every plain value of [node-config] is also a valid setting for a user's app.
-            value = flatten(table).get(stray)
-            must_be_rule = section and not _can_be_app_setting(stray, table)
-            is_node_setting = stray.startswith("node-config.") and isinstance(value, Value)
+            value = flatten(table).get(key)
+            must_be_rule = section and not _can_be_app_setting(key, table)
+            is_node_setting = key.startswith("node-config.") and isinstance(value, Value)
             if must_be_rule or not is_node_setting:
                 raise ValueError(text)
             print(visible(f"{file}: {text}"), file=sys.stderr)
@@ -97,13 +97,13 @@ def _find_misplaced_rules(table: Mapping[str, Any], prefix: str = "") -> Iterato
                 yield from _find_misplaced_rules(inner, f"{prefix}{key}.")
 
 
-def _can_be_app_setting(stray: str, table: Mapping[str, Any]) -> bool:
+def _can_be_app_setting(key: str, table: Mapping[str, Any]) -> bool:
     """Return whether a key named like a limit may be a setting of an app for fedlocal 0.5.
 
-    `stray` is a dotted key outside [allow], and `table` is the rest of node.toml.
+    `key` is a dotted key outside [allow], and `table` is the rest of node.toml.
     """
     is_budget = {"epsilon", "delta", "preparation"} <= {*table.get("node-config", ())}
-    return stray.rpartition(".")[2].lower().replace("-", "_") in LIMIT_KEYS and not is_budget
+    return key.rpartition(".")[2].lower().replace("-", "_") in LIMIT_KEYS and not is_budget
 
 
 def _parse_rules(section: object, folder: Path) -> Rules:
@@ -114,39 +114,41 @@ def _parse_rules(section: object, folder: Path) -> Rules:
         raise ValueError(f"[{SECTION}] has no key {unknown[0]}; its keys are {', '.join(KEYS)}")
     if "apps" not in section:
         raise ValueError(f'[{SECTION}] needs apps = ["HASH"]; `fedlocal-deploy hash` prints a hash')
-    hashes = "hashes of 64 hexadecimal digits, which `fedlocal-deploy hash` prints"
-    settings = '"KEY" or "KEY=VALUE", without +, hydra, per_strategy or a _target_ without value'
-    app_hashes = _read_string_list(section, "apps", re.compile("[0-9a-fA-F]{64}"), hashes)
+    hash_format = "hashes of 64 hexadecimal digits, which `fedlocal-deploy hash` prints"
+    setting_format = (
+        '"KEY" or "KEY=VALUE", without +, hydra, per_strategy or a _target_ without value'
+    )
+    app_hashes = _read_string_list(section, "apps", re.compile("[0-9a-fA-F]{64}"), hash_format)
     rules = Rules(
         frozenset(map(str.lower, app_hashes)),
         _read_flag(section, "secure_aggregation"),
         _read_flag(section, "scores"),
-        frozenset(_read_string_list(section, "settings", _SETTING, settings)),
+        frozenset(_read_string_list(section, "settings", _SETTING, setting_format)),
         parse_limits(section, folder),
     )
     # Further settings could import code, or read files that derive from the rows.
-    further = [one for one in rules.settings if not one.startswith("model.initial_weights=")]
-    if rules.limits.epsilon and (further or rules.scores):
+    extra = [rule for rule in rules.settings if not rule.startswith("model.initial_weights=")]
+    if rules.limits.epsilon and (extra or rules.scores):
         raise ValueError(
             "a budget admits no scores, and no further settings except"
-            f' "model.initial_weights=PATH"; remove {min(further, default="scores = true")}'
+            f' "model.initial_weights=PATH"; remove {min(extra, default="scores = true")}'
         )
     return rules
 
 
 def _read_string_list(
-    section: Mapping[str, Any], key: str, form: re.Pattern[str], wanted: str
+    section: Mapping[str, Any], key: str, pattern: re.Pattern[str], expected: str
 ) -> list[str]:
-    """Return a list of strings that all match `form`; `wanted` describes them in the error."""
-    given = section.get(key, [])
-    is_list = isinstance(given, list)
-    for one in given if is_list else [given]:
-        if not (is_list and isinstance(one, str) and form.fullmatch(one)):
-            raise ValueError(f"{SECTION}.{key} must be a list of {wanted}; got {one!r}")
-    return given
+    """Return a list of strings that all match `pattern`; `expected` describes them in the error."""
+    values = section.get(key, [])
+    is_list = isinstance(values, list)
+    for value in values if is_list else [values]:
+        if not (is_list and isinstance(value, str) and pattern.fullmatch(value)):
+            raise ValueError(f"{SECTION}.{key} must be a list of {expected}; got {value!r}")
+    return values
 
 
 def _read_flag(section: Mapping[str, Any], key: str) -> bool:
-    if not isinstance(given := section.get(key, False), bool):
-        raise ValueError(f"{SECTION}.{key} must be true or false, got {given!r}")
-    return given
+    if not isinstance(value := section.get(key, False), bool):
+        raise ValueError(f"{SECTION}.{key} must be true or false, got {value!r}")
+    return value

@@ -43,10 +43,10 @@ class RuntimeApi:
         # All types: a node takes no further message until the present one has a reply.
         request = AcquireTaskRequest(supported_task_types=[*TaskType])
         try:
-            found = self._client.AcquireTask(request)
+            response = self._client.AcquireTask(request)
         except httpx.TransportError:
             return None
-        return Claim(found.task.type, found.token) if found.token else None
+        return Claim(response.task.type, response.token) if response.token else None
 
     def build_command(self, claim: Claim) -> list[str]:
         """Return the command of Flower's program for a task, which exits with this process."""
@@ -78,9 +78,9 @@ def wait_for_messages() -> None:
     pull = RuntimeHttpClient.PullMessages
 
     def pull_when_stored(self: RuntimeHttpClient, request: Any) -> Any:
-        end = time.monotonic() + _MESSAGE_SECONDS
-        while not (found := pull(self, request)).messages_list and time.monotonic() < end:
+        deadline = time.monotonic() + _MESSAGE_SECONDS
+        while not (response := pull(self, request)).messages_list and time.monotonic() < deadline:
             time.sleep(0.1)
-        return found
+        return response
 
     RuntimeHttpClient.PullMessages = pull_when_stored

@@ -115,12 +115,12 @@ class Dispatcher:
                 self._release_site(site)
             raise
 
-    def _open_file(self, applied: int) -> EventFile:
-        """Open `arrivals.csv`, of which the checkpoint contains `applied` events.
+    def _open_file(self, num_applied: int) -> EventFile:
+        """Open `arrivals.csv`, of which the checkpoint contains `num_applied` events.
 
         This happens at the first event, when this process holds the folder's lock.
         """
-        self._file = EventFile(self._folder / ARRIVALS, applied)
+        self._file = EventFile(self._folder / ARRIVALS, num_applied)
         events = self._file.events
         self._start_time = monotonic() - (events[-1].seconds if events else 0.0)
         return self._file
@@ -165,8 +165,8 @@ class Dispatcher:
         """Record a dispatch event, and send a training request to a site without waiting."""
         registry = self._registry
         event = self._create_event(EventKind.DISPATCH, site, choose_steps(sim, state, site))
-        as_read, plan = build_request(open_request(sim, state, event), site)
-        content = write(sim, as_read, {site: Request(plan, whole=True)})[site]
+        request_state, plan = build_request(open_request(sim, state, event), site)
+        content = write(sim, request_state, {site: Request(plan, whole=True)})[site]
         message = Message(
             prepare_content(registry, site, content),
             registry.node_of(site),
@@ -213,16 +213,16 @@ class Dispatcher:
         # Warnings name the round of this plan.
         request = Request(plan._replace(round_index=state.round_index), whole=True, afresh=is_fresh)
         read = create_payload_reader(sim, plan)
-        settled = process_replies(sim, {site: request}, replies, read, registry.sites)
-        if settled.values:
+        processed = process_replies(sim, {site: request}, replies, read, registry.sites)
+        if processed.values:
             self._answered.add(name)
-            self._store.save(state, plan, settled.values)
+            self._store.save(state, plan, processed.values)
             return EventKind.ARRIVAL
         self._refusals[name] = content
         registry.check_data_faults(range(len(registry.sites)), replies, self._readiness.spare)
         if read_refusal_cause(content) in CHANGES:
             registry.dismiss(site)
-        needs_reset = settled.again[site].afresh and not is_fresh
+        needs_reset = processed.again[site].afresh and not is_fresh
         return EventKind.RESET if needs_reset else EventKind.ABANDON
 
     def _close_request(self, state: RunState, site: int, kind: EventKind) -> None:
