@@ -35,7 +35,7 @@ _BUSY_SECONDS = 0.1
 def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
     """Serve a node's tasks under its rules, one at a time, while the parent process lives.
 
-    `address` is the HOST:PORT of the SuperNode's Runtime API.
+    `address` is the HOST:PORT of the SuperNode's Runtime API, and `parent` is a process id.
     """
     api = RuntimeApi(address)
     while os.getppid() == parent:
@@ -51,7 +51,7 @@ def launch_programs(address: str, parent: int) -> None:
     """Serve a node without rules: run Flower's program for each task while the parent lives.
 
     Tasks run concurrently, since one may wait for another. `address` is the HOST:PORT of the
-    SuperNode's Runtime API.
+    SuperNode's Runtime API, and `parent` is a process id.
     """
     api = RuntimeApi(address)
     children = list[int]()
