@@ -26,8 +26,8 @@ def split_proportionally(totals: ArrayLike, shares: NDArray[np.float64]) -> IntA
     >>> split_proportionally(10, np.array([0.25, 0.5, 0.25])).tolist()
     [2, 6, 2]
     """
-    running = np.cumsum(shares, axis=-1)
-    cuts = np.rint(running / running[..., -1:] * np.asarray(totals)[..., None])
+    cumulative_shares = np.cumsum(shares, axis=-1)
+    cuts = np.rint(cumulative_shares / cumulative_shares[..., -1:] * np.asarray(totals)[..., None])
     return np.diff(cuts, axis=-1, prepend=0).astype(np.int64)
 
 
@@ -47,9 +47,9 @@ def level_down(caps: IntArray, total: int) -> IntArray:
             low = middle
         else:
             high = middle - 1
-    levelled = np.minimum(caps, low)
-    levelled[np.flatnonzero(caps > low)[: total - levelled.sum()]] += 1
-    return levelled
+    counts = np.minimum(caps, low)
+    counts[np.flatnonzero(caps > low)[: total - counts.sum()]] += 1
+    return counts
 
 
 def draw_dirichlet_shares(

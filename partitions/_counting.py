@@ -24,10 +24,10 @@ def count_distinct(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     [[5, 7], [1, 2]]
     """
     parts = [np.unique(column[part], return_counts=True) for part in blocks(max(len(column), 1))]
-    found, counts = map(np.concatenate, zip(*parts, strict=True))
-    values, places = np.unique(found, return_inverse=True)
+    block_values, counts = map(np.concatenate, zip(*parts, strict=True))
+    values, value_indices = np.unique(block_values, return_inverse=True)
     totals = np.zeros(len(values), dtype=np.int64)
-    np.add.at(totals, places, counts)
+    np.add.at(totals, value_indices, counts)
     return values, totals
 
 

@@ -40,16 +40,18 @@ def repair(
     missing = np.maximum(min(min_size, len(owners) // num_clients) - sizes, 0)
     if not missing.any():
         return Partition.from_owners(owners, num_clients)
-    kept = level_down(sizes, len(owners) - missing.sum())
-    moved = _draw_surplus_examples(owners, sizes, kept, rng)
+    new_sizes = level_down(sizes, len(owners) - missing.sum())
+    moved = _draw_surplus_examples(owners, sizes, new_sizes, rng)
     owners = owners.copy()
     owners[rng.permutation(moved)] = np.repeat(np.arange(num_clients), missing)
     return Partition.from_owners(owners, num_clients)
 
 
 def _draw_surplus_examples(
-    owners: IntArray, sizes: IntArray, kept: IntArray, rng: np.random.Generator
+    owners: IntArray, sizes: IntArray, new_sizes: IntArray, rng: np.random.Generator
 ) -> IntArray:
-    """Draw the examples to remove, so that clients shrink from `sizes` [K] to `kept` [K]."""
+    """Draw the examples to remove, so that clients shrink from `sizes` [K] to `new_sizes` [K]."""
     order = shuffle_within_groups(owners, rng)
-    return order[np.repeat(np.tile([False, True], len(sizes)), np.c_[kept, sizes - kept].ravel())]
+    return order[
+        np.repeat(np.tile([False, True], len(sizes)), np.c_[new_sizes, sizes - new_sizes].ravel())
+    ]

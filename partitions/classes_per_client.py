@@ -54,29 +54,31 @@ def classes_per_client(
     column, rng = check_arguments(labels, num_clients, seed)
     check_at_least("classes", classes, 1)
     codes, class_sizes = encode_classes(column)
-    holds = _assign_classes(class_sizes, num_clients, classes, rng)
-    counts = np.zeros_like(holds, dtype=np.int64)
+    assignment = _assign_classes(class_sizes, num_clients, classes, rng)
+    counts = np.zeros_like(assignment, dtype=np.int64)
     for label, size in enumerate(class_sizes):
-        holders = rng.permutation(np.flatnonzero(holds[label]))
+        holders = rng.permutation(np.flatnonzero(assignment[label]))
         counts[label, holders] = split_evenly(int(size), len(holders))
     partition = repair(deal(codes, counts, rng), num_clients, min_size, rng)
-    held = np.count_nonzero(label_histogram(partition, codes), axis=1)
-    if (held != classes).any():
+    class_counts = np.count_nonzero(label_histogram(partition, codes), axis=1)
+    if (class_counts != classes).any():
         log.warning(
             "partition.classes=%d cannot be kept: the clients hold %s classes, because %s",
             classes,
-            held.min() if held.min() == held.max() else f"{held.min()} to {held.max()}",
-            _explain_class_mismatch(holds, classes, min_size),
+            class_counts.min()
+            if class_counts.min() == class_counts.max()
+            else f"{class_counts.min()} to {class_counts.max()}",
+            _explain_class_mismatch(assignment, classes, min_size),
         )
     return partition
 
 
-def _explain_class_mismatch(holds: NDArray[np.bool_], classes: int, min_size: int) -> str:
+def _explain_class_mismatch(assignment: NDArray[np.bool_], classes: int, min_size: int) -> str:
     """Return the reason, for a warning, why some clients do not hold exactly `classes` classes.
 
-    `holds` [C, K] is True where class c is assigned to client k.
+    `assignment` [C, K] is True where class c is assigned to client k.
     """
-    num_classes, num_clients = holds.shape
+    num_classes, num_clients = assignment.shape
     if classes > num_classes:
         return f"the data have only {num_classes}"
     if num_clients * classes < num_classes:
@@ -84,7 +86,7 @@ def _explain_class_mismatch(holds: NDArray[np.bool_], classes: int, min_size: in
             f"{num_clients} clients must cover all {num_classes} classes; use at least"
             f" {-(-num_classes // classes)} clients"
         )
-    if holds.sum() < num_clients * classes:
+    if assignment.sum() < num_clients * classes:
         return f"some classes have too few examples for {num_clients} clients; use fewer clients"
     return f"small clients are filled up to min_size={min_size}; set partition.min_size=1"
 
@@ -93,15 +95,15 @@ def _assign_classes(
     class_sizes: IntArray, num_clients: int, classes: int, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
     """Assign about `classes` random classes to each client; return a class-client mask [C, K]."""
-    most = np.minimum(class_sizes, num_clients)
-    total = min(max(num_clients * classes, len(most)), int(most.sum()))
-    order = rng.permutation(len(most))
-    places = np.empty_like(most)
-    places[order] = level_down(most[order], total)
-    holds = np.zeros((len(most), num_clients), dtype=bool)
+    max_holders = np.minimum(class_sizes, num_clients)
+    total = min(max(num_clients * classes, len(max_holders)), int(max_holders.sum()))
+    order = rng.permutation(len(max_holders))
+    free_places = np.empty_like(max_holders)
+    free_places[order] = level_down(max_holders[order], total)
+    assignment = np.zeros((len(max_holders), num_clients), dtype=bool)
     for client, quota in enumerate(split_evenly(total, num_clients)):
         # Taking the classes with the most free places always succeeds (Gale and Ryser, 1957).
-        chosen = np.lexsort((rng.random(len(places)), -places))[:quota]
-        holds[chosen, client] = True
-        places[chosen] -= 1
-    return holds
+        chosen = np.lexsort((rng.random(len(free_places)), -free_places))[:quota]
+        assignment[chosen, client] = True
+        free_places[chosen] -= 1
+    return assignment

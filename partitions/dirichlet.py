@@ -57,8 +57,8 @@ def dirichlet(
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
     codes, class_sizes = encode_classes(column)
-    count = _capped_counts if self_balancing else _counts
-    counts = count(class_sizes, np.full(num_clients, float(alpha)), rng)
+    draw_counts = _capped_counts if self_balancing else _counts
+    counts = draw_counts(class_sizes, np.full(num_clients, float(alpha)), rng)
     # Examples are shuffled within a class, since files are often sorted within a class.
     return repair(deal(codes, counts, rng), num_clients, min_size, rng)
 
@@ -82,12 +82,12 @@ def _capped_counts(
     only the clients that are still below the mean size.
     """
     counts = np.zeros((len(class_sizes), len(alphas)), dtype=np.int64)
-    held = np.zeros(len(alphas), dtype=np.int64)
+    client_sizes = np.zeros(len(alphas), dtype=np.int64)
     mean_size = class_sizes.sum() / len(alphas)
     for code, row in enumerate(counts):
         # A renormalized part of a Dirichlet vector is again a Dirichlet vector. Drawing that part
         # directly avoids 0 / 0 when a tiny alpha gives the whole class to a full client.
-        has_room = held < mean_size
+        has_room = client_sizes < mean_size
         row[has_room] = _counts(class_sizes[[code]], alphas[has_room], rng)[0]
-        held += row
+        client_sizes += row
     return counts

@@ -53,45 +53,45 @@ def dirichlet_prior(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
-    codes, left = encode_classes(column)
-    priors = draw_dirichlet_shares(rng, float(alpha) * (left / len(codes)), num_clients)
-    counts = np.empty((len(left), num_clients), dtype=np.int64)
+    codes, remaining = encode_classes(column)
+    priors = draw_dirichlet_shares(rng, float(alpha) * (remaining / len(codes)), num_clients)
+    counts = np.empty((len(remaining), num_clients), dtype=np.int64)
     draw = _draw_examples if per_example else _draw
     for client, size in enumerate(split_evenly(len(codes), num_clients)):
-        counts[:, client] = draw(int(size), priors[client], left, rng)
-        left = left - counts[:, client]
+        counts[:, client] = draw(int(size), priors[client], remaining, rng)
+        remaining = remaining - counts[:, client]
     return repair(deal(codes, counts, rng), num_clients, min_size, rng)
 
 
 def _draw(
-    size: int, prior: NDArray[np.float64], left: IntArray, rng: np.random.Generator
+    size: int, prior: NDArray[np.float64], remaining: IntArray, rng: np.random.Generator
 ) -> IntArray:
     """Draw the class counts [C] of one client with `size` examples from its class `prior` [C].
 
-    No count exceeds `left` [C], the number of unassigned examples of each class.
+    No count exceeds `remaining` [C], the number of unassigned examples of each class.
     """
     # Draws beyond the rest of a class are redrawn from the other classes. The distribution is that
     # of drawing one example at a time, with at most one iteration per exhausted class.
-    taken = np.zeros_like(left)
-    while (open_draws := size - taken.sum()) > 0:
-        mix = np.where(taken < left, prior, 0.0)
-        if mix.sum() == 0:  # The prior has mass only on exhausted classes: use the rest.
-            mix = (left - taken).astype(np.float64)
-        drawn = rng.multinomial(open_draws, mix / mix.sum())
-        taken = np.minimum(taken + drawn, left)
-    return taken
+    counts = np.zeros_like(remaining)
+    while (open_draws := size - counts.sum()) > 0:
+        class_weights = np.where(counts < remaining, prior, 0.0)
+        if class_weights.sum() == 0:  # The prior has mass only on exhausted classes: use the rest.
+            class_weights = (remaining - counts).astype(np.float64)
+        drawn = rng.multinomial(open_draws, class_weights / class_weights.sum())
+        counts = np.minimum(counts + drawn, remaining)
+    return counts
 
 
 def _draw_examples(
-    size: int, prior: NDArray[np.float64], left: IntArray, rng: np.random.Generator
+    size: int, prior: NDArray[np.float64], remaining: IntArray, rng: np.random.Generator
 ) -> IntArray:
     """Draw `size` unassigned examples for one client, and return their class counts [C].
 
-    Each example is weighted by the `prior` [C] of its class. `left` [C] is the number of
+    Each example is weighted by the `prior` [C] of its class. `remaining` [C] is the number of
     unassigned examples of each class.
     """
     # The largest log-weights plus Gumbel noise are a weighted sample without replacement.
-    classes = np.repeat(np.arange(len(left)), left)
+    classes = np.repeat(np.arange(len(remaining)), remaining)
     log_prior = np.log(np.maximum(prior, np.finfo(np.float64).tiny))
     keys = log_prior[classes] + rng.gumbel(size=len(classes))
-    return np.bincount(classes[np.argpartition(keys, -size)[-size:]], minlength=len(left))
+    return np.bincount(classes[np.argpartition(keys, -size)[-size:]], minlength=len(remaining))

@@ -53,7 +53,7 @@ def honest_only(
             f"dishonest={dishonest} of {num_clients} clients leaves no honest client; use at most"
             f" {num_clients - 1}"
         )
-    own = base(labels, num_clients - dishonest, seed)
+    honest = base(labels, num_clients - dishonest, seed)
     size = min(copies, len(column))
     copied = [np.sort(rng.choice(len(column), size, replace=False)) for _ in range(dishonest)]
-    return Partition.from_chunks([*own.chunks, *([held] for held in copied)])
+    return Partition.from_chunks([*honest.chunks, *([indices] for indices in copied)])

@@ -61,12 +61,12 @@ def _assign_ids_to_clients(
     shuffled = rng.permutation(len(id_sizes))
     largest_first = shuffled[np.argsort(-id_sizes[shuffled], kind="stable")]
     loads = [(0, client) for client in range(num_clients)]
-    dealt = []
+    assigned_clients = []
     for size in id_sizes[largest_first].tolist():
         load, client = loads[0]
         heapq.heapreplace(loads, (load + size, client))
-        dealt.append(client)
+        assigned_clients.append(client)
     clients = np.empty_like(id_sizes)
-    clients[largest_first] = dealt
+    clients[largest_first] = assigned_clients
     _, first_ids = np.unique(clients, return_index=True)
     return np.argsort(np.argsort(first_ids))[clients]

@@ -41,19 +41,19 @@ def niid_bench(
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
     codes, class_sizes = encode_classes(column)
-    legacy = np.random.RandomState(int(seed) % 2**32)
+    legacy_rng = np.random.RandomState(int(seed) % 2**32)
     clients = client_numbers(num_clients)
     owners = np.empty(len(column), clients.dtype)
-    held = np.zeros(num_clients, np.int64)
+    client_sizes = np.zeros(num_clients, np.int64)
     for members in np.split(np.argsort(codes, kind="stable"), class_sizes.cumsum()[:-1]):
-        legacy.shuffle(members)
-        has_room = held < len(column) / num_clients
-        shares = np.where(has_room, legacy.dirichlet([alpha] * num_clients), 0)
+        legacy_rng.shuffle(members)
+        has_room = client_sizes < len(column) / num_clients
+        shares = np.where(has_room, legacy_rng.dirichlet([alpha] * num_clients), 0)
         if not 0 < shares.sum() < np.inf:
             # A tiny alpha underflows; in the limit, one client gets the whole class.
             shares = 1.0 * (clients == rng.choice(clients[has_room]))
         cuts = ((shares / shares.sum()).cumsum()[:-1] * len(members)).astype(np.int64)
         counts = np.diff(cuts, prepend=0, append=len(members))
         owners[members] = clients.repeat(counts)
-        held += counts
+        client_sizes += counts
     return repair(owners, num_clients, min_size, rng)

@@ -51,26 +51,26 @@ class Partition(tuple[IntArray, ...]):
             return self
         # Redundant clients share the arrays of chunks, so each is checked once. The given object
         # is kept as well, so that its id stays unique.
-        known: dict[int, tuple[ArrayLike, IntArray]] = {}
+        checked_by_id: dict[int, tuple[ArrayLike, IntArray]] = {}
 
         def check(group: ArrayLike) -> IntArray:
-            if id(group) not in known:
-                known[id(group)] = group, _check_increasing(group)
-            return known[id(group)][1]
+            if id(group) not in checked_by_id:
+                checked_by_id[id(group)] = group, _check_increasing(group)
+            return checked_by_id[id(group)][1]
 
         self.chunks = tuple(tuple(map(check, client_groups)) for client_groups in chunks)
-        held_sizes = [len(held) for held in self]
+        client_sizes = [len(client_indices) for client_indices in self]
         group_sizes = [sum(map(len, client_groups)) for client_groups in self.chunks]
-        if held_sizes != group_sizes:
+        if client_sizes != group_sizes:
             raise ValueError(
-                f"chunks of sizes {group_sizes} do not split clients of sizes {held_sizes}; "
+                f"chunks of sizes {group_sizes} do not split clients of sizes {client_sizes}; "
                 "give every client disjoint groups that together are its indices"
             )
         return self
 
     def __repr__(self) -> str:
-        held = [len(indices) for indices in self] or [0]
-        return f"Partition({len(self)} clients, sizes {min(held)} to {max(held)})"
+        sizes = [len(indices) for indices in self] or [0]
+        return f"Partition({len(self)} clients, sizes {min(sizes)} to {max(sizes)})"
 
     @classmethod
     def from_owners(cls, owners: IntArray, num_clients: int) -> Partition:
@@ -119,8 +119,8 @@ class Partition(tuple[IntArray, ...]):
         if isinstance(given, Partition):
             split = given
         elif isinstance(given, Iterable) and not isinstance(given, Mapping | str):
-            held = (_sort_indices(indices, client) for client, indices in enumerate(given))
-            split = cls(held)
+            arrays = (_sort_indices(indices, client) for client, indices in enumerate(given))
+            split = cls(arrays)
         else:
             raise ValueError(
                 f"the scheme returned a {type(given).__name__}; it must return one array of"
@@ -133,8 +133,8 @@ class Partition(tuple[IntArray, ...]):
 def _check_increasing(indices: ArrayLike) -> IntArray:
     """Return the indices as int64; raise ValueError unless they are increasing integers [n]."""
     array = np.asarray(indices)
-    integers = array.size == 0 or array.dtype.kind in "iu"
-    if array.ndim != 1 or not integers or not (array[1:] > array[:-1]).all():
+    is_integer = array.size == 0 or array.dtype.kind in "iu"
+    if array.ndim != 1 or not is_integer or not (array[1:] > array[:-1]).all():
         raise ValueError(
             f"indices must be a strictly increasing 1-D integer array, got dtype "
             f"{array.dtype} and shape {array.shape}; "
@@ -176,38 +176,38 @@ def _check_clients_and_indices(split: Partition, num_clients: int, num_examples:
             f"the scheme returned {len(split)} clients, but num_clients={num_clients}; it must"
             " return one array of indices per client"
         )
-    for client, held in enumerate(split):
-        if not len(held):
+    for client, rows in enumerate(split):
+        if not len(rows):
             raise ValueError(
                 f"client {client} holds no example; use fewer clients, or min_size >= 1"
             )
-        if held[0] < 0 or held[-1] >= num_examples:
+        if rows[0] < 0 or rows[-1] >= num_examples:
             raise ValueError(
-                f"client {client} has the index {held[0] if held[0] < 0 else held[-1]}; there are"
+                f"client {client} has the index {rows[0] if rows[0] < 0 else rows[-1]}; there are"
                 f" {num_examples} examples, 0 to {num_examples - 1}"
             )
 
 
-def _merge_client_chunks(clients: tuple[tuple[IntArray, ...], ...]) -> Iterator[IntArray]:
+def _merge_client_chunks(client_chunks: tuple[tuple[IntArray, ...], ...]) -> Iterator[IntArray]:
     """Yield the sorted union of each client's groups, which are disjoint.
 
     Small unions are sorted. Sorting large ones would take longer than the whole scheme. Consecutive
     clients share most arrays, so a membership mask is updated with only the differences.
     """
-    every = {id(group): group for groups in clients for group in groups}.values()
-    marked = np.zeros(1 + max((group.max(initial=-1) for group in every), default=-1), dtype=bool)
-    before: dict[int, IntArray] = {}
-    for groups in clients:
+    chunks = {id(group): group for groups in client_chunks for group in groups}.values()
+    mask = np.zeros(1 + max((group.max(initial=-1) for group in chunks), default=-1), dtype=bool)
+    previous_chunks: dict[int, IntArray] = {}
+    for groups in client_chunks:
         if len(groups) == 1:
             yield groups[0]
             continue
-        if 20 * sum(map(len, groups)) < len(marked):
+        if 20 * sum(map(len, groups)) < len(mask):
             yield np.unique(np.concatenate(groups))
             continue
-        now = {id(group): group for group in groups}
-        for key in before.keys() - now.keys():
-            marked[before[key]] = False
-        for key in now.keys() - before.keys():
-            marked[now[key]] = True
-        before = now
-        yield np.flatnonzero(marked)
+        current_chunks = {id(group): group for group in groups}
+        for key in previous_chunks.keys() - current_chunks.keys():
+            mask[previous_chunks[key]] = False
+        for key in current_chunks.keys() - previous_chunks.keys():
+            mask[current_chunks[key]] = True
+        previous_chunks = current_chunks
+        yield np.flatnonzero(mask)

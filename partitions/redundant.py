@@ -73,8 +73,8 @@ def redundant(
         raise ValueError(
             f"mu must be in [0, 1), got {mu}; it is the redundant fraction of the whole dataset"
         )
-    own = base(labels, num_clients, seed)
-    total = sum(map(len, own))
+    base_partition = base(labels, num_clients, seed)
+    total = sum(map(len, base_partition))
     if total != np.asarray(labels).size:
         raise ValueError(
             f"base must give every example to exactly one client, got {total} indices for "
@@ -84,46 +84,51 @@ def redundant(
     rng = np.random.default_rng([seed, 1])
     # 0.29 * 100 is less than 29 in floating point; mu < 1 must not be rounded up to 1.
     copies = min(int(mu * num_clients + 1e-9), num_clients - 1)
-    extra = _count_extra_examples(own, mu, copies)
-    clients = [_take(own, client, extra, rng) for client in range(num_clients)]
-    levelled = _balance_copies(clients, own, copies, rng)
+    extra = _count_extra_examples(base_partition, mu, copies)
+    client_chunks = [_take(base_partition, client, extra, rng) for client in range(num_clients)]
+    balanced_chunks = _balance_copies(client_chunks, base_partition, copies, rng)
     return Partition.from_chunks(
-        _merge_small_last_chunk(groups, total, num_clients) for groups in levelled
+        _merge_small_last_chunk(groups, total, num_clients) for groups in balanced_chunks
     )
 
 
-def _count_extra_examples(own: Partition, mu: float, copies: int) -> int:
+def _count_extra_examples(base_partition: Partition, mu: float, copies: int) -> int:
     """Return the number of redundant examples that each client should store.
 
     The number is not yet capped at the examples that a client does not own.
 
     Args:
-        own: The disjoint partition before any copies are added.
+        base_partition: The disjoint partition before any copies are added.
         mu: Redundant fraction of the whole dataset.
         copies: Minimum number of copies of each example, not counting the original.
     """
-    sizes = np.array([len(chunk) for chunk in own], dtype=np.int64)
+    sizes = np.array([len(chunk) for chunk in base_partition], dtype=np.int64)
     total = int(sizes.sum())
     return max(round(mu * total), int(level_down(total - sizes, copies * total).max()))
 
 
-def _take(own: Partition, client: int, extra: int, rng: np.random.Generator) -> list[IntArray]:
+def _take(
+    base_partition: Partition, client: int, extra: int, rng: np.random.Generator
+) -> list[IntArray]:
     """Return a client's chunk and up to `extra` examples from the following clients' chunks."""
-    held = [own[client]]
-    for other in range(client + 1, client + len(own)):
+    chunks = [base_partition[client]]
+    for other in range(client + 1, client + len(base_partition)):
         if extra == 0:
             break
-        chunk = own[other % len(own)]
+        chunk = base_partition[other % len(base_partition)]
         if len(chunk) > extra:
             chunk = np.sort(rng.choice(chunk, extra, replace=False))
         if len(chunk):
-            held.append(chunk)
+            chunks.append(chunk)
             extra -= len(chunk)
-    return held
+    return chunks
 
 
 def _balance_copies(
-    clients: list[list[IntArray]], own: Partition, copies: int, rng: np.random.Generator
+    client_chunks: list[list[IntArray]],
+    base_partition: Partition,
+    copies: int,
+    rng: np.random.Generator,
 ) -> list[list[IntArray]]:
     """Return each client's chunks, changed so that all examples have `copies` copies or more.
 
@@ -131,24 +136,24 @@ def _balance_copies(
     An example with a surplus copy is held by more clients, its owner included, than one that lacks
     a copy. So one of these clients does not hold the latter, and could have exchanged.
     """
-    counts = _count_copies(clients, own)
+    counts = _count_copies(client_chunks, base_partition)
     lacking = np.flatnonzero(counts < copies)
-    levelled = []
-    for groups in clients:
-        levelled.append(_exchange(groups, lacking, counts, copies, rng))
+    balanced_chunks = []
+    for groups in client_chunks:
+        balanced_chunks.append(_exchange(groups, lacking, counts, copies, rng))
         lacking = lacking[counts[lacking] < copies]
-    return levelled
+    return balanced_chunks
 
 
-def _count_copies(clients: list[list[IntArray]], own: Partition) -> IntArray:
+def _count_copies(clients: list[list[IntArray]], base_partition: Partition) -> IntArray:
     """Return the number of clients besides its owner that hold each example, [n]."""
-    counts = np.zeros(sum(map(len, own)), dtype=np.min_scalar_type(len(own)))
+    counts = np.zeros(sum(map(len, base_partition)), dtype=np.min_scalar_type(len(base_partition)))
     # Whole chunks are shared arrays, so each is counted once.
-    times = Counter(id(group) for groups in clients for group in groups[1:])
-    for chunk in own:
-        counts[chunk] = times[id(chunk)]
-    whole = set(map(id, own))
-    for group in (group for groups in clients for group in groups if id(group) not in whole):
+    copies_by_chunk = Counter(id(group) for groups in clients for group in groups[1:])
+    for chunk in base_partition:
+        counts[chunk] = copies_by_chunk[id(chunk)]
+    base_ids = set(map(id, base_partition))
+    for group in (group for groups in clients for group in groups if id(group) not in base_ids):
         counts[group] += 1
     return counts
 
@@ -174,31 +179,33 @@ def _exchange(
     """
     if not len(lacking):
         return groups
-    held = np.zeros(len(counts), dtype=bool)
-    held[np.concatenate(groups)] = True
-    wanted = lacking[~held[lacking]]
+    is_held = np.zeros(len(counts), dtype=bool)
+    is_held[np.concatenate(groups)] = True
+    candidates = lacking[~is_held[lacking]]
     # Drop from the last groups, so that most of the others stay whole.
-    others = [rng.permutation(group[counts[group] > copies]) for group in groups[1:]]
-    spare = np.concatenate([*others, np.empty(0, dtype=np.int64)])
-    number = min(len(spare), len(wanted))
-    if number == 0:
+    surplus_by_chunk = [rng.permutation(group[counts[group] > copies]) for group in groups[1:]]
+    surplus = np.concatenate([*surplus_by_chunk, np.empty(0, dtype=np.int64)])
+    num_swaps = min(len(surplus), len(candidates))
+    if num_swaps == 0:
         return groups
-    dropped = spare[len(spare) - number :]
-    taken = rng.choice(wanted, number, replace=False)
+    dropped = surplus[len(surplus) - num_swaps :]
+    added = rng.choice(candidates, num_swaps, replace=False)
     counts[dropped] -= 1
-    counts[taken] += 1
-    held[dropped] = False
-    kept = [group for group in groups[1:-1] if held[group].all()]
-    held[taken] = True
-    held[np.concatenate([groups[0], *kept])] = False
-    return [groups[0], *kept, np.flatnonzero(held)]
+    counts[added] += 1
+    is_held[dropped] = False
+    whole_chunks = [group for group in groups[1:-1] if is_held[group].all()]
+    is_held[added] = True
+    is_held[np.concatenate([groups[0], *whole_chunks])] = False
+    return [groups[0], *whole_chunks, np.flatnonzero(is_held)]
 
 
-def _merge_small_last_chunk(groups: list[IntArray], total: int, num_clients: int) -> list[IntArray]:
+def _merge_small_last_chunk(
+    groups: list[IntArray], num_examples: int, num_clients: int
+) -> list[IntArray]:
     """Merge a client's last two copied chunks if the last is smaller than half a mean chunk.
 
     A mini-batch holds examples from every chunk: a chunk of one would be in every mini-batch.
     """
-    if len(groups) < 3 or 2 * num_clients * len(groups[-1]) >= total:
+    if len(groups) < 3 or 2 * num_clients * len(groups[-1]) >= num_examples:
         return groups
     return [*groups[:-2], np.sort(np.concatenate(groups[-2:]))]

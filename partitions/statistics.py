@@ -24,7 +24,7 @@ def sizes(partition: Partition) -> IntArray:
     >>> sizes(Partition([[0, 2], [1, 3, 4]])).tolist()
     [2, 3]
     """
-    return np.array([len(held) for held in partition], dtype=np.int64)
+    return np.array([len(indices) for indices in partition], dtype=np.int64)
 
 
 def label_histogram(partition: Partition, labels: ArrayLike) -> IntArray:
@@ -49,8 +49,8 @@ def label_histogram(partition: Partition, labels: ArrayLike) -> IntArray:
             "pass the labels it was made from"
         )
     counts = np.zeros(len(partition) * len(values), dtype=np.int64)
-    for clients, held in _examples(partition):
-        np.add.at(counts, clients * len(values) + values.searchsorted(column[held]), 1)
+    for clients, indices in _examples(partition):
+        np.add.at(counts, clients * len(values) + values.searchsorted(column[indices]), 1)
     return counts.reshape(len(partition), len(values))
 
 
@@ -71,10 +71,12 @@ def earth_movers_distance(partition: Partition, labels: ArrayLike) -> NDArray[np
 
 def distances(counts: IntArray, labels: ArrayLike) -> NDArray[np.float64]:
     """Return each client's `earth_movers_distance` [K] from the label histogram `counts` [K, C]."""
-    _, overall = count_distinct(np.asarray(labels))
+    _, class_sizes = count_distinct(np.asarray(labels))
     totals = counts.sum(axis=1, keepdims=True)
-    apart = np.abs(counts / np.maximum(totals, 1) - overall / overall.sum()).sum(axis=1)
-    return np.where(totals[:, 0] > 0, apart, np.nan)
+    l1_distances = np.abs(counts / np.maximum(totals, 1) - class_sizes / class_sizes.sum()).sum(
+        axis=1
+    )
+    return np.where(totals[:, 0] > 0, l1_distances, np.nan)
 
 
 def overlap_matrix(partition: Partition) -> IntArray:
@@ -85,16 +87,18 @@ def overlap_matrix(partition: Partition) -> IntArray:
     """
     # Only examples with several holders matter; without overlap there are none.
     holders = _count_holders(partition)
-    several = holders > 1
-    if not several.any():
+    is_shared = holders > 1
+    if not is_shared.any():
         return np.diag(sizes(partition))
-    holders = holders[several]
-    place = np.cumsum(several, dtype=np.int32 if len(holders) < 2**31 else np.int64)
-    place -= 1
-    shared = [place[held[several[held]]] for held in partition]
+    holders = holders[is_shared]
+    positions = np.cumsum(is_shared, dtype=np.int32 if len(holders) < 2**31 else np.int64)
+    positions -= 1
+    shared = [positions[indices[is_shared[indices]]] for indices in partition]
     # Counting one pair costs about as much as 500 multiplications of the product.
-    few = holders.mean() * int(holders.max()) * 500 < len(partition) ** 2
-    overlap = _count_by_pairs(shared, holders) if few else _count_by_product(shared, len(holders))
+    is_sparse = holders.mean() * int(holders.max()) * 500 < len(partition) ** 2
+    overlap = (
+        _count_by_pairs(shared, holders) if is_sparse else _count_by_product(shared, len(holders))
+    )
     np.fill_diagonal(overlap, sizes(partition))
     return overlap
 
@@ -110,10 +114,10 @@ def _count_by_product(shared: list[NDArray[Any]], count: int) -> IntArray:
     overlap = np.zeros((len(shared), len(shared)), dtype=np.int64)
     for start in range(0, count, _BLOCK):
         block = np.zeros((len(shared), _BLOCK), dtype=np.float32)
-        for row, places in zip(block, shared, strict=True):
-            bounds = np.array([start, min(start + _BLOCK, count)], places.dtype)
-            low, high = places.searchsorted(bounds)
-            row[places[low:high] - start] = 1
+        for row, positions in zip(block, shared, strict=True):
+            bounds = np.array([start, min(start + _BLOCK, count)], positions.dtype)
+            low, high = positions.searchsorted(bounds)
+            row[positions[low:high] - start] = 1
         overlap += (block @ block.T).astype(np.int64)
     return overlap
 
@@ -133,16 +137,16 @@ def _count_by_pairs(shared: list[NDArray[Any]], holders: IntArray) -> IntArray:
     ends = np.cumsum(holders)
     # The holders of each position, in order of positions.
     owner = np.empty(holders.sum(), dtype=np.int64)
-    free = ends - holders
-    for client, places in enumerate(shared):
-        owner[free[places]] = client
-        free[places] += 1
-    left = np.repeat(ends, holders) - np.arange(len(owner))
+    next_entry = ends - holders
+    for client, positions in enumerate(shared):
+        owner[next_entry[positions]] = client
+        next_entry[positions] += 1
+    remaining_holders = np.repeat(ends, holders) - np.arange(len(owner))
     overlap = np.zeros(num_clients**2, dtype=np.int64)
-    for apart in range(1, holders.max()):
-        # Holders with another holder of the same position `apart` entries later.
-        first = np.flatnonzero(left > apart)
-        pairs = owner[first] * num_clients + owner[first + apart]
+    for offset in range(1, holders.max()):
+        # Holders with another holder of the same position `offset` entries later.
+        first = np.flatnonzero(remaining_holders > offset)
+        pairs = owner[first] * num_clients + owner[first + offset]
         overlap += np.bincount(pairs, minlength=num_clients**2)
     upper = overlap.reshape(num_clients, num_clients)
     return upper + upper.T
@@ -160,8 +164,8 @@ def multiplicity(partition: Partition) -> IntArray:
 def _count_holders(partition: Partition) -> NDArray[Any]:
     """Return the number of clients that hold each example, in a small unsigned integer type."""
     holders = np.zeros(_infer_dataset_size(partition), dtype=np.min_scalar_type(len(partition)))
-    for _, held in _examples(partition):
-        np.add.at(holders, held, holders.dtype.type(1))
+    for _, indices in _examples(partition):
+        np.add.at(holders, indices, holders.dtype.type(1))
     return holders
 
 
@@ -177,7 +181,7 @@ def credit(partition: Partition) -> NDArray[np.float64]:
     holders = _count_holders(partition)
     if holders.max(initial=0) <= 1:
         return sizes(partition).astype(np.float64)
-    return np.array([np.divide(1, holders[held], dtype=float).sum() for held in partition])
+    return np.array([np.divide(1, holders[indices], dtype=float).sum() for indices in partition])
 
 
 def _infer_dataset_size(partition: Partition) -> int:
@@ -191,13 +195,13 @@ def _examples(partition: Partition) -> Iterator[tuple[IntArray, IntArray]]:
     One client at a time would be slow for a million of them. All at once, or all of a large client,
     would take much memory.
     """
-    numbers = sizes(partition)
-    part = np.cumsum(numbers) // BLOCK
+    client_sizes = sizes(partition)
+    part = np.cumsum(client_sizes) // BLOCK
     # Only the first client of a part can have more examples than a block.
     cuts = np.flatnonzero(np.diff(part, prepend=-1, append=-1))
     for low, high in pairwise(cuts.tolist()):
-        for held in (partition[low][block] for block in blocks(numbers[low])):
-            yield np.full(len(held), low), held
+        for indices in (partition[low][block] for block in blocks(client_sizes[low])):
+            yield np.full(len(indices), low), indices
         if others := partition[low + 1 : high]:
-            clients = np.repeat(np.arange(low + 1, high), numbers[low + 1 : high])
+            clients = np.repeat(np.arange(low + 1, high), client_sizes[low + 1 : high])
             yield clients, np.concatenate(others)

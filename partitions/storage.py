@@ -81,10 +81,10 @@ def load_npz(path: str | PathLike[str]) -> Partition:
                 "pass a file written by save_npz"
             )
         indices = arrays["indices"]
-        ends = arrays["chunk_offsets"]
-        clients = arrays["client_offsets"]
-    chunks = [indices[low:high] for low, high in pairwise(ends)]
-    return Partition.from_chunks(chunks[low:high] for low, high in pairwise(clients))
+        chunk_offsets = arrays["chunk_offsets"]
+        client_offsets = arrays["client_offsets"]
+    chunks = [indices[low:high] for low, high in pairwise(chunk_offsets)]
+    return Partition.from_chunks(chunks[low:high] for low, high in pairwise(client_offsets))
 
 
 def _statistics(partition: Partition, labels: ArrayLike) -> dict[str, Any]:

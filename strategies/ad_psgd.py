@@ -83,15 +83,15 @@ class PairAverage(Mixing):
 
     def exchanged_rows(self, state: PairState, client: int, info: Round) -> Tensor:
         draw = generator(self.seed, Purpose.NEIGHBOUR, client, info.round_index).random()
-        others = state.links[client].nonzero().reshape(-1)
-        own = torch.tensor([client], device=others.device)
-        return torch.cat([own, others[int(draw * len(others))].reshape(1)])
+        neighbors = state.links[client].nonzero().reshape(-1)
+        client_row = torch.tensor([client], device=neighbors.device)
+        return torch.cat([client_row, neighbors[int(draw * len(neighbors))].reshape(1)])
 
     def mix(
         self, state: PairState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, PairState]:
-        own, neighbour = anchor
-        mean = (own + neighbour) / 2
+        client_model, neighbor_model = anchor
+        mean = (client_model + neighbor_model) / 2
         return torch.stack([mean + received[0], mean]) - anchor, state
 
 

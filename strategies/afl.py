@@ -85,14 +85,14 @@ class WorstMixture(Mixing, ReadsSums):
     def mix(
         self, state: MixtureState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, MixtureState]:
-        own = state.weights[clients]
+        old_weights = state.weights[clients]
         gain = self.gamma * info.losses
         if self.ascent == "projected":
-            raised = onto_simplex(own + gain)
+            new_weights = onto_simplex(old_weights + gain)
         else:
-            raised = own.sum() * _shares(own * torch.exp(gain - gain.max()))
-        weights = state.weights.index_copy(0, clients, raised)
-        return weighted_mean(received, _shares(own)).unsqueeze(0), MixtureState(weights)
+            new_weights = old_weights.sum() * _shares(old_weights * torch.exp(gain - gain.max()))
+        weights = state.weights.index_copy(0, clients, new_weights)
+        return weighted_mean(received, _shares(old_weights)).unsqueeze(0), MixtureState(weights)
 
 
 def _shares(weights: Tensor) -> Tensor:
@@ -108,11 +108,11 @@ def onto_simplex(point: Tensor) -> Tensor:
     >>> onto_simplex(torch.tensor([2.5, 0.5]))
     tensor([1., 0.])
     """
-    falling = point.sort(descending=True).values
+    descending = point.sort(descending=True).values
     ranks = torch.arange(1, len(point) + 1, device=point.device)
-    excess = (falling.cumsum(0) - 1) / ranks
-    kept = (falling > excess).sum()
-    return (point - excess[kept - 1]).clamp(min=0)
+    excess = (descending.cumsum(0) - 1) / ranks
+    support_size = (descending > excess).sum()
+    return (point - excess[support_size - 1]).clamp(min=0)
 
 
 def afl(

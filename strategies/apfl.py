@@ -90,13 +90,13 @@ class Mixture(Companion):
         return state._replace(buffers=self.inner.begin(state.buffers, ()), is_first=is_first)
 
     def step(self, grad: Tensor, x: Tensor, state: OwnShare, view: View) -> OwnShare:
-        own, buffers, share, is_first = state
+        local_model, optimizer_state, share, is_first = state
         mixture = self.model(state, x)
-        slope = view.gradient(mixture) + self.weight_decay * mixture
-        learned = torch.clamp(share - view.lr * torch.dot(own - x, slope), 0, 1)
+        mixture_grad = view.gradient(mixture) + self.weight_decay * mixture
+        new_share = torch.clamp(share - view.lr * torch.dot(local_model - x, mixture_grad), 0, 1)
         return OwnShare(
-            *self.inner.step(own, share * slope, buffers, view.lr),
-            share=torch.where(is_first > 0, learned, share),
+            *self.inner.step(local_model, share * mixture_grad, optimizer_state, view.lr),
+            share=torch.where(is_first > 0, new_share, share),
             is_first=torch.zeros_like(is_first),
         )
 
@@ -131,7 +131,7 @@ def apfl(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
+    base = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
     # `Mixture` applies the weight decay, at the interpolated model.
-    inner = replace(shared.inner, lr=1.0, weight_decay=0.0)
-    return replace(shared, companion=Mixture(alpha, learns, weight_decay, inner))
+    inner = replace(base.inner, lr=1.0, weight_decay=0.0)
+    return replace(base, companion=Mixture(alpha, learns, weight_decay, inner))

@@ -169,10 +169,10 @@ def async_diloco(
         "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
     )
     check_without("async_diloco", reason, momentum=momentum, nesterov=nesterov)
-    whole = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
+    base = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     return replace(
-        whole,
-        period=Grace(BySpeed(whole.period) if by_speed else whole.period, grace),
+        base,
+        period=Grace(BySpeed(base.period) if by_speed else base.period, grace),
         mixing=EachArrival(),
         outer=DelayedNesterov(outer_lr, outer_momentum, buffer_size, activation),
         timing=Timing.ASYNCHRONOUS,

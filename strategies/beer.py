@@ -121,10 +121,10 @@ class CompressedTracking(EncodedOnGraph):
         noise = draw_shared_uniforms((2, len(models), size), info, models)
         trackers = recover_direction(changes, info.lr) + state.correction
         move = pull(self.graph, t, state.models.values, self.step) - info.lr * trackers
-        of_models = self._sent(state.models, models + move, noise[0])
-        of_trackers = self._sent(state.trackers, trackers, noise[1])
-        correction = state.correction + pull(self.graph, t, of_trackers.values, self.step)
-        return move, Tracked(of_models, of_trackers, correction)
+        model_copies = self._sent(state.models, models + move, noise[0])
+        tracker_copies = self._sent(state.trackers, trackers, noise[1])
+        correction = state.correction + pull(self.graph, t, tracker_copies.values, self.step)
+        return move, Tracked(model_copies, tracker_copies, correction)
 
     def _sent(self, copies: Copies, exact: Tensor, noise: Tensor) -> Copies:
         """Update the public copies by their compressed differences from `exact` [K, P]."""
@@ -200,9 +200,9 @@ class TrackingOnClients(OnClients):
     def mix(
         self, state: Tracked, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tracked]:
-        of_models, of_trackers = received.chunk(2, dim=1)
-        models = state.models.values.index_add(0, clients, of_models)
-        trackers = state.trackers.values.index_add(0, clients, of_trackers)
+        model_differences, tracker_differences = received.chunk(2, dim=1)
+        models = state.models.values.index_add(0, clients, model_differences)
+        trackers = state.trackers.values.index_add(0, clients, tracker_differences)
         replies = pull(self.graph, info.round_index, models, self.rule.step)
         correction = state.correction + pull(self.graph, info.round_index, trackers, self.rule.step)
         return replies - anchor, Tracked(Copies(models, ()), Copies(trackers, ()), correction)
@@ -210,8 +210,8 @@ class TrackingOnClients(OnClients):
 
 def _has_optional_field(layout: Tree) -> bool:
     """Return whether a message layout contains, at any depth, a field that may be omitted."""
-    inside = isinstance(layout, tuple) and any(map(_has_optional_field, layout))
-    return inside or isinstance(layout, OptionalField)
+    has_nested_optional = isinstance(layout, tuple) and any(map(_has_optional_field, layout))
+    return has_nested_optional or isinstance(layout, OptionalField)
 
 
 def beer(

@@ -77,8 +77,8 @@ class BlockMomentum(OuterOptimiser):
     ) -> tuple[Tensor, BlockState]:
         update = self.block_momentum * state.update - self.block_lr * pseudo_grad
         # W_g(t) = W(t) + eta Delta_t, so its move is Delta_t + eta (Delta_t - Delta_{t-1}).
-        ahead = update + self.block_momentum * (update - state.update)
-        return ahead if self.nesterov else update, BlockState(update)
+        nesterov_update = update + self.block_momentum * (update - state.update)
+        return nesterov_update if self.nesterov else update, BlockState(update)
 
 
 def bmuf(

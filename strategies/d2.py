@@ -73,8 +73,8 @@ class ExactDiffusion(OnGraph):
         self, state: Diffused, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, Diffused]:
         sent = models + changes + state.correction
-        share = 0.5 if self.is_lazy(len(models)) else 1
-        correction = state.correction + pull(self.graph, info.round_index, sent, share)
+        gossip_step = 0.5 if self.is_lazy(len(models)) else 1
+        correction = state.correction + pull(self.graph, info.round_index, sent, gossip_step)
         # Rounding errors in the sum would stay, and act as a constant gradient.
         correction = correction - correction.mean(0)
         return changes + correction, Diffused(correction)

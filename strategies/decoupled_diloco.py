@@ -109,8 +109,8 @@ class LengthAndDirection(MeanByTokens):
     def mix(
         self, state: Unmerged, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Unmerged]:
-        _, after = super().mix(state, anchor, received, clients, info)
-        return self._merged(received, self._by_tokens(state, clients, info)).unsqueeze(0), after
+        _, new_state = super().mix(state, anchor, received, clients, info)
+        return self._merged(received, self._by_tokens(state, clients, info)).unsqueeze(0), new_state
 
     def _merged(self, received: Tensor, weights: Tensor) -> Tensor:
         """Average the norms and directions of updates [S, P] separately, except embeddings."""

@@ -76,10 +76,10 @@ class Ditto(Companion):
         return state._replace(buffers=self.inner.begin(state.buffers, ()))
 
     def step(self, grad: Tensor, x: Tensor, state: OwnModel, view: View) -> OwnModel:
-        own, buffers = state
-        direction = view.gradient(own) + self.pull * (own - view.start)
+        personal_model, optimizer_state = state
+        direction = view.gradient(personal_model) + self.pull * (personal_model - view.start)
         lr = view.lr if self.lr is None else torch.full_like(view.lr, self.lr)
-        return OwnModel(*self.inner.step(own, direction, buffers, lr))
+        return OwnModel(*self.inner.step(personal_model, direction, optimizer_state, lr))
 
     def model(self, state: OwnModel, received: Tensor) -> Tensor:
         return state.model
@@ -112,6 +112,6 @@ def ditto(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
-    own = Ditto(pull, own_lr, replace(shared.inner, lr=1.0))
-    return replace(shared, companion=own)
+    base = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
+    companion = Ditto(pull, own_lr, replace(base.inner, lr=1.0))
+    return replace(base, companion=companion)

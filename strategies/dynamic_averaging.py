@@ -83,14 +83,14 @@ class AverageOnAlarm(OwnModels):
         return DynamicState(x, x.new_zeros(num_clients), x.new_ones(()))
 
     def message_counts(self, before: DynamicState, after: DynamicState) -> MessageCounts:
-        near = 1 - after.alarms.long().cpu().numpy()
+        within_threshold = 1 - after.alarms.long().cpu().numpy()
         averaged = int(after.averaged)
         just_averaged = int(before.averaged)
         return MessageCounts(
-            flags_up=near,
-            models_up=np.full_like(near, averaged),
-            flags_down=1 - just_averaged + averaged * near,
-            models_down=np.full_like(near, just_averaged),
+            flags_up=within_threshold,
+            models_up=np.full_like(within_threshold, averaged),
+            flags_down=1 - just_averaged + averaged * within_threshold,
+            models_down=np.full_like(within_threshold, just_averaged),
         )
 
     def mix(

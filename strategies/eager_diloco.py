@@ -70,10 +70,10 @@ class EagerMean(OwnModels):
     def mix(
         self, state: EagerState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, EagerState]:
-        fresh = torch.zeros_like(anchor).index_copy(0, clients, received)
-        others = state.before.sum(0) - state.before
-        move, outer = self.outer.step(-(others + fresh) / len(anchor), state.outer, info)
-        return move, EagerState(fresh, outer)
+        updates = torch.zeros_like(anchor).index_copy(0, clients, received)
+        stale_sums = state.before.sum(0) - state.before
+        move, outer = self.outer.step(-(stale_sums + updates) / len(anchor), state.outer, info)
+        return move, EagerState(updates, outer)
 
 
 def eager_diloco(
@@ -110,5 +110,5 @@ def eager_diloco(
         " these"
     )
     check_without("eager_diloco", reason, momentum=momentum, nesterov=nesterov)
-    whole = diloco(lr, period, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)
-    return replace(whole, mixing=EagerMean(whole.outer), outer=OuterSGD(), timing=Timing.OVERLAPPED)
+    base = diloco(lr, period, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)
+    return replace(base, mixing=EagerMean(base.outer), outer=OuterSGD(), timing=Timing.OVERLAPPED)

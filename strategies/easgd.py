@@ -103,10 +103,10 @@ class ElasticAveraging(Mixing):
     def mix(
         self, state: ElasticState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, ElasticState]:
-        before = state.own[clients]
-        own = before + self.alpha * (info.read - before) + received
-        centre = state.centre + self.alpha * (own - state.centre).sum(0)
-        return state.centre - anchor, ElasticState(state.own.index_copy(0, clients, own), centre)
+        previous = state.own[clients]
+        models = previous + self.alpha * (info.read - previous) + received
+        center = state.centre + self.alpha * (models - state.centre).sum(0)
+        return state.centre - anchor, ElasticState(state.own.index_copy(0, clients, models), center)
 
 
 def easgd(

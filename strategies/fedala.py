@@ -101,13 +101,13 @@ class LearnedStart(Companion):
         gradient: Callable[[Tensor], Tensor] | None,
     ) -> LastAndWeights:
         assert gradient is not None
-        learned = torch.arange(len(received), device=received.device) >= self.first
+        is_learned = torch.arange(len(received), device=received.device) >= self.first
         for _ in range(self.steps):
             start = self.start(state, received)
-            slope = gradient(start) + self.weight_decay * start
-            weights = state.weights - self.lr * slope * (received - state.last)
+            blend_grad = gradient(start) + self.weight_decay * start
+            weights = state.weights - self.lr * blend_grad * (received - state.last)
             weights = torch.clamp(weights, 0, 1)
-            state = state._replace(weights=torch.where(learned, weights, state.weights))
+            state = state._replace(weights=torch.where(is_learned, weights, state.weights))
         return state
 
     def start(self, state: LastAndWeights, received: Tensor) -> Tensor:
@@ -158,8 +158,8 @@ class MiniBatchStart(LearnedStart, LearnsOnReceipt, ReplacesDefault):
             for compute_gradient in batches:
                 blend = blended - (1 - weights) * gap
                 grad, loss = compute_gradient(torch.cat([copied, blend]))
-                slope = grad[self.first :] + self.weight_decay * blend
-                weights = torch.clamp(weights - self.lr * slope * gap, 0, 1)
+                blend_grad = grad[self.first :] + self.weight_decay * blend
+                weights = torch.clamp(weights - self.lr * blend_grad * gap, 0, 1)
             losses.append(float(loss))
             if not isfinite(losses[-1]) or _has_converged(losses):
                 break
@@ -212,9 +212,9 @@ def fedala(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
+    base = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
     if weight_steps is None:
-        own = MiniBatchStart(weight_lr, 0, last_tensors, weight_decay=weight_decay)
+        companion = MiniBatchStart(weight_lr, 0, last_tensors, weight_decay=weight_decay)
     else:
-        own = LearnedStart(weight_lr, weight_steps, last_tensors, weight_decay=weight_decay)
-    return replace(shared, companion=own)
+        companion = LearnedStart(weight_lr, weight_steps, last_tensors, weight_decay=weight_decay)
+    return replace(base, companion=companion)

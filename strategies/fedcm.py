@@ -77,9 +77,9 @@ class ClientLevelMomentum(Correction, ReadsSums):
         self, control: ServerDirection, reports: Tree, received: Tensor, info: Round
     ) -> ServerDirection:
         # A client with learning rate 0 reveals no direction, so it repeats the last direction.
-        idle = torch.where(info.step_sums > 0, 0.0, info.weights).sum()
+        idle_weight = torch.where(info.step_sums > 0, 0.0, info.weights).sum()
         per_step = Quotients.of(info.weights, info.step_sums).sum(received)
-        return ServerDirection(idle * control.direction - per_step)
+        return ServerDirection(idle_weight * control.direction - per_step)
 
 
 def fedcm(

@@ -79,8 +79,8 @@ class Extrapolation(WeightedMean, ReadsSums, ReadsMeanSquare):
         self, state: LastAnchor, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, LastAnchor]:
         mean = weighted_mean(received, info.weights)
-        lengths = weighted_mean(length(received).square(), info.weights)
-        factor = lengths / (2 * (mean.square().sum() + self.eps))
+        mean_squared_norm = weighted_mean(length(received).square(), info.weights)
+        factor = mean_squared_norm / (2 * (mean.square().sum() + self.eps))
         return (factor.clamp(min=1) * mean).unsqueeze(0), LastAnchor(anchor[0])
 
 

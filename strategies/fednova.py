@@ -99,13 +99,13 @@ class NormalisedMean(WeightedMean, ReadsSums):
             steps: Each client's number of local steps, at learning rate 1, [S].
             pull: Factor of the proximal term, eta mu, [S].
         """
-        reached = velocity = torch.zeros_like(steps)
+        distance = velocity = torch.zeros_like(steps)
         for step in range(int(steps.max())):
-            grad = 1 - pull * reached
+            grad = 1 - pull * distance
             velocity = self.momentum * velocity + grad
-            along = grad + self.momentum * velocity if self.nesterov else velocity
-            reached = reached + torch.where(step < steps, along, 0.0)
-        return reached
+            direction = grad + self.momentum * velocity if self.nesterov else velocity
+            distance = distance + torch.where(step < steps, direction, 0.0)
+        return distance
 
 
 @dataclass(frozen=True)
@@ -153,11 +153,11 @@ def fednova(
     """
     if form not in ("paper", "flower"):
         raise ValueError(f"form must be paper or flower, got {form!r}")
-    mean = NormalisedMean if form == "paper" else ConvexNormalizedMean
+    mixing_class = NormalisedMean if form == "paper" else ConvexNormalizedMean
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         correction=Proximal(mu),
         period=period_of(period, epochs),
-        mixing=mean(weights, momentum, mu, nesterov),
+        mixing=mixing_class(weights, momentum, mu, nesterov),
         outer=SlowMomentum(1.0, server_momentum),
     )

@@ -90,13 +90,13 @@ class Adaptive(OuterOptimiser):
         move = -self.server_lr * mean / (torch.sqrt(square) + self.tau)
         return move, AdaptiveState(mean, square)
 
-    def _accumulate(self, square: Tensor, latest: Tensor) -> Tensor:
+    def _accumulate(self, square: Tensor, grad_square: Tensor) -> Tensor:
         """Return the second moment updated with the latest squared pseudo-gradient."""
         if self.rule == "adagrad":
-            return square + latest
+            return square + grad_square
         if self.rule == "yogi":
-            return square - (1 - self.beta2) * latest * torch.sign(square - latest)
-        return self.beta2 * square + (1 - self.beta2) * latest
+            return square - (1 - self.beta2) * grad_square * torch.sign(square - grad_square)
+        return self.beta2 * square + (1 - self.beta2) * grad_square
 
 
 class BiasCorrectedState(NamedTuple):
@@ -125,9 +125,9 @@ class BiasCorrectedAdaptive(Adaptive):
 
     def step(self, pseudo_grad: Tensor, state: Tree, info: Round) -> tuple[Tensor, Tree]:
         move, moments = super().step(pseudo_grad, AdaptiveState(state.mean, state.square), info)
-        first = self.beta1 * state.mean_scale + (1 - self.beta1)
-        second = self.beta2 * state.square_scale + (1 - self.beta2)
-        return move * (second.sqrt() / first), BiasCorrectedState(*moments, first, second)
+        scale1 = self.beta1 * state.mean_scale + (1 - self.beta1)
+        scale2 = self.beta2 * state.square_scale + (1 - self.beta2)
+        return move * (scale2.sqrt() / scale1), BiasCorrectedState(*moments, scale1, scale2)
 
 
 @accept_aliases
@@ -186,11 +186,11 @@ def fedopt(
     is_corrected = bias_correction and optimiser not in ("sgd", "adagrad")
     if bias_correction and not is_corrected:
         warn(f"bias_correction has no effect with optimizer={optimiser}", stacklevel=3)
-    adaptive = BiasCorrectedAdaptive if is_corrected else Adaptive
+    adaptive_class = BiasCorrectedAdaptive if is_corrected else Adaptive
     if optimiser == "sgd":
         outer = OuterSGD(server_lr, beta1)
     else:
-        outer = adaptive(optimiser, server_lr, beta1, beta2, tau, accumulator)
+        outer = adaptive_class(optimiser, server_lr, beta1, beta2, tau, accumulator)
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         period=period_of(period, epochs),

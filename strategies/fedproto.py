@@ -91,14 +91,14 @@ class MeanOfClasses(Mixing):
         shares = seen.to(counts.dtype)
         if self.weights == "examples":
             # A client's mini-batches give its class proportions, but not its dataset size.
-            held = info.weights.view(-1, 1, 1) / counts.sum(1, keepdim=True)
-            shares = counts if self.by_steps else counts * held
+            weight_per_example = info.weights.view(-1, 1, 1) / counts.sum(1, keepdim=True)
+            shares = counts if self.by_steps else counts * weight_per_example
         total = shares.sum(0)
         mean = (shares * means).sum(0) / torch.where(total > 0, total, 1.0)
-        fresh = torch.cat([mean, torch.ones_like(total)], 1)
+        new_prototypes = torch.cat([mean, torch.ones_like(total)], 1)
         # A class that nobody has seen keeps its mean.
-        before = anchor.reshape(self.shape)
-        return torch.where(total > 0, fresh - before, 0.0).reshape(1, -1), state
+        old_prototypes = anchor.reshape(self.shape)
+        return torch.where(total > 0, new_prototypes - old_prototypes, 0.0).reshape(1, -1), state
 
 
 def fedproto(

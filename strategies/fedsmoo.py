@@ -89,8 +89,8 @@ class JointlySharpnessAware(SharpnessAware, ReadsSums):
     ) -> tuple[Tensor, Disagreement]:
         grad = add_weight_decay(grad, x, view.weight_decay)
         shared = view.control.shared
-        way = self.rho * unit(grad - state.dual - shared)
-        return compute_perturbed_gradient(view, x, way), Disagreement(state.dual + way - shared)
+        shift = self.rho * unit(grad - state.dual - shared)
+        return compute_perturbed_gradient(view, x, shift), Disagreement(state.dual + shift - shared)
 
     def end(
         self,

@@ -75,13 +75,13 @@ class RememberedMean(Mixing):
         last = state.last.take(ids)
         # Steps at learning rate 0 reveal no gradient.
         latest = torch.where(info.lr > 0, received / info.lr, last)
-        news = latest - last
-        mean = state.mean + news.sum(0) / count
+        differences = latest - last
+        mean = state.mean + differences.sum(0) / count
         # The server multiplies the update by `scale`, which must affect only the cohort's term.
-        along = (state.mean if self.unbiased else mean) / info.scale
+        direction = (state.mean if self.unbiased else mean) / info.scale
         if self.unbiased:
-            along = along + weighted_mean(news, info.weights)
-        return (info.lr * along).unsqueeze(0), LastUpdates(state.last.put(ids, latest), mean)
+            direction = direction + weighted_mean(differences, info.weights)
+        return (info.lr * direction).unsqueeze(0), LastUpdates(state.last.put(ids, latest), mean)
 
 
 def fedvarp(

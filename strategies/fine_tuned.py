@@ -81,5 +81,5 @@ def fine_tuned(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
-    return replace(shared, companion=Tuned(tuning_steps, own_lr))
+    base = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
+    return replace(base, companion=Tuned(tuning_steps, own_lr))

@@ -46,13 +46,15 @@ class BestFactors(MeanOfProducts):
             # `info.scale` must scale the update of the product B A, not of its factors.
             models = torch.cat([models, anchor])
             weights = torch.cat([weights, weights.new_full((1,), 1 - info.scale)])
-        moved = self.spec.named(move)
-        before = self.spec.named(anchor[0])
-        after = self.spec.named(models)
+        named_update = self.spec.named(move)
+        global_params = self.spec.named(anchor[0])
+        client_params = self.spec.named(models)
         for _, a, b, *_ in self.spec.adapters:
-            best = _fit_low_rank_factors(after[a], weights[:, None, None] * after[b])
-            for name, factor in zip((a, b), best, strict=True):
-                moved[name].copy_((factor - before[name]) / info.scale)
+            factors = _fit_low_rank_factors(
+                client_params[a], weights[:, None, None] * client_params[b]
+            )
+            for name, factor in zip((a, b), factors, strict=True):
+                named_update[name].copy_((factor - global_params[name]) / info.scale)
         return move[None], state
 
 
@@ -69,21 +71,21 @@ def _fit_low_rank_factors(a: Tensor, b: Tensor) -> tuple[Tensor, Tensor]:
         The factor A [r, inputs] and the factor B [outputs, r].
     """
     rank = a.shape[1]
-    left, of_b = torch.linalg.qr(torch.cat(b.unbind(), 1))
-    right, of_a = torch.linalg.qr(a.flatten(0, 1).T)
-    core = of_b @ of_a.T
+    q_b, r_b = torch.linalg.qr(torch.cat(b.unbind(), 1))
+    q_a, r_a = torch.linalg.qr(a.flatten(0, 1).T)
+    core = r_b @ r_a.T
     if not core.isfinite().all():
         # Propagate NaN, so that the run's divergence check reports it.
         return a[0] * torch.nan, b[0] * torch.nan
     u, values, v = torch.linalg.svd(core, full_matrices=False)
-    down = v[:rank] @ right.T
-    up = left @ u[:, :rank] * values[:rank]
+    new_a = v[:rank] @ q_a.T
+    new_b = q_b @ u[:, :rank] * values[:rank]
     # Each pair of singular vectors may have either sign.
-    signs = down.gather(1, down.abs().argmax(1, keepdim=True)).sign()
+    signs = new_a.gather(1, new_a.abs().argmax(1, keepdim=True)).sign()
     # A layer may be narrower than the rank.
-    lacking = rank - len(down)
+    padding = rank - len(new_a)
     pad = torch.nn.functional.pad
-    return pad(signs * down, (0, 0, 0, lacking)), pad(up * signs.T, (0, lacking))
+    return pad(signs * new_a, (0, 0, 0, padding)), pad(new_b * signs.T, (0, padding))
 
 
 @accept_aliases

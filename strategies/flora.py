@@ -89,13 +89,13 @@ class NewAdapters(Adapters):
 
     def bind(self, spec: ParamSpec) -> Self:
         super().bind(spec)
-        most = max(spec.shapes[spec.names.index(adapter.a)][0] for adapter in spec.adapters)
-        if max(self.ranks, default=0) > most:
+        max_rank = max(spec.shapes[spec.names.index(adapter.a)][0] for adapter in spec.adapters)
+        if max(self.ranks, default=0) > max_rank:
             raise ValueError(
-                f"ranks={list(self.ranks)} exceed the model's adapters of rank {most}; give the"
+                f"ranks={list(self.ranks)} exceed the model's adapters of rank {max_rank}; give the"
                 f" model the largest rank, as model.lora.r={max(self.ranks)}"
             )
-        return replace(self, ranks=self.ranks or (most,), spec=spec)
+        return replace(self, ranks=self.ranks or (max_rank,), spec=spec)
 
     def fitted(self, strategy: Strategy, spec: ParamSpec, num_clients: int) -> Strategy:
         if strategy.companion is not None or strategy.correction != NoCorrection():
@@ -143,16 +143,16 @@ class MergedProducts(MeanOfProducts):
     ) -> tuple[Tensor, Tree]:
         assert self.spec is not None
         move = weighted_mean(received, info.weights)
-        moved = self.spec.named(move)
-        read = self.spec.named(info.read)
-        sent = self.spec.named(received)
+        named_update = self.spec.named(move)
+        client_starts = self.spec.named(info.read)
+        client_updates = self.spec.named(received)
         for adapter in self.spec.adapters:
-            a, b = (read[name] + sent[name] for name in (adapter.a, adapter.b))
+            a, b = (client_starts[name] + client_updates[name] for name in (adapter.a, adapter.b))
             stacked_a = a.flatten(0, 1)
             stacked_b = torch.cat((info.weights[:, None, None] * b).unbind(), 1)
-            moved[adapter.base].copy_(adapter.change(stacked_a, stacked_b))
-            moved[adapter.a].zero_()
-            moved[adapter.b].zero_()
+            named_update[adapter.base].copy_(adapter.change(stacked_a, stacked_b))
+            named_update[adapter.a].zero_()
+            named_update[adapter.b].zero_()
         return move[None], state
 
 

@@ -150,19 +150,21 @@ class MergedOnArrival(AsynchronousRegions):
         return merged, state.having(region, merged=merged, updates=torch.zeros_like(server.updates))
 
 
-def _build_server_optimizer(level: str, lr: float, momentum: float, buffer: int) -> DelayedNesterov:
+def _build_server_optimizer(
+    level: str, lr: float, momentum: float, buffer_size: int
+) -> DelayedNesterov:
     """Check the hyperparameters of a server, and build its Delayed Nesterov optimizer.
 
     Args:
         level: "region" or "outer", the prefix of the arguments' names in error messages.
         lr: Learning rate, which multiplies a single update.
         momentum: Nesterov momentum, in [0, 1).
-        buffer: Number of arriving updates between two updates of the momentum buffer.
+        buffer_size: Number of arriving updates between two updates of the momentum buffer.
     """
     check_number(f"{level}_lr", lr, above=0)
     check_momentum(f"{level}_momentum", momentum)
-    check_integer(f"{level}_buffer", buffer, 1, "; 1 is plain Nesterov momentum")
-    return DelayedNesterov(lr * buffer, momentum, buffer)
+    check_integer(f"{level}_buffer", buffer_size, 1, "; 1 is plain Nesterov momentum")
+    return DelayedNesterov(lr * buffer_size, momentum, buffer_size)
 
 
 def halos(
@@ -221,7 +223,7 @@ def halos(
         " outer_momentum"
     )
     check_without("halos", reason, momentum=momentum, nesterov=nesterov)
-    whole = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
+    base = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     mixing = MergedOnArrival(
         cast(Any, regions),
         every=global_every,
@@ -229,5 +231,5 @@ def halos(
         inside=_build_server_optimizer("region", region_lr, region_momentum, region_buffer),
         across=_build_server_optimizer("outer", outer_lr, outer_momentum, outer_buffer),
     )
-    steps = BySpeed(whole.period) if by_speed else whole.period
-    return replace(whole, period=steps, mixing=mixing, outer=OuterSGD(), timing=Timing.ASYNCHRONOUS)
+    steps = BySpeed(base.period) if by_speed else base.period
+    return replace(base, period=steps, mixing=mixing, outer=OuterSGD(), timing=Timing.ASYNCHRONOUS)

@@ -98,16 +98,16 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
     def mix_regions(
         self, state: Shares, models: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Shares]:
-        inside = _split_weights_by_region(state, clients, info)
-        totals = inside.sum(1)
-        moves = weighted_sums(received, inside / torch.where(totals > 0, totals, 1.0)[:, None])
+        weights = _split_weights_by_region(state, clients, info)
+        totals = weights.sum(1)
+        moves = weighted_sums(received, weights / torch.where(totals > 0, totals, 1.0)[:, None])
         state = state._replace(weights=state.weights + totals, rounds=state.rounds + 1)
         if state.rounds % self.every:
             return moves, state
         shares = state.weights / state.weights.sum()
         moves = shares @ models - models + shares @ moves
-        of_first_client = (models + moves)[state.regions[:1]][0]
-        return moves, state._replace(weights=torch.zeros_like(totals), model=of_first_client)
+        global_model = (models + moves)[state.regions[:1]][0]
+        return moves, state._replace(weights=torch.zeros_like(totals), model=global_model)
 
 
 def _split_weights_by_region(state: Shares, clients: Tensor, info: Round) -> Tensor:

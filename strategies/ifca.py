@@ -139,9 +139,9 @@ class ClusterMeans(WeightedMean, ReadsSums):
         return moves, Choices(state.last.index_copy(0, clients, choices))
 
 
-def _members(choices: Tensor, count: int) -> Tensor:
-    """Return a mask [J, S] that is True where client s chose model j of the `count` models."""
-    return choices == torch.arange(count, device=choices.device)[:, None]
+def _members(choices: Tensor, num_models: int) -> Tensor:
+    """Return a mask [J, S] that is True where client s chose model j of the `num_models` models."""
+    return choices == torch.arange(num_models, device=choices.device)[:, None]
 
 
 def ifca(

@@ -41,9 +41,9 @@ class UncorrectedAdam(LayeredAdamW):
     """
 
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
-        first, second = self.betas
-        mean = torch.lerp(state.mean, direction, 1 - first)
-        square = torch.addcmul(second * state.square, direction, direction, value=1 - second)
+        beta1, beta2 = self.betas
+        mean = torch.lerp(state.mean, direction, 1 - beta1)
+        square = torch.addcmul(beta2 * state.square, direction, direction, value=1 - beta2)
         move = lr * mean / (square + self.eps**2).sqrt()
         return self.after_decay(x, lr) - move, AdamState(mean, square, state.taken + 1)
 

@@ -58,12 +58,12 @@ class FullOrCompressed(Steered):
     chains: ClassVar[bool] = False
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Tree, ShiftState]:
-        full = (v.new_zeros(()) + self.order) > 0
-        dense = torch.where(full, state.per_step(v) - state.shift, 0.0)
+        is_full = (v.new_zeros(()) + self.order) > 0
+        dense = torch.where(is_full, state.per_step(v) - state.shift, 0.0)
         change = state._replace(shift=()).per_step(v)
         body, inner = self.compressor.encode(change, state.inner, noise)
-        body = select(full, tree_map(torch.zeros_like, body), body)
-        flag = full.long().unsqueeze(0)
+        body = select(is_full, tree_map(torch.zeros_like, body), body)
+        flag = is_full.long().unsqueeze(0)
         message = OptionalField(flag, dense), OptionalField(1 - flag, body)
         shift = state.shift + self.decode(message, noise, len(v))
         return message, ShiftState(shift, state.step_sum, inner)
@@ -127,8 +127,8 @@ class GradientChange(Correction, ReadsSums):
 
     def correct(self, grad: Tensor, x: Tensor, state: Points, view: View) -> Tensor:
         # The optimizer adds the weight decay at x.
-        before = view.gradient(state.previous) + view.weight_decay * state.previous
-        return torch.where(view.control.value > 0, state.full, grad - before)
+        previous_grad = view.gradient(state.previous) + view.weight_decay * state.previous
+        return torch.where(view.control.value > 0, state.full, grad - previous_grad)
 
     def end(
         self, state: Points, start: Tensor, public_copy: Tensor, step_sum: Tensor, control: Tree

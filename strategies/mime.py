@@ -80,8 +80,8 @@ class FrozenMomentum(Correction, ReadsSums):
         return full_gradient
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
-        decayed = grad + self.weight_decay * x
-        return (1 - self.momentum) * decayed + self.momentum * view.control.momentum
+        regularized_grad = grad + self.weight_decay * x
+        return (1 - self.momentum) * regularized_grad + self.momentum * view.control.momentum
 
     def personal_direction(self, grad: Tensor, x: Tensor) -> Tensor:
         return grad + self.weight_decay * x
@@ -166,10 +166,10 @@ def mime(
     """
     reason = "its momentum is constant during local steps. Leave it out, or take slowmo"
     check_without("mime", reason, nesterov=nesterov)
-    correction = FrozenMomentum if lite else VarianceReducedFrozenMomentum
+    correction_class = FrozenMomentum if lite else VarianceReducedFrozenMomentum
     return Strategy(
         inner=SGD(lr),
-        correction=correction(momentum, weight_decay),
+        correction=correction_class(momentum, weight_decay),
         period=period_of(period),
         mixing=WeightedMean(weights),
         outer=OuterSGD(server_lr),

@@ -75,8 +75,8 @@ class ModuloGossip(EncodedOnGraph):
         check_gossip_step(self.step)
         if self.rounding not in get_args(Rounding):
             raise ValueError(f"rounding must be stochastic or nearest, got {self.rounding!r}")
-        least = 1 if self.rounding == "nearest" else 2
-        check_integer("bits", self.bits, least, "; one bit needs rounding=nearest")
+        min_bits = 1 if self.rounding == "nearest" else 2
+        check_integer("bits", self.bits, min_bits, "; one bit needs rounding=nearest")
         if self.bits > MOST_BITS:
             raise ValueError(f"bits must be at most {MOST_BITS}, got {self.bits}; or use d_psgd")
 
@@ -99,10 +99,10 @@ class ModuloGossip(EncodedOnGraph):
         levels = 2**self.bits
         span = self.span
         if self.rounding == "nearest":
-            up = 0.5
+            offset = 0.5
         else:
-            up = draw_shared_uniforms(models.shape[1:], info, models)
-        sent = torch.floor(models * (levels / span) + up).remainder(levels) * (span / levels)
+            offset = draw_shared_uniforms(models.shape[1:], info, models)
+        sent = torch.floor(models * (levels / span) + offset).remainder(levels) * (span / levels)
         move = changes.clone()
         for i, (nodes, weights) in enumerate(_list_neighbors(self.graph, info, models)):
             own = models[i]

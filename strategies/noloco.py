@@ -72,9 +72,9 @@ class GossipMomentum(OnGraph):
     def move(
         self, state: OuterState, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, OuterState]:
-        own = self.lr * changes
-        mixed = pull(self.graph, info.round_index, own + self.pull * models)
-        velocity = self.momentum * state.velocity + own + mixed
+        scaled_updates = self.lr * changes
+        gossip_term = pull(self.graph, info.round_index, scaled_updates + self.pull * models)
+        velocity = self.momentum * state.velocity + scaled_updates + gossip_term
         return velocity, OuterState(velocity)
 
 
@@ -107,9 +107,9 @@ class MomentumOnClients(OnClients):
         return PerClient(torch.as_tensor(has_partner).to(anchor).unsqueeze(1))
 
     def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
-        own = self.rule.lr * (local.trained - local.start)
-        velocity = self.rule.momentum * (memory.state + local.incoming) + own
-        message = local.control.value * (own + self.rule.pull * local.start)
+        scaled_update = self.rule.lr * (local.trained - local.start)
+        velocity = self.rule.momentum * (memory.state + local.incoming) + scaled_update
+        message = local.control.value * (scaled_update + self.rule.pull * local.start)
         return message, NodeMemory(local.start + velocity, velocity)
 
     def mix(
@@ -158,7 +158,7 @@ def noloco(
         " these"
     )
     check_without("noloco", reason, momentum=momentum, nesterov=nesterov)
-    whole = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
+    base = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     mixing = GossipMomentum(RandomPairs(seed), outer_lr, outer_momentum, pull)
-    strategy = replace(whole, mixing=mixing, outer=OuterSGD())
+    strategy = replace(base, mixing=mixing, outer=OuterSGD())
     return place_gossip_rule(strategy, MomentumOnClients, on_clients)

@@ -37,5 +37,5 @@ def one_shot(
         weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
             numbers of training examples, and "batch_size" by their batch sizes.
     """
-    long = local_sgd(lr, period, momentum, nesterov, weight_decay, "keep", weights)
-    return replace(long, rounds=1)
+    base = local_sgd(lr, period, momentum, nesterov, weight_decay, "keep", weights)
+    return replace(base, rounds=1)

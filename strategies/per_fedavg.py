@@ -70,11 +70,11 @@ class LookAhead(Tuned):
         decay = self.weight_decay
 
         u = x - lr * (grad + decay * x)
-        direction = ahead = view.second_gradient(u) + decay * u
+        direction = adapted_grad = view.second_gradient(u) + decay * u
         if self.form == "difference":
-            aside = self.delta * ahead
-            change = view.gradient(x + aside) - view.gradient(x - aside)
-            direction = ahead - lr * (change / (2 * self.delta) + decay * ahead)
+            offset = self.delta * adapted_grad
+            grad_change = view.gradient(x + offset) - view.gradient(x - offset)
+            direction = adapted_grad - lr * (grad_change / (2 * self.delta) + decay * adapted_grad)
         # Weight decay is part of the clients' losses; the optimizer adds the decay at x.
         return direction - decay * x
 
@@ -115,5 +115,5 @@ def per_fedavg(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.
     """
-    shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
-    return replace(shared, companion=LookAhead(tuning_steps, own_lr, form, delta, weight_decay))
+    base = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
+    return replace(base, companion=LookAhead(tuning_steps, own_lr, form, delta, weight_decay))

@@ -71,8 +71,8 @@ class NearbyModel(Companion):
     def step(self, grad: Tensor, x: Tensor, state: Tensor, view: View) -> Tensor:
         lr = 1 / (self.pull + 1 / view.lr) if self.lr is None else self.lr
         for _ in range(self.steps):
-            slope = view.gradient(state) + self.weight_decay * state
-            state = state - lr * (slope + self.pull * (state - x))
+            personal_grad = view.gradient(state) + self.weight_decay * state
+            state = state - lr * (personal_grad + self.pull * (state - x))
         return state
 
     def shared_gradient(self, grad: Tensor, x: Tensor, state: Tensor, view: View) -> Tensor:
@@ -112,6 +112,6 @@ def pfedme(
         nesterov: Whether the clients' steps on the global model use Nesterov momentum.
         weight_decay: Weight decay of the personalized models.
     """
-    shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
-    own = NearbyModel(pull, own_steps, own_lr, weight_decay)
-    return replace(shared, companion=own, outer=OuterSGD(server_lr))
+    base = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
+    companion = NearbyModel(pull, own_steps, own_lr, weight_decay)
+    return replace(base, companion=companion, outer=OuterSGD(server_lr))

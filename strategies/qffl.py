@@ -67,8 +67,8 @@ class FairMean(Mixing, ReadsSums):
         losses = info.losses + SMALLEST
         powers = self._powers(losses)
         # At learning rate 0 no client has moved.
-        lengths = torch.where(info.lr > 0, length(received).square() / info.lr, 0.0)
-        total = (powers * (1 + self.q * lengths / losses)).sum()
+        squared_norms = torch.where(info.lr > 0, length(received).square() / info.lr, 0.0)
+        total = (powers * (1 + self.q * squared_norms / losses)).sum()
         return (weighted_mean(received, powers) / total).unsqueeze(0), state
 
     def _powers(self, losses: Tensor) -> Tensor:

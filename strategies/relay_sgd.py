@@ -80,12 +80,12 @@ class RelaySum(OnGraph):
         self, state: Relayed, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, Relayed]:
         senders, inbox = _build_message_routes(self.graph, len(models))
-        before = models - state.start
-        own = before + changes
-        known = (own + product(inbox, state.messages))[senders.to(models.device)]
-        messages = known - state.messages.roll(len(models) - 1, 0)
-        mean = (own + product(inbox, messages)) / len(models)
-        return mean - before, Relayed(state.start, messages)
+        old_offsets = models - state.start
+        offsets = old_offsets + changes
+        sender_sums = (offsets + product(inbox, state.messages))[senders.to(models.device)]
+        messages = sender_sums - state.messages.roll(len(models) - 1, 0)
+        mean = (offsets + product(inbox, messages)) / len(models)
+        return mean - old_offsets, Relayed(state.start, messages)
 
 
 @lru_cache(maxsize=4)
@@ -98,10 +98,10 @@ def _build_message_routes(graph: Graph, num_clients: int) -> tuple[Tensor, "csr_
     """
     from scipy.sparse import csr_array
 
-    one, other = build_adjacency(graph, 0, num_clients).nonzero()
-    pairs = one[one < other], other[one < other]
-    senders = np.concatenate(pairs)
-    receivers = np.concatenate(pairs[::-1])
+    rows, columns = build_adjacency(graph, 0, num_clients).nonzero()
+    edges = rows[rows < columns], columns[rows < columns]
+    senders = np.concatenate(edges)
+    receivers = np.concatenate(edges[::-1])
     entries = np.ones(len(senders)), (receivers, np.arange(len(senders)))
     return torch.from_numpy(senders).long(), csr_array(entries, (num_clients, len(senders)))
 

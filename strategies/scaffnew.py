@@ -72,8 +72,8 @@ class SkipCorrection(DriftCorrection):
     def end(
         self, state: Tree, start: Tensor, public_copy: Tensor, step_sum: Tensor, control: Tree
     ) -> tuple[Tree, Tree]:
-        expected = self.period * step_sum / state.steps
-        return SkipState(state.drift, public_copy, expected, 0 * state.steps), ()
+        expected_step_sum = self.period * step_sum / state.steps
+        return SkipState(state.drift, public_copy, expected_step_sum, 0 * state.steps), ()
 
 
 def scaffnew(

@@ -89,10 +89,10 @@ class AveragedPushSum(OnGraph):
             move, gossip = PushSum(self.graph).mix(state.gossip, models, changes, everyone, info)
             return move, state._replace(gossip=gossip, step_sum=step_sum)
         pseudo_grad = (state.start - state.gossip.numerators - changes).mean(0, keepdim=True)
-        whole = info._replace(
+        period_info = info._replace(
             round_index=info.round_index // self.period, lr=step_sum / self.period
         )
-        move, outer = self.outer.step(pseudo_grad, state.outer, whole)
+        move, outer = self.outer.step(pseudo_grad, state.outer, period_info)
         start = state.start + move
         gossip = PushSumState(start.repeat(count, 1), start.new_ones(count))
         return start - models, InPeriod(gossip, start, torch.zeros_like(step_sum), outer)
@@ -124,8 +124,8 @@ class RestartedMomentum(Momentum):
         return Counted(velocity, (state.rounds + 1) % self.period)
 
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
-        x, after = super().step(x, direction, state, lr)
-        return x, state._replace(velocity=after.velocity)
+        x, momentum_state = super().step(x, direction, state, lr)
+        return x, state._replace(velocity=momentum_state.velocity)
 
 
 def slowmo_sgp(

@@ -58,6 +58,6 @@ def sparta(
     check_without(
         "sparta", "AdamW's momentum is the first of betas", momentum=momentum, nesterov=nesterov
     )
-    mean = diloco(lr, period, 1.0, 0.0, weight_decay, betas, decayed=decayed)
+    base = diloco(lr, period, 1.0, 0.0, weight_decay, betas, decayed=decayed)
     mixing = PartialMean(mask=RandomMask(ratio), evaluates_anchor=False)
-    return in_parts(replace(mean, uplink=uplink, downlink=downlink), mixing)
+    return in_parts(replace(base, uplink=uplink, downlink=downlink), mixing)

@@ -89,12 +89,12 @@ def streaming_diloco(
         "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
     )
     check_without("streaming_diloco", reason, momentum=momentum, nesterov=nesterov)
-    whole = diloco(lr, 1, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)
+    base = diloco(lr, 1, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)
     mixing = PartialMean(weights, mask=Fragments(fragments, stripes), kept=mix, delay=delay)
     rounds = Divided(period, fragments)
-    if delay > (most := min(rounds.steps_in(1), period - 1)):
+    if delay > (max_delay := min(rounds.steps_in(1), period - 1)):
         raise ValueError(
-            f"delay must be at most {most} with {fragments} fragments and the period {period},"
+            f"delay must be at most {max_delay} with {fragments} fragments and the period {period},"
             f" got {delay}; lower it, or take a longer period (H)"
         )
-    return in_parts(replace(whole, period=rounds, uplink=uplink, downlink=downlink), mixing)
+    return in_parts(replace(base, period=rounds, uplink=uplink, downlink=downlink), mixing)
