@@ -52,6 +52,6 @@ def _draw_surplus_examples(
 ) -> IntArray:
     """Draw the examples to remove, so that clients shrink from `sizes` [K] to `new_sizes` [K]."""
     order = shuffle_within_groups(owners, rng)
-    return order[
-        np.repeat(np.tile([False, True], len(sizes)), np.c_[new_sizes, sizes - new_sizes].ravel())
-    ]
+    run_lengths = np.c_[new_sizes, sizes - new_sizes].ravel()
+    is_surplus = np.repeat(np.tile([False, True], len(sizes)), run_lengths)
+    return order[is_surplus]

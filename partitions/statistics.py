@@ -73,9 +73,8 @@ def distances(counts: IntArray, labels: ArrayLike) -> NDArray[np.float64]:
     """Return each client's `earth_movers_distance` [K] from the label histogram `counts` [K, C]."""
     _, class_sizes = count_distinct(np.asarray(labels))
     totals = counts.sum(axis=1, keepdims=True)
-    l1_distances = np.abs(counts / np.maximum(totals, 1) - class_sizes / class_sizes.sum()).sum(
-        axis=1
-    )
+    class_shares = class_sizes / class_sizes.sum()
+    l1_distances = np.abs(counts / np.maximum(totals, 1) - class_shares).sum(axis=1)
     return np.where(totals[:, 0] > 0, l1_distances, np.nan)
 
 
@@ -96,9 +95,10 @@ def overlap_matrix(partition: Partition) -> IntArray:
     shared = [positions[indices[is_shared[indices]]] for indices in partition]
     # Counting one pair costs about as much as 500 multiplications of the product.
     is_sparse = holders.mean() * int(holders.max()) * 500 < len(partition) ** 2
-    overlap = (
-        _count_by_pairs(shared, holders) if is_sparse else _count_by_product(shared, len(holders))
-    )
+    if is_sparse:
+        overlap = _count_by_pairs(shared, holders)
+    else:
+        overlap = _count_by_product(shared, len(holders))
     np.fill_diagonal(overlap, sizes(partition))
     return overlap
 
