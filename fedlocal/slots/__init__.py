@@ -1,4 +1,4 @@
-"""The slots of a method, one folder each, named like the fields of `Strategy`.
+"""The slots of a strategy, one folder each, named like the fields of `Strategy`.
 
 Each slot's folder has the abstract base class and the default component in `base.py`, and the other
 components in further modules. A component is a frozen dataclass with pure methods. Its state is a

@@ -35,7 +35,7 @@ class KeepsLocalModel(ABC):
 
     @abstractmethod
     def remember(self, x: Tensor, held: Tensor, uplink: "Compressor", noise: Tensor) -> Tree:
-        """Return a client's memory after a round; it is called in place of `Mixing.end`.
+        """Return the state that a client keeps after a round; called instead of `Mixing.end`.
 
         Args:
             x: The local model after the last step, [P].
@@ -68,11 +68,12 @@ class EncodesMessages(ABC):
 class LocalRound(NamedTuple):
     """The inputs and results of a client's local steps, passed to a `RunsOnClients` rule.
 
-    start: The model before the local steps, [P].
-    trained: The model after them, [P].
-    lr: Their mean learning rate, [].
-    incoming: The second result of the rule's `begin`, [P].
-    control: The client's part of the result of `compute_controls`.
+    Attributes:
+        start: The model before the local steps, [P].
+        trained: The model after the local steps, [P].
+        lr: Mean learning rate of the local steps, [].
+        incoming: The second vector that the rule's `Mixing.begin` returned, [P].
+        control: The client's part of the result of `compute_controls`.
     """
 
     start: Tensor
@@ -97,7 +98,7 @@ class RunsOnClients(ABC):
         """
 
     def compute_controls(self, state: Tree, anchor: Tensor, round_index: int) -> Tree:
-        """Return the `PerClient` values that a round broadcasts in place of a correction's."""
+        """Return the `PerClient` values to broadcast instead of the correction's control vector."""
         return ()
 
 
@@ -114,7 +115,10 @@ class ForwardsUpdates(ABC):
 
     @abstractmethod
     def filled(self, message: Tree, received: Tensor, clients: Tensor, info: Round) -> Tree:
-        """Return the encoded message [1, ...] with the cohort's updates; see `Mixing.mix`."""
+        """Return the encoded downlink message [1, ...] with the cohort's updates inserted.
+
+        The other arguments are those of `Mixing.mix`.
+        """
 
 
 class TracksDirection(ABC):
@@ -137,7 +141,7 @@ class TracksDirection(ABC):
 
 
 class WeighsExamples(ABC):  # noqa: B024 - a marker
-    """A correction whose server keeps a mean over all clients, weighted by their examples.
+    """Marks a correction whose server keeps a mean of all clients, weighted by example count.
 
     With it, `Round.fraction` is the cohort's share of all examples, so that `fraction` times
     `Round.weights` is each client's share. Aggregation with other weights is rejected.
@@ -156,7 +160,7 @@ class CorrectsAfterStep(ABC):
 
 
 class LearnsOnReceipt(ABC):
-    """A companion that learns from its client's examples before a round and before an evaluation.
+    """A personalized model that trains on local data before each round and each evaluation.
 
     An evaluation draws the batches of the next round, and discards the state. The gradients have no
     privacy noise, so the companion must also set `reads_all_data`.
@@ -207,7 +211,10 @@ class EndsAtQuorum(ABC):
 
     @abstractmethod
     def stop(self, finishes: FloatArray, invited: int) -> float:
-        """Return the time at which all clients stop, given their finishing times [S] in seconds."""
+        """Return the time at which all clients stop, given their finishing times [S] in seconds.
+
+        `invited` is the number of sampled clients.
+        """
 
 
 class Delegates(ABC):
@@ -222,7 +229,9 @@ class Delegates(ABC):
 
 
 class IgnoresSeconds(ABC):  # noqa: B024 - a marker
-    """A sampling whose `observe` does not read simulated seconds, so its runs can be retimed.
+    """Marks a client selection rule whose `observe` does not read simulated seconds.
+
+    The times of its runs can therefore be recomputed with another clock.
 
     The promise covers only the `observe` of a class that lists `IgnoresSeconds` as a direct base.
     """

@@ -1,4 +1,4 @@
-"""Word the messages about a guarantee that one part of a run requires and another breaks."""
+"""Error messages about a guarantee that one part of a run requires and another breaks."""
 
 from fedlocal.slots.component import Component
 from fedlocal.slots.custom import find_custom_components

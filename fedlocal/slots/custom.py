@@ -19,7 +19,10 @@ def is_core(kind: type) -> bool:
 
 @cache
 def is_builtin(kind: type) -> bool:
-    """Return whether a class comes with fedlocal; a user's package may be called `strategies`."""
+    """Return whether a class ships with fedlocal, in the package `fedlocal` or `strategies`.
+
+    The file is checked too, because a user's package may also be called `strategies`.
+    """
     if not kind.__module__.startswith("strategies."):
         return is_core(kind)
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)

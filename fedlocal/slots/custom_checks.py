@@ -32,14 +32,24 @@ _OF_WEIGHTED = WeakValueDictionary[int, Component]()
 
 
 def record_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
-    """Remember whether a new strategy weights by examples, for `warn_of_lost_weights`."""
+    """Record if a new strategy weights clients by example count, for `warn_of_lost_weights`.
+
+    Args:
+        carriers: The strategy's client optimizer and period, under whose ids the fact is recorded.
+        mixing: The strategy's aggregation rule.
+    """
     by_examples = type(mixing) is WeightedMean and mixing.weights == "examples"
     if by_examples:
         _OF_WEIGHTED.update({id(one): one for one in carriers if isinstance(one, Component)})
 
 
 def warn_of_lost_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
-    """Warn if a user's rule with default weights has replaced the mean weighted by examples."""
+    """Warn if a user's rule with default weights has replaced the mean weighted by examples.
+
+    Args:
+        carriers: The strategy's client optimizer and period, as passed to `record_weights`.
+        mixing: The strategy's current aggregation rule.
+    """
     kind = type(mixing)
     was_weighted = any(id(one) in _OF_WEIGHTED for one in carriers)
     # The guarantee of a private mean needs equal weights.
@@ -106,6 +116,14 @@ def find_misnamed_hook(kind: type, hooks: list[str]) -> str:
 def _describe_misnamed(
     unused: list[str], own: dict[str, Any], hooks: list[str], least: float = _MISSPELLED
 ) -> str:
+    """Return a warning about the first unused name that resembles a missing hook, or "".
+
+    Args:
+        unused: Names of members that are not hooks, and that no other member refers to.
+        own: The members that the user's class defines, by name.
+        hooks: Names of the hooks that the class can override.
+        least: Similarity in [0, 1] from which a name counts as a misspelling.
+    """
     for name in unused:
         nearest = _rank_hooks(name, hooks)[0]
         if nearest not in own and _score_name_similarity(name, nearest) >= least:

@@ -60,7 +60,7 @@ class Hooks:
         self.decay_of_loss = inner.decay_of_loss
 
     def mixing_overrides(self, name: str) -> bool:
-        """Return whether the aggregation rule has its own version of this hook of `Mixing`."""
+        """Return whether the aggregation rule overrides the `Mixing` hook called `name`."""
         return meant(type(self._strategy.mixing), name) is not getattr(Mixing, name)
 
     @property

@@ -40,10 +40,10 @@ class ReadsSums(ABC):  # noqa: B024 - most components use the default weights
 
 
 class ReadsMeanSquare(ABC):  # noqa: B024 - a marker
-    """An aggregation rule with `ReadsSums` that reads no norm except through their mean square.
+    """Marks a `ReadsSums` aggregation rule that needs only the mean squared norm of the updates.
 
-    The mean has the weights of its sum. With secure aggregation, `length` returns the root of that
-    mean for every client.
+    The squared norms are weighted like the updates. With secure aggregation, `length` returns the
+    root of their mean for every client.
     """
 
 

@@ -203,9 +203,8 @@ class Strategy:
                         f" that holds: {_advise_on_undeclared(doubts)}",
                         stacklevel=4,
                     )
-        return replace(
-            self, **{slot: component.bind(spec) for slot, component in self.components()}
-        )
+        bound = {slot: component.bind(spec) for slot, component in self.components()}
+        return replace(self, **bound)
 
     @staticmethod
     def _breaks(slot: str, component: Component) -> frozenset[Guarantee]:
@@ -215,6 +214,7 @@ class Strategy:
 
 
 def _advise_on_undeclared(doubts: frozenset[Guarantee]) -> str:
+    """Return advice for a component that does not declare whether it breaks these guarantees."""
     if Guarantee.SCREENED_UPDATES in doubts:
         return (
             "if it is a robust rule, one Byzantine client still decides the result; inherit from"
@@ -224,6 +224,7 @@ def _advise_on_undeclared(doubts: frozenset[Guarantee]) -> str:
 
 
 def _describe_occupied_slot(slot: str, given: Component, own: Component) -> str:
+    """Return the error message for a component that would replace one the strategy depends on."""
     return (
         f"{slot}={given} would replace {own}, which is part of this method; take a method that"
         " averages models, for example local_sgd, fedavg, scaffold or slowmo"
@@ -296,7 +297,7 @@ def _check(name: str, tensor: Tensor, field: Field, dtype: torch.dtype) -> None:
 
 
 def _pairs(name: str, message: Tree, layout: Tree) -> Iterator[tuple[Tensor, Field]]:
-    """Yield each tensor of a message with its field."""
+    """Yield each tensor of a message with its `Field`; `name` labels the link in errors."""
     if isinstance(layout, Field) and isinstance(message, Tensor):
         yield message, layout
         return

@@ -1,4 +1,4 @@
-"""The base class for a method's use of LoRA adapters."""
+"""The base class for a strategy's use of LoRA adapters."""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Self, get_args
@@ -56,11 +56,15 @@ class Adapters(Component):
         return self
 
     def fitted(self, strategy: "Strategy", spec: ParamSpec, num_clients: int) -> "Strategy":
-        """Return the bound strategy, completed for the model's adapters and the client count."""
+        """Return the strategy with the components that depend on the adapters and client count.
+
+        `strategy` is already bound to the parameter layout `spec`. By default it is returned
+        unchanged.
+        """
         return strategy
 
     def starts(self, rows: Tensor, clients: IntArray, round_index: int, seed: int) -> Tensor:
-        """Return the models [S, P] that clients start from, given the models that they received.
+        """Return the models [S, P] that clients start from; `rows` are the received models.
 
         Both the clients and the server call this method.
         """

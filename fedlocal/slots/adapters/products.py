@@ -10,7 +10,11 @@ from fedlocal.vectors.trees import ParamSpec
 
 @dataclass(frozen=True)
 class MeanOfProducts(WeightedMean):
-    """A weighted mean that knows the model's adapters; `bind` sets `spec`."""
+    """Base class of rules that average the LoRA products B A instead of the factors.
+
+    Attributes:
+        spec: Layout of the parameters, which names the adapters; set by `bind`.
+    """
 
     spec: ParamSpec | None = field(default=None, repr=False)
 

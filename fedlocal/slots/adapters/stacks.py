@@ -1,4 +1,4 @@
-"""Compressors and local steps for methods that merge LoRA adapters into the base weights.
+"""Compressors and local steps for strategies that merge LoRA adapters into the base weights W.
 
 Only the factors and the other trained parameters are sent, and only they are updated locally.
 """
@@ -24,8 +24,9 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 class Factors(NamedTuple):
     """A message of LoRA factors.
 
-    parts: Optional fields, each with some rows of every A and the same columns of every B.
-    rest: Change of the trained parameters that are not LoRA factors.
+    Attributes:
+        parts: Optional fields, each with some rows of every A and the same columns of every B.
+        rest: Change of the trained parameters that are not LoRA factors.
     """
 
     parts: tuple[OptionalField, ...]
@@ -34,7 +35,12 @@ class Factors(NamedTuple):
 
 @dataclass(frozen=True)
 class FactorLink(Compressor):
-    """A compressor whose messages are `Factors`; `ranks` holds the LoRA ranks of all K clients."""
+    """Base class of compressors that send LoRA factors, as `Factors`, instead of base weights.
+
+    Attributes:
+        spec: Layout of the parameters, which names the adapters.
+        ranks: LoRA rank of each of the K clients.
+    """
 
     spec: ParamSpec = field(repr=False)
     ranks: tuple[int, ...] = field(repr=False)
@@ -48,18 +54,21 @@ class FactorLink(Compressor):
     def _rest(self) -> IntArray:
         """Flat indices of the parameters that are neither LoRA factors nor their base weights."""
         adapted = {name for one in self.spec.adapters for name in (one.a, one.b, one.base)}
-        return _locate_parameters(
-            self.spec, [name for name in self.spec.names if name not in adapted]
-        )
+        other_names = [name for name in self.spec.names if name not in adapted]
+        return _locate_parameters(self.spec, other_names)
 
     def _layout(self, parts: list[IntArray]) -> Factors:
+        """Return the message layout with one optional field per index array in `parts`."""
         fields = (OptionalField(Field(1, bits=1), Field(len(part))) for part in parts)
         return Factors(tuple(fields), Field(len(self._rest)))
 
 
 @dataclass(frozen=True)
 class OwnFactors(FactorLink):
-    """The uplink of a client's factors, split at the clients' ranks; zero parts are not sent."""
+    """An uplink compressor that sends only the LoRA factors that the client has trained.
+
+    The factors are split at the clients' ranks, and parts that are zero are not sent.
+    """
 
     @cached_property
     def _parts(self) -> list[IntArray]:
@@ -78,9 +87,8 @@ class OwnFactors(FactorLink):
 
     def decode(self, message: Factors, noise: Tensor, size: int) -> Tensor:
         values = torch.cat([*(part.body for part in message.parts), message.rest])
-        return _scatter_values(
-            values.new_zeros(size), np.concatenate([*self._parts, self._rest]), values
-        )
+        indices = np.concatenate([*self._parts, self._rest])
+        return _scatter_values(values.new_zeros(size), indices, values)
 
     def layout(self, size: int) -> Factors:
         return self._layout(self._parts)
@@ -88,7 +96,9 @@ class OwnFactors(FactorLink):
 
 @dataclass(frozen=True)
 class Stacks(FactorLink, ForwardsUpdates):
-    """The downlink. Its parts are the clients' weighted factors, whose product changes W.
+    """A downlink compressor that sends the weighted LoRA factors of the cohort's clients.
+
+    The product of the stacked factors is the change of the base weights W.
 
     The factors cannot be recovered from a change of W. So `encode` leaves the parts empty, and
     `filled` adds them.
@@ -138,11 +148,15 @@ class Stacks(FactorLink, ForwardsUpdates):
         return self._layout(self._parts)
 
     def _factors(self, part: Tensor, rank: int) -> list[tuple[Tensor, Tensor]]:
-        """Return A and B of each adapter, in the order of `_locate_rank_slice`."""
+        """Unpack one client's flat `part` into the LoRA factors (A, B) of each adapter.
+
+        The values are in the order of `_locate_rank_slice`.
+        """
         shapes = dict(zip(self.spec.names, self.spec.shapes, strict=True))
         found = []
         for adapter in self.spec.adapters:
-            (most, inputs), (outputs, _) = shapes[adapter.a], shapes[adapter.b]
+            most, inputs = shapes[adapter.a]
+            outputs, _ = shapes[adapter.b]
             r = min(rank, most)
             a, b, part = part.tensor_split([r * inputs, r * (inputs + outputs)])
             found.append((a.view(r, inputs), b.view(outputs, r)))
@@ -152,7 +166,7 @@ class Stacks(FactorLink, ForwardsUpdates):
 @stored_as("BesideMerged")
 @dataclass(frozen=True)
 class AdapterOnlyOptimizer(OptimizerWrapper):
-    """A wrapper of a client optimizer that keeps no state for W and applies no decay to W."""
+    """A client optimizer wrapper that keeps no state for LoRA base weights, nor decays them."""
 
     spec: ParamSpec | None = field(default=None, repr=False)
 
@@ -178,7 +192,7 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
         return torch.cat([layer for layer, held in self._layers(v) if not held])
 
     def _layers(self, v: Tensor) -> list[tuple[Tensor, bool]]:
-        """Return the parts of a vector [P], and whether only the server changes each."""
+        """Split v [P] into pairs (flat layer, whether only the server updates that layer)."""
         assert self.spec is not None
         parts = zip(self.spec.names, v.split_with_sizes(self.spec.sizes), strict=True)
         return [(part, name in self.spec.held) for name, part in parts]
@@ -195,14 +209,17 @@ def _locate_rank_slice(spec: ParamSpec, first: int, end: int) -> IntArray:
 
 
 def _locate_parameters(spec: ParamSpec, names: list[str]) -> IntArray:
+    """Return the indices of the named parameters in the flat vector, in ascending order."""
     ends = zip(spec.names, spec.sizes, np.cumsum(spec.sizes), strict=True)
     ranges = [np.arange(end - size, end) for name, size, end in ends if name in names]
     return np.concatenate([np.arange(0), *ranges])
 
 
 def _gather_values(v: Tensor, coordinates: IntArray) -> Tensor:
+    """Return the entries of v at the indices `coordinates`."""
     return v.gather(0, torch.as_tensor(coordinates, device=v.device))
 
 
 def _scatter_values(v: Tensor, coordinates: IntArray, values: Tensor) -> Tensor:
+    """Return a copy of v with `values` written to the indices `coordinates`."""
     return v.scatter(0, torch.as_tensor(coordinates, device=v.device), values)

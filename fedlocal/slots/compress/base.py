@@ -99,7 +99,8 @@ class Compressor(Component):
 class Dense(NamedTuple):
     """An uncompressed message.
 
-    values: The vector, [P].
+    Attributes:
+        values: The vector, [P].
     """
 
     values: Tensor

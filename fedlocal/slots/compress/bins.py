@@ -15,10 +15,11 @@ from fedlocal.vectors.trees import Tree
 
 
 class Binned(NamedTuple):
-    """Message of `BinMeans`.
+    """A vector that `BinMeans` has quantized: a table of bin means, and an index per value.
 
-    means: Mean of the values in each bin, [2^bits].
-    codes: Bin of each value, [P].
+    Attributes:
+        means: Mean of the values in each bin, [2^bits].
+        codes: Bin of each value, [P].
     """
 
     means: Tensor

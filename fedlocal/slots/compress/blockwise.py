@@ -24,7 +24,7 @@ def is_long(v: Tensor) -> bool:
 
 
 def apply_in_blocks(each: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
-    """Compute `each(*tensors)`, [P], for an elementwise function of vectors [P] and scalars [1].
+    """Compute an elementwise function of vectors [P] and scalars [1], block by block; [P].
 
     The first tensor must be a vector.
 

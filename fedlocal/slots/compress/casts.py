@@ -17,10 +17,12 @@ from fedlocal.vectors.trees import Tree
 class Format(NamedTuple):
     """A floating-point format whose magnitudes are indexed from 0 by their bit patterns.
 
-    bits, mantissa: Width of a number, and of its mantissa.
-    lowest: Exponent of the smallest normal number.
-    last: Index of the largest finite magnitude. Infinity and NaN follow.
-    top: The largest finite magnitude, if blocks are scaled to it; else None.
+    Attributes:
+        bits: Bit width of a number.
+        mantissa: Bit width of the mantissa.
+        lowest: Exponent of the smallest normal number.
+        last: Index of the largest finite magnitude. Infinity and NaN follow.
+        top: The largest finite magnitude, if blocks are scaled to it; else None.
     """
 
     bits: int
@@ -40,7 +42,7 @@ class Format(NamedTuple):
         return (2 * number + (v < 0)).to(choose_integer_dtype(self.bits))
 
     def values(self, codes: Tensor, like: Tensor) -> Tensor:
-        """Return the numbers [P] of these codes, in the dtype of `like` [1]."""
+        """Decode the integer codes [P] to numbers in the dtype of `like` [1]."""
         codes = codes.int()
         number = codes >> 1
         above = ((number >> self.mantissa) - 1).clamp(min=0)
@@ -108,8 +110,10 @@ class Cast(Compressor):
 
     def layout(self, size: int) -> Quantised:
         form = FORMATS[self.format]
-        scales, numbers = (-(-size // self.block), 1) if form.top else (0, 3)
-        codes = Field(size, form.bits, 2 * (form.last + numbers))
+        scales = -(-size // self.block) if form.top else 0
+        # Unscaled formats also have codes for infinity and NaN.
+        num_magnitudes = form.last + (1 if form.top else 3)
+        codes = Field(size, form.bits, 2 * num_magnitudes)
         return Quantised(Field(scales), codes)  # type: ignore[arg-type]
 
     def _blocks(self, v: Tensor) -> Tensor:

@@ -23,7 +23,14 @@ ROUNDING = 32
 
 
 class Tiling(NamedTuple):
-    """A matrix as `down` x `across` chunks of `height` x `width` scalars."""
+    """The division of a matrix into equally large rectangular chunks.
+
+    Attributes:
+        down: Number of chunks from top to bottom.
+        height: Number of rows in a chunk.
+        across: Number of chunks from left to right.
+        width: Number of columns in a chunk.
+    """
 
     down: int
     height: int
@@ -35,13 +42,13 @@ class Tiling(NamedTuple):
         return v.reshape(self).transpose(1, 2).reshape(-1, self.height, self.width)
 
     def join(self, chunks: Tensor) -> Tensor:
-        """Return the flattened matrix of these chunks."""
+        """Reassemble the chunks [n, height, width] into the flattened matrix."""
         grid = chunks.reshape(self.down, self.across, self.height, self.width)
         return grid.transpose(1, 2).flatten()
 
 
 def compute_tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
-    """Tile each layer; a chunk's sides are the largest divisors of the layer's up to `chunk`.
+    """Divide each layer into the largest equal chunks whose sides are at most `chunk`.
 
     A layer is a matrix with its first dimension as rows; a vector is one column.
 
@@ -72,13 +79,19 @@ def _layers(v: Tensor, shapes: Shapes) -> tuple[Tensor, ...]:
 
 @dataclass(frozen=True, kw_only=True)
 class _TopKOfEach(TopK):
-    """Top-k within each chunk of one layer; indices are relative to the chunk."""
+    """Top-k within each chunk of one layer; indices are relative to the chunk.
+
+    Attributes:
+        tiling: Division of the layer into chunks.
+        k: Number of values that are kept per chunk.
+    """
 
     tiling: Tiling
     k: int
 
     @property
     def _area(self) -> int:
+        """Number of scalars in one chunk."""
         return self.tiling.height * self.tiling.width
 
     def kept(self, size: int) -> int:
@@ -159,7 +172,7 @@ class ChunkedTopK(Compressor):
         return min(self.k or area, area) if self.ratio is None else TopK(self.ratio).kept(area)
 
     def _links(self, size: int) -> list[tuple[Compressor, int]]:
-        """Return the compressor of each layer, and its number of scalars."""
+        """Return the pair (compressor, number of scalars) for each layer."""
         tiled = compute_tilings(self.shapes, self.chunk, size)
         each = [_TopKOfEach(tiling=one, k=self._kept(one.height * one.width)) for one in tiled]
         return [(QuantisedTopK(one, self.quantiser), prod(one.tiling)) for one in each]
@@ -216,9 +229,8 @@ class DCT(CompressorWrapper):
 
     def _cut(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
         """Return (tiling, left DCT basis, chunks, right DCT basis) for each layer."""
-        pairs = zip(
-            compute_tilings(self.shapes, self.chunk, len(v)), _layers(v, self.shapes), strict=True
-        )
+        tilings = compute_tilings(self.shapes, self.chunk, len(v))
+        pairs = zip(tilings, _layers(v, self.shapes), strict=True)
         return [
             (t, _build_dct_basis(t.height, v), t.cut(part), _build_dct_basis(t.width, v))
             for t, part in pairs
@@ -236,7 +248,7 @@ def recover_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
 
 
 def invert_dct(dct: DCT, coefficients: Tensor) -> Tensor:
-    """Return the vector [P] with these coefficients [P]."""
+    """Apply the inverse DCT to each chunk of the coefficients [P]; return a vector [P]."""
     layers = dct._cut(coefficients)
     return torch.cat(
         [t.join(_zero_rounding_errors(left @ c @ right.T)) for t, left, c, right in layers]
@@ -252,6 +264,7 @@ def _build_dct_basis(points: int, like: Tensor) -> Tensor:
 
 
 def _zero_rounding_errors(chunks: Tensor) -> Tensor:
+    """Set to 0 the entries that are rounding errors relative to their chunk's largest entry."""
     sizes = chunks.abs()
     rounding = ROUNDING * torch.finfo(chunks.dtype).eps * sizes.amax((1, 2), keepdim=True)
     return torch.where(sizes < rounding, 0.0, chunks)

@@ -9,7 +9,9 @@ from fedlocal.slots.compress.wrappers import Contractive
 
 
 def contraction(compressor: Compressor, size: int) -> float:
-    """Return delta with E|v - C(v)|^2 <= (1 - delta) |v|^2 for all v [size], C `Contractive`.
+    """Return a compressor's contraction factor delta, which bounds its relative error.
+
+    E|v - C(v)|^2 <= (1 - delta) |v|^2 for all v [size], where C is `Contractive(compressor)`.
 
     Args:
         compressor: The compressor whose error is bounded.

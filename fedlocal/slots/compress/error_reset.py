@@ -15,9 +15,11 @@ from fedlocal.vectors.trees import ParamSpec, Tree, select, tree_map
 class ResetState(NamedTuple):
     """State of `ErrorReset`.
 
-    error: e_i, the change that has not been sent, [P].
-    exchanges: Number of exchanges since the last reset, [].
-    step, reset: States of the two compressors.
+    Attributes:
+        error: e_i, the change that has not been sent, [P].
+        exchanges: Number of exchanges since the last reset, [].
+        step: State of the compressor of the updates, C_2.
+        reset: State of the compressor of the accumulated error, C_1.
     """
 
     error: Tensor
@@ -29,8 +31,9 @@ class ResetState(NamedTuple):
 class ResetMessage(NamedTuple):
     """Message of `ErrorReset`.
 
-    step: C_2 of the change.
-    reset: C_1 of the error, at every `period`-th exchange.
+    Attributes:
+        step: The update, compressed by C_2.
+        reset: The accumulated error, compressed by C_1; sent at every `period`-th exchange.
     """
 
     step: Tree
@@ -39,7 +42,7 @@ class ResetMessage(NamedTuple):
 
 @dataclass(frozen=True)
 class ErrorReset(Compressor):
-    """Error reset: send C_2(v), and at every `period`-th exchange also C_1 of the error.
+    """Error reset (CSER): compress each update, and periodically send the accumulated error.
 
     Attributes:
         step: C_2, the compressor of every update; must not use error feedback.

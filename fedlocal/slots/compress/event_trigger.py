@@ -15,9 +15,10 @@ from fedlocal.vectors.trees import ParamSpec, Tree, select, tree_map
 class TriggerState(NamedTuple):
     """State of `Triggered`.
 
-    steps: t, local steps so far, [].
-    lr: eta_t, mean learning rate of the last round, [].
-    inner: State of the compressor; it changes only with a message.
+    Attributes:
+        steps: t, local steps so far, [].
+        lr: eta_t, mean learning rate of the last round, [].
+        inner: State of the compressor; it changes only with a message.
     """
 
     steps: Tensor

@@ -17,8 +17,9 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 class FeedbackState(NamedTuple):
     """State of `ErrorFeedback`.
 
-    residual: e_i, the unsent change in model units, [P].
-    inner: State of the compressor.
+    Attributes:
+        residual: e_i, the unsent change in model units, [P].
+        inner: State of the compressor.
     """
 
     residual: Tensor
@@ -154,6 +155,6 @@ def has_error_feedback(compressor: Compressor) -> bool:
         compressor: The compressor to inspect, including the compressors that it wraps.
     """
     inside = getattr(compressor, "compressor", None)
-    return isinstance(compressor, ErrorFeedback) or (
-        inside is not None and has_error_feedback(inside)
-    )
+    if isinstance(compressor, ErrorFeedback):
+        return True
+    return inside is not None and has_error_feedback(inside)

@@ -11,7 +11,9 @@ def link(
     per_layer: bool = False,
     decay: float | None = None,
 ) -> Compressor:
-    """Return the compressor of a link as `conf/uplink` and `conf/downlink` describe it.
+    """Build an uplink or downlink compressor with optional per-layer use and error feedback.
+
+    The arguments are the settings in `conf/uplink` and `conf/downlink`.
 
     Strategies that are defined with error feedback add it where `error_feedback` is None. Setting
     `decay` adds error feedback whose residual is multiplied by `decay` before each message.

@@ -14,8 +14,9 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 class Factors(NamedTuple):
     """The factors of a matrix M [n, m] as left right^T, both flattened row by row.
 
-    left: P, [n r].
-    right: M^T P, [m r].
+    Attributes:
+        left: P, the orthonormal factor of rank r, [n r].
+        right: M^T P, [m r].
     """
 
     left: Tensor
@@ -98,6 +99,7 @@ class PowerSGD(Compressor):
         return list(zip(parts, shapes, strict=True))
 
     def _check_size(self, size: int) -> tuple[tuple[int, ...], ...]:
+        """Return the layers' shapes; raise ValueError unless they total `size` scalars."""
         known = sum(prod(shape) for shape in self.shapes)
         if size != known:
             raise ValueError(
@@ -120,6 +122,7 @@ def _factorize_matrix(matrix: Tensor, query: Tensor) -> tuple[Factors, Tensor]:
 
 
 def _reconstruct_layer(message: Factors | Dense, columns: int) -> Tensor:
+    """Decode one layer's message to a flat tensor; `columns` is the rank of the factors."""
     if isinstance(message, Dense):
         return message.values
     left, right = (factor.reshape(-1, columns) for factor in message)

@@ -30,15 +30,15 @@ class Mask(ABC):
 
     @abstractmethod
     def kept(self, size: int) -> int:
-        """Return k for a vector of `size` scalars."""
+        """Return k, the number of coordinates selected from a vector of `size` scalars."""
 
     @abstractmethod
     def key_size(self, size: int) -> int:
-        """Return the length of a key."""
+        """Return the number of integers that identify a mask for a vector of `size` scalars."""
 
     @abstractmethod
     def key(self, seed: int, round_index: int, size: int) -> IntArray:
-        """Return the key of a round."""
+        """Return the integers that identify a round's mask for a vector of `size` scalars."""
 
     @abstractmethod
     def indices(self, key: Tensor, size: int) -> Tensor:
@@ -49,7 +49,7 @@ class Mask(ABC):
         return self.indices(noise[: self.key_size(size)].long(), size)
 
     def covers(self, noise: Tensor, size: int) -> Tensor:
-        """Return whether each coordinate is in the mask that the noise identifies, [size]."""
+        """Return the boolean mask [size] that the key at the start of `noise` identifies."""
         indices = self.of_noise(noise, size)
         return _scatter_into_zeros(torch.ones_like(indices, dtype=torch.bool), indices, size)
 
@@ -72,7 +72,7 @@ class Fragments(Mask):
     stripes: int = 1
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless both are whole numbers >= 1."""
+        """Raise ValueError unless `count` and `stripes` are whole numbers >= 1."""
         check_integer("fragments", self.count, 1)
         check_integer("stripes", self.stripes, 1)
 

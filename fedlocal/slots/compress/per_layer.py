@@ -64,7 +64,9 @@ class PerLayer(Compressor):
         return tuple(self.compressor.layout(n) for n in self.sizes)
 
     def _split(self, v: Tensor) -> tuple[Tensor, ...]:
+        """Split v [P] into one flat tensor per layer."""
         return torch.split(v, list(self.sizes))
 
     def _split_noise(self, noise: Tensor) -> tuple[Tensor, ...]:
+        """Split the random numbers into one slice per layer."""
         return torch.split(noise, [self.compressor.noise_size(n) for n in self.sizes])

@@ -21,8 +21,9 @@ from fedlocal.vectors.trees import Tree
 class Quantised(NamedTuple):
     """Message of a quantizer.
 
-    scale: Scale of the values, [1], or of each of their blocks.
-    codes: Integers of the smallest dtype that holds them, [P].
+    Attributes:
+        scale: Scale of the values, [1], or of each of their blocks.
+        codes: Integers of the smallest dtype that holds them, [P].
     """
 
     scale: Tensor
@@ -180,35 +181,42 @@ class ScaledSign(Compressor):
 
 
 def _encode_ternary(v: Tensor, noise: Tensor, scale: Tensor) -> Tensor:
+    """Round v / scale at random to 0, +1 or -1, and encode these values as 0, 1 and 2."""
     # The scale is the largest |v_i|, or the clipping bound.
     kept = noise < torch.minimum(v.abs(), scale) / nonzero(scale)
     return kept.to(choose_integer_dtype(2)) * ((v < 0).to(choose_integer_dtype(2)) + 1)
 
 
 def _decode_ternary(codes: Tensor, scale: Tensor) -> Tensor:
+    """Decode the codes 0, 1 and 2 to 0, +scale and -scale."""
     codes = codes.int()
     return scale * ((codes & 1) - (codes >> 1)).to(scale.dtype)
 
 
 def _encode_signs(v: Tensor) -> Tensor:
+    """Encode negative values as 1, and all others as 0."""
     return (v < 0).to(choose_integer_dtype(1))
 
 
 def _draw_signs(v: Tensor, noise: Tensor) -> Tensor:
+    """Encode negative values as 1, positive values as 0, and zeros as a random bit."""
     return ((v < 0) | ((v == 0) & (noise < 0.5))).to(choose_integer_dtype(1))
 
 
 def _decode_signs(codes: Tensor, scale: Tensor) -> Tensor:
+    """Decode the codes 0 and 1 to +scale and -scale."""
     return scale * (1 - 2 * codes.to(scale.dtype))
 
 
 def _largest(v: Tensor) -> Tensor:
-    # max |v_i| without allocating |v|; the outer abs turns -0 into 0.
+    """Return max |v_i| without allocating |v|."""
+    # The outer abs turns -0 into 0.
     return torch.maximum(v.amax(), -v.amin()).abs()
 
 
 def _norm(v: Tensor) -> Tensor:
-    # |v|_2 without overflow or underflow: float32 cannot hold the square of 1e20 or 1e-23.
+    """Return the Euclidean norm without overflow or underflow."""
+    # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
     # Never below the largest |v_i|: the scaled vector has an entry of magnitude 1.
     largest = _largest(v)
     return largest * length(v / nonzero(largest))
@@ -227,7 +235,9 @@ def choose_integer_dtype(bits: int) -> torch.dtype:
     """
     if bits <= 8:
         return torch.uint8
-    return torch.int16 if bits < 16 else torch.int32 if bits < 32 else torch.int64
+    if bits < 16:
+        return torch.int16
+    return torch.int32 if bits < 32 else torch.int64
 
 
 def apply_signs(magnitude: Tensor, codes: Tensor) -> Tensor:
@@ -236,9 +246,10 @@ def apply_signs(magnitude: Tensor, codes: Tensor) -> Tensor:
 
 
 class Exponents(NamedTuple):
-    """Message of `Natural`.
+    """Message of `Natural` compression: each value as a signed power of two.
 
-    codes: 2 (e + 127) + sign for +-2^e, 0 and 1 for zero, int16 [P].
+    Attributes:
+        codes: 2 (e + 127) + sign for +-2^e, 0 and 1 for zero, int16 [P].
     """
 
     codes: Tensor
@@ -278,6 +289,7 @@ class Natural(Compressor):
 
 
 def _encode_powers(v: Tensor, noise: Tensor) -> Tensor:
+    """Round each value at random to a power of two, and return the codes of `Exponents`."""
     magnitude = v.abs()
     # frexp: |v| = m 2^e with m in [0.5, 1), so |v| / 2^(e-1) - 1 is the share rounded up.
     mantissa, exponent = torch.frexp(magnitude)
@@ -288,6 +300,7 @@ def _encode_powers(v: Tensor, noise: Tensor) -> Tensor:
 
 
 def _decode_powers(codes: Tensor, like: Tensor) -> Tensor:
+    """Decode the codes of `Exponents` to signed powers of two in the dtype of `like`."""
     codes = codes.int()
     code = codes >> 1
     power = torch.exp2(code.to(like.dtype) - 127)

@@ -14,8 +14,9 @@ from fedlocal.vectors.trees import Tree
 class SparseCodes(NamedTuple):
     """Message of `QuantisedTopK`.
 
-    codes: The quantizer's message for the kept values.
-    indices: Positions of the kept values, int64 [k].
+    Attributes:
+        codes: The quantizer's message for the kept values.
+        indices: Positions of the kept values, int64 [k].
     """
 
     codes: Tree

@@ -24,11 +24,12 @@ from fedlocal.vectors.trees import Tree, is_absent
 
 
 class ShiftState(NamedTuple):
-    """State of the sender.
+    """The sender's state in shifted compression.
 
-    shift: h, [P]; () where the link keeps none.
-    step_sum: Sum of the learning rates of the round, [].
-    inner: State of the compressor.
+    Attributes:
+        shift: h, the running estimate of the sent vector, [P]; () if the link keeps none.
+        step_sum: Sum of the learning rates of the round, [].
+        inner: State of the compressor.
     """
 
     shift: Tree
@@ -37,14 +38,16 @@ class ShiftState(NamedTuple):
 
     def per_step(self, change: Tensor) -> Tensor:
         """Return a change [P] divided by the summed learning rates, or h if that sum is 0."""
-        return torch.where(
-            self.step_sum > 0, change / self.step_sum, 0.0 if is_absent(self.shift) else self.shift
-        )
+        fallback = 0.0 if is_absent(self.shift) else self.shift
+        return torch.where(self.step_sum > 0, change / self.step_sum, fallback)
 
 
 @dataclass(frozen=True)
 class Shifted(CompressorWrapper):
-    """Send m = C(v - h), then h <- h + rate m. `ShiftedMean` receives it, and adds the mean h.
+    """Shifted compression: send the compressed difference from a running estimate, the shift h.
+
+    The message is m = C(v - h), and then h <- h + rate m. On the server, `ShiftedMean` adds the
+    mean of the clients' shifts to the messages.
 
     Attributes:
         rate: Learning rate of the shift h, in (0, 1]; None uses 1 / (1 + omega), which is 1 for a
@@ -90,8 +93,9 @@ class Shifted(CompressorWrapper):
 class Stepped(NamedTuple):
     """Message of `ShiftedBroadcast`.
 
-    step_sum: Sum of the learning rates of the round, [1].
-    body: Message of the compressor.
+    Attributes:
+        step_sum: Sum of the learning rates of the round, [1].
+        body: Message of the compressor.
     """
 
     step_sum: Tree
@@ -101,8 +105,9 @@ class Stepped(NamedTuple):
 class Tracked(NamedTuple):
     """The state of a `ShiftedBroadcast`'s receiver; sent in full to a receiver that lacks it.
 
-    model: One global model, [P].
-    shift: h, [P], which is sent unless it is zero.
+    Attributes:
+        model: One global model, [P].
+        shift: h, [P], which is sent unless it is zero.
     """
 
     model: Tree
@@ -111,7 +116,10 @@ class Tracked(NamedTuple):
 
 @dataclass(frozen=True)
 class ShiftedBroadcast(Shifted, TracksDirection):
-    """The shifted downlink: server and clients keep h; the global model moves along the new h."""
+    """Shifted compression on the downlink.
+
+    The server and the clients keep the shift h, and the global model moves along the updated h.
+    """
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
         body, after = super().encode(v, state, noise)
@@ -132,11 +140,9 @@ class ShiftedBroadcast(Shifted, TracksDirection):
 
 def build_receiver_copy(downlink: Compressor, anchor: Tensor, state: Tree) -> Tree:
     """Return the receivers' copy of the global models [..., P], given the sender's state."""
-    return (
-        _pack_model_and_shift(anchor, state.shift)
-        if isinstance(downlink, ShiftedBroadcast)
-        else anchor
-    )
+    if isinstance(downlink, ShiftedBroadcast):
+        return _pack_model_and_shift(anchor, state.shift)
+    return anchor
 
 
 def build_receiver_layout(downlink: Compressor, size: int) -> Tree:
@@ -162,7 +168,9 @@ def model_of(held: Tree) -> Tensor:
 
 
 def _pack_model_and_shift(model: Tensor, shift: Tensor) -> Tracked:
-    return Tracked(model, OptionalField((shift != 0).any(-1, keepdim=True).to(torch.uint8), shift))
+    """Build a receiver's state, in which a zero shift is flagged as not sent."""
+    is_sent = (shift != 0).any(-1, keepdim=True).to(torch.uint8)
+    return Tracked(model, OptionalField(is_sent, shift))
 
 
 def strip_error_feedback(compressor: Compressor) -> Compressor:
@@ -171,7 +179,10 @@ def strip_error_feedback(compressor: Compressor) -> Compressor:
 
 
 def unbiased(method: str, compressor: Compressor) -> Compressor:
-    """Strip plain error feedback from a compressor; raise ValueError if the result is biased."""
+    """Strip plain error feedback from a compressor; raise ValueError if the result is biased.
+
+    `method` names the strategy in the error message.
+    """
     inside = strip_error_feedback(compressor)
     if not _is_unbiased(inside):
         raise ValueError(

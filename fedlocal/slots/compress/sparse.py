@@ -29,7 +29,7 @@ _TIE = 1e-10
 
 @dataclass(frozen=True)
 class Sparsifier(Compressor):
-    """A compressor that keeps `kept(P)` = ceil(ratio P) of P coordinates, at least one."""
+    """Base class of compressors that keep ceil(ratio P) of P coordinates, and at least one."""
 
     ratio: float = 0.01
 
@@ -55,8 +55,9 @@ class Sparsifier(Compressor):
 class Sparse(NamedTuple):
     """Message of `TopK`.
 
-    values: Kept coordinates, [k].
-    indices: Their positions in 0..P-1, int64 [k].
+    Attributes:
+        values: Kept coordinates, [k].
+        indices: Their positions in 0..P-1, int64 [k].
     """
 
     values: Tensor
@@ -93,7 +94,8 @@ class TopK(Sparsifier):
 class Values(NamedTuple):
     """Message of `RandomK`.
 
-    values: Coordinates at positions that both ends derive from the noise, [k].
+    Attributes:
+        values: Coordinates at positions that both ends derive from the noise, [k].
     """
 
     values: Tensor
@@ -134,6 +136,7 @@ class RandomK(Sparsifier):
         return Values(Field(self.kept(size)))  # type: ignore[arg-type]
 
     def _indices(self, noise: Tensor, size: int) -> Tensor:
+        """Return the indices of the k smallest random numbers, which are the kept coordinates."""
         # A stable sort breaks ties in the noise equally for one client and for many.
         if noise.device.type == "cpu":
             return largest(torch.neg, noise, self.kept(size))
@@ -203,7 +206,7 @@ def largest(key: Key, v: Tensor, k: int) -> Tensor:
 
 
 class _Largest(torch.autograd.Function):
-    """Autograd function that handles `torch.vmap` itself: the number of candidates varies."""
+    """Top-k index selection with a custom `torch.vmap` rule, as the candidate count varies."""
 
     @staticmethod
     def forward(key: Key, v: Tensor, k: int) -> Tensor:  # type: ignore[override]

@@ -11,9 +11,10 @@ from fedlocal.vectors.trees import Tree
 
 
 class Order(NamedTuple):
-    """A value that a correction broadcasts in its control, and that the uplink also reads.
+    """The part of a correction's broadcast that the uplink compressor also reads.
 
-    value: A tensor of any shape.
+    Attributes:
+        value: A tensor of any shape.
     """
 
     value: Tensor
@@ -21,9 +22,11 @@ class Order(NamedTuple):
 
 @dataclass(frozen=True)
 class Steered(Shifted):
-    """A shifted uplink whose `encode` reads `order`, the value of the round's `Order`.
+    """A shifted uplink compressor whose `encode` depends on a value that the server broadcasts.
 
-    chains: Whether the correction that broadcasts the `Order` may be chained with others.
+    Attributes:
+        chains: Whether the correction that broadcasts the `Order` may be chained with others.
+        order: The value of the round's `Order`; set by `bind_uplink_control`.
     """
 
     chains: ClassVar[bool] = True

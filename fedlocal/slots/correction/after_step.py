@@ -10,7 +10,7 @@ from fedlocal.vectors.trees import Tree
 
 
 def has_post_step_shift(correction: Correction) -> bool:
-    """Return whether the correction, or a part of its chain, is a `CorrectsAfterStep`."""
+    """Return whether the correction, or one in its chain, moves the model after each step."""
     parts = correction.parts if isinstance(correction, Chain) else (correction,)
     return any(isinstance(part, CorrectsAfterStep) for part in parts)
 
@@ -18,14 +18,18 @@ def has_post_step_shift(correction: Correction) -> bool:
 def shift_model(
     correction: Correction, x: Tensor, state: Tree, control: Tree, lr: Tensor
 ) -> Tensor:
-    """Return the model x [P] after the shifts of a correction or of the parts of its chain."""
+    """Apply each `CorrectsAfterStep` shift in a correction to the model x [P]; return the model."""
     if isinstance(correction, CorrectsAfterStep):
         return descend(x, correction.compute_shift(state, control), lr)
-    for at, part in enumerate(correction.parts if isinstance(correction, Chain) else ()):
-        x = shift_model(part, x, state and state[at], control and control[at], lr)
+    if isinstance(correction, Chain):
+        for at, part in enumerate(correction.parts):
+            x = shift_model(part, x, state and state[at], control and control[at], lr)
     return x
 
 
 def compute_step_lengths(inner: InnerOptimiser, correction: Correction, rates: Tensor) -> Tensor:
-    """Return how far a constant correction of 1 moves the model in each step, [H]."""
+    """Return how far a constant correction of 1 moves the model in each step, [H].
+
+    `inner` is the client optimizer, and `rates` are the learning rates of the round, [H].
+    """
     return rates if has_post_step_shift(correction) else inner.effective(rates)

@@ -186,7 +186,7 @@ class Chain(Correction, Delegates):
         )
 
     def _each(self, *trees: Tree) -> Iterator[tuple[Any, ...]]:
-        """Yield each correction with its entries of the trees that `_join_trees` made."""
+        """Yield (correction, its entry of each tree); the trees come from `_join_trees`."""
         nothing = ((),) * len(self.parts)
         return zip(self.parts, *(tree or nothing for tree in trees), strict=True)
 
@@ -201,12 +201,15 @@ def _is_no_correction(part: Correction) -> bool:
 
 
 def _kind(part: Correction) -> type[Correction]:
-    """Return the class that a chain allows once; two SAM corrections would perturb twice."""
+    """Return the class under which a chain detects duplicate corrections.
+
+    All sharpness-aware corrections count as one class, because two would perturb the model twice.
+    """
     return SharpnessAware if isinstance(part, SharpnessAware) else type(part)
 
 
 def _join_trees(trees: Any) -> Tree:
-    """Return the parts' trees in a tuple; () if there is no tensor in them."""
+    """Collect one tree per correction in a tuple; return () if no tree has a tensor."""
     joined = tuple(trees)
     return joined if next(leaves(joined), None) is not None else ()
 
@@ -214,7 +217,7 @@ def _join_trees(trees: Any) -> Tree:
 def _apply_correction(
     part: Correction, grad: Tensor, x: Tensor, state: Tree, view: View
 ) -> tuple[Tensor, Tree]:
-    """Return the direction of a part, [P], and its next state."""
+    """Apply one correction to a gradient; return the step direction [P] and the next state."""
     corrected = part.correct(grad, x, state, view)
     updates_state = ours(part).updates_state
     if isinstance(corrected, tuple) != updates_state:

@@ -9,7 +9,7 @@ from fedlocal.slots.sampling import Sampling
 
 
 def is_example_weighted(correction: Correction) -> bool:
-    """Return whether the correction, or a part of its chain, is a `WeighsExamples`."""
+    """Return whether the correction, or one in its chain, weights clients by example count."""
     parts = correction.parts if isinstance(correction, Chain) else (correction,)
     return any(isinstance(part, WeighsExamples) for part in parts)
 

@@ -76,7 +76,7 @@ class AdaptivelySharpnessAware(SharpnessAware):
         return compute_perturbed_gradient(view, x, self.rho * scale * unit(scale * grad))
 
     def _scale(self, x: Tensor) -> Tensor:
-        """Return T, [P]: |w| + eta for weights, and 1 for all other parameters."""
+        """Return the perturbation's scale T, [P]: |w| + eta for weights, and 1 otherwise."""
         assert self.spec is not None  # a run binds its strategy
         layers = zip(self.spec.names, torch.split(x, list(self.spec.sizes)), strict=True)
         return torch.cat(
@@ -85,12 +85,15 @@ class AdaptivelySharpnessAware(SharpnessAware):
 
 
 def check_rho(rho: float) -> None:
-    """Raise ValueError if rho is negative."""
+    """Raise ValueError if rho, the radius of SAM's perturbation, is negative."""
     check_number("rho", rho, "; 0.05 is usual, 0 is plain SGD", least=0)
 
 
 def compute_perturbed_gradient(view: View, x: Tensor, way: Tensor) -> Tensor:
-    """Return the gradient at x + way, [P], for an optimizer that adds its weight decay at x."""
+    """Return the gradient at x + `way`, [P].
+
+    Only the weight decay of `way` is included, because the optimizer adds that of x.
+    """
     return add_weight_decay(view.gradient(x + way), way, view.weight_decay)
 
 

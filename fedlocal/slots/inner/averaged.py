@@ -15,10 +15,11 @@ from fedlocal.vectors.trees import Tree
 class IterateState(NamedTuple):
     """State of `WeightedIterate`.
 
-    inner: State of the wrapped optimizer.
-    mean: sum_t w_t x_t / sum_t w_t, [P]; x_0 before the first step.
-    weight: S_t, the sum of w_t, [].
-    taken: t, number of steps so far, [].
+    Attributes:
+        inner: State of the wrapped optimizer.
+        mean: sum_t w_t x_t / sum_t w_t, [P]; x_0 before the first step.
+        weight: S_t, the sum of w_t, [].
+        taken: t, number of steps so far, [].
     """
 
     inner: Tree

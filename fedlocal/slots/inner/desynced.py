@@ -17,10 +17,11 @@ from fedlocal.vectors.trees import Tree, leaves, like, weighted_mean
 
 
 class DesyncedState(NamedTuple):
-    """State of `Desynced`.
+    """State of `Desynced`, the wrapper that averages optimizer state every few rounds.
 
-    inner: State of the wrapped optimizer.
-    begun: Number of rounds that the client has begun, [].
+    Attributes:
+        inner: State of the wrapped optimizer.
+        begun: Number of rounds that the client has begun, [].
     """
 
     inner: Tree
@@ -69,7 +70,8 @@ class Desynced(OptimizerWrapper, ReadsSums):
         return self.inner.breaks | BROKEN_BY_BUFFERS["keep"]
 
     def init(self, x: Tensor) -> DesyncedState:
-        self._check_count(buffers := self.inner.init(x))
+        buffers = self.inner.init(x)
+        self._check_count(buffers)
         return DesyncedState(buffers, x.new_zeros(()))
 
     def control(self, x: Tensor) -> Tree:
@@ -97,7 +99,10 @@ class Desynced(OptimizerWrapper, ReadsSums):
 
 
 def get_sync_periods(inner: InnerOptimiser) -> tuple[int, ...]:
-    """Return the rounds between two transfers of each part of a report; () if always sent."""
+    """Return the averaging interval, in rounds, of each tensor of an optimizer's state.
+
+    The result is () for an optimizer whose report is sent in every round.
+    """
     if isinstance(inner, Desynced):
         return inner.every
     return get_sync_periods(inner.inner) if isinstance(inner, OptimizerWrapper) else ()

@@ -58,7 +58,8 @@ class LARS(Buffered):
     def step(
         self, x: Tensor, direction: Tensor, state: MomentumState, lr: Tensor
     ) -> tuple[Tensor, Tree]:
-        layers = zip(*(torch.split(v, list(self.sizes)) for v in (x, direction)), strict=True)
+        sizes = list(self.sizes)
+        layers = zip(torch.split(x, sizes), torch.split(direction, sizes), strict=True)
         scaled = torch.cat([self._scale(w, g) for w, g in layers])
         velocity = self.momentum * state.velocity + scaled
         return x - lr * velocity, MomentumState(velocity)

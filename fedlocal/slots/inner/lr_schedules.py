@@ -1,6 +1,6 @@
 """Learning rate schedules.
 
-`by_round` keeps a round's first learning rate throughout the round, which some methods require.
+`by_round` keeps a round's first learning rate throughout the round, which some strategies require.
 """
 
 from collections.abc import Sequence
@@ -144,6 +144,7 @@ def find_decay_end(inner: InnerOptimiser) -> float:
 
 
 def _check_decay(rate: CosineRate | LinearRate, name: str) -> None:
+    """Raise ValueError for an invalid setting of a decay schedule, called `name` in messages."""
     check_lr(rate.lr)
     check_number(f"rounds of the {name}", rate.rounds, least=1)
     check_number("last", rate.last)
@@ -194,7 +195,7 @@ class InverseTimeRate(Rate):
 
 
 def stich_rate(strong_convexity: float, shift: float, by_round: bool = False) -> InverseTimeRate:
-    """Return eta_t = 4 / (mu (a + t)), for local SGD on mu-strongly convex losses.
+    """Return Stich's schedule eta_t = 4 / (mu (a + t)) for local SGD on strongly convex losses.
 
     The theorem requires a shift a > max(16 kappa, H).
 
@@ -244,11 +245,10 @@ class WarmupRate(Rate):
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
         passed = first_step + _inside(steps, self.by_round)
         share = np.minimum(1.0, (passed + 1) / self.steps)
-        return (self.first + (1 - self.first) * share) * self.rate.at(
-            round_index, first_step, steps
-        )
+        factor = self.first + (1 - self.first) * share
+        return factor * self.rate.at(round_index, first_step, steps)
 
 
 def _inside(steps: int, by_round: bool) -> NDArray[np.float64]:
-    """Return the number of steps that precede each step within its round, [steps]."""
+    """Return each step's index within its round, [steps]; all zeros if `by_round`."""
     return np.zeros(steps) if by_round else np.arange(steps, dtype=np.float64)

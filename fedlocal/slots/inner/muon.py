@@ -129,4 +129,5 @@ def _orthogonalize(matrix: Tensor) -> Tensor:
 
 
 def _has_matching_pattern(name: str, patterns: Sequence[str]) -> bool:
+    """Return whether a glob pattern matches the parameter's name or a module that contains it."""
     return any(fnmatchcase(name, one) or fnmatchcase(name, f"{one}.*") for one in patterns)

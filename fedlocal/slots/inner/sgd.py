@@ -26,7 +26,8 @@ from fedlocal.utils.run_warnings import warn
 class MomentumState(NamedTuple):
     """State of `Momentum`.
 
-    velocity: v, [P].
+    Attributes:
+        velocity: v, the decayed sum of the gradients, [P].
     """
 
     velocity: Tensor
@@ -104,7 +105,13 @@ def sgd(
 
 
 def check_without(method: str, reason: str, **options: float) -> None:
-    """Raise ValueError, with the reason, if an option is set that the strategy does not take."""
+    """Raise ValueError, with the reason, if an option is set that the strategy does not take.
+
+    Args:
+        method: Name of the strategy, for the error message.
+        reason: Why the strategy does not support the options.
+        **options: The unsupported options; each must be 0 or False.
+    """
     for name, value in options.items():
         if value:
             raise ValueError(f"{method} takes no {name}, got {value}: {reason}")

@@ -4,7 +4,7 @@ from fedlocal.slots.mixing.base import Mixing
 
 
 def is_batch_weighted(mixing: object) -> bool:
-    """Return whether a rule, or a rule that it holds, has `weights="batch_size"`."""
+    """Return whether an aggregation rule, or one nested in it, has `weights="batch_size"`."""
     if isinstance(mixing, tuple | list):
         return any(map(is_batch_weighted, mixing))
     if not isinstance(mixing, Mixing):

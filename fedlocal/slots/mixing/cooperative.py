@@ -36,7 +36,8 @@ CombineOrder = Literal["adapt_then_combine", "combine_then_adapt"]
 class Auxiliary(NamedTuple):
     """State of `Cooperative`.
 
-    models: Auxiliary variables z^1 ... z^v, which take no gradient steps, [v, P].
+    Attributes:
+        models: Auxiliary variables z^1 ... z^v, which take no gradient steps, [v, P].
     """
 
     models: Tensor
@@ -82,9 +83,9 @@ class Cooperative(OwnModels):
 
     def describe(self, num_clients: int) -> str:
         line = describe(self.graph, num_clients + self.auxiliary)
-        return (
-            f"{line}; {self.auxiliary} of them auxiliary, on a server" if self.auxiliary else line
-        )
+        if self.auxiliary:
+            return f"{line}; {self.auxiliary} of them auxiliary, on a server"
+        return line
 
     def links(self, round_index: int, num_clients: int) -> "Links | None":
         # Auxiliary variables are held by a server, which then does all of the mixing.

@@ -33,10 +33,11 @@ Order = Literal["compress_first", "mix_first"]
 
 
 class OwnAndPublicCopy(NamedTuple):
-    """A client's memory between rounds.
+    """The state that a `CompressedGossip` client keeps between rounds.
 
-    own: x_i after its last local steps, [P].
-    public_copy: x-hat_i, the neighbors' copy of x_i, [P].
+    Attributes:
+        own: x_i, the client's model after its last local steps, [P].
+        public_copy: x-hat_i, the neighbors' copy of x_i, [P].
     """
 
     own: Tensor
@@ -46,7 +47,8 @@ class OwnAndPublicCopy(NamedTuple):
 class PublicCopies(NamedTuple):
     """State of `CompressedGossip`.
 
-    public_copies: x-hat_i of every node, [K, P].
+    Attributes:
+        public_copies: x-hat_i, the neighbors' copy of the model, for every node, [K, P].
     """
 
     public_copies: Tensor
@@ -54,7 +56,9 @@ class PublicCopies(NamedTuple):
 
 @dataclass(frozen=True)
 class CompressedGossip(OwnModels, SendsStartModel):
-    """Gossip on public copies that start at 0: x_i <- x_i + gamma sum_j w_ij (x-hat_j - x-hat_i).
+    """Gossip with compressed messages, which update the neighbors' public copy of each model.
+
+    The copies x-hat start at 0, and x_i <- x_i + gamma sum_j w_ij (x-hat_j - x-hat_i).
 
     Attributes:
         graph: Communication graph, the same in every round.
@@ -143,7 +147,7 @@ class CompressedGossip(OwnModels, SendsStartModel):
 def resolve_gossip_step(
     step: GossipStep, rule: type[SafeStep], compressor: Compressor
 ) -> float | SafeStep:
-    """Return gamma, or the theorem's rule for this compressor if step is "theory"."""
+    """Return a numeric gossip step unchanged, or `rule(compressor)` if the step is "theory"."""
     return rule(compressor) if step == "theory" else step
 
 

@@ -19,7 +19,7 @@ GossipStep = float | Literal["theory"]
 
 @dataclass(frozen=True)
 class SafeStep(ABC):
-    """A gossip step that guarantees convergence, from the graph and the compressor's delta.
+    """A rule for a gossip step size that guarantees convergence for a graph and a compressor.
 
     The theorems hold for the worst case. In practice steps a thousand times as large are stable and
     mix far better, so the papers' experiments tune it.
@@ -33,7 +33,7 @@ class SafeStep(ABC):
     size: int = 0
 
     def __post_init__(self) -> None:
-        """Raise ValueError if the compressor's delta is unknown."""
+        """Raise ValueError if the compressor's contraction factor delta is unknown."""
         contraction(self.compressor, max(1, self.size))
 
     def bind(self, spec: ParamSpec) -> Self:
@@ -41,7 +41,7 @@ class SafeStep(ABC):
         return replace(self, compressor=self.compressor.bind(spec), size=spec.size)
 
     def gamma_on(self, graph: Graph, num_clients: int) -> float:
-        """Return gamma for `num_clients` clients on `graph`."""
+        """Return the gossip step size gamma for `num_clients` clients on `graph`."""
         gap = spectral_gap(graph, num_clients)
         beta = spread(graph, num_clients)
         return self.of(gap, beta, contraction(self.compressor, self.size))
@@ -49,12 +49,21 @@ class SafeStep(ABC):
     @staticmethod
     @abstractmethod
     def of(gap: float, spread: float, delta: float) -> float:
-        """Return gamma from rho = 1 - |lambda_2|, beta = |I - W|_2 and the compressor's delta."""
+        """Return the gossip step size gamma that the convergence theorem prescribes.
+
+        Args:
+            gap: rho = 1 - |lambda_2|, the spectral gap of the mixing matrix W.
+            spread: beta = |I - W|_2.
+            delta: Contraction factor of the compressor.
+        """
 
 
 @dataclass(frozen=True)
 class ChocoStep(SafeStep):
-    """The step of Koloskova et al. 2019, theorem 2 (https://arxiv.org/abs/1902.00340)."""
+    """The gossip step size with which CHOCO-Gossip provably converges.
+
+    Reference: Koloskova et al. 2019, theorem 2 (https://arxiv.org/abs/1902.00340).
+    """
 
     @staticmethod
     def of(gap: float, spread: float, delta: float) -> float:
@@ -64,7 +73,10 @@ class ChocoStep(SafeStep):
 
 @dataclass(frozen=True)
 class SparqStep(SafeStep):
-    """The step of Singh et al. 2019, theorem 1 (https://arxiv.org/abs/1910.14280)."""
+    """The gossip step size with which SPARQ-SGD provably converges.
+
+    Reference: Singh et al. 2019, theorem 1 (https://arxiv.org/abs/1910.14280).
+    """
 
     @staticmethod
     def of(gap: float, spread: float, delta: float) -> float:

@@ -98,11 +98,9 @@ def as_graph(graph: GraphLike) -> Graph:
         return graph
     if isinstance(graph, str | Path):
         path = Path(graph)
-        return (
-            _build_graph_from_matrix(read_matrix(path))
-            if path.suffix in FILES
-            else _parse_graph_name(str(graph))
-        )
+        if path.suffix in FILES:
+            return _build_graph_from_matrix(read_matrix(path))
+        return _parse_graph_name(str(graph))
     if hasattr(graph, "is_directed"):
         return Given.of(weigh(read_networkx_links(graph)).toarray())
     return _build_graph_from_matrix(graph)
@@ -121,11 +119,15 @@ def _build_graph_from_matrix(matrix: Any) -> Given:
 
 
 def get_sparse_matrix(graph: Graph, round_index: int, num_clients: int) -> "csr_array":
-    """Return `Graph.sparse_matrix`, also if a user's graph has another member of that name."""
+    """Return a round's mixing matrix [K, K] as a sparse array.
+
+    This calls `Graph.sparse_matrix`, even if a user's graph has an unrelated member of that name.
+    """
     return ours(graph).sparse_matrix(round_index, num_clients)
 
 
 def _get_grid_shape(graph: Graph, num_clients: int) -> tuple[int, ...] | None:
+    """Return the shape of the grid on which the weights are shift-invariant, or None."""
     return ours(graph).grid(num_clients)
 
 
@@ -141,13 +143,12 @@ def pull(graph: Graph, round_index: int, models: Tensor, step: float = 1.0) -> T
 
 
 def product(matrix: "csr_array", models: Tensor) -> Tensor:
-    """Return W X for models X [n, P], in a time that grows with the links."""
+    """Multiply the models [n, P] by a sparse mixing matrix, in time proportional to its links."""
     if matrix.nnz >= DENSE * len(models) ** 2:
         return torch.from_numpy(matrix.toarray()).to(models) @ models
     # These sums have a fixed order; a product of sparse tensors need not have one on a GPU.
-    ends, neighbours = (
-        torch.from_numpy(part).to(models.device) for part in (matrix.indptr, matrix.indices)
-    )
+    ends = torch.from_numpy(matrix.indptr).to(models.device)
+    neighbours = torch.from_numpy(matrix.indices).to(models.device)
     weights = torch.from_numpy(matrix.data).to(models)
     return embedding_bag(
         neighbours, models, ends, mode="sum", per_sample_weights=weights, include_last_offset=True
@@ -155,7 +156,7 @@ def product(matrix: "csr_array", models: Tensor) -> Tensor:
 
 
 def build_adjacency(graph: Graph, round_index: int, num_clients: int) -> "Links":
-    """Return `graph.links`, as a sparse array if the graph is large."""
+    """Return a round's adjacency matrix [K, K], sender by receiver; sparse for a large graph."""
     if num_clients <= LARGE:
         return graph.links(round_index, num_clients)
     receivers, senders = get_sparse_matrix(graph, round_index, num_clients).nonzero()
@@ -197,14 +198,16 @@ def spectral_gap(graph: Graph, num_clients: int) -> float:
 
 @lru_cache(maxsize=32)
 def spread(graph: Graph, num_clients: int) -> float:
-    """Return |I - W|_2 of the matrix of the first round."""
+    """Return the spectral norm of I - W, where W is the mixing matrix of the first round."""
     if (values := _compute_grid_eigenvalues(graph, num_clients)) is not None:
         return float(np.abs(1 - values[0]).max())
     return float(np.linalg.norm(np.eye(num_clients) - graph.matrix(0, num_clients), 2))
 
 
 def _compute_grid_eigenvalues(graph: Graph, num_clients: int) -> NDArray[np.complex128] | None:
-    """Return each cycle matrix's eigenvalues [T, K], the mean's first; None without a grid.
+    """Return the eigenvalues [T, K] of a grid graph's T mixing matrices; None for other graphs.
+
+    The first eigenvalue of each matrix belongs to the constant eigenvector.
 
     Matrices that are invariant to shifts along a grid have its Fourier modes as eigenvectors. So
     the eigenvalues are the Fourier transform of any row, and their magnitudes the singular values.
@@ -289,6 +292,7 @@ def check_graph(
 
 
 def _check_sums(graph: Graph, matrices: "list[csr_array]", rows: bool, columns: bool) -> None:
+    """Raise ValueError unless the rows (if `rows`) and columns (if `columns`) sum to 1."""
     for name, wanted, axis in (("row", rows, 1), ("column", columns, 0)):
         sums = np.concatenate([matrix.sum(axis) for matrix in matrices])
         if wanted and np.abs(sums - 1).max() >= ROUNDING:
@@ -304,6 +308,7 @@ def _check_sums(graph: Graph, matrices: "list[csr_array]", rows: bool, columns: 
 
 
 def _has_unit_sums(matrix: Matrix, axis: int) -> bool:
+    """Return whether all sums along `axis` are 1, up to rounding."""
     return bool(np.abs(matrix.sum(axis) - 1).max() < ROUNDING)
 
 

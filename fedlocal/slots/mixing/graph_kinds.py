@@ -55,7 +55,7 @@ class Graph(ABC):
         return 1
 
     def cycle(self, num_clients: int) -> Matrix:
-        """Return the matrices of one period, [T, K, K]."""
+        """Return the T mixing matrices that the graph uses in turn, [T, K, K]."""
         return np.stack([self.matrix(t, num_clients) for t in range(self.rounds(num_clients))])
 
     def links(self, round_index: int, num_clients: int) -> NDArray[np.bool_]:
@@ -77,16 +77,15 @@ class Graph(ABC):
 
 @dataclass(frozen=True)
 class Linked(Graph):
-    """A graph that is stored as its links, so that its memory grows with the number of links."""
+    """Base class of graphs with sparse mixing matrices, whose memory grows with the links."""
 
     @abstractmethod
     def weighed(self, turn: int, num_clients: int) -> "csr_array":
         """Build the sparse mixing matrix for round `turn` of the graph's cycle."""
 
     def matrix(self, round_index: int, num_clients: int) -> Matrix:
-        return _build_mixing_matrix(
-            self, round_index % self.rounds(num_clients), num_clients
-        ).toarray()
+        turn = round_index % self.rounds(num_clients)
+        return _build_mixing_matrix(self, turn, num_clients).toarray()
 
     def sparse_matrix(self, round_index: int, num_clients: int) -> "csr_array":
         if type(self).matrix is not Linked.matrix:
@@ -98,6 +97,7 @@ class Linked(Graph):
 # Cached: every round needs a matrix, and some take longer to build than to apply.
 @lru_cache(maxsize=16)
 def _build_mixing_matrix(graph: Linked, turn: int, num_clients: int) -> "csr_array":
+    """Build the sparse mixing matrix for round `turn` of the graph's cycle."""
     return ours(graph).weighed(turn, num_clients)
 
 
@@ -109,7 +109,7 @@ class Named(Linked):
     weights: Weighing = field(default="metropolis", kw_only=True)
 
     def __post_init__(self) -> None:
-        """Refuse an unknown name."""
+        """Raise ValueError for an unknown topology or weight scheme."""
         _check_weight_scheme(self.weights)
         if self.name not in SHAPES:
             raise ValueError(f"the name must be one of {', '.join(SHAPES)}, got {self.name!r}")
@@ -156,7 +156,8 @@ class ErdosRenyi(Linked):
         p: Probability of each link.
         seed: Random seed. The same seed and number of clients give the same graph.
         directed: Whether the two directions of a pair are drawn independently.
-        weights: See `topology.weigh`.
+        weights: Scheme of the mixing weights, "metropolis" or "uniform"; see
+            `fedlocal.slots.mixing.topology.weigh`.
     """
 
     p: float = 0.5

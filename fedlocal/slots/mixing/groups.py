@@ -30,6 +30,6 @@ def cluster_by_direction(changes: Tensor, count: int) -> Tensor:
 
 
 def _renumber_clusters(found: IntArray) -> IntArray:
-    """Return the groups numbered in the order in which they occur."""
+    """Renumber cluster labels from 0, in the order of their first occurrence."""
     _, first, group = np.unique(found, return_index=True, return_inverse=True)
     return np.argsort(np.argsort(first))[group]

@@ -21,10 +21,11 @@ if TYPE_CHECKING:
 
 
 class NodeMemory(NamedTuple):
-    """A client's memory between rounds.
+    """The state that a gossip client keeps between rounds.
 
-    model: Its model before the server's reply, [P].
-    state: Its part of the rule's state.
+    Attributes:
+        model: The client's model before the server's reply, [P].
+        state: The client's part of the gossip rule's state.
     """
 
     model: Tensor
@@ -33,7 +34,9 @@ class NodeMemory(NamedTuple):
 
 @dataclass(frozen=True)
 class OnClients(OwnModels, RunsOnClients):
-    """The client-side form of a gossip rule. A row of `anchor` is the reply to one client.
+    """Base class of gossip rules whose clients compute their messages themselves.
+
+    Each row of `anchor` is the server's reply to one client.
 
     Attributes:
         rule: The form that runs on the server, which holds the settings.
@@ -68,7 +71,10 @@ class OnClients(OwnModels, RunsOnClients):
 def place_gossip_rule(
     strategy: Strategy, client_form: type[OnClients], on_clients: bool
 ) -> Strategy:
-    """Return the strategy, with the client form of its rule if `on_clients` is true."""
+    """Return the strategy, with its gossip rule moved to the clients if `on_clients` is true.
+
+    `client_form` is the class that implements the strategy's rule on the clients.
+    """
     if not isinstance(on_clients, bool):
         raise ValueError(f"on_clients must be true or false, got {on_clients!r}")
     if not on_clients:

@@ -30,7 +30,10 @@ MESSAGES = 1
 
 @dataclass(frozen=True)
 class OnGraph(OwnModels):
-    """Aggregation on a graph. A row of `anchor` is a node's model, and a message is one vector."""
+    """Base class of gossip rules that the server computes for all nodes of a graph at once.
+
+    Each row of `anchor` is one node's model, and each message is one vector.
+    """
 
     graph: Graph
 
@@ -63,14 +66,14 @@ class OnGraph(OwnModels):
         Args:
             state: State of all nodes.
             models: Models before the local steps, [K, P].
-            changes: Their changes by these steps, [K, P].
+            changes: Change of each model in the local steps, [K, P].
             info: Information about the round.
         """
 
 
 @dataclass(frozen=True)
 class EncodedOnGraph(OnGraph, EncodesMessages):
-    """A rule on a graph that encodes its messages itself."""
+    """Base class of gossip rules that encode their messages themselves, not with the uplink."""
 
 
 def check_static_graph(graph: Graph, num_clients: int, method: str) -> None:

@@ -11,18 +11,19 @@ from fedlocal.vectors.trees import Tree, repeat, tree_map
 class PerClient(NamedTuple):
     """A per-client part of a correction's control, which is sent with the client's model.
 
-    value: [...] in `Correction.control` and on a client; on the server one row per client, [K,
-        ...].
+    Attributes:
+        value: One client's tensor [...] in `Correction.control` and on a client. On the server it
+            has one row per client, [K, ...].
     """
 
     value: Tensor
 
 
 def has_per_client_part(control: Tree) -> bool:
-    """Return whether a part of the control is `PerClient`."""
-    return isinstance(control, PerClient) or (
-        isinstance(control, tuple) and any(map(has_per_client_part, control))
-    )
+    """Return whether a correction's broadcast contains a value that differs between clients."""
+    if isinstance(control, PerClient):
+        return True
+    return isinstance(control, tuple) and any(map(has_per_client_part, control))
 
 
 def map_per_client_parts(
@@ -31,7 +32,14 @@ def map_per_client_parts(
     *rest: Tree,
     common: Callable[[Tensor], Tensor] = lambda tensor: tensor,
 ) -> Tree:
-    """Apply `own` to all `PerClient` parts, and `common` to the first control's other parts."""
+    """Map a function over the `PerClient` parts of a correction's broadcast.
+
+    Args:
+        own: Function that receives the matching `PerClient` tensors of all trees.
+        control: The broadcast, a tree of tensors.
+        *rest: Further trees with the same structure.
+        common: Function that is applied to the other tensors of `control`.
+    """
     if isinstance(control, PerClient):
         return tree_map(own, control, *rest)
     if not isinstance(control, tuple):

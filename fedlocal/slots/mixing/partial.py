@@ -18,11 +18,12 @@ from fedlocal.vectors.trees import Tree, select, tree_map
 
 
 class OwnModel(NamedTuple):
-    """A client's memory between rounds, each [P].
+    """The state that a `PartialMean` client keeps between rounds; each field is [P].
 
-    own: The client's model after its last step.
-    held: The global model that the client last received.
-    sent: 1 at the coordinates that the client has sent.
+    Attributes:
+        own: The client's model after its last step.
+        held: The global model that the client last received.
+        sent: 1 at the coordinates that the client has sent.
     """
 
     own: Tensor

@@ -219,7 +219,7 @@ class TreeMean(PrivateMean, ReadsClippedSum):
 
 
 def nodes(rounds: int) -> frozenset[tuple[int, int]]:
-    """Return the nodes (level, first round) of the binary tree that cover the first rounds.
+    """Return the nodes (level, first round) of DP-FTRL's tree that cover the first `rounds`.
 
     >>> sorted(nodes(6))
     [(1, 4), (2, 0)]
@@ -249,7 +249,7 @@ def sum_clipped_rows(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
 
 
 def clip_rows(rows: Tensor, norms: Tensor, clip: float) -> Tensor:
-    """Return the terms of `sum_clipped_rows`, [n, P], given the norms of the rows, [n]."""
+    """Clip each row [n, P] to the norm `clip`, given the `norms` [n]; zero non-finite rows."""
     scales = (clip / norms.clamp(min=clip)).to(rows.dtype)
     return (scales.unsqueeze(1) * rows).masked_fill_(~norms.isfinite().unsqueeze(1), 0)
 

@@ -15,7 +15,9 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class InRegions(Mixing):
-    """Aggregation in G regions. `anchor` has a row for each client: the model of its region.
+    """Base class of hierarchical aggregation through G regional servers.
+
+    `anchor` has a row for each client: the model of the client's region.
 
     A message between a region and the global server is an uncompressed vector [P]. The run counts
     and times these messages from `sent`. In synchronous rounds the global server waits for all
@@ -72,7 +74,7 @@ class InRegions(Mixing):
 
 
 class MixesRegions(ABC):
-    """Aggregation in regions that also accepts an `anchor` with one row for each region.
+    """Mixin for hierarchical aggregation that can work on one model per region, not per client.
 
     A large run then stores each region's model once. This applies only to classes that list
     `MixesRegions` as a direct base, and not to their subclasses.
@@ -99,8 +101,8 @@ class AsynchronousRegions(InRegions):
 
     @abstractmethod
     def at_global_server(self, state: Tree, region: int) -> Tree:
-        """Return the state after the region's message has arrived, and has been answered."""
+        """Apply a region's message on the global server; return the state, with the reply."""
 
     @abstractmethod
     def at_region(self, state: Tree, region: int, model: Tensor) -> tuple[Tensor, Tree]:
-        """Return the region's model [P] and the state after the answer has arrived."""
+        """Apply the global server's reply in a region; return its model [P] and the next state."""

@@ -42,9 +42,9 @@ class Screening(Mixing):
     def breaks(self) -> frozenset[Guarantee]:
         """`PLAIN_MEAN`, `HONEST_REPORTS`, and `EQUAL_WEIGHTS` unless the weights are uniform."""
         broken = {Guarantee.PLAIN_MEAN, Guarantee.HONEST_REPORTS}
-        return frozenset(
-            broken | ({Guarantee.EQUAL_WEIGHTS} if self.weights != "uniform" else set())
-        )
+        if self.weights != "uniform":
+            broken.add(Guarantee.EQUAL_WEIGHTS)
+        return frozenset(broken)
 
     def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:
         shares = counts if self.weights in ("examples", "batch_size") else torch.ones_like(counts)

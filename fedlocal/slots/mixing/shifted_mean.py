@@ -17,7 +17,9 @@ from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 @dataclass(frozen=True)
 class ShiftedMean(Mixing, ReadsSums):
-    """Step along h + the mean of the messages. Its state is h, the mean of all shifts, [P].
+    """Aggregation for a `Shifted` uplink: step along the mean shift plus the mean message.
+
+    The server's state is h, the mean of all clients' shifts, [P].
 
     Attributes:
         uplink: The strategy's uplink compressor.
@@ -54,7 +56,7 @@ class ShiftedMean(Mixing, ReadsSums):
 
 
 def check_shifts(uplink: Compressor, downlink: Compressor, mixing: Mixing) -> None:
-    """Raise ValueError unless both ends of each link keep the same shift."""
+    """Raise ValueError if sender and receiver of a `Shifted` link would track different shifts."""
     if isinstance(uplink, ShiftedBroadcast) or (
         isinstance(downlink, Shifted) and not isinstance(downlink, ShiftedBroadcast)
     ):

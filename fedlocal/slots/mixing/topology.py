@@ -30,7 +30,7 @@ DRAWS = 1000
 def linked(
     nodes: int, senders: IntArray, receivers: IntArray, both_ways: bool = False
 ) -> "csr_array":
-    """Link each sender to the receiver at the same index, without self-loops."""
+    """Return the sparse adjacency matrix that links senders[i] to receivers[i], without loops."""
     from scipy.sparse import csr_array
 
     apart = senders != receivers
@@ -161,7 +161,7 @@ def find_unreachable_pair(links: "csr_array") -> tuple[int, int] | None:
 
 
 def weigh(links: "csr_array", weighing: Weighing = "metropolis") -> "csr_array":
-    """Return the mixing matrix of these links, [n, n].
+    """Return the mixing matrix [n, n] of the adjacency matrix `links`.
 
     Metropolis-Hastings: 1 / (1 + the larger degree of the two nodes). Uniform: 1 / (1 + the largest
     degree of any node). Metropolis weights do not exist for directed links: every sender then

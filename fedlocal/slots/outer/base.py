@@ -46,7 +46,8 @@ class OuterOptimiser(Component):
 class OuterState(NamedTuple):
     """State of `OuterSGD`.
 
-    velocity: Sum of decayed pseudo-gradients, [A, P].
+    Attributes:
+        velocity: Sum of decayed pseudo-gradients, [A, P].
     """
 
     velocity: Tensor
@@ -104,7 +105,9 @@ class OuterSGD(OuterOptimiser):
 class SlowState(NamedTuple):
     """State of `SlowMomentum`.
 
-    slow: u_t, in gradient units so that a change of lr does not rescale it, [A, P].
+    Attributes:
+        slow: u_t, the slow momentum, in gradient units so that a change of lr does not rescale it,
+            [A, P].
     """
 
     slow: Tensor

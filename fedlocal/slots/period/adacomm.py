@@ -15,10 +15,12 @@ from fedlocal.utils.checks import check_number
 class Block(NamedTuple):
     """State of `AdaComm`; before the first loss only the period is set.
 
-    period: tau_l.
-    start: Round or second in which the block started.
-    loss, lr: F and eta of the first round.
-    lr_at_choice: eta when tau_l was chosen.
+    Attributes:
+        period: tau_l, the number of local steps per round in the current block of rounds.
+        start: Round or second in which the block started.
+        loss: F_0, the loss of the first round.
+        lr: eta_0, the learning rate of the first round.
+        lr_at_choice: Learning rate at the time when `period` was chosen.
     """
 
     period: int
@@ -39,7 +41,7 @@ class AdaComm(Period):
     Trade-off in Local-Update SGD. 2019. https://arxiv.org/abs/1810.08313
 
     Attributes:
-        initial_period: tau_0.
+        initial_period: tau_0, the number of local steps per round in the first block.
         gamma: Factor by which the period shrinks, in (0, 1).
         exponent: p, 1 or 3; 0 ignores the learning rate.
         block: Minimum length of a block; the block then ends with the next round that reports a

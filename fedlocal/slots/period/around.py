@@ -183,5 +183,5 @@ def layers(period: Period) -> Iterator[Period]:
 
 
 def layer_of(period: Period, kind: type[Kind]) -> Kind | None:
-    """Return the period of this kind among the `layers`; None if there is none."""
+    """Return the outermost instance of `kind` among a period and those that it wraps, or None."""
     return next((each for each in layers(period) if isinstance(each, kind)), None)

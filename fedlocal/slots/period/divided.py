@@ -11,7 +11,7 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Divided(Period):
-    """`period` local steps in every `parts` consecutive rounds, as evenly as they can be divided.
+    """A schedule that spreads `period` local steps evenly over every `parts` consecutive rounds.
 
     >>> [Divided(10, 4).steps_in(rounds) for rounds in range(5)]
     [0, 2, 5, 7, 10]

@@ -88,9 +88,8 @@ class Epochs(Period, DrawsEpochs):
     def drawn_shares(self, seed: int, round_index: int, clients: IntArray) -> FloatArray:
         if self.max_epochs is None:
             return np.ones(len(clients))
-        uniforms = map_to_unit_interval(
-            derive_client_keys(seed, Purpose.EPOCHS, clients, round_index)
-        )
+        keys = derive_client_keys(seed, Purpose.EPOCHS, clients, round_index)
+        uniforms = map_to_unit_interval(keys)
         extra = np.floor(uniforms * (self.max_epochs - self.epochs + 1))
         return (self.epochs + extra) / self.max_epochs
 
@@ -215,7 +214,7 @@ class FixedTime(Period):
 
 
 def period_of(period: int | Period, epochs: float | None = None) -> Period:
-    """Return the period of a strategy: `epochs` if given, else `period`; a number is constant.
+    """Convert a number of local steps or epochs to a `Period`; `epochs` takes precedence.
 
     Args:
         period: Local steps per round, a number or a schedule.

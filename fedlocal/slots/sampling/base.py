@@ -204,6 +204,7 @@ class UniformSampling(Sampling):
 
 
 def _sample_uniformly(clients: IntArray, wanted: int, seed: int, round_index: int) -> IntArray:
+    """Return `wanted` of the sorted client ids, drawn uniformly without replacement."""
     if wanted == len(clients):
         return clients
     keys = derive_client_keys(seed, Purpose.SAMPLING, clients, round_index)
@@ -255,6 +256,6 @@ def draw_client_exponentials(clients: IntArray, candidates: Candidates) -> Float
 
 
 def draw_client_uniforms(clients: IntArray, candidates: Candidates) -> FloatArray:
-    """Return a number in [0, 1) for each client in this round."""
+    """Draw a uniform number in [0, 1) per client, from the seed and round of `candidates`."""
     keys = derive_client_keys(candidates.seed, Purpose.SAMPLING, clients, candidates.round_index)
     return map_to_unit_interval(keys)

@@ -59,11 +59,9 @@ class Importance(Choice, IgnoresSeconds):
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
         clients = candidates.clients
         chances = self.chances(state, candidates)
-        return (
-            clients
-            if chances is None
-            else clients[draw_client_uniforms(clients, candidates) < chances]
-        )
+        if chances is None:
+            return clients
+        return clients[draw_client_uniforms(clients, candidates) < chances]
 
     def observe(self, state: Tree, attendance: Attendance) -> Tree:
         after = state.copy()

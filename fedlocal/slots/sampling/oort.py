@@ -17,18 +17,21 @@ from fedlocal.utils.checks import check_number
 
 # Quantile at which utilities are clipped.
 CLIP = 0.98
-# If utility changes by at most 10% between windows of WINDOW rounds, `percentile` rises by SLOWER.
+# Number of rounds in each of the two windows whose utilities are compared.
 WINDOW = 20
+# Increase of `percentile` if the utility changes by at most 10% between these windows.
 SLOWER = 5.0
 
 
 class Known(NamedTuple):
     """State of `Oort`: the client statistics from earlier rounds.
 
-    utility: Each client's utility in its last round, [K]; NaN if it has not taken part.
-    seconds: Duration of that round, [K]. last: Number of that round, counted from 1, [K].
-    means: Mean utility of the cohorts of the last rounds, [2 WINDOW].
-    percentile: Percentile of all durations that is the preferred duration.
+    Attributes:
+        utility: Each client's utility in its last round, [K]; NaN if it has not taken part.
+        seconds: Duration of that round, [K].
+        last: Number of that round, counted from 1, [K].
+        means: Mean utility of the cohorts of the last rounds, [2 `WINDOW`].
+        percentile: Percentile of all durations that is the preferred duration.
     """
 
     utility: FloatArray
@@ -119,7 +122,8 @@ class Oort(Choice):
         seconds = state.seconds.copy()
         last = state.last.copy()
         utility[who] = compute_statistical_utility(attendance.examples, attendance.losses)
-        seconds[who], last[who] = attendance.seconds, number
+        seconds[who] = attendance.seconds
+        last[who] = number
         means = np.append(state.means[1:], utility[who].mean())
         before = means[:WINDOW].sum()
         now = means[WINDOW:].sum()
@@ -128,7 +132,7 @@ class Oort(Choice):
 
 
 def compute_statistical_utility(examples: IntArray, losses: FloatArray) -> FloatArray:
-    """Return examples times their mean loss; the paper uses the root mean square loss."""
+    """Return each client's example count times its mean loss; the paper uses the RMS loss."""
     return examples * losses
 
 

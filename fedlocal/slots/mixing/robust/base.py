@@ -51,7 +51,7 @@ class RobustRule(Screening):
         """Return the largest number of Byzantine updates that the rule tolerates among `rows`."""
 
     def stands(self, clients: int) -> int:
-        """Return how many of `clients` may be Byzantine, taking `before` into account.
+        """Return how many Byzantine clients the rule and its pre-aggregation tolerate.
 
         >>> from fedlocal.slots.mixing import Bucketing, Krum
         >>> Krum().stands(11), Krum(before=(Bucketing(2),)).stands(11)
@@ -88,6 +88,7 @@ class RobustRule(Screening):
 
     @property
     def _name(self) -> str:
+        """The name of the rule and its pre-aggregation steps, as in "Krum after Bucketing"."""
         return " after ".join(type(each).__name__ for each in (self, *self.before[::-1]))
 
     def dishonest(self, rows: int) -> int:

@@ -13,7 +13,7 @@ class Blend(ABC):
     """A pre-aggregation step. It makes updates more alike, so that a robust rule drops fewer."""
 
     def rows(self, clients: int) -> int:
-        """Return the number of rows that the rule receives, given the number of clients."""
+        """Return the number of updates that this step produces from `clients` updates."""
         return clients
 
     def most(self, clients: int) -> int:
@@ -22,7 +22,7 @@ class Blend(ABC):
 
     @abstractmethod
     def blend(self, rows: Tensor, weights: Tensor, f: int, info: Round) -> tuple[Tensor, Tensor]:
-        """Return the rows [R, P] for the rule and their weights [R].
+        """Pre-aggregate the updates; return the new updates [R, P] and their weights [R].
 
         Args:
             rows: Changes of the clients, [S, P].

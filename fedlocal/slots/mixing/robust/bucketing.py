@@ -44,7 +44,10 @@ class Bucketing(Blend):
         return self.means(rows, weights, torch.from_numpy(order).to(rows.device))
 
     def means(self, rows: Tensor, weights: Tensor, order: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the weighted means of consecutive groups of rows in the given order."""
+        """Return each bucket's weighted mean [R, P] and total weight [R].
+
+        A bucket consists of `size` rows that are consecutive in the permutation `order` [S].
+        """
         groups = order.split(self.size)
         total = torch.stack([weights[own].sum() for own in groups])
         means = [

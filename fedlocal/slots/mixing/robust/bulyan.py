@@ -52,7 +52,7 @@ class Bulyan(RobustRule):
         return chosen.gather(0, near[: len(changes) - 4 * f]).mean(0), state
 
     def selected(self, changes: Tensor, f: int) -> list[int]:
-        """Return the rows that Krum selects, one after another.
+        """Return the indices of the S - 2 f updates that Krum selects, one after another.
 
         Among the last rows, two often have the same score, namely the distance between them. The
         row with the smaller score among all rows is then selected first.

@@ -27,7 +27,8 @@ from fedlocal.vectors.trees import weighted_mean
 class Centre(NamedTuple):
     """State of `CenteredClipping`.
 
-    centre: v, the last aggregate divided by the sum of the learning rates, [P].
+    Attributes:
+        centre: v, the last aggregate divided by the sum of the learning rates, [P].
     """
 
     centre: Tensor

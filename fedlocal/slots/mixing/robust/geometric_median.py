@@ -93,12 +93,17 @@ class GeometricMedian(RobustRule):
 def _take_vardi_zhang_step(
     at: Tensor, nearby: Tensor, rows: Tensor, pulls: Tensor, own: Tensor
 ) -> Tensor:
-    """Return the next iterate from a point at one of the rows, where a plain step would stall.
-
-    The iterate stays at `nearby` unless the other rows pull more than the weight `own` that lies
-    there.
+    """Return the next iterate from a point at one of the rows, where a Weiszfeld step would stall.
 
     Reference: Vardi, Zhang. 2000. https://doi.org/10.1073/pnas.97.4.1423
+
+    Args:
+        at: The current iterate, [P].
+        nearby: Result of the plain Weiszfeld step, [P]. It is returned unless the
+            other rows pull more strongly than `own`.
+        rows: The clients' updates, [S, P].
+        pulls: Weight divided by distance for each row, [S]; 0 for rows at the iterate.
+        own: Total weight of the rows at the iterate, [].
     """
     away = weighted_mean(rows, pulls / pulls.sum())
     pull = (away - at).norm() * pulls.sum()
@@ -115,8 +120,8 @@ def compute_geometric_median(
 
     Args:
         start: A point near most rows, [P].
-        rows: [S, P]. Rows that are not finite are left out.
-        weights: [S].
+        rows: The points, [S, P]. Rows that are not finite are left out.
+        weights: Weight of each row, [S].
         smoothing: Smaller distances are raised to this value.
     """
     places = _places(start, rows)
@@ -139,8 +144,11 @@ def compute_geometric_median(
 class _Total:
     """The objective of the geometric median: the weighted sum of distances to the `places`.
 
-    places: [S, D]. apart: Their distances from the origin, [S]. weights: [S]. least: Length below
-    which a distance grows with its square.
+    Attributes:
+        places: The clients' updates, embedded in D dimensions, [S, D].
+        apart: Distance of each embedded update from the origin, [S].
+        weights: Weight of each update, [S].
+        least: Length below which a distance is smoothed, so that it grows quadratically.
     """
 
     places: Tensor
@@ -162,7 +170,7 @@ class _Total:
         return point
 
     def excess(self, point: Tensor) -> float:
-        """Return the sum at a point minus the sum at the origin, exact even for long distances."""
+        """Return the objective at `point` minus that at the origin, accurate for distant points."""
         now = (self.places - point).norm(dim=1)
         longer = (point - 2 * self.places) @ point / (now + self.apart).clamp(min=self.least)
         return float(self.weights @ (longer + (self.least - now).relu().square() / 2 / self.least))
@@ -173,7 +181,7 @@ class _Total:
         return pulls / pulls.sum()
 
     def steps(self, point: Tensor) -> tuple[Tensor, ...]:
-        """Return the points after a Newton step, a Weiszfeld step, and at the nearest place."""
+        """Return three candidates: a Newton step, a Weiszfeld step, and the nearest update."""
         away = self.places - point
         apart = away.norm(dim=1)
         pulls = self.weights / apart.clamp(min=self.least)

@@ -45,7 +45,7 @@ class Krum(RobustRule):
         return changes[self.scores(changes).argmin()], state
 
     def scores(self, changes: Tensor) -> Tensor:
-        """Return the score of each row, [S]."""
+        """Return the Krum score [S] of each update [S, P]; a smaller score is better."""
         apart = squared_distances(changes) ** (self.power // 2)
         return compute_krum_scores(apart, self.dishonest(len(changes)))
 
