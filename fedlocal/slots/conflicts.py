@@ -41,7 +41,7 @@ def advise_on_defaults(broken: Guarantee, needing: Component, breaking: Componen
     )
 
 
-def _find_default_owner(kind: type, member: str) -> type | None:
+def _find_default_owner(cls: type, member: str) -> type | None:
     """Return the slot's base class if a class inherits a member from it; else None."""
-    owner = next(base for base in kind.__mro__ if member in vars(base))
-    return owner if owner is not kind and Component in owner.__bases__ else None
+    owner = next(base for base in cls.__mro__ if member in vars(base))
+    return owner if owner is not cls and Component in owner.__bases__ else None

@@ -12,9 +12,9 @@ from fedlocal.slots.strategy import Strategy
 def sum_coupled_decay(strategy: Strategy) -> float:
     """Return the decay that the client optimizer and built-in corrections add to the gradients."""
     # `decay_of` calls a correction on a dummy vector, which a user's code need not accept.
-    corrections = (one for one in Chain(strategy.correction).parts if is_builtin(type(one)))
-    of_optimizer = Hooks(strategy).decay_of_loss or _get_lars_decay(strategy.inner)
-    return of_optimizer + sum(map(decay_of, corrections))
+    corrections = (part for part in Chain(strategy.correction).parts if is_builtin(type(part)))
+    optimizer_decay = Hooks(strategy).decay_of_loss or _get_lars_decay(strategy.inner)
+    return optimizer_decay + sum(map(decay_of, corrections))
 
 
 def _get_lars_decay(inner: InnerOptimiser) -> float:

@@ -12,20 +12,20 @@ from fedlocal.slots.component import Component
 _STRATEGIES = Path(__file__).resolve().parents[2] / "strategies"
 
 
-def is_core(kind: type) -> bool:
+def is_core(cls: type) -> bool:
     """Return whether the package `fedlocal` defines a class."""
-    return kind.__module__.startswith("fedlocal.")
+    return cls.__module__.startswith("fedlocal.")
 
 
 @cache
-def is_builtin(kind: type) -> bool:
+def is_builtin(cls: type) -> bool:
     """Return whether a class ships with fedlocal, in the package `fedlocal` or `strategies`.
 
     The file is checked too, because a user's package may also be called `strategies`.
     """
-    if not kind.__module__.startswith("strategies."):
-        return is_core(kind)
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    if not cls.__module__.startswith("strategies."):
+        return is_core(cls)
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
     return file is not None and Path(file).resolve().parent == _STRATEGIES
 
 

@@ -31,27 +31,27 @@ _ALIASES = {
 _OF_WEIGHTED = WeakValueDictionary[int, Component]()
 
 
-def record_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
+def record_weights(components: Sequence[Any], mixing: Mixing) -> None:
     """Record if a new strategy weights clients by example count, for `warn_of_lost_weights`.
 
     Args:
-        carriers: The strategy's client optimizer and period, under whose ids the fact is recorded.
+        components: The strategy's client optimizer and period, under whose ids the fact is recorded.
         mixing: The strategy's aggregation rule.
     """
     by_examples = type(mixing) is WeightedMean and mixing.weights == "examples"
     if by_examples:
-        _OF_WEIGHTED.update({id(one): one for one in carriers if isinstance(one, Component)})
+        _OF_WEIGHTED.update({id(one): one for one in components if isinstance(one, Component)})
 
 
-def warn_of_lost_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
+def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
     """Warn if a user's rule with default weights has replaced the mean weighted by examples.
 
     Args:
-        carriers: The strategy's client optimizer and period, as passed to `record_weights`.
+        components: The strategy's client optimizer and period, as passed to `record_weights`.
         mixing: The strategy's current aggregation rule.
     """
     kind = type(mixing)
-    was_weighted = any(id(one) in _OF_WEIGHTED for one in carriers)
+    was_weighted = any(id(one) in _OF_WEIGHTED for one in components)
     # The guarantee of a private mean needs equal weights.
     if not was_weighted or is_builtin(kind) or isinstance(mixing, PrivateMean):
         return
@@ -77,19 +77,19 @@ def warn_of_unused_methods(slot: str, component: Component) -> None:
             warn(f"{slot}={type(part).__name__} {problem}", stacklevel=5)
 
 
-def _describe_unused(kind: type) -> str:
+def _describe_unused(cls: type) -> str:
     """Return a warning if a user's class overrides no hook or misnames one; "" otherwise."""
-    bases = [base for base in kind.__mro__ if is_builtin(base)]
+    bases = [base for base in cls.__mro__ if is_builtin(base)]
     base = next(base for base in bases if issubclass(base, Component))
     inherited = {name for each in bases for name in vars(each) if not name.startswith("__")}
-    own = _collect_members(kind)
+    members = _collect_members(cls)
     hooks = sorted(
         n for n in inherited if n[0] != "_" and isfunction(getattr_static(base, n, None))
     )
-    called = {name for value in own.values() for name in _list_referenced_names(value)}
-    methods = [n for n, value in own.items() if isfunction(value) and n[0] != "_"]
+    called = {name for value in members.values() for name in _list_referenced_names(value)}
+    methods = [n for n, value in members.items() if isfunction(value) and n[0] != "_"]
     unused = [name for name in methods if name not in inherited and name not in called]
-    overrides = own.keys() & inherited - _DECLARATIONS - {"_abc_impl"}
+    overrides = members.keys() & inherited - _DECLARATIONS - {"_abc_impl"}
     # A subclass of a complete component may only choose its settings.
     if not overrides and (unused or Component in base.__bases__):
         advice = "; ".join(
@@ -99,42 +99,45 @@ def _describe_unused(kind: type) -> str:
         )
         advice = advice or f"its hooks are {', '.join(hooks)}"
         return f"overrides no hook, so it acts as a plain {base.__name__}; {advice}"
-    return _describe_misnamed(unused, own, hooks)
+    return _describe_misnamed(unused, members, hooks)
 
 
-def find_misnamed_hook(kind: type, hooks: list[str]) -> str:
+def find_misnamed_hook(cls: type, hooks: list[str]) -> str:
     """Return a warning about a member of a user's class that nearly has a hook's name, or ""."""
-    own = _collect_members(kind)
-    called = {name for value in own.values() for name in _list_referenced_names(value)}
-    unused = [name for name in own if name[0] != "_" and name not in {*hooks, *called}]
-    aliases = (name for name in unused if _ALIASES.get(name, name) not in own)
+    members = _collect_members(cls)
+    called = {name for value in members.values() for name in _list_referenced_names(value)}
+    unused = [name for name in members if name[0] != "_" and name not in {*hooks, *called}]
+    aliases = (name for name in unused if _ALIASES.get(name, name) not in members)
     if name := next(aliases, None):
         return f"has the method {name}, which is not a hook; did you mean {_ALIASES[name]}?"
-    return _describe_misnamed(unused, own, hooks, 0.75)
+    return _describe_misnamed(unused, members, hooks, 0.75)
 
 
 def _describe_misnamed(
-    unused: list[str], own: dict[str, Any], hooks: list[str], least: float = _MISSPELLED
+    unused: list[str],
+    members: dict[str, Any],
+    hooks: list[str],
+    min_similarity: float = _MISSPELLED,
 ) -> str:
     """Return a warning about the first unused name that resembles a missing hook, or "".
 
     Args:
         unused: Names of members that are not hooks, and that no other member refers to.
-        own: The members that the user's class defines, by name.
+        members: The members that the user's class defines, by name.
         hooks: Names of the hooks that the class can override.
-        least: Similarity in [0, 1] from which a name counts as a misspelling.
+        min_similarity: Similarity in [0, 1] from which a name counts as a misspelling.
     """
     for name in unused:
         nearest = _rank_hooks(name, hooks)[0]
-        if nearest not in own and _score_name_similarity(name, nearest) >= least:
+        if nearest not in members and _score_name_similarity(name, nearest) >= min_similarity:
             return f"has the method {name}, which is not a hook; did you mean {nearest}?"
     return ""
 
 
-def _collect_members(kind: type) -> dict[str, Any]:
+def _collect_members(cls: type) -> dict[str, Any]:
     """Return the members that the user's classes among a class and its bases define."""
-    own = [base for base in reversed(kind.__mro__[:-1]) if not is_builtin(base)]
-    return {name: value for base in own for name, value in vars(base).items()}
+    custom_bases = [base for base in reversed(cls.__mro__[:-1]) if not is_builtin(base)]
+    return {name: value for base in custom_bases for name, value in vars(base).items()}
 
 
 def _list_referenced_names(member: Any) -> Iterator[str]:

@@ -67,8 +67,8 @@ class Hooks:
     def sampling_reads_seconds(self) -> bool:
         """Whether the sampling may learn from the simulated seconds of a round."""
         kind = type(self._strategy.sampling)
-        blind = [Sampling, *(base for base in kind.__mro__ if IgnoresSeconds in base.__bases__)]
-        return meant(kind, "observe") not in [vars(base).get("observe") for base in blind]
+        ignoring = [Sampling, *(base for base in kind.__mro__ if IgnoresSeconds in base.__bases__)]
+        return meant(kind, "observe") not in [vars(base).get("observe") for base in ignoring]
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Strategy]]:
         """Resolve the hooks again, since pickle would look the methods up by their names."""

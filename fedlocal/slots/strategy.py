@@ -195,12 +195,12 @@ class Strategy:
             for line in list_name_clash_warnings(component):
                 log.warning("%s=%s", slot, line)
             for other_slot, other in self.components():
-                if doubts := component.requires & ours(other).unstated:
-                    needed = "; ".join(sorted(map(describe_guarantee, doubts)))
+                if undeclared := component.requires & ours(other).unstated:
+                    needed = "; ".join(sorted(map(describe_guarantee, undeclared)))
                     warn(
                         f"{slot}={component} needs: {needed};"
                         f" {other_slot}={other} does not say whether"
-                        f" that holds: {_advise_on_undeclared(doubts)}",
+                        f" that holds: {_advise_on_undeclared(undeclared)}",
                         stacklevel=4,
                     )
         bound = {slot: component.bind(spec) for slot, component in self.components()}
@@ -213,9 +213,9 @@ class Strategy:
         return component.breaks | {LOSSY[slot]} if lossy else component.breaks
 
 
-def _advise_on_undeclared(doubts: frozenset[Guarantee]) -> str:
+def _advise_on_undeclared(guarantees: frozenset[Guarantee]) -> str:
     """Return advice for a component that does not declare whether it breaks these guarantees."""
-    if Guarantee.SCREENED_UPDATES in doubts:
+    if Guarantee.SCREENED_UPDATES in guarantees:
         return (
             "if it is a robust rule, one Byzantine client still decides the result; inherit from"
             " fedlocal.slots.mixing.Screening and define `rule` in place of `mix`"
@@ -223,10 +223,10 @@ def _advise_on_undeclared(doubts: frozenset[Guarantee]) -> str:
     return "define its `breaks`, as frozenset() if it breaks no guarantee"
 
 
-def _describe_occupied_slot(slot: str, given: Component, own: Component) -> str:
+def _describe_occupied_slot(slot: str, new: Component, current: Component) -> str:
     """Return the error message for a component that would replace one the strategy depends on."""
     return (
-        f"{slot}={given} would replace {own}, which is part of this method; take a method that"
+        f"{slot}={new} would replace {current}, which is part of this method; take a method that"
         " averages models, for example local_sgd, fedavg, scaffold or slowmo"
     )
 
@@ -272,11 +272,11 @@ def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
     v = torch.from_numpy(rng.standard_normal(size)).to(x)
     noise = torch.from_numpy(rng.random(uplink.noise_size(size))).to(x)
     message, _ = uplink.encode(v, uplink.init(x), noise)
-    sent = int(uplink.decode(message, noise, size).count_nonzero()) / size
-    if sent < 0.5:
+    density = int(uplink.decode(message, noise, size).count_nonzero()) / size
+    if density < 0.5:
         raise ValueError(
             f"mixing={type(mixing).__name__} ranks the values of each coordinate, and after"
-            f" uplink={uplink} only {100 * sent:.2g} % of them are nonzero, so the result is 0;"
+            f" uplink={uplink} only {100 * density:.2g} % of them are nonzero, so the result is 0;"
             " use mixing=geometric_median, multi_krum or centered_clipping, or send more than half"
         )
 
@@ -301,10 +301,10 @@ def _pairs(name: str, message: Tree, layout: Tree) -> Iterator[tuple[Tensor, Fie
     if isinstance(layout, Field) and isinstance(message, Tensor):
         yield message, layout
         return
-    parts = isinstance(message, tuple) and not isinstance(layout, Field)
-    if not parts or len(message) != len(layout):
+    is_nested = isinstance(message, tuple) and not isinstance(layout, Field)
+    if not is_nested or len(message) != len(layout):
         raise ValueError(
             f"{name} encodes a message whose structure differs from its layout; make the two match"
         )
-    for part, wanted in zip(message, layout, strict=True):
-        yield from _pairs(name, part, wanted)
+    for part, part_layout in zip(message, layout, strict=True):
+        yield from _pairs(name, part, part_layout)

@@ -53,7 +53,9 @@ class FactorLink(Compressor):
     @cached_property
     def _rest(self) -> IntArray:
         """Flat indices of the parameters that are neither LoRA factors nor their base weights."""
-        adapted = {name for one in self.spec.adapters for name in (one.a, one.b, one.base)}
+        adapted = {
+            name for adapter in self.spec.adapters for name in (adapter.a, adapter.b, adapter.base)
+        }
         other_names = [name for name in self.spec.names if name not in adapted]
         return _locate_parameters(self.spec, other_names)
 
@@ -107,8 +109,8 @@ class Stacks(FactorLink, ForwardsUpdates):
     @cached_property
     def _parts(self) -> list[IntArray]:
         """Flat indices of the factors that each client trains."""
-        of_rank = {rank: _locate_rank_slice(self.spec, 0, rank) for rank in set(self.ranks)}
-        return [of_rank[rank] for rank in self.ranks]
+        indices_by_rank = {rank: _locate_rank_slice(self.spec, 0, rank) for rank in set(self.ranks)}
+        return [indices_by_rank[rank] for rank in self.ranks]
 
     @property
     def is_short(self) -> bool:
@@ -123,12 +125,12 @@ class Stacks(FactorLink, ForwardsUpdates):
     def filled(self, message: Factors, received: Tensor, clients: Tensor, info: Round) -> Factors:
         """Return the message [1, ...] with the factors of the cohort; see `Mixing.mix`."""
         parts = list(message.parts)
-        ups = _locate_parameters(self.spec, [a.b for a in self.spec.adapters])
+        b_indices = _locate_parameters(self.spec, [a.b for a in self.spec.adapters])
         rows = zip(clients.tolist(), info.read, received, info.scale * info.weights, strict=True)
-        for client, read, change, weight in rows:
-            model = read + change
+        for client, start, change, weight in rows:
+            model = start + change
             body = _gather_values(
-                _scatter_values(model, ups, weight * _gather_values(model, ups)),
+                _scatter_values(model, b_indices, weight * _gather_values(model, b_indices)),
                 self._parts[client],
             )
             parts[client] = OptionalField(torch.ones_like(parts[client].flag), body[None])
@@ -136,12 +138,14 @@ class Stacks(FactorLink, ForwardsUpdates):
 
     def decode(self, message: Factors, noise: Tensor, size: int) -> Tensor:
         change = _scatter_values(message.rest.new_zeros(size), self._rest, message.rest)
-        named = self.spec.named(change)
+        layers = self.spec.named(change)
         pairs = zip(message.parts, self.ranks, strict=True)
-        of_clients = [self._factors(part.body, rank) for part, rank in pairs]
-        for adapter, *factors in zip(self.spec.adapters, *of_clients, strict=True):
-            downs, ups = zip(*factors, strict=True)
-            named[adapter.base].copy_(adapter.change(torch.cat(downs), torch.cat(ups, 1)))
+        client_factors = [self._factors(part.body, rank) for part, rank in pairs]
+        for adapter, *factors in zip(self.spec.adapters, *client_factors, strict=True):
+            a_factors, b_factors = zip(*factors, strict=True)
+            layers[adapter.base].copy_(
+                adapter.change(torch.cat(a_factors), torch.cat(b_factors, 1))
+            )
         return change
 
     def layout(self, size: int) -> Factors:
@@ -153,14 +157,14 @@ class Stacks(FactorLink, ForwardsUpdates):
         The values are in the order of `_locate_rank_slice`.
         """
         shapes = dict(zip(self.spec.names, self.spec.shapes, strict=True))
-        found = []
+        factors = []
         for adapter in self.spec.adapters:
-            most, inputs = shapes[adapter.a]
+            max_rank, inputs = shapes[adapter.a]
             outputs, _ = shapes[adapter.b]
-            r = min(rank, most)
+            r = min(rank, max_rank)
             a, b, part = part.tensor_split([r * inputs, r * (inputs + outputs)])
-            found.append((a.view(r, inputs), b.view(outputs, r)))
-        return found
+            factors.append((a.view(r, inputs), b.view(outputs, r)))
+        return factors
 
 
 @stored_as("BesideMerged")
@@ -172,8 +176,10 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
 
     def bind(self, spec: ParamSpec) -> Self:
         shapes = {n: s for n, s in zip(spec.names, spec.shapes, strict=True) if n not in spec.held}
-        stepped = replace(spec, names=tuple(shapes), shapes=tuple(shapes.values()), adapters=())
-        return replace(self, inner=self.inner.bind(stepped), spec=spec)
+        trained_spec = replace(
+            spec, names=tuple(shapes), shapes=tuple(shapes.values()), adapters=()
+        )
+        return replace(self, inner=self.inner.bind(trained_spec), spec=spec)
 
     def init(self, x: Tensor) -> Tree:
         # The optimizer of the shared parameters also initializes the state of personal ones.
@@ -183,13 +189,15 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
         stepped, state = self.inner.step(self._stepped(x), self._stepped(direction), state, lr)
         layers = self._layers(x)
-        new = iter(stepped.split_with_sizes([len(layer) for layer, held in layers if not held]))
-        return torch.cat([layer if held else next(new) for layer, held in layers]), state
+        updated = iter(
+            stepped.split_with_sizes([len(layer) for layer, frozen in layers if not frozen])
+        )
+        return torch.cat([layer if frozen else next(updated) for layer, frozen in layers]), state
 
     def _stepped(self, v: Tensor) -> Tensor:
         """Return the entries of v [P] that the client optimizer updates."""
         # Use slices, because indices would have to be copied to a GPU in every step.
-        return torch.cat([layer for layer, held in self._layers(v) if not held])
+        return torch.cat([layer for layer, frozen in self._layers(v) if not frozen])
 
     def _layers(self, v: Tensor) -> list[tuple[Tensor, bool]]:
         """Split v [P] into pairs (flat layer, whether only the server updates that layer)."""
@@ -201,11 +209,14 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
 def _locate_rank_slice(spec: ParamSpec, first: int, end: int) -> IntArray:
     """Return the flat indices of rows `first:end` of each A and the same columns of each B."""
     shapes = dict(zip(spec.names, spec.shapes, strict=True))
-    found = list[IntArray]()
-    for one in spec.adapters:
-        a, b = (_locate_parameters(spec, [name]).reshape(shapes[name]) for name in (one.a, one.b))
-        found += [a[first:end].ravel(), b[:, first:end].ravel()]
-    return np.concatenate(found)
+    indices = list[IntArray]()
+    for adapter in spec.adapters:
+        a, b = (
+            _locate_parameters(spec, [name]).reshape(shapes[name])
+            for name in (adapter.a, adapter.b)
+        )
+        indices += [a[first:end].ravel(), b[:, first:end].ravel()]
+    return np.concatenate(indices)
 
 
 def _locate_parameters(spec: ParamSpec, names: list[str]) -> IntArray:

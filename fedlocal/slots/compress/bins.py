@@ -61,10 +61,10 @@ class BinMeans(Compressor):
         # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
         largest = nonzero(v.abs().amax())
         unit = v / largest
-        below = unit.mean() - unit
-        width = self.sigmas / bins * length(below) / sqrt(max(1, v.shape[0] - 1))
+        offset = unit.mean() - unit
+        width = self.sigmas / bins * length(offset) / sqrt(max(1, v.shape[0] - 1))
         # A non-finite value propagates to the mean of its bin.
-        codes = (below / nonzero(width) + bins // 2).round().nan_to_num(0.0).clamp(0, bins - 1)
+        codes = (offset / nonzero(width) + bins // 2).round().nan_to_num(0.0).clamp(0, bins - 1)
         means = torch.stack([_mean(unit, codes == code) for code in range(bins)])
         return Binned(largest * means, codes.to(torch.uint8)), state
 
@@ -75,7 +75,7 @@ class BinMeans(Compressor):
         return Binned(Field(2**self.bits), Field(size, self.bits))  # type: ignore[arg-type]
 
 
-def _mean(v: Tensor, chosen: Tensor) -> Tensor:
-    """Return the mean of the entries of v in the mask `chosen`, or 0 if there are none."""
+def _mean(v: Tensor, mask: Tensor) -> Tensor:
+    """Return the mean of the entries of v in the mask `mask`, or 0 if there are none."""
     # Avoid scatter_add, whose running sum loses precision on long vectors.
-    return torch.where(chosen, v, 0.0).sum() / chosen.sum().clamp(min=1)
+    return torch.where(mask, v, 0.0).sum() / mask.sum().clamp(min=1)

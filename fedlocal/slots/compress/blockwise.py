@@ -23,7 +23,7 @@ def is_long(v: Tensor) -> bool:
     return v.device.type == "cpu" and v.shape[0] > LONG
 
 
-def apply_in_blocks(each: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
+def apply_in_blocks(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
     """Compute an elementwise function of vectors [P] and scalars [1], block by block; [P].
 
     The first tensor must be a vector.
@@ -31,7 +31,7 @@ def apply_in_blocks(each: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
     >>> apply_in_blocks(torch.mul, torch.tensor([1.0, 2.0]), torch.tensor([3.0]))
     tensor([3., 6.])
     """
-    return _InBlocks.apply(each, *tensors) if is_long(tensors[0]) else each(*tensors)  # type: ignore[return-value]
+    return _InBlocks.apply(function, *tensors) if is_long(tensors[0]) else function(*tensors)  # type: ignore[return-value]
 
 
 class _InBlocks(torch.autograd.Function):
@@ -39,13 +39,13 @@ class _InBlocks(torch.autograd.Function):
 
     @staticmethod
     def forward(each: Callable[..., Tensor], *tensors: Tensor) -> Tensor:  # type: ignore[override]
-        lead = torch.broadcast_shapes(*(t.shape[:-1] for t in tensors))
-        rows = [t.expand(*lead, -1).reshape(-1, t.shape[-1]) for t in tensors]
-        like = each(*(t[0, :1] for t in rows))
-        out = like.new_empty(rows[0].shape)
+        batch_shape = torch.broadcast_shapes(*(t.shape[:-1] for t in tensors))
+        rows = [t.expand(*batch_shape, -1).reshape(-1, t.shape[-1]) for t in tensors]
+        probe = each(*(t[0, :1] for t in rows))
+        out = probe.new_empty(rows[0].shape)
         jobs = [job for parts in zip(out, *rows, strict=True) for job in _blocks(*parts)]
         run_in_threads(lambda job: job[0].copy_(each(*job[1:])), jobs, out.numel())  # type: ignore[arg-type]
-        return out.reshape(*lead, -1)
+        return out.reshape(*batch_shape, -1)
 
     @staticmethod
     def setup_context(ctx: Any, inputs: Any, output: Any) -> None:

@@ -36,20 +36,20 @@ class Format(NamedTuple):
         magnitude = v.abs().nan_to_num(0.0)
         exponent = torch.frexp(magnitude.clamp(min=2.0**self.lowest))[1] - 1
         digits = torch.round(magnitude / torch.exp2(exponent.to(v.dtype)) * 2**self.mantissa)
-        number = (exponent - self.lowest) * 2**self.mantissa + digits.int()
+        index = (exponent - self.lowest) * 2**self.mantissa + digits.int()
         if self.top is None:
-            number = torch.where(v.isnan(), self.last + 2, number.clamp(max=self.last + 1))
-        return (2 * number + (v < 0)).to(choose_integer_dtype(self.bits))
+            index = torch.where(v.isnan(), self.last + 2, index.clamp(max=self.last + 1))
+        return (2 * index + (v < 0)).to(choose_integer_dtype(self.bits))
 
     def values(self, codes: Tensor, like: Tensor) -> Tensor:
         """Decode the integer codes [P] to numbers in the dtype of `like` [1]."""
         codes = codes.int()
-        number = codes >> 1
-        above = ((number >> self.mantissa) - 1).clamp(min=0)
-        digits = (number - above * 2**self.mantissa).to(like.dtype) / 2**self.mantissa
-        magnitude = digits * torch.exp2((above + self.lowest).to(like.dtype))
-        magnitude = torch.where(number > self.last, torch.inf, magnitude)
-        return apply_signs(torch.where(number > self.last + 1, torch.nan, magnitude), codes)
+        index = codes >> 1
+        exponent_offset = ((index >> self.mantissa) - 1).clamp(min=0)
+        digits = (index - exponent_offset * 2**self.mantissa).to(like.dtype) / 2**self.mantissa
+        magnitude = digits * torch.exp2((exponent_offset + self.lowest).to(like.dtype))
+        magnitude = torch.where(index > self.last, torch.inf, magnitude)
+        return apply_signs(torch.where(index > self.last + 1, torch.nan, magnitude), codes)
 
 
 FORMATS = {

@@ -58,17 +58,17 @@ def compute_tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
     Raises:
         ValueError: The layers do not have `size` scalars.
     """
-    if size != (known := sum(map(prod, shapes))):
+    if size != (total_size := sum(map(prod, shapes))):
         raise ValueError(
-            f"chunks are cut from layers of {known} scalars in all, got a vector of {size};"
+            f"chunks are cut from layers of {total_size} scalars in all, got a vector of {size};"
             " chunking already works layer by layer, so leave PerLayer out (per_layer=false)"
         )
     return [Tiling(*_parts(prod(s[:1]), chunk), *_parts(prod(s[1:]), chunk)) for s in shapes]
 
 
-def _parts(side: int, most: int) -> tuple[int, int]:
-    """Divide `side` into equal parts of at most `most`; return their count and length."""
-    part = next(n for n in range(min(side, most), 0, -1) if side % n == 0)
+def _parts(side: int, max_length: int) -> tuple[int, int]:
+    """Divide `side` into equal parts of at most `max_length`; return their count and length."""
+    part = next(n for n in range(min(side, max_length), 0, -1) if side % n == 0)
     return side // part, part
 
 
@@ -158,11 +158,13 @@ class ChunkedTopK(Compressor):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
         parts = zip(self._with_noise(noise, v.shape[0]), _layers(v, self.shapes), strict=True)
-        return tuple(link.encode(part, (), own)[0] for (link, _, own), part in parts), state
+        return tuple(
+            link.encode(part, (), uniforms)[0] for (link, _, uniforms), part in parts
+        ), state
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         parts = zip(self._with_noise(noise, size), message, strict=True)
-        return torch.cat([link.decode(part, own, n) for (link, n, own), part in parts])
+        return torch.cat([link.decode(part, uniforms, n) for (link, n, uniforms), part in parts])
 
     def layout(self, size: int) -> Tree:
         return tuple(link.layout(n) for link, n in self._links(size))
@@ -173,15 +175,17 @@ class ChunkedTopK(Compressor):
 
     def _links(self, size: int) -> list[tuple[Compressor, int]]:
         """Return the pair (compressor, number of scalars) for each layer."""
-        tiled = compute_tilings(self.shapes, self.chunk, size)
-        each = [_TopKOfEach(tiling=one, k=self._kept(one.height * one.width)) for one in tiled]
-        return [(QuantisedTopK(one, self.quantiser), prod(one.tiling)) for one in each]
+        tilings = compute_tilings(self.shapes, self.chunk, size)
+        sparsifiers = [
+            _TopKOfEach(tiling=one, k=self._kept(one.height * one.width)) for one in tilings
+        ]
+        return [(QuantisedTopK(one, self.quantiser), prod(one.tiling)) for one in sparsifiers]
 
     def _with_noise(self, noise: Tensor, size: int) -> list[tuple[Compressor, int, Tensor]]:
         """Return each layer's compressor, number of scalars and slice of the noise."""
         links = self._links(size)
         parts = noise.split([link.noise_size(n) for link, n in links])
-        return [(link, n, own) for (link, n), own in zip(links, parts, strict=True)]
+        return [(link, n, uniforms) for (link, n), uniforms in zip(links, parts, strict=True)]
 
 
 @dataclass(frozen=True)
@@ -219,10 +223,10 @@ class DCT(CompressorWrapper):
         return self.compressor.variance(size)
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
-        waves = [
+        coefficients = [
             tiling.join(left.T @ chunks @ right) for tiling, left, chunks, right in self._cut(v)
         ]
-        return self.compressor.encode(torch.cat(waves), state, noise)
+        return self.compressor.encode(torch.cat(coefficients), state, noise)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         return invert_dct(self, self.compressor.decode(message, noise, size))
@@ -241,9 +245,11 @@ def recover_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
     """Recover the DCT coefficients [P] of a decoded message [P]; unsent ones are exactly 0."""
     layers = []
     for tiling, left, chunks, right in dct._cut(decoded):
-        waves = left.T @ chunks @ right
-        rounding = ROUNDING * torch.finfo(waves.dtype).eps * waves.norm(dim=(1, 2), keepdim=True)
-        layers.append(tiling.join(torch.where(waves.abs() < rounding, 0.0, waves)))
+        spectra = left.T @ chunks @ right
+        rounding = (
+            ROUNDING * torch.finfo(spectra.dtype).eps * spectra.norm(dim=(1, 2), keepdim=True)
+        )
+        layers.append(tiling.join(torch.where(spectra.abs() < rounding, 0.0, spectra)))
     return torch.cat(layers)
 
 
@@ -259,12 +265,12 @@ def _build_dct_basis(points: int, like: Tensor) -> Tensor:
     """Return the orthonormal DCT basis vectors as columns, [points, points]."""
     # Reduce the angles modulo 2 pi first: large angles would lose two digits.
     steps = torch.outer(2 * torch.arange(points) + 1, torch.arange(points)) % (4 * points)
-    waves = torch.cos(pi / (2 * points) * steps.double())
-    return (waves / waves.norm(dim=0)).to(like.dtype).to(like.device)
+    basis = torch.cos(pi / (2 * points) * steps.double())
+    return (basis / basis.norm(dim=0)).to(like.dtype).to(like.device)
 
 
 def _zero_rounding_errors(chunks: Tensor) -> Tensor:
     """Set to 0 the entries that are rounding errors relative to their chunk's largest entry."""
-    sizes = chunks.abs()
-    rounding = ROUNDING * torch.finfo(chunks.dtype).eps * sizes.amax((1, 2), keepdim=True)
-    return torch.where(sizes < rounding, 0.0, chunks)
+    magnitudes = chunks.abs()
+    rounding = ROUNDING * torch.finfo(chunks.dtype).eps * magnitudes.amax((1, 2), keepdim=True)
+    return torch.where(magnitudes < rounding, 0.0, chunks)

@@ -27,11 +27,11 @@ def contraction(compressor: Compressor, size: int) -> float:
     match compressor:
         case Identity():
             return 1.0
-        case Contractive(inside):
-            return contraction(inside, size)
-        case PerLayer(inside, sizes):
+        case Contractive(wrapped):
+            return contraction(wrapped, size)
+        case PerLayer(wrapped, sizes):
             # Before `bind` the layers are unknown, and the vector counts as one layer.
-            return min(contraction(inside, n) for n in sizes or (size,))
+            return min(contraction(wrapped, n) for n in sizes or (size,))
         case Sparsifier():
             return compressor.kept(size) / size
         case ScaledSign():

@@ -60,10 +60,10 @@ class ErrorReset(Compressor):
             raise ValueError(
                 f"reset_period must be a whole number of exchanges >= 1, got {self.period}"
             )
-        for each in (self.step, self.reset):
-            if has_error_feedback(each):
+        for compressor in (self.step, self.reset):
+            if has_error_feedback(compressor):
                 raise ValueError(
-                    f"CSER keeps the error itself, got {each}; give it the compressor without"
+                    f"CSER keeps the error itself, got {compressor}; give it the compressor without"
                     " error feedback (uplink.error_feedback=false)"
                 )
 
@@ -88,24 +88,24 @@ class ErrorReset(Compressor):
         return self.step.noise_size(size) + self.reset.noise_size(size)
 
     def encode(self, v: Tensor, state: ResetState, noise: Tensor) -> tuple[ResetMessage, Tree]:
-        first, second = self._split(noise, v.shape[0])
-        step, step_state = self.step.encode(v, state.step, first)
-        owed = state.error + (v - self.step.decode(step, first, v.shape[0]))
-        body, reset_state = self.reset.encode(owed, state.reset, second)
-        left = owed - self.reset.decode(body, second, v.shape[0])
+        step_noise, reset_noise = self._split(noise, v.shape[0])
+        step, step_state = self.step.encode(v, state.step, step_noise)
+        error = state.error + (v - self.step.decode(step, step_noise, v.shape[0]))
+        body, reset_state = self.reset.encode(error, state.reset, reset_noise)
+        remaining_error = error - self.reset.decode(body, reset_noise, v.shape[0])
         exchanges = state.exchanges + 1
         due = exchanges == self.period
         body = select(due, body, tree_map(torch.zeros_like, body))
-        after = (left, torch.zeros_like(exchanges), step_state, reset_state)
-        before = (owed, exchanges, step_state, state.reset)
+        with_reset = (remaining_error, torch.zeros_like(exchanges), step_state, reset_state)
+        without_reset = (error, exchanges, step_state, state.reset)
         message = ResetMessage(step, OptionalField(due.long().unsqueeze(0), body))
-        return message, ResetState(*select(due, after, before))
+        return message, ResetState(*select(due, with_reset, without_reset))
 
     def decode(self, message: ResetMessage, noise: Tensor, size: int) -> Tensor:
-        first, second = self._split(noise, size)
-        reset = self.reset.decode(message.reset.body, second, size)
+        step_noise, reset_noise = self._split(noise, size)
+        reset = self.reset.decode(message.reset.body, reset_noise, size)
         flag = message.reset.flag > 0
-        return self.step.decode(message.step, first, size) + torch.where(flag, reset, 0.0)
+        return self.step.decode(message.step, step_noise, size) + torch.where(flag, reset, 0.0)
 
     def layout(self, size: int) -> ResetMessage:
         reset = OptionalField(Field(1, bits=1), self.reset.layout(size))

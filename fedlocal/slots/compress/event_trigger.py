@@ -89,8 +89,8 @@ class Triggered(Compressor):
         return OptionalField(flag, message), state._replace(inner=select(sends, inner, state.inner))
 
     def decode(self, message: OptionalField, noise: Tensor, size: int) -> Tensor:
-        arrived = self.compressor.decode(message.body, noise, size)
-        return torch.where(message.flag > 0, arrived, 0.0)
+        decoded = self.compressor.decode(message.body, noise, size)
+        return torch.where(message.flag > 0, decoded, 0.0)
 
     def layout(self, size: int) -> OptionalField:
         return OptionalField(Field(1, bits=1), self.compressor.layout(size))

@@ -74,10 +74,10 @@ class ErrorFeedback(Compressor):
         return self.compressor.noise_size(size)
 
     def encode(self, v: Tensor, state: FeedbackState, noise: Tensor) -> tuple[Tree, FeedbackState]:
-        owed = v + state.residual
-        message, inner = self.compressor.encode(owed, state.inner, noise)
+        compensated = v + state.residual
+        message, inner = self.compressor.encode(compensated, state.inner, noise)
         sent = self.decode(message, noise, v.shape[0])
-        return message, FeedbackState(owed - sent, inner)
+        return message, FeedbackState(compensated - sent, inner)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         return decode_scaled(self.compressor, message, noise, size)
@@ -121,8 +121,8 @@ def error_feedback(compressor: Compressor) -> Compressor:
     >>> error_feedback(TopK(0.1))
     ErrorFeedback(compressor=TopK(ratio=0.1))
     """
-    inside = compressor.compressor if isinstance(compressor, PerLayer) else compressor
-    return compressor if isinstance(inside, ErrorFeedback) else ErrorFeedback(compressor)
+    unwrapped = compressor.compressor if isinstance(compressor, PerLayer) else compressor
+    return compressor if isinstance(unwrapped, ErrorFeedback) else ErrorFeedback(compressor)
 
 
 def decayed_feedback(compressor: Compressor, decay: float) -> DecayedFeedback:
@@ -139,13 +139,13 @@ def decayed_feedback(compressor: Compressor, decay: float) -> DecayedFeedback:
     Raises:
         ValueError: The compressor has a decay of its own, or error feedback further inside.
     """
-    inside = compressor.compressor if type(compressor) is ErrorFeedback else compressor
-    if has_error_feedback(inside):
+    unwrapped = compressor.compressor if type(compressor) is ErrorFeedback else compressor
+    if has_error_feedback(unwrapped):
         raise ValueError(
             f"{compressor} has error feedback of its own, and the method adds one with"
             f" error_decay={decay}; give the compressor alone, and set error_decay"
         )
-    return DecayedFeedback(inside, decay)
+    return DecayedFeedback(unwrapped, decay)
 
 
 def has_error_feedback(compressor: Compressor) -> bool:
@@ -154,7 +154,7 @@ def has_error_feedback(compressor: Compressor) -> bool:
     Args:
         compressor: The compressor to inspect, including the compressors that it wraps.
     """
-    inside = getattr(compressor, "compressor", None)
+    wrapped = getattr(compressor, "compressor", None)
     if isinstance(compressor, ErrorFeedback):
         return True
-    return inside is not None and has_error_feedback(inside)
+    return wrapped is not None and has_error_feedback(wrapped)

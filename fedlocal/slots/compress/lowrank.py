@@ -84,9 +84,9 @@ class PowerSGD(Compressor):
         """Return the message layout of one layer."""
         if len(shape) < 2:
             return Dense(Field(prod(shape)))  # type: ignore[arg-type]
-        columns = self._columns(shape)
-        right = columns * prod(shape[1:])
-        return Factors(Field(columns * shape[0]), Field(right))  # type: ignore[arg-type]
+        rank = self._columns(shape)
+        right_size = rank * prod(shape[1:])
+        return Factors(Field(rank * shape[0]), Field(right_size))  # type: ignore[arg-type]
 
     def _columns(self, shape: tuple[int, ...]) -> int:
         """Return the rank used for a layer, or 0 if the layer is sent uncompressed."""
@@ -100,10 +100,10 @@ class PowerSGD(Compressor):
 
     def _check_size(self, size: int) -> tuple[tuple[int, ...], ...]:
         """Return the layers' shapes; raise ValueError unless they total `size` scalars."""
-        known = sum(prod(shape) for shape in self.shapes)
-        if size != known:
+        total = sum(prod(shape) for shape in self.shapes)
+        if size != total:
             raise ValueError(
-                f"PowerSGD knows layers of {known} scalars in all, got a vector of {size}; it"
+                f"PowerSGD knows layers of {total} scalars in all, got a vector of {size}; it"
                 " already works layer by layer, so do not wrap it in PerLayer (per_layer=false)"
             )
         return self.shapes
@@ -133,13 +133,13 @@ def _orthonormalize(columns: Tensor) -> Tensor:
     """Return an orthonormal basis of the columns [n, r], n >= r, completed by cosines."""
     sizes = torch.linalg.qr(columns, mode="r").R.diagonal().abs()
     dependent = sizes <= torch.finfo(columns.dtype).eps ** 0.75 * sizes.amax()
-    waves = _build_cosine_basis(columns.shape[0], columns.shape[1], columns)
-    spanning = torch.where(dependent, waves, columns)
+    cosines = _build_cosine_basis(columns.shape[0], columns.shape[1], columns)
+    spanning = torch.where(dependent, cosines, columns)
     return torch.linalg.qr(spanning).Q
 
 
 def _build_cosine_basis(rows: int, columns: int, like: Tensor) -> Tensor:
     """Return the first `columns` DCT basis vectors of length `rows`, without normalization."""
     points = torch.arange(rows, dtype=like.dtype, device=like.device) + 0.5
-    waves = torch.arange(columns, dtype=like.dtype, device=like.device)
-    return torch.cos(pi / rows * points.unsqueeze(1) * waves)
+    frequencies = torch.arange(columns, dtype=like.dtype, device=like.device)
+    return torch.cos(pi / rows * points.unsqueeze(1) * frequencies)

@@ -86,10 +86,10 @@ class Fragments(Mask):
         return np.array([round_index % self.count])
 
     def indices(self, key: Tensor, size: int) -> Tensor:
-        piece = self._piece(size)
-        places = torch.arange(self.kept(size), device=key.device)
-        first = places // piece * piece * self.count + places % piece
-        return (first + key * piece).clamp(max=size)
+        piece_size = self._piece(size)
+        positions = torch.arange(self.kept(size), device=key.device)
+        first_fragment = positions // piece_size * piece_size * self.count + positions % piece_size
+        return (first_fragment + key * piece_size).clamp(max=size)
 
     def _piece(self, size: int) -> int:
         """Return the length of one contiguous piece, rounded up."""
@@ -163,8 +163,8 @@ class Masked(Compressor, SharesNoise):
         return self.compressor.encode(part, state, noise[self.mask.key_size(size) :])
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        rest = noise[self.mask.key_size(size) :]
-        part = self.compressor.decode(message, rest, self.mask.kept(size))
+        compressor_noise = noise[self.mask.key_size(size) :]
+        part = self.compressor.decode(message, compressor_noise, self.mask.kept(size))
         return _scatter_into_zeros(part, self.mask.of_noise(noise, size), size)
 
     def layout(self, size: int) -> Tree:

@@ -83,8 +83,8 @@ class Shifted(CompressorWrapper):
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Tree, ShiftState]:
         message, inner = self.compressor.encode(state.per_step(v) - state.shift, state.inner, noise)
-        learnt = self.rate_of(len(v)) * self.compressor.decode(message, noise, len(v))
-        return message, ShiftState(state.shift + learnt, state.step_sum, inner)
+        shift_change = self.rate_of(len(v)) * self.compressor.decode(message, noise, len(v))
+        return message, ShiftState(state.shift + shift_change, state.step_sum, inner)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         return self.compressor.decode(message, noise, size)
@@ -122,8 +122,8 @@ class ShiftedBroadcast(Shifted, TracksDirection):
     """
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
-        body, after = super().encode(v, state, noise)
-        return Stepped(state.step_sum.unsqueeze(0), body), after
+        body, next_state = super().encode(v, state, noise)
+        return Stepped(state.step_sum.unsqueeze(0), body), next_state
 
     def decode(self, message: Stepped, noise: Tensor, size: int) -> Tensor:
         return super().decode(message.body, noise, size)
@@ -152,19 +152,19 @@ def build_receiver_layout(downlink: Compressor, size: int) -> Tree:
     return Tracked(Field(size), OptionalField(Field(1, bits=1), Field(size)))
 
 
-def update_receiver_copy(downlink: Compressor, held: Tree, message: Tree, noise: Tensor) -> Tree:
+def update_receiver_copy(downlink: Compressor, copy: Tree, message: Tree, noise: Tensor) -> Tree:
     """Apply a downlink message to a receiver's copy of one global model; return the new copy."""
-    size = len(model_of(held))
+    size = len(model_of(copy))
     decoded = downlink.decode(message, noise, size)
     if not isinstance(downlink, ShiftedBroadcast):
-        return held + decoded
-    shift = held.shift.body + downlink.rate_of(size) * decoded
-    return _pack_model_and_shift(held.model + message.step_sum * shift, shift)
+        return copy + decoded
+    shift = copy.shift.body + downlink.rate_of(size) * decoded
+    return _pack_model_and_shift(copy.model + message.step_sum * shift, shift)
 
 
-def model_of(held: Tree) -> Tensor:
+def model_of(receiver_copy: Tree) -> Tensor:
     """Return the global model in the receivers' copy."""
-    return held.model if isinstance(held, Tracked) else held
+    return receiver_copy.model if isinstance(receiver_copy, Tracked) else receiver_copy
 
 
 def _pack_model_and_shift(model: Tensor, shift: Tensor) -> Tracked:
@@ -183,19 +183,19 @@ def unbiased(method: str, compressor: Compressor) -> Compressor:
 
     `method` names the strategy in the error message.
     """
-    inside = strip_error_feedback(compressor)
-    if not _is_unbiased(inside):
+    stripped = strip_error_feedback(compressor)
+    if not _is_unbiased(stripped):
         raise ValueError(
-            f"{method} needs an unbiased compressor, which states its variance, got {inside}; take"
+            f"{method} needs an unbiased compressor, which states its variance, got {stripped}; take"
             " uplink=qsgd, randomk, natural or terngrad, or strategy=ef21"
         )
-    return inside
+    return stripped
 
 
 def _is_unbiased(compressor: Compressor) -> bool:
     match compressor:
-        case PerLayer(inside):
-            return _is_unbiased(inside)
+        case PerLayer(wrapped):
+            return _is_unbiased(wrapped)
         case Triggered():
             return False
         case TernGrad(clip):

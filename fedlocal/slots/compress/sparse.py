@@ -189,8 +189,8 @@ def break_ties(v: Tensor, k: int, fixes_order: bool = False) -> Tensor:
     else:
         bound = v.abs().topk(k, sorted=False).values.amin(-1, keepdim=True)
     is_tied = (v.abs() - bound).abs() < _TIE * bound
-    places = is_tied.cumsum(-1, dtype=v.dtype)
-    return torch.where(is_tied, bound * (1 - _TIE * places / (places[..., -1:] + 1)), v)
+    tie_ranks = is_tied.cumsum(-1, dtype=v.dtype)
+    return torch.where(is_tied, bound * (1 - _TIE * tie_ranks / (tie_ranks[..., -1:] + 1)), v)
 
 
 def largest(key: Key, v: Tensor, k: int) -> Tensor:
@@ -215,10 +215,10 @@ class _Largest(torch.autograd.Function):
         rows = v.reshape(-1, v.shape[-1])
         out = v.new_empty((len(rows), k), dtype=torch.int64)
 
-        def work(row: int) -> None:
+        def select_in_row(row: int) -> None:
             out[row] = torch.from_numpy(_select(key, rows[row], k))
 
-        run_in_threads(work, range(len(rows)), v.numel())
+        run_in_threads(select_in_row, range(len(rows)), v.numel())
         return out.reshape(*v.shape[:-1], k)
 
     @staticmethod
@@ -234,20 +234,20 @@ def _select(key: Key, row: Tensor, k: int) -> NDArray[np.int64]:
     """Return the indices of the k largest of key(row), sorting only a set of candidates."""
     size = row.shape[0]
     # Use at least k groups, small enough that few contain two of the top k.
-    group = max(1, min(16, size // (2 * k)))
-    width = size // group
-    maxima = _compute_column_maxima(key, row[: group * width].view(group, width))
+    group_size = max(1, min(16, size // (2 * k)))
+    width = size // group_size
+    maxima = _compute_column_maxima(key, row[: group_size * width].view(group_size, width))
     # At least k scalars reach the k-th largest group maximum, all of them in these groups.
     bound = np.partition(maxima, width - k)[width - k]
     # Not >=, which would drop NaN.
     columns = np.flatnonzero(~(maxima < bound))
-    members = (np.arange(group)[:, None] * width + columns).reshape(-1)
-    where = np.concatenate([members, np.arange(group * width, size)])
-    values = key(row[torch.from_numpy(where)]).numpy()
+    members = (np.arange(group_size)[:, None] * width + columns).reshape(-1)
+    candidates = np.concatenate([members, np.arange(group_size * width, size)])
+    values = key(row[torch.from_numpy(candidates)]).numpy()
     # Reversed twice: a stable sort in descending order.
-    where = where[~(values < bound)][::-1]
+    candidates = candidates[~(values < bound)][::-1]
     values = values[~(values < bound)][::-1]
-    return where[np.argsort(values, kind="stable")[::-1][:k]]
+    return candidates[np.argsort(values, kind="stable")[::-1][:k]]
 
 
 def _compute_column_maxima(key: Key, table: Tensor) -> NDArray[Any]:

@@ -18,12 +18,12 @@ class WholeFirstUplink(Shifted):
     """A shifted uplink that sends v uncompressed while the shift is zero, and then C(v - h)."""
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Tree, ShiftState]:
-        first = (state.shift == 0).all()
-        missing = state.per_step(v) - state.shift
-        body, inner = self.compressor.encode(missing, state.inner, noise)
-        body = select(first, tree_map(torch.zeros_like, body), body)
-        flag = first.long()[None]
-        whole = OptionalField(flag, torch.where(first, missing, 0.0))
+        is_first = (state.shift == 0).all()
+        difference = state.per_step(v) - state.shift
+        body, inner = self.compressor.encode(difference, state.inner, noise)
+        body = select(is_first, tree_map(torch.zeros_like, body), body)
+        flag = is_first.long()[None]
+        whole = OptionalField(flag, torch.where(is_first, difference, 0.0))
         message = whole, OptionalField(1 - flag, body)
         shift = state.shift + self.decode(message, noise, len(v))
         return message, ShiftState(shift, state.step_sum, inner)
@@ -42,9 +42,9 @@ class WholeFirstBroadcast(ShiftedBroadcast):
     """A shifted downlink that sets a zero shift to v; the full model is then sent instead."""
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
-        message, after = super().encode(v, state, noise)
-        shift = torch.where((state.shift == 0).all(), state.per_step(v), after.shift)
-        return message, after._replace(shift=shift)
+        message, next_state = super().encode(v, state, noise)
+        shift = torch.where((state.shift == 0).all(), state.per_step(v), next_state.shift)
+        return message, next_state._replace(shift=shift)
 
     def sends_model(self, state: ShiftState) -> bool:
         return not bool(state.shift.any())

@@ -22,8 +22,8 @@ def shift_model(
     if isinstance(correction, CorrectsAfterStep):
         return descend(x, correction.compute_shift(state, control), lr)
     if isinstance(correction, Chain):
-        for at, part in enumerate(correction.parts):
-            x = shift_model(part, x, state and state[at], control and control[at], lr)
+        for i, part in enumerate(correction.parts):
+            x = shift_model(part, x, state and state[i], control and control[i], lr)
     return x
 
 

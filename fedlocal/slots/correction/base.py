@@ -45,8 +45,8 @@ class Correction(Component):
         `combine_gradients`. Set `learns = False` if your class uses these hooks for something other
         than estimating the drift, such as collecting statistics.
         """
-        ends = ("end", "combine", "combine_gradients")
-        return any(getattr(type(self), name) is not getattr(Correction, name) for name in ends)
+        hooks = ("end", "combine", "combine_gradients")
+        return any(getattr(type(self), name) is not getattr(Correction, name) for name in hooks)
 
     def init(self, x: Tensor) -> Tree:
         """Return the state of a client before its first round; x [P] gives shape and dtype."""

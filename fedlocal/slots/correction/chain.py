@@ -105,12 +105,12 @@ class Chain(Correction, Delegates):
     @property
     def updates_state(self) -> bool:  # type: ignore[override]
         """True if any correction updates its state in each local step."""
-        return any(each.updates_state for each in self._resolved)
+        return any(part.updates_state for part in self._resolved)
 
     @property
     def learns(self) -> bool:
         """True if any correction is estimated from earlier rounds."""
-        return any(each.learns for each in self._resolved)
+        return any(part.learns for part in self._resolved)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -125,7 +125,7 @@ class Chain(Correction, Delegates):
     @property
     def unstated(self) -> frozenset[Guarantee]:
         """The guarantees that any of the corrections leaves undeclared."""
-        return frozenset().union(*(each.unstated for each in self._resolved))
+        return frozenset().union(*(part.unstated for part in self._resolved))
 
     def delegates(self) -> tuple[Correction, ...]:
         return self.parts
@@ -141,48 +141,52 @@ class Chain(Correction, Delegates):
 
     def begin(self, state: Tree, start: Tensor, control: Tree, full_gradient: Tree) -> Tree:
         return _join_trees(
-            part.begin(own, start, sent, full_gradient if part.reads_all_data else ())
-            for part, own, sent in self._each(state, control)
+            part.begin(
+                part_state, start, part_control, full_gradient if part.reads_all_data else ()
+            )
+            for part, part_state, part_control in self._each(state, control)
         )
 
     def correct(
         self, grad: Tensor, x: Tensor, state: Tree, view: View
     ) -> Tensor | tuple[Tensor, Tree]:
-        after: list[Tree] = []
+        next_states: list[Tree] = []
         gradient = view.gradient
-        for part, own, control in self._each(state, view.control):
-            seen = view._replace(control=control, gradient=gradient)
-            grad, new = _apply_correction(part, grad, x, own, seen)
-            gradient = partial(_gradient, part, own, seen)
-            after.append(new)
-        return (grad, _join_trees(after)) if self.updates_state else grad
+        for part, part_state, control in self._each(state, view.control):
+            part_view = view._replace(control=control, gradient=gradient)
+            grad, next_state = _apply_correction(part, grad, x, part_state, part_view)
+            gradient = partial(_gradient, part, part_state, part_view)
+            next_states.append(next_state)
+        return (grad, _join_trees(next_states)) if self.updates_state else grad
 
     def personal_direction(self, grad: Tensor, x: Tensor) -> Tensor:
-        for each in self._resolved:
-            grad = each.personal_direction(grad, x)
+        for part in self._resolved:
+            grad = part.personal_direction(grad, x)
         return grad
 
     def end(
         self, state: Tree, start: Tensor, public_copy: Tensor, step_sum: Tensor, control: Tree
     ) -> tuple[Tree, Tree]:
-        ended = [
-            part.end(own, start, public_copy, step_sum, sent)
-            for part, own, sent in self._each(state, control)
+        results = [
+            part.end(part_state, start, public_copy, step_sum, part_control)
+            for part, part_state, part_control in self._each(state, control)
         ]
-        return _join_trees(own for own, _ in ended), _join_trees(report for _, report in ended)
+        return _join_trees(part_state for part_state, _ in results), _join_trees(
+            report for _, report in results
+        )
 
     def combine_gradients(self, control: Tree, gradients: Tensor, weights: Tensor) -> Tree:
         return _join_trees(
-            part.combine_gradients(sent, gradients, weights)
+            part.combine_gradients(part_control, gradients, weights)
             if part.needs_gradient_exchange
-            else sent
-            for part, sent in self._each(control)
+            else part_control
+            for part, part_control in self._each(control)
         )
 
     def combine(self, control: Tree, reports: Tree, received: Tensor, info: Round) -> Tree:
         return _join_trees(
-            part.combine(sent, report, received, info)
-            for part, sent, report in self._each(control, reports)
+            part.combine(part_control, report, received, info)
+            for part, part_control, report in self._each(control, reports)
         )
 
     def _each(self, *trees: Tree) -> Iterator[tuple[Any, ...]]:

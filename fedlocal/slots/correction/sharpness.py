@@ -89,12 +89,12 @@ def check_rho(rho: float) -> None:
     check_number("rho", rho, "; 0.05 is usual, 0 is plain SGD", least=0)
 
 
-def compute_perturbed_gradient(view: View, x: Tensor, way: Tensor) -> Tensor:
-    """Return the gradient at x + `way`, [P].
+def compute_perturbed_gradient(view: View, x: Tensor, perturbation: Tensor) -> Tensor:
+    """Return the gradient at x + `perturbation`, [P].
 
-    Only the weight decay of `way` is included, because the optimizer adds that of x.
+    Only the weight decay of `perturbation` is included, because the optimizer adds that of x.
     """
-    return add_weight_decay(view.gradient(x + way), way, view.weight_decay)
+    return add_weight_decay(view.gradient(x + perturbation), perturbation, view.weight_decay)
 
 
 def unit(v: Tensor) -> Tensor:

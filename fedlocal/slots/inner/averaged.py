@@ -68,13 +68,13 @@ class WeightedIterate(OptimizerWrapper):
     def step(
         self, x: Tensor, direction: Tensor, state: IterateState, lr: Tensor
     ) -> tuple[Tensor, IterateState]:
-        after, inner = self.inner.step(x, direction, state.inner, lr)
-        added = (self.shift + state.taken) ** 2
-        weight = state.weight + added
+        next_x, inner = self.inner.step(x, direction, state.inner, lr)
+        step_weight = (self.shift + state.taken) ** 2
+        weight = state.weight + step_weight
         # The weight is 0 only at step 0 with shift 0, when there is no mean yet.
-        share = torch.where(weight > 0, added / torch.where(weight > 0, weight, 1.0), 1.0)
+        share = torch.where(weight > 0, step_weight / torch.where(weight > 0, weight, 1.0), 1.0)
         mean = state.mean + share * (x - state.mean)
-        return after, IterateState(inner, mean, weight, state.taken + 1)
+        return next_x, IterateState(inner, mean, weight, state.taken + 1)
 
     def output(self, state: IterateState, x: Tensor) -> Tensor:
         return state.mean

@@ -53,9 +53,9 @@ class Desynced(OptimizerWrapper, ReadsSums):
         if not find_custom_components(self.inner):
             self._check_count(self.inner.init(torch.zeros(1)))
 
-    def _check_count(self, buffers: Tree) -> None:
+    def _check_count(self, optimizer_state: Tree) -> None:
         """Raise ValueError unless `every` has one period per tensor of the optimizer state."""
-        if len(self.every) != (count := len([*leaves(buffers)])):
+        if len(self.every) != (count := len([*leaves(optimizer_state)])):
             raise ValueError(f"every needs {count} numbers for {self.inner}, got {self.every}")
 
     @property
@@ -70,17 +70,17 @@ class Desynced(OptimizerWrapper, ReadsSums):
         return self.inner.breaks | BROKEN_BY_BUFFERS["keep"]
 
     def init(self, x: Tensor) -> DesyncedState:
-        buffers = self.inner.init(x)
-        self._check_count(buffers)
-        return DesyncedState(buffers, x.new_zeros(()))
+        optimizer_state = self.inner.init(x)
+        self._check_count(optimizer_state)
+        return DesyncedState(optimizer_state, x.new_zeros(()))
 
     def control(self, x: Tensor) -> Tree:
         return tuple(_sent(t.new_zeros(()) > 0, t) for t in leaves(self.inner.init(x)))
 
     def begin(self, state: DesyncedState, control: Tree) -> DesyncedState:
         pairs = zip(control, leaves(state.inner), strict=True)
-        buffers = [torch.where(mean.flag[0] > 0, mean.body, own) for mean, own in pairs]
-        return DesyncedState(like(state.inner, buffers), state.begun + 1)
+        tensors = [torch.where(mean.flag[0] > 0, mean.body, local) for mean, local in pairs]
+        return DesyncedState(like(state.inner, tensors), state.begun + 1)
 
     def step(
         self, x: Tensor, direction: Tensor, state: DesyncedState, lr: Tensor
@@ -90,7 +90,7 @@ class Desynced(OptimizerWrapper, ReadsSums):
 
     def report(self, state: DesyncedState) -> Tree:
         pairs = zip(self.every, leaves(state.inner), strict=True)
-        return tuple(_sent(state.begun % n == 0, own) for n, own in pairs)
+        return tuple(_sent(state.begun % n == 0, tensor) for n, tensor in pairs)
 
     def combine(self, control: Tree, reports: Tree, info: Round) -> Tree:
         means = [weighted_mean(report.body, info.weights) for report in reports]
@@ -108,7 +108,7 @@ def get_sync_periods(inner: InnerOptimiser) -> tuple[int, ...]:
     return get_sync_periods(inner.inner) if isinstance(inner, OptimizerWrapper) else ()
 
 
-def _sent(due: Tensor, buffer: Tensor) -> OptionalField:
+def _sent(due: Tensor, tensor: Tensor) -> OptionalField:
     """Wrap a state tensor in an optional field that is sent only if `due` [] is true."""
     # The flag has the state's dtype: robust rules compute with every tensor of a report.
-    return OptionalField(due.to(buffer.dtype).unsqueeze(0), torch.where(due, buffer, 0.0))
+    return OptionalField(due.to(tensor.dtype).unsqueeze(0), torch.where(due, tensor, 0.0))

@@ -66,8 +66,8 @@ class LARS(Buffered):
 
     def _scale(self, w: Tensor, g: Tensor) -> Tensor:
         """Return a layer's gradient plus weight decay, scaled by the layer's trust ratio."""
-        weight = length(w)
-        grad = length(g)
-        ratio = self.trust * weight / (grad + self.weight_decay * weight + self.eps)
+        weight_norm = length(w)
+        grad_norm = length(g)
+        ratio = self.trust * weight_norm / (grad_norm + self.weight_decay * weight_norm + self.eps)
         # A mask and not a branch, since under vmap there is one pair of norms per client.
-        return torch.where(weight * grad > 0, ratio, 1.0) * (g + self.weight_decay * w)
+        return torch.where(weight_norm * grad_norm > 0, ratio, 1.0) * (g + self.weight_decay * w)

@@ -109,8 +109,8 @@ class CosineRate(Rate):
         _check_decay(self, "cosine")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        share = _measure_progress(self, round_index, first_step, steps)
-        return self.last + (self.lr - self.last) * (1 + np.cos(np.pi * share)) / 2
+        progress = _measure_progress(self, round_index, first_step, steps)
+        return self.last + (self.lr - self.last) * (1 + np.cos(np.pi * progress)) / 2
 
 
 @dataclass(frozen=True)
@@ -133,8 +133,8 @@ class LinearRate(Rate):
         _check_decay(self, "linear decay")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        share = _measure_progress(self, round_index, first_step, steps)
-        return self.last + (self.lr - self.last) * (1 - share)
+        progress = _measure_progress(self, round_index, first_step, steps)
+        return self.last + (self.lr - self.last) * (1 - progress)
 
 
 def find_decay_end(inner: InnerOptimiser) -> float:
@@ -157,14 +157,16 @@ def _measure_progress(
     rate: CosineRate | LinearRate, round_index: int, first_step: int, steps: int
 ) -> NDArray[np.float64]:
     """Return the share of the decay that precedes each step of a round, in [0, 1), [steps]."""
-    step = 1 if rate.by_round else 1 / steps
-    inside = _inside(steps, rate.by_round)
-    passed = round_index + step * inside
+    rounds_per_step = 1 if rate.by_round else 1 / steps
+    step_indices = _inside(steps, rate.by_round)
+    elapsed_rounds = round_index + rounds_per_step * step_indices
     # Estimate the rounds of the first `after` steps from the mean period; exact when they end.
-    before = rate.after * passed / np.maximum(first_step + inside, 1)
+    delay_rounds = rate.after * elapsed_rounds / np.maximum(first_step + step_indices, 1)
     # Stops before the end, where the learning rate may be zero.
-    fallen = np.maximum(np.minimum(passed, rate.rounds - step) - before, 0)
-    return fallen / np.maximum(rate.rounds - before, step)
+    decay_rounds = np.maximum(
+        np.minimum(elapsed_rounds, rate.rounds - rounds_per_step) - delay_rounds, 0
+    )
+    return decay_rounds / np.maximum(rate.rounds - delay_rounds, rounds_per_step)
 
 
 @dataclass(frozen=True)
@@ -190,8 +192,8 @@ class InverseTimeRate(Rate):
         check_number("shift", self.shift, above=0)
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        passed = first_step + _inside(steps, self.by_round)
-        return self.lr * self.shift / (self.shift + passed)
+        elapsed_steps = first_step + _inside(steps, self.by_round)
+        return self.lr * self.shift / (self.shift + elapsed_steps)
 
 
 def stich_rate(strong_convexity: float, shift: float, by_round: bool = False) -> InverseTimeRate:
@@ -243,9 +245,9 @@ class WarmupRate(Rate):
             raise ValueError(f"first must be a factor in [0, 1], got {self.first}")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        passed = first_step + _inside(steps, self.by_round)
-        share = np.minimum(1.0, (passed + 1) / self.steps)
-        factor = self.first + (1 - self.first) * share
+        elapsed_steps = first_step + _inside(steps, self.by_round)
+        progress = np.minimum(1.0, (elapsed_steps + 1) / self.steps)
+        factor = self.first + (1 - self.first) * progress
         return factor * self.rate.at(round_index, first_step, steps)
 
 

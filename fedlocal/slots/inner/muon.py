@@ -109,12 +109,12 @@ class Muon(LayeredAdamW):
     ) -> tuple[Tensor, Tensor, Tensor]:
         """Return a matrix's Muon update, its new momentum, and its unchanged second moment."""
         mean = self.momentum * mean + (1 - self.momentum) * grad
-        ahead = self.momentum * mean + (1 - self.momentum) * grad if self.nesterov else mean
+        direction = self.momentum * mean + (1 - self.momentum) * grad if self.nesterov else mean
         rows = shape[0]
         columns = len(grad) // shape[0]
         original = self.adjust_lr == "original"
         factor = sqrt(max(1, rows / columns)) if original else 0.2 * sqrt(max(rows, columns))
-        unit = ahead / length(ahead).clamp(min=SMALLEST)
+        unit = direction / length(direction).clamp(min=SMALLEST)
         return lr * factor * _orthogonalize(unit.reshape(rows, columns)).flatten(), mean, square
 
 

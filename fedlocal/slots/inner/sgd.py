@@ -61,8 +61,8 @@ class Momentum(SGD):
 
     def effective(self, rates: Tensor) -> Tensor:
         # The velocity of a constant direction of 1 after h steps is 1 + b + ... + b^(h - 1).
-        taken = torch.arange(len(rates), dtype=rates.dtype, device=rates.device)
-        velocity = torch.cumsum(self.momentum**taken, 0)
+        step_indices = torch.arange(len(rates), dtype=rates.dtype, device=rates.device)
+        velocity = torch.cumsum(self.momentum**step_indices, 0)
         return rates * (1 + self.momentum * velocity if self.nesterov else velocity)
 
     def init(self, x: Tensor) -> MomentumState:
@@ -73,8 +73,8 @@ class Momentum(SGD):
     ) -> tuple[Tensor, MomentumState]:
         grad = add_weight_decay(direction, x, self.weight_decay)
         velocity = torch.add(grad, state.velocity, alpha=self.momentum)
-        along = torch.add(grad, velocity, alpha=self.momentum) if self.nesterov else velocity
-        return descend(x, along, lr), MomentumState(velocity)
+        update = torch.add(grad, velocity, alpha=self.momentum) if self.nesterov else velocity
+        return descend(x, update, lr), MomentumState(velocity)
 
 
 def sgd(

@@ -131,8 +131,8 @@ def _check_equal_influence(graph: Graph, nodes: int, num_clients: int) -> None:
     matrices = graph.cycle(nodes)
     system = np.vstack([matrices.mean(0).T - np.eye(nodes), np.ones(nodes)])
     influence = np.linalg.lstsq(system, np.eye(nodes + 1)[nodes], rcond=None)[0]
-    kept = np.abs(influence @ matrices - influence).max() < ROUNDING
-    if not kept or np.ptp(influence[:num_clients]) > ROUNDING:
+    is_stationary = np.abs(influence @ matrices - influence).max() < ROUNDING
+    if not is_stationary or np.ptp(influence[:num_clients]) > ROUNDING:
         raise ValueError(
             "W gives the clients unequal weights in the consensus model,"
             f" {np.round(influence[:num_clients], 4).tolist()}; make its columns sum to 1"

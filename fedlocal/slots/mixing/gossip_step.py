@@ -67,8 +67,8 @@ class ChocoStep(SafeStep):
 
     @staticmethod
     def of(gap: float, spread: float, delta: float) -> float:
-        below = 16 * gap + gap**2 + 4 * spread**2 + 2 * gap * spread**2 - 8 * gap * delta
-        return gap**2 * delta / below
+        denominator = 16 * gap + gap**2 + 4 * spread**2 + 2 * gap * spread**2 - 8 * gap * delta
+        return gap**2 * delta / denominator
 
 
 @dataclass(frozen=True)
@@ -80,5 +80,5 @@ class SparqStep(SafeStep):
 
     @staticmethod
     def of(gap: float, spread: float, delta: float) -> float:
-        below = 64 * gap + gap**2 + 16 * spread**2 + 8 * gap * spread**2 - 16 * gap * delta
-        return 2 * gap * delta / below
+        denominator = 64 * gap + gap**2 + 16 * spread**2 + 8 * gap * spread**2 - 16 * gap * delta
+        return 2 * gap * delta / denominator

@@ -108,11 +108,11 @@ def as_graph(graph: GraphLike) -> Graph:
 
 def _build_graph_from_matrix(matrix: Any) -> Given:
     """Return the graph of a matrix; an adjacency matrix is weighted like a networkx graph."""
-    given = Given.of(matrix)
-    links = np.array(given.entries[0])
-    weightless = np.isin(links, (0, 1)).all() and (links == links.T).all()
-    if len(given.entries) > 1 or not weightless or (links.sum(1) == 1).all():
-        return given
+    graph = Given.of(matrix)
+    links = np.array(graph.entries[0])
+    is_adjacency = np.isin(links, (0, 1)).all() and (links == links.T).all()
+    if len(graph.entries) > 1 or not is_adjacency or (links.sum(1) == 1).all():
+        return graph
     np.fill_diagonal(links, 0)
     senders, receivers = links.nonzero()
     return Given.of(weigh(linked(len(links), senders, receivers)).toarray())
@@ -147,11 +147,11 @@ def product(matrix: "csr_array", models: Tensor) -> Tensor:
     if matrix.nnz >= DENSE * len(models) ** 2:
         return torch.from_numpy(matrix.toarray()).to(models) @ models
     # These sums have a fixed order; a product of sparse tensors need not have one on a GPU.
-    ends = torch.from_numpy(matrix.indptr).to(models.device)
-    neighbours = torch.from_numpy(matrix.indices).to(models.device)
+    offsets = torch.from_numpy(matrix.indptr).to(models.device)
+    neighbors = torch.from_numpy(matrix.indices).to(models.device)
     weights = torch.from_numpy(matrix.data).to(models)
     return embedding_bag(
-        neighbours, models, ends, mode="sum", per_sample_weights=weights, include_last_offset=True
+        neighbors, models, offsets, mode="sum", per_sample_weights=weights, include_last_offset=True
     )
 
 
@@ -185,15 +185,15 @@ def spectral_gap(graph: Graph, num_clients: int) -> float:
     if isinstance(graph, RandomPairs):
         return 1 - graph.mean_square(num_clients) ** 0.5
     turns = graph.rounds(num_clients)
-    if (values := _compute_grid_eigenvalues(graph, num_clients)) is not None:
-        left = np.abs(values.prod(0)[1:]).max(initial=0)
+    if (eigenvalues := _compute_grid_eigenvalues(graph, num_clients)) is not None:
+        remaining = np.abs(eigenvalues.prod(0)[1:]).max(initial=0)
     else:
-        product = reduce(lambda before, after: after @ before, graph.cycle(num_clients))
-        if _has_unit_sums(product, 0) and _has_unit_sums(product, 1):
-            left = np.linalg.norm(product - 1 / num_clients, 2)
+        cycle_matrix = reduce(lambda before, after: after @ before, graph.cycle(num_clients))
+        if _has_unit_sums(cycle_matrix, 0) and _has_unit_sums(cycle_matrix, 1):
+            remaining = np.linalg.norm(cycle_matrix - 1 / num_clients, 2)
         else:
-            left = np.sort(np.abs(np.linalg.eigvals(product)))[-2]
-    return float(1 - (left if left > ROUNDING else 0.0) ** (1 / turns))
+            remaining = np.sort(np.abs(np.linalg.eigvals(cycle_matrix)))[-2]
+    return float(1 - (remaining if remaining > ROUNDING else 0.0) ** (1 / turns))
 
 
 @lru_cache(maxsize=32)
@@ -234,15 +234,15 @@ def describe(graph: Graph, num_clients: int) -> str:
     """
     turns = graph.rounds(num_clients)
     counts = np.stack([build_adjacency(graph, t, num_clients).sum(1) for t in range(turns)])
-    few = counts.min()
-    many = counts.max()
-    others = f"{few}" if few == many else f"{few} to {many}"
-    over = "" if turns == 1 else f" in a round, the same again after {turns} rounds"
+    min_degree = counts.min()
+    max_degree = counts.max()
+    degree_text = f"{min_degree}" if min_degree == max_degree else f"{min_degree} to {max_degree}"
+    cycle_text = "" if turns == 1 else f" in a round, the same again after {turns} rounds"
     if isinstance(graph, RandomPairs):
-        over = " in a round, drawn anew"
-    known = num_clients <= LARGE or _get_grid_shape(graph, num_clients) is not None
-    gap = f"spectral gap {spectral_gap(graph, num_clients):.3g}, " if known else ""
-    return f"{graph} of {num_clients}: {gap}each client talks to {others}{over}"
+        cycle_text = " in a round, drawn anew"
+    shows_gap = num_clients <= LARGE or _get_grid_shape(graph, num_clients) is not None
+    gap = f"spectral gap {spectral_gap(graph, num_clients):.3g}, " if shows_gap else ""
+    return f"{graph} of {num_clients}: {gap}each client talks to {degree_text}{cycle_text}"
 
 
 def check_graph(
@@ -272,9 +272,9 @@ def check_graph(
         raise ValueError(
             f"graph={graph}: W must be symmetric here; every link must go in both directions"
         )
-    least = min(matrix.min() for matrix in matrices)
-    if nonnegative and least < 0:
-        raise ValueError(f"graph={graph}: no weight may be negative, got {least:.4g}")
+    min_weight = min(matrix.min() for matrix in matrices)
+    if nonnegative and min_weight < 0:
+        raise ValueError(f"graph={graph}: no weight may be negative, got {min_weight:.4g}")
     # Take the union of all rounds' links, ignoring weights within rounding error of zero.
     union = reduce(add, (abs(matrix.T) > ROUNDING for matrix in matrices))
     if (pair := find_unreachable_pair(union)) is not None:
@@ -283,8 +283,10 @@ def check_graph(
             " add links"
         )
     # Averaging on a connected graph always converges if every node has a positive self-weight.
-    means = least >= 0 and min(matrix.diagonal().min() for matrix in matrices) > ROUNDING
-    if not means and (gap := spectral_gap(graph, num_clients)) < ROUNDING:
+    is_averaging = (
+        min_weight >= 0 and min(matrix.diagonal().min() for matrix in matrices) > ROUNDING
+    )
+    if not is_averaging and (gap := spectral_gap(graph, num_clients)) < ROUNDING:
         raise ValueError(
             f"graph={graph} does not converge to consensus, its spectral gap is {gap:.4g}; let"
             " each node keep a larger share of its own model (the diagonal of W)"
@@ -314,16 +316,16 @@ def _has_unit_sums(matrix: Matrix, axis: int) -> bool:
 
 def _parse_graph_name(text: str) -> Graph:
     """Build the graph of a name and its settings, separated by colons."""
-    name, *given = text.split(":")
+    name, *settings = text.split(":")
     if name not in NAMES:
         raise ValueError(
             f"there is no graph {name!r}{did_you_mean(name, NAMES)}; it is one of"
             f" {', '.join(NAMES)}, the path of a .npy, .csv or .txt file, or a matrix"
         )
-    words = {key: value for word in given for key, value in WORDS.get(word, {}).items()}
+    options = {key: value for word in settings for key, value in WORDS.get(word, {}).items()}
     try:
-        numbers = [float(g) if "." in g else int(g) for g in given if g not in WORDS]
-        return NAMES[name](*numbers, **words)
+        numbers = [float(g) if "." in g else int(g) for g in settings if g not in WORDS]
+        return NAMES[name](*numbers, **options)
     except (TypeError, ValueError) as error:
         reason = error if isinstance(error, ValueError) else f"{name} has no such setting"
         raise ValueError(

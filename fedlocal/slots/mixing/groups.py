@@ -23,13 +23,13 @@ def cluster_by_direction(changes: Tensor, count: int) -> Tensor:
 
     if len(changes) < 2:
         return torch.zeros(len(changes), dtype=torch.int64, device=changes.device)
-    units = nn.functional.normalize(changes.cpu().double()).numpy()
-    found = fcluster(linkage(units, "ward"), count, "maxclust")
+    directions = nn.functional.normalize(changes.cpu().double()).numpy()
+    labels = fcluster(linkage(directions, "ward"), count, "maxclust")
     # Renumber by first occurrence, because SciPy's labels depend on its linkage tree.
-    return torch.from_numpy(_renumber_clusters(found)).to(changes.device)
+    return torch.from_numpy(_renumber_clusters(labels)).to(changes.device)
 
 
-def _renumber_clusters(found: IntArray) -> IntArray:
+def _renumber_clusters(labels: IntArray) -> IntArray:
     """Renumber cluster labels from 0, in the order of their first occurrence."""
-    _, first, group = np.unique(found, return_index=True, return_inverse=True)
+    _, first, group = np.unique(labels, return_index=True, return_inverse=True)
     return np.argsort(np.argsort(first))[group]

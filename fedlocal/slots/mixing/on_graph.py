@@ -76,11 +76,11 @@ class EncodedOnGraph(OnGraph, EncodesMessages):
     """Base class of gossip rules that encode their messages themselves, not with the uplink."""
 
 
-def check_static_graph(graph: Graph, num_clients: int, method: str) -> None:
+def check_static_graph(graph: Graph, num_clients: int, strategy: str) -> None:
     """Raise ValueError if the graph changes from round to round."""
     if graph.rounds(num_clients) > 1:
         raise ValueError(
-            f"graph={graph} changes from round to round, and {method} builds on the messages of"
+            f"graph={graph} changes from round to round, and {strategy} builds on the messages of"
             " the round before; use a constant graph"
         )
 

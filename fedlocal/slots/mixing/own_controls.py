@@ -27,7 +27,7 @@ def has_per_client_part(control: Tree) -> bool:
 
 
 def map_per_client_parts(
-    own: Callable[..., Tensor],
+    per_client: Callable[..., Tensor],
     control: Tree,
     *rest: Tree,
     common: Callable[[Tensor], Tensor] = lambda tensor: tensor,
@@ -35,17 +35,18 @@ def map_per_client_parts(
     """Map a function over the `PerClient` parts of a correction's broadcast.
 
     Args:
-        own: Function that receives the matching `PerClient` tensors of all trees.
+        per_client: Function that receives the matching `PerClient` tensors of all trees.
         control: The broadcast, a tree of tensors.
         *rest: Further trees with the same structure.
         common: Function that is applied to the other tensors of `control`.
     """
     if isinstance(control, PerClient):
-        return tree_map(own, control, *rest)
+        return tree_map(per_client, control, *rest)
     if not isinstance(control, tuple):
         return common(control)
     parts = [
-        map_per_client_parts(own, *each, common=common) for each in zip(control, *rest, strict=True)
+        map_per_client_parts(per_client, *subtrees, common=common)
+        for subtrees in zip(control, *rest, strict=True)
     ]
     return type(control)(*parts) if hasattr(control, "_fields") else tuple(parts)
 

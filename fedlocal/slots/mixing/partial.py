@@ -61,8 +61,8 @@ class PartialMean(WeightedMean, KeepsLocalModel):
     @property
     def breaks(self) -> frozenset[Guarantee]:
         """Also the guarantees that hold only if clients start from the global model."""
-        own = {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER, Guarantee.FRESH_PUBLIC_COPY}
-        return super().breaks | own
+        broken = {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER, Guarantee.FRESH_PUBLIC_COPY}
+        return super().breaks | broken
 
     def memory(self, x: Tensor) -> OwnModel:
         return OwnModel(x, x, torch.zeros_like(x, dtype=torch.uint8))
@@ -115,8 +115,8 @@ class PartialStep(OuterOptimiser):
         size = pseudo_grad.shape[1]
         key = torch.from_numpy(self.mask.key(info.seed, info.round_index, size))
         covered = self.mask.covers(key.to(pseudo_grad.device), size)
-        move, after = self.outer.step(pseudo_grad, state, info)
-        return select(covered, (move, after), (torch.zeros_like(move), state))
+        move, next_state = self.outer.step(pseudo_grad, state, info)
+        return select(covered, (move, next_state), (torch.zeros_like(move), state))
 
 
 def in_parts(strategy: Strategy, mixing: PartialMean) -> Strategy:

@@ -142,12 +142,12 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
         clip = float(state)
         released = self.released(changes, info, clip, self.change_noise)
         # With 1/2 subtracted from each report, a client changes the sum by 1/2 instead of 1.
-        short = int((length(changes) <= clip).sum()) - len(changes) / 2
+        centered_count = int((length(changes) <= clip).sum()) - len(changes) / 2
         if self.noise:
             rng = generator(info.seed, Purpose.PRIVACY, COUNTS, info.round_index)
-            short += self.count_noise * rng.standard_normal()
-        share = 0.5 + short / self.expected
-        return released, state * exp(-self.rate * (share - self.quantile))
+            centered_count += self.count_noise * rng.standard_normal()
+        unclipped_fraction = 0.5 + centered_count / self.expected
+        return released, state * exp(-self.rate * (unclipped_fraction - self.quantile))
 
 
 @dataclass(frozen=True)
@@ -175,8 +175,8 @@ class MeanOfNoisyChanges(PrivateMean, ReadsClippedSum):
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
         # A sum of independent normal numbers is normal, so one draw can stand for all clients.
-        together = self.noise * sqrt(len(changes) / self.least)
-        return self.released(changes, info, self.clip, together), state
+        combined_noise = self.noise * sqrt(len(changes) / self.least)
+        return self.released(changes, info, self.clip, combined_noise), state
 
 
 @dataclass(frozen=True)
@@ -204,18 +204,18 @@ class TreeMean(PrivateMean, ReadsClippedSum):
     epoch: int = 1
 
     def draw(self, changes: Tensor, info: Round) -> Tensor:
-        done = info.round_index % self.epoch
-        start = info.round_index - done
+        round_in_epoch = info.round_index % self.epoch
+        start = info.round_index - round_in_epoch
 
-        def drawn(chosen: frozenset[tuple[int, int]]) -> Tensor:
+        def sum_noise(tree_nodes: frozenset[tuple[int, int]]) -> Tensor:
             total = changes.new_zeros(changes.shape[1])
-            for level, first in sorted(chosen):
+            for level, first in sorted(tree_nodes):
                 total += standard_normal(changes, info.seed, TREE + level, start + first)
             return total
 
-        before = nodes(done)
-        after = nodes(done + 1)
-        return drawn(after - before) - drawn(before - after)
+        before = nodes(round_in_epoch)
+        after = nodes(round_in_epoch + 1)
+        return sum_noise(after - before) - sum_noise(before - after)
 
 
 def nodes(rounds: int) -> frozenset[tuple[int, int]]:

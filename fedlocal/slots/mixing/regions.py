@@ -36,8 +36,8 @@ class InRegions(Mixing):
             check_integer("regions", self.regions, 1, "; or list the region of each client")
             return
         listed = tuple(np.asarray([*self.regions]).tolist())  # type: ignore[misc]
-        whole = listed and all(type(one) is int for one in listed)
-        if not whole or {*listed} != {*range(len({*listed}))}:
+        are_integers = listed and all(type(region) is int for region in listed)
+        if not are_integers or {*listed} != {*range(len({*listed}))}:
             raise ValueError(
                 f"a list of regions must hold 0, 1, ... without a gap, got {[*listed]}; it is the"
                 " region of each client, as [0,0,1]"

@@ -50,9 +50,11 @@ class ShiftedMean(Mixing, ReadsSums):
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        along = state + weighted_mean(received, info.weights)
-        learnt = self.uplink.rate_of(len(state)) * info.fraction * received.mean(0)
-        return (self.lr * info.lr * info.steps.mean() * along).unsqueeze(0), state + learnt
+        direction = state + weighted_mean(received, info.weights)
+        shift_change = self.uplink.rate_of(len(state)) * info.fraction * received.mean(0)
+        return (self.lr * info.lr * info.steps.mean() * direction).unsqueeze(
+            0
+        ), state + shift_change
 
 
 def check_shifts(uplink: Compressor, downlink: Compressor, mixing: Mixing) -> None:

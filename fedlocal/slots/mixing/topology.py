@@ -33,8 +33,8 @@ def linked(
     """Return the sparse adjacency matrix that links senders[i] to receivers[i], without loops."""
     from scipy.sparse import csr_array
 
-    apart = senders != receivers
-    pairs = senders[apart], receivers[apart]
+    is_distinct = senders != receivers
+    pairs = senders[is_distinct], receivers[is_distinct]
     links = csr_array((np.ones(len(pairs[0]), dtype=bool), pairs), shape=(nodes, nodes))
     return links + links.T if both_ways else links
 
@@ -46,8 +46,8 @@ def circulant(nodes: int, hops: list[int]) -> "csr_array":
     [[0, 1, 0], [0, 0, 1], [1, 0, 0]]
     """
     senders = np.repeat(np.arange(nodes), len(hops))
-    further = np.tile(np.array(hops, dtype=np.int64), nodes)
-    return linked(nodes, senders, (senders + further) % nodes)
+    offsets = np.tile(np.array(hops, dtype=np.int64), nodes)
+    return linked(nodes, senders, (senders + offsets) % nodes)
 
 
 def complete(nodes: int) -> "csr_array":
@@ -76,11 +76,11 @@ def sides(nodes: int) -> tuple[int, int]:
 def torus(nodes: int) -> "csr_array":
     """Link the nodes of a grid, as square as possible, whose rows and columns are rings."""
     height, width = sides(nodes)
-    every = np.arange(nodes)
-    row, column = np.divmod(every, width)
-    beside = row * width + (column + 1) % width
+    node_ids = np.arange(nodes)
+    row, column = np.divmod(node_ids, width)
+    right = row * width + (column + 1) % width
     below = (row + 1) % height * width + column
-    return linked(nodes, np.tile(every, 2), np.concatenate([beside, below]), both_ways=True)
+    return linked(nodes, np.tile(node_ids, 2), np.concatenate([right, below]), both_ways=True)
 
 
 def star(nodes: int) -> "csr_array":
@@ -151,12 +151,12 @@ def find_unreachable_pair(links: "csr_array") -> tuple[int, int] | None:
     from scipy.sparse.csgraph import breadth_first_order
 
     # All pairs have a path if node 0 reaches all and all reach node 0.
-    every = np.arange(links.diagonal().size)
-    for ways in (links, links.T):
-        reached = breadth_first_order(ways, 0, return_predecessors=False)
-        if len(reached) < len(every):
-            other = int(np.setdiff1d(every, reached)[0])
-            return (0, other) if ways is links else (other, 0)
+    node_ids = np.arange(links.diagonal().size)
+    for edges in (links, links.T):
+        reached = breadth_first_order(edges, 0, return_predecessors=False)
+        if len(reached) < len(node_ids):
+            other = int(np.setdiff1d(node_ids, reached)[0])
+            return (0, other) if edges is links else (other, 0)
     return None
 
 
@@ -177,22 +177,22 @@ def weigh(links: "csr_array", weighing: Weighing = "metropolis") -> "csr_array":
     degree = links.sum(1)
     if weighing == "uniform":
         degree = np.full_like(degree, degree.max())
-    most = degree[senders]
+    link_degrees = degree[senders]
     if (links != links.T).nnz == 0:
-        most = np.maximum(most, degree[receivers])
-    shares = 1 / (1.0 + most)
-    own = 1 - np.bincount(senders, shares, len(degree))
-    every = np.arange(len(degree), dtype=senders.dtype)
-    places = np.concatenate([receivers, every]), np.concatenate([senders, every])
-    return csr_array((np.concatenate([shares, own]), places), shape=links.shape)
+        link_degrees = np.maximum(link_degrees, degree[receivers])
+    link_weights = 1 / (1.0 + link_degrees)
+    self_weights = 1 - np.bincount(senders, link_weights, len(degree))
+    node_ids = np.arange(len(degree), dtype=senders.dtype)
+    indices = np.concatenate([receivers, node_ids]), np.concatenate([senders, node_ids])
+    return csr_array((np.concatenate([link_weights, self_weights]), indices), shape=links.shape)
 
 
 def read_networkx_links(graph: Any) -> "csr_array":
     """Return the links of a networkx graph in the order of `graph.nodes`, without weights."""
-    place = {node: i for i, node in enumerate(graph.nodes)}
-    pairs = np.array([(place[one], place[other]) for one, other in graph.edges()], dtype=np.int64)
+    index = {node: i for i, node in enumerate(graph.nodes)}
+    pairs = np.array([(index[one], index[other]) for one, other in graph.edges()], dtype=np.int64)
     senders, receivers = pairs.reshape(-1, 2).T
-    return linked(len(place), senders, receivers, both_ways=not graph.is_directed())
+    return linked(len(index), senders, receivers, both_ways=not graph.is_directed())
 
 
 def read_matrix(path: Path) -> Matrix:

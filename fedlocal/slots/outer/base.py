@@ -98,8 +98,8 @@ class OuterSGD(OuterOptimiser):
         self, pseudo_grad: Tensor, state: OuterState, info: Round
     ) -> tuple[Tensor, OuterState]:
         velocity = self.momentum * state.velocity + pseudo_grad
-        along = pseudo_grad + self.momentum * velocity if self.nesterov else velocity
-        return -self.lr * along, OuterState(velocity)
+        direction = pseudo_grad + self.momentum * velocity if self.nesterov else velocity
+        return -self.lr * direction, OuterState(velocity)
 
 
 class SlowState(NamedTuple):
@@ -139,6 +139,6 @@ class SlowMomentum(OuterOptimiser):
 
     def step(self, pseudo_grad: Tensor, state: SlowState, info: Round) -> tuple[Tensor, SlowState]:
         # At learning rate 0 no client has moved.
-        along = torch.where(info.lr > 0, pseudo_grad / info.lr, 0.0)
-        slow = self.slow_momentum * state.slow + along
+        direction = torch.where(info.lr > 0, pseudo_grad / info.lr, 0.0)
+        slow = self.slow_momentum * state.slow + direction
         return -self.slow_lr * info.lr * slow, SlowState(slow)

@@ -32,9 +32,9 @@ class PeriodWrapper(Period):
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid number of steps, or a wrapper that is applied twice."""
         object.__setattr__(self, "period", period_of(self.period))
-        if (twice := layer_of(self.within, type(self))) is not None:
+        if (nested := layer_of(self.within, type(self))) is not None:
             raise ValueError(
-                f"period={twice} would be nested in a second {type(self).__name__}; if the method"
+                f"period={nested} would be nested in a second {type(self).__name__}; if the method"
                 " already has one, leave period= out"
             )
 

@@ -82,8 +82,8 @@ class Epochs(Period, DrawsEpochs):
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
         # The small allowance keeps 1.1 * 50 = 55.00000000000001 from becoming 56.
-        most = _LATER.read(self, "max_epochs") or self.epochs
-        return np.maximum(1, np.ceil(most * epoch - 1e-9)).astype(np.int64)
+        max_epochs = _LATER.read(self, "max_epochs") or self.epochs
+        return np.maximum(1, np.ceil(max_epochs * epoch - 1e-9)).astype(np.int64)
 
     def drawn_shares(self, seed: int, round_index: int, clients: IntArray) -> FloatArray:
         if self.max_epochs is None:
@@ -126,8 +126,8 @@ class StepPeriod(Period):
             )
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
-        begun = int(np.searchsorted(self.at, round_index, side="right"))
-        return np.full(len(epoch), self.periods[begun])
+        stage = int(np.searchsorted(self.at, round_index, side="right"))
+        return np.full(len(epoch), self.periods[stage])
 
     def steps_in(self, rounds: int) -> int:
         lengths = np.diff(np.minimum([0, *self.at, rounds], rounds))

@@ -194,8 +194,8 @@ class UniformSampling(Sampling):
         return _sample_uniformly(clients, wanted, seed, round_index)
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
-        chooses = meant(type(self), "choose") is not UniformSampling.choose
-        if type(self).cohort is not UniformSampling.cohort and not chooses:
+        overrides_choose = meant(type(self), "choose") is not UniformSampling.choose
+        if type(self).cohort is not UniformSampling.cohort and not overrides_choose:
             # This subclass's `choose` is a helper of its `cohort`, not an override of the hook.
             return super().choose(state, candidates)
         return _sample_uniformly(
@@ -203,13 +203,13 @@ class UniformSampling(Sampling):
         )
 
 
-def _sample_uniformly(clients: IntArray, wanted: int, seed: int, round_index: int) -> IntArray:
-    """Return `wanted` of the sorted client ids, drawn uniformly without replacement."""
-    if wanted == len(clients):
+def _sample_uniformly(clients: IntArray, count: int, seed: int, round_index: int) -> IntArray:
+    """Return `count` of the sorted client ids, drawn uniformly without replacement."""
+    if count == len(clients):
         return clients
     keys = derive_client_keys(seed, Purpose.SAMPLING, clients, round_index)
     # No two keys are equal, since they are a bijection of the ids.
-    return np.sort(clients[np.argpartition(keys, wanted)[:wanted]])
+    return np.sort(clients[np.argpartition(keys, count)[:count]])
 
 
 def _equal_weights(clients: IntArray) -> FloatArray:

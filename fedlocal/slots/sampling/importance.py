@@ -64,26 +64,26 @@ class Importance(Choice, IgnoresSeconds):
         return clients[draw_client_uniforms(clients, candidates) < chances]
 
     def observe(self, state: Tree, attendance: Attendance) -> Tree:
-        after = state.copy()
-        after[attendance.clients] = attendance.norms
-        return after
+        norms = state.copy()
+        norms[attendance.clients] = attendance.norms
+        return norms
 
 
-def optimize_probabilities(lengths: FloatArray, size: int) -> FloatArray:
+def optimize_probabilities(weighted_norms: FloatArray, size: int) -> FloatArray:
     """Return the probabilities [K] that minimize the update's variance for `size` clients.
 
     Args:
-        lengths: Aggregation weight times update norm of each client, [K].
+        weighted_norms: Aggregation weight times update norm of each client, [K].
         size: Expected cohort size, which is the sum of the probabilities.
 
     >>> optimize_probabilities(np.array([10.0, 1.0, 2.0, 3.0]), 2).round(3)
     array([1.   , 0.167, 0.333, 0.5  ])
     """
-    if not lengths.any():
-        return np.full(len(lengths), size / len(lengths))
-    ascending = np.sort(lengths)
+    if not weighted_norms.any():
+        return np.full(len(weighted_norms), size / len(weighted_norms))
+    ascending = np.sort(weighted_norms)
     sums = ascending.cumsum()
-    left = size - np.arange(len(lengths))[::-1]
+    remaining = size - np.arange(len(weighted_norms))[::-1]
     # The clients with the largest updates get probability 1; the others share the remainder.
-    last = np.flatnonzero((left > 0) & (left * ascending <= sums))[-1]
-    return np.minimum(left[last] * lengths / sums[last], 1.0)
+    last = np.flatnonzero((remaining > 0) & (remaining * ascending <= sums))[-1]
+    return np.minimum(remaining[last] * weighted_norms / sums[last], 1.0)

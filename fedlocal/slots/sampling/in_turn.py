@@ -28,16 +28,16 @@ class Fixed(Sampling):
         """Raise ValueError for invalid or repeated client ids, or an empty list."""
         if self.clients is None:
             return
-        given = tuple(self.clients)
-        for client in given:
+        clients = tuple(self.clients)
+        for client in clients:
             check_integer("sampling.clients", client, 0, "; for example [0,2,5]")
-        if not given or len(set(given)) < len(given):
+        if not clients or len(set(clients)) < len(clients):
             raise ValueError(
-                f"sampling.clients must name some clients, each once, got {list(given)}; for"
+                f"sampling.clients must name some clients, each once, got {list(clients)}; for"
                 " example [0,2,5]"
             )
         # A list has no hash.
-        object.__setattr__(self, "clients", given)
+        object.__setattr__(self, "clients", clients)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -52,8 +52,8 @@ class Fixed(Sampling):
     def cohort(
         self, num_clients: int, participation: float, seed: int, round_index: int
     ) -> NDArray[np.int64]:
-        named = range(num_clients) if self.clients is None else self.clients
-        return np.sort(np.array(named[: cohort_size(num_clients, participation)], dtype=np.int64))
+        clients = range(num_clients) if self.clients is None else self.clients
+        return np.sort(np.array(clients[: cohort_size(num_clients, participation)], dtype=np.int64))
 
     def check(self, num_clients: int, participation: float) -> None:
         if self.clients is not None and max(self.clients) >= num_clients:

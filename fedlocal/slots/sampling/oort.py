@@ -88,25 +88,25 @@ class Oort(Choice):
         is_new = np.isnan(state.utility[clients])
         new = clients[is_new]
         known = clients[~is_new]
-        share = self.exploration * self.decay**candidates.round_index
-        by_utility = int(wanted * (1 - max(share, self.least_exploration)) + 1e-9)
+        exploration = self.exploration * self.decay**candidates.round_index
+        num_exploited = int(wanted * (1 - max(exploration, self.least_exploration)) + 1e-9)
         # If there are too few new clients or too few known clients, the other group fills up.
-        by_utility = min(max(by_utility, wanted - len(new)), len(known))
-        found = smallest(draw_client_exponentials(new, candidates), new, wanted - by_utility)
-        if by_utility:
+        num_exploited = min(max(num_exploited, wanted - len(new)), len(known))
+        cohort = smallest(draw_client_exponentials(new, candidates), new, wanted - num_exploited)
+        if num_exploited:
             scores = self.scores(state, known, candidates.round_index + 1)
-            good = scores >= self.cut_off * np.sort(scores)[-by_utility]
-            keys = draw_client_exponentials(known[good], candidates) / scores[good]
-            found = np.union1d(found, smallest(keys, known[good], by_utility))
-        return found
+            eligible = scores >= self.cut_off * np.sort(scores)[-num_exploited]
+            keys = draw_client_exponentials(known[eligible], candidates) / scores[eligible]
+            cohort = np.union1d(cohort, smallest(keys, known[eligible], num_exploited))
+        return cohort
 
     def scores(self, state: Known, clients: IntArray, number: int) -> FloatArray:
         """Return the scores [S] of clients that have taken part; `number` counts rounds from 1."""
         utility = state.utility[clients]
         seconds = state.seconds[clients]
-        least = utility.min()
-        most = np.quantile(utility, CLIP)
-        scaled = (np.minimum(utility, most) - least) / max(most - least, 1e-12)
+        lowest = utility.min()
+        cap = np.quantile(utility, CLIP)
+        scaled = (np.minimum(utility, cap) - lowest) / max(cap - lowest, 1e-12)
         scores = scaled + np.sqrt(0.1 * np.log(number) / state.last[clients])
         if state.percentile >= 100:
             return scores
@@ -114,20 +114,24 @@ class Oort(Choice):
         return scores * compute_speed_factor(seconds, preferred, self.penalty)
 
     def observe(self, state: Known, attendance: Attendance) -> Known:
-        who = attendance.clients
+        clients = attendance.clients
         number = attendance.round_index + 1
-        if len(who) == 0:
+        if len(clients) == 0:
             return state
         utility = state.utility.copy()
         seconds = state.seconds.copy()
         last = state.last.copy()
-        utility[who] = compute_statistical_utility(attendance.examples, attendance.losses)
-        seconds[who] = attendance.seconds
-        last[who] = number
-        means = np.append(state.means[1:], utility[who].mean())
-        before = means[:WINDOW].sum()
-        now = means[WINDOW:].sum()
-        stalls = number >= 2 * WINDOW and number % WINDOW == 0 and abs(now - before) <= before / 10
+        utility[clients] = compute_statistical_utility(attendance.examples, attendance.losses)
+        seconds[clients] = attendance.seconds
+        last[clients] = number
+        means = np.append(state.means[1:], utility[clients].mean())
+        previous = means[:WINDOW].sum()
+        recent = means[WINDOW:].sum()
+        stalls = (
+            number >= 2 * WINDOW
+            and number % WINDOW == 0
+            and abs(recent - previous) <= previous / 10
+        )
         return Known(utility, seconds, last, means, state.percentile + SLOWER * stalls)
 
 

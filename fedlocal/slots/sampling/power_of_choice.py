@@ -87,6 +87,6 @@ class PowerOfChoice(Choice, IgnoresSeconds):
         return np.sort(asked[order[: candidates.wanted]])
 
     def observe(self, state: Tree, attendance: Attendance) -> Tree:
-        after = state.copy()
-        after[attendance.clients] = attendance.losses
-        return after
+        losses = state.copy()
+        losses[attendance.clients] = attendance.losses
+        return losses

@@ -43,8 +43,8 @@ class RobustRule(Screening):
         super().__post_init__()
         if self.f is not None:
             check_integer("f", self.f, 0, "; it is the number of Byzantine clients")
-        given = (self.before,) if isinstance(self.before, str | Blend) else self.before
-        object.__setattr__(self, "before", tuple(map(parse_pre_aggregation, given)))
+        steps = (self.before,) if isinstance(self.before, str | Blend) else self.before
+        object.__setattr__(self, "before", tuple(map(parse_pre_aggregation, steps)))
 
     @abstractmethod
     def most(self, rows: int) -> int:
@@ -57,34 +57,33 @@ class RobustRule(Screening):
         >>> Krum().stands(11), Krum(before=(Bucketing(2),)).stands(11)
         (4, 1)
         """
-        most = clients
+        tolerated = clients
         for blend in self.before:
-            most = min(most, blend.most(clients))
+            tolerated = min(tolerated, blend.most(clients))
             clients = blend.rows(clients)
-        return max(0, min(most, self.most(clients)))
+        return max(0, min(tolerated, self.most(clients)))
 
     def combines(self, clients: int) -> bool:
         """Return whether the rule tolerates f Byzantine clients among `clients`."""
         return self.f is None or self.stands(clients) >= self.f
 
     def check_cohort(self, clients: int, dishonest: float) -> None:
-        most = self.stands(clients)
-        stands = f"{self._name} tolerates {most} Byzantine clients of {clients} in a round"
+        tolerated = self.stands(clients)
+        limit = f"{self._name} tolerates {tolerated} Byzantine clients of {clients} in a round"
         if not self.combines(clients):
-            raise ValueError(f"{stands}, and f={self.f} is more; use a smaller f, or more clients")
-        if dishonest > most:
+            raise ValueError(f"{limit}, and f={self.f} is more; use a smaller f, or more clients")
+        if dishonest > tolerated:
             raise ValueError(
-                f"{stands}, and the attack has {dishonest:.3g}; use fewer attackers, or more"
-                " clients"
+                f"{limit}, and the attack has {dishonest:.3g}; use fewer attackers, or more clients"
             )
         if self.f is not None and dishonest > self.f:
             warn(
                 f"the attack has {dishonest:.3g} Byzantine clients in a round, and {self._name} is"
-                f" configured with f={self.f}; it tolerates {most}",
+                f" configured with f={self.f}; it tolerates {tolerated}",
                 stacklevel=4,
             )
-        if self.f is None and most == 0:
-            warn(f"{stands}: a single Byzantine client may decide the result", stacklevel=4)
+        if self.f is None and tolerated == 0:
+            warn(f"{limit}: a single Byzantine client may decide the result", stacklevel=4)
 
     @property
     def _name(self) -> str:
@@ -106,15 +105,15 @@ class RobustRule(Screening):
         return weighted_median(reports, info.weights)
 
 
-def parse_pre_aggregation(given: Any) -> Blend:
+def parse_pre_aggregation(step: Any) -> Blend:
     """Return the pre-aggregation step of this name; a step object is returned unchanged.
 
     >>> parse_pre_aggregation("bucketing:3")
     Bucketing(size=3)
     """
-    if isinstance(given, Blend):
-        return given
-    match respell(str(given)).split(":"):
+    if isinstance(step, Blend):
+        return step
+    match respell(str(step)).split(":"):
         case ["nearest_neighbour_mixing"]:
             return NearestNeighbourMixing()
         case ["bucketing"]:
@@ -124,5 +123,5 @@ def parse_pre_aggregation(given: Any) -> Blend:
     names = ("nearest_neighbor_mixing", "bucketing", "bucketing:3")
     raise ValueError(
         f"mixing.before must hold {', '.join(names[:2])} or, with its size, {names[2]}; got"
-        f" {given!r}{did_you_mean(str(given), names)}"
+        f" {step!r}{did_you_mean(str(step), names)}"
     )

@@ -49,9 +49,9 @@ class Bucketing(Blend):
         A bucket consists of `size` rows that are consecutive in the permutation `order` [S].
         """
         groups = order.split(self.size)
-        total = torch.stack([weights[own].sum() for own in groups])
+        group_weights = torch.stack([weights[group].sum() for group in groups])
         means = [
-            weighted_mean(rows[own], weights[own] / whole)
-            for own, whole in zip(groups, total, strict=True)
+            weighted_mean(rows[group], weights[group] / group_weight)
+            for group, group_weight in zip(groups, group_weights, strict=True)
         ]
-        return torch.stack(means), total
+        return torch.stack(means), group_weights

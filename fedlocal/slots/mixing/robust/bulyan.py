@@ -47,9 +47,9 @@ class Bulyan(RobustRule):
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
         f = self.dishonest(len(changes))
         chosen = changes[self.selected(changes, f)]
-        middle = weighted_median(chosen, info.weights.new_ones(len(chosen)))
-        near = (chosen - middle).abs().argsort(dim=0, stable=True)
-        return chosen.gather(0, near[: len(changes) - 4 * f]).mean(0), state
+        median = weighted_median(chosen, info.weights.new_ones(len(chosen)))
+        nearest = (chosen - median).abs().argsort(dim=0, stable=True)
+        return chosen.gather(0, nearest[: len(changes) - 4 * f]).mean(0), state
 
     def selected(self, changes: Tensor, f: int) -> list[int]:
         """Return the indices of the S - 2 f updates that Krum selects, one after another.
@@ -57,10 +57,10 @@ class Bulyan(RobustRule):
         Among the last rows, two often have the same score, namely the distance between them. The
         row with the smaller score among all rows is then selected first.
         """
-        apart = squared_distances(changes)
+        distances = squared_distances(changes)
         chosen = list[int]()
-        left: list[int] = compute_krum_scores(apart, f).argsort(stable=True).tolist()
+        remaining: list[int] = compute_krum_scores(distances, f).argsort(stable=True).tolist()
         while len(chosen) < len(changes) - 2 * f:
-            scores = compute_krum_scores(apart[left][:, left], f)
-            chosen.append(left.pop(int(scores.argmin())))
+            scores = compute_krum_scores(distances[remaining][:, remaining], f)
+            chosen.append(remaining.pop(int(scores.argmin())))
         return chosen

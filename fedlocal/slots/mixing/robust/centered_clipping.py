@@ -66,11 +66,11 @@ class CenteredClipping(RobustRule):
         return Centre(torch.zeros_like(x))
 
     def rule(self, state: Centre, changes: Tensor, info: Round) -> tuple[Tensor, Centre]:
-        moved = info.step_sums.mean()
-        scale = torch.where(moved > 0, moved, 1.0)
-        centre = state.centre * scale
+        mean_step_sum = info.step_sums.mean()
+        scale = torch.where(mean_step_sum > 0, mean_step_sum, 1.0)
+        center = state.centre * scale
         for _ in range(self.iterations):
-            shares = (self.tau * scale / compute_distances(centre, changes)).clamp(max=1.0)
-            weights = info.weights * shares
-            centre = (1 - weights.sum()) * centre + weighted_mean(changes, weights)
-        return centre, Centre(centre / scale)
+            clip_factors = (self.tau * scale / compute_distances(center, changes)).clamp(max=1.0)
+            weights = info.weights * clip_factors
+            center = (1 - weights.sum()) * center + weighted_mean(changes, weights)
+        return center, Centre(center / scale)

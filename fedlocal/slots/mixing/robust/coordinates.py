@@ -19,10 +19,10 @@ def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
     >>> weighted_median(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4))
     tensor([3.])
     """
-    values, own = _sort_columns(rows, weights)
-    below = own.cumsum(0)
-    lower = (below < 0.5 - ROUNDING).sum(0, keepdim=True)
-    upper = (below <= 0.5 + ROUNDING).sum(0, keepdim=True)
+    values, sorted_weights = _sort_columns(rows, weights)
+    cumulative = sorted_weights.cumsum(0)
+    lower = (cumulative < 0.5 - ROUNDING).sum(0, keepdim=True)
+    upper = (cumulative <= 0.5 + ROUNDING).sum(0, keepdim=True)
     middle = values.take_along_dim(lower, 0) + values.take_along_dim(upper, 0)
     return (middle / 2)[0].to(rows.device)
 
@@ -36,9 +36,9 @@ def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
     >>> trimmed_mean(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4), 0.25)
     tensor([3.])
     """
-    values, own = _sort_columns(rows, weights)
-    above = own.cumsum(0)
-    kept = above.clamp(max=1 - cut) - (above - own).clamp(min=cut)
+    values, sorted_weights = _sort_columns(rows, weights)
+    cumulative = sorted_weights.cumsum(0)
+    kept = cumulative.clamp(max=1 - cut) - (cumulative - sorted_weights).clamp(min=cut)
     # Mask instead of multiplying by zero, because trimmed values may be infinite.
     kept = torch.where(kept > ROUNDING, kept, 0.0)
     parts = torch.where(kept > 0, values, 0.0) * (kept / kept.sum(0)).to(rows.dtype)

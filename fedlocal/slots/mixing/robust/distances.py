@@ -23,11 +23,11 @@ def squared_distances(rows: Tensor) -> Tensor:
     [[0.0, 25.0], [25.0, 0.0]]
     """
     parts = (to_float64(part) for part in rows.split(COLUMNS, dim=1))
-    above = sum((torch.pdist(part).square() for part in parts), torch.zeros(()))
-    apart = above.new_zeros(len(rows), len(rows))
-    apart[*torch.triu_indices(*apart.shape, offset=1)] = above
+    upper_triangle = sum((torch.pdist(part).square() for part in parts), torch.zeros(()))
+    distances = upper_triangle.new_zeros(len(rows), len(rows))
+    distances[*torch.triu_indices(*distances.shape, offset=1)] = upper_triangle
     # A non-finite row is infinitely far from all other rows.
-    return (apart + apart.T).nan_to_num(nan=torch.inf)
+    return (distances + distances.T).nan_to_num(nan=torch.inf)
 
 
 def compute_distances(point: Tensor, rows: Tensor) -> Tensor:
@@ -37,4 +37,4 @@ def compute_distances(point: Tensor, rows: Tensor) -> Tensor:
     tensor([5., 0.])
     """
     parts = zip(rows.split(COLUMNS, dim=1), point.split(COLUMNS), strict=True)
-    return torch.stack([(own - there).norm(dim=1) for own, there in parts]).norm(dim=0)
+    return torch.stack([(block - center).norm(dim=1) for block, center in parts]).norm(dim=0)

@@ -59,11 +59,16 @@ class FLTrust(RobustRule):
         return rows - 1
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
-        own = info.own
-        lengths = length(changes)
+        reference = info.own
+        norms = length(changes)
         # Avoid division by zero if a client's or the server's update has norm 0.
-        whole = torch.where(lengths > 0, lengths, 1.0)
-        cosines = changes @ own / whole / length(own).clamp(min=torch.finfo(own.dtype).tiny)
+        divisors = torch.where(norms > 0, norms, 1.0)
+        cosines = (
+            changes
+            @ reference
+            / divisors
+            / length(reference).clamp(min=torch.finfo(reference.dtype).tiny)
+        )
         trust = cosines.clamp(min=0)
         shares = trust / torch.where(trust.sum() > 0, trust.sum(), 1.0)
-        return (shares * length(own) / whole) @ changes, state
+        return (shares * length(reference) / divisors) @ changes, state

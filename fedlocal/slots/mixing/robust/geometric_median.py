@@ -73,41 +73,47 @@ class GeometricMedian(RobustRule):
 
     def approach(self, point: Tensor, rows: Tensor, weights: Tensor) -> Tensor:
         """Return the point [P] that the Weiszfeld iterations reach from `point`."""
-        smallest = self.smoothing or SMALLEST
+        min_distance = self.smoothing or SMALLEST
         for _ in range(self.iterations or 1):
-            apart = compute_distances(point, rows)
-            spread = apart @ weights
-            pulls = weights / apart.clamp(min=smallest)
-            at = apart < (NEAR * spread).clamp(min=smallest)
-            before = point
+            distances = compute_distances(point, rows)
+            mean_distance = distances @ weights
+            pulls = weights / distances.clamp(min=min_distance)
+            coincides = distances < (NEAR * mean_distance).clamp(min=min_distance)
+            previous = point
             point = weighted_mean(rows, pulls / pulls.sum())
-            if at.any() and not at.all():
+            if coincides.any() and not coincides.all():
                 point = _take_vardi_zhang_step(
-                    before, point, rows, torch.where(at, 0, pulls), weights[at].sum()
+                    previous,
+                    point,
+                    rows,
+                    torch.where(coincides, 0, pulls),
+                    weights[coincides].sum(),
                 )
-            if (point - before).norm() <= TOLERANCE * spread:
+            if (point - previous).norm() <= TOLERANCE * mean_distance:
                 break
         return point
 
 
 def _take_vardi_zhang_step(
-    at: Tensor, nearby: Tensor, rows: Tensor, pulls: Tensor, own: Tensor
+    point: Tensor, weiszfeld_point: Tensor, rows: Tensor, pulls: Tensor, point_weight: Tensor
 ) -> Tensor:
     """Return the next iterate from a point at one of the rows, where a Weiszfeld step would stall.
 
     Reference: Vardi, Zhang. 2000. https://doi.org/10.1073/pnas.97.4.1423
 
     Args:
-        at: The current iterate, [P].
-        nearby: Result of the plain Weiszfeld step, [P]. It is returned unless the
-            other rows pull more strongly than `own`.
+        point: The current iterate, [P].
+        weiszfeld_point: Result of the plain Weiszfeld step, [P]. It is returned unless the
+            other rows pull more strongly than `point_weight`.
         rows: The clients' updates, [S, P].
         pulls: Weight divided by distance for each row, [S]; 0 for rows at the iterate.
-        own: Total weight of the rows at the iterate, [].
+        point_weight: Total weight of the rows at the iterate, [].
     """
-    away = weighted_mean(rows, pulls / pulls.sum())
-    pull = (away - at).norm() * pulls.sum()
-    return away + own / pull * (at - away) if pull > own else nearby
+    target = weighted_mean(rows, pulls / pulls.sum())
+    pull = (target - point).norm() * pulls.sum()
+    return (
+        target + point_weight / pull * (point - target) if pull > point_weight else weiszfeld_point
+    )
 
 
 def compute_geometric_median(
@@ -124,20 +130,22 @@ def compute_geometric_median(
         weights: Weight of each row, [S].
         smoothing: Smaller distances are raised to this value.
     """
-    places = _places(start, rows)
-    apart = places.norm(dim=1)
-    known = apart.isfinite()
-    if not known.all():
-        rows = rows[known.to(rows.device)]
-        places = places[known]
-        apart = apart[known]
-    if not apart.any():
+    points = _places(start, rows)
+    distances = points.norm(dim=1)
+    is_finite = distances.isfinite()
+    if not is_finite.all():
+        rows = rows[is_finite.to(rows.device)]
+        points = points[is_finite]
+        distances = distances[is_finite]
+    if not distances.any():
         return start
-    usual = float(apart[apart > 0].median())
-    least = max(smoothing / usual, SMOOTH)
-    total = _Total(places / usual, apart / usual, to_float64(weights).cpu()[known], least)
-    point = total.nearest()
-    return weighted_mean(rows, total.shares(point).to(rows)) if point.any() else start
+    scale = float(distances[distances > 0].median())
+    radius = max(smoothing / scale, SMOOTH)
+    objective = _Total(
+        points / scale, distances / scale, to_float64(weights).cpu()[is_finite], radius
+    )
+    point = objective.nearest()
+    return weighted_mean(rows, objective.shares(point).to(rows)) if point.any() else start
 
 
 @dataclass(frozen=True)
@@ -159,21 +167,25 @@ class _Total:
     def nearest(self) -> Tensor:
         """Return the minimizer of the objective, [D]; the origin if no step improves on it."""
         point = torch.zeros_like(self.places[0])
-        smallest = self.excess(point)
+        best_value = self.excess(point)
         for _ in range(STEPS):
             trials = [(self.excess(trial), trial) for trial in self.steps(point)]
-            least, following = min(trials, key=itemgetter(0))
-            if not least < smallest:
+            value, candidate = min(trials, key=itemgetter(0))
+            if not value < best_value:
                 break
-            point = following
-            smallest = least
+            point = candidate
+            best_value = value
         return point
 
     def excess(self, point: Tensor) -> float:
         """Return the objective at `point` minus that at the origin, accurate for distant points."""
-        now = (self.places - point).norm(dim=1)
-        longer = (point - 2 * self.places) @ point / (now + self.apart).clamp(min=self.least)
-        return float(self.weights @ (longer + (self.least - now).relu().square() / 2 / self.least))
+        distances = (self.places - point).norm(dim=1)
+        increases = (
+            (point - 2 * self.places) @ point / (distances + self.apart).clamp(min=self.least)
+        )
+        return float(
+            self.weights @ (increases + (self.least - distances).relu().square() / 2 / self.least)
+        )
 
     def shares(self, point: Tensor) -> Tensor:
         """Return the weights [S] that express the minimizer `point` as a mean of `places`."""
@@ -182,16 +194,16 @@ class _Total:
 
     def steps(self, point: Tensor) -> tuple[Tensor, ...]:
         """Return three candidates: a Newton step, a Weiszfeld step, and the nearest update."""
-        away = self.places - point
-        apart = away.norm(dim=1)
-        pulls = self.weights / apart.clamp(min=self.least)
-        bent = torch.where(apart > self.least, pulls / apart.square(), 0.0)
-        pull = pulls @ away
-        most = pulls.sum()
-        curvature = (away.T * -bent) @ away
-        curvature.diagonal().add_((1 + FLAT) * most)
+        offsets = self.places - point
+        distances = offsets.norm(dim=1)
+        pulls = self.weights / distances.clamp(min=self.least)
+        radial_terms = torch.where(distances > self.least, pulls / distances.square(), 0.0)
+        pull = pulls @ offsets
+        total_pull = pulls.sum()
+        curvature = (offsets.T * -radial_terms) @ offsets
+        curvature.diagonal().add_((1 + FLAT) * total_pull)
         newton = torch.linalg.solve(curvature, pull)
-        return point + newton, point + pull / most, self.places[apart.argmin()]
+        return point + newton, point + pull / total_pull, self.places[distances.argmin()]
 
 
 def _places(start: Tensor, rows: Tensor) -> Tensor:
@@ -202,13 +214,13 @@ def _places(start: Tensor, rows: Tensor) -> Tensor:
     if rows.shape[1] <= len(rows):
         return (to_float64(rows) - to_float64(start)).cpu()
     parts = zip(rows.split(COLUMNS, dim=1), start.split(COLUMNS), strict=True)
-    away = (to_float64(part) - to_float64(there) for part, there in parts)
-    products = sum((part @ part.T for part in away), torch.zeros(())).cpu()
-    lengths = products.diagonal().sqrt()
-    known = lengths.isfinite()
-    units = lengths[known].clamp(min=torch.finfo(lengths.dtype).tiny)
+    offsets = (to_float64(part) - to_float64(origin) for part, origin in parts)
+    gram = sum((part @ part.T for part in offsets), torch.zeros(())).cpu()
+    lengths = gram.diagonal().sqrt()
+    is_finite = lengths.isfinite()
+    norms = lengths[is_finite].clamp(min=torch.finfo(lengths.dtype).tiny)
     # Decompose the cosine matrix, so that a long row does not cost the short ones their precision.
-    squares, axes = torch.linalg.eigh(products[known][:, known] / units / units[:, None])
-    places = torch.full((len(rows), len(units)), torch.nan, dtype=lengths.dtype)
-    places[known] = units[:, None] * axes * squares.relu().sqrt()
-    return places
+    eigenvalues, axes = torch.linalg.eigh(gram[is_finite][:, is_finite] / norms / norms[:, None])
+    points = torch.full((len(rows), len(norms)), torch.nan, dtype=lengths.dtype)
+    points[is_finite] = norms[:, None] * axes * eigenvalues.relu().sqrt()
+    return points

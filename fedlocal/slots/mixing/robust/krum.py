@@ -46,8 +46,8 @@ class Krum(RobustRule):
 
     def scores(self, changes: Tensor) -> Tensor:
         """Return the Krum score [S] of each update [S, P]; a smaller score is better."""
-        apart = squared_distances(changes) ** (self.power // 2)
-        return compute_krum_scores(apart, self.dishonest(len(changes)))
+        distances = squared_distances(changes) ** (self.power // 2)
+        return compute_krum_scores(distances, self.dishonest(len(changes)))
 
 
 @dataclass(frozen=True)
@@ -78,12 +78,12 @@ class MultiKrum(Krum):
         return weighted_mean(changes[chosen], weights / weights.sum()), state
 
 
-def compute_krum_scores(apart: Tensor, f: int) -> Tensor:
+def compute_krum_scores(distances: Tensor, f: int) -> Tensor:
     """Return each row's sum of its S - f - 2 (at least 1) smallest distances to others, [S].
 
     Args:
-        apart: A power of the distance of each pair, [S, S].
+        distances: A power of the distance of each pair, [S, S].
         f: Number of Byzantine clients.
     """
-    others = apart.sort(dim=1).values[:, 1:]
-    return others[:, : max(1, len(apart) - f - 2)].sum(1)
+    others = distances.sort(dim=1).values[:, 1:]
+    return others[:, : max(1, len(distances) - f - 2)].sum(1)

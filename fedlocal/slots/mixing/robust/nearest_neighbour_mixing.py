@@ -22,9 +22,9 @@ class NearestNeighbourMixing(Blend):
         return (clients - 1) // 2
 
     def blend(self, rows: Tensor, weights: Tensor, f: int, info: Round) -> tuple[Tensor, Tensor]:
-        apart = squared_distances(rows)
-        near = apart.argsort(dim=1, stable=True)[:, : len(rows) - f].to(rows.device)
-        chosen = torch.zeros(len(rows), len(rows), dtype=weights.dtype, device=rows.device)
-        chosen = chosen.scatter(1, near, weights[near])
-        total = chosen.sum(1)
-        return (chosen / total.unsqueeze(1)).to(rows.dtype) @ rows, total / total.sum()
+        distances = squared_distances(rows)
+        neighbors = distances.argsort(dim=1, stable=True)[:, : len(rows) - f].to(rows.device)
+        matrix = torch.zeros(len(rows), len(rows), dtype=weights.dtype, device=rows.device)
+        matrix = matrix.scatter(1, neighbors, weights[neighbors])
+        total = matrix.sum(1)
+        return (matrix / total.unsqueeze(1)).to(rows.dtype) @ rows, total / total.sum()

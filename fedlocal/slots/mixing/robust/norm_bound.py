@@ -44,8 +44,8 @@ class NormBound(RobustRule):
         return (rows - 1) // 2
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
-        lengths = length(changes)
-        bound = weighted_median(lengths, info.weights) if self.norm is None else self.norm
+        norms = length(changes)
+        bound = weighted_median(norms, info.weights) if self.norm is None else self.norm
         # A change of length 0 stays as it is.
-        shares = (bound / lengths.clamp(min=1e-30)).clamp(max=1.0)
-        return weighted_mean(changes, info.weights * shares), state
+        clip_factors = (bound / norms.clamp(min=1e-30)).clamp(max=1.0)
+        return weighted_mean(changes, info.weights * clip_factors), state
