@@ -35,7 +35,7 @@ def record_weights(components: Sequence[Any], mixing: Mixing) -> None:
     """Record if a new strategy weights clients by example count, for `warn_of_lost_weights`.
 
     Args:
-        components: The strategy's client optimizer and period, under whose ids the fact is recorded.
+        components: The strategy's client optimizer and period, whose ids are recorded.
         mixing: The strategy's aggregation rule.
     """
     by_examples = type(mixing) is WeightedMean and mixing.weights == "examples"

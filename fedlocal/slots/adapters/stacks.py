@@ -189,9 +189,8 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
         stepped, state = self.inner.step(self._stepped(x), self._stepped(direction), state, lr)
         layers = self._layers(x)
-        updated = iter(
-            stepped.split_with_sizes([len(layer) for layer, frozen in layers if not frozen])
-        )
+        sizes = [len(layer) for layer, frozen in layers if not frozen]
+        updated = iter(stepped.split_with_sizes(sizes))
         return torch.cat([layer if frozen else next(updated) for layer, frozen in layers]), state
 
     def _stepped(self, v: Tensor) -> Tensor:
@@ -211,10 +210,8 @@ def _locate_rank_slice(spec: ParamSpec, first: int, end: int) -> IntArray:
     shapes = dict(zip(spec.names, spec.shapes, strict=True))
     indices = list[IntArray]()
     for adapter in spec.adapters:
-        a, b = (
-            _locate_parameters(spec, [name]).reshape(shapes[name])
-            for name in (adapter.a, adapter.b)
-        )
+        a = _locate_parameters(spec, [adapter.a]).reshape(shapes[adapter.a])
+        b = _locate_parameters(spec, [adapter.b]).reshape(shapes[adapter.b])
         indices += [a[first:end].ravel(), b[:, first:end].ravel()]
     return np.concatenate(indices)
 

@@ -38,13 +38,13 @@ class _InBlocks(torch.autograd.Function):
     """Blockwise evaluation with a custom `torch.vmap` rule, which splits every row into blocks."""
 
     @staticmethod
-    def forward(each: Callable[..., Tensor], *tensors: Tensor) -> Tensor:  # type: ignore[override]
+    def forward(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:  # type: ignore[override]
         batch_shape = torch.broadcast_shapes(*(t.shape[:-1] for t in tensors))
         rows = [t.expand(*batch_shape, -1).reshape(-1, t.shape[-1]) for t in tensors]
-        probe = each(*(t[0, :1] for t in rows))
+        probe = function(*(t[0, :1] for t in rows))
         out = probe.new_empty(rows[0].shape)
         jobs = [job for parts in zip(out, *rows, strict=True) for job in _blocks(*parts)]
-        run_in_threads(lambda job: job[0].copy_(each(*job[1:])), jobs, out.numel())  # type: ignore[arg-type]
+        run_in_threads(lambda job: job[0].copy_(function(*job[1:])), jobs, out.numel())  # type: ignore[arg-type]
         return out.reshape(*batch_shape, -1)
 
     @staticmethod
@@ -52,10 +52,10 @@ class _InBlocks(torch.autograd.Function):
         """Do nothing: there is no gradient."""
 
     @staticmethod
-    def vmap(info: Any, in_dims: Any, each: Callable[..., Tensor], *tensors: Tensor):  # type: ignore[override]
+    def vmap(info: Any, in_dims: Any, function: Callable[..., Tensor], *tensors: Tensor):  # type: ignore[override]
         pairs = zip(tensors, in_dims[1:], strict=True)
         rows = [t.unsqueeze(0) if d is None else t.movedim(d, 0) for t, d in pairs]
-        return _InBlocks.apply(each, *rows), 0
+        return _InBlocks.apply(function, *rows), 0
 
 
 def _blocks(*tensors: Tensor) -> list[tuple[Tensor, ...]]:

@@ -158,9 +158,8 @@ class ChunkedTopK(Compressor):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
         parts = zip(self._with_noise(noise, v.shape[0]), _layers(v, self.shapes), strict=True)
-        return tuple(
-            link.encode(part, (), uniforms)[0] for (link, _, uniforms), part in parts
-        ), state
+        messages = tuple(link.encode(part, (), uniforms)[0] for (link, _, uniforms), part in parts)
+        return messages, state
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         parts = zip(self._with_noise(noise, size), message, strict=True)
@@ -246,9 +245,8 @@ def recover_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
     layers = []
     for tiling, left, chunks, right in dct._cut(decoded):
         spectra = left.T @ chunks @ right
-        rounding = (
-            ROUNDING * torch.finfo(spectra.dtype).eps * spectra.norm(dim=(1, 2), keepdim=True)
-        )
+        tolerance = ROUNDING * torch.finfo(spectra.dtype).eps
+        rounding = tolerance * spectra.norm(dim=(1, 2), keepdim=True)
         layers.append(tiling.join(torch.where(spectra.abs() < rounding, 0.0, spectra)))
     return torch.cat(layers)
 

@@ -186,8 +186,8 @@ def unbiased(method: str, compressor: Compressor) -> Compressor:
     stripped = strip_error_feedback(compressor)
     if not _is_unbiased(stripped):
         raise ValueError(
-            f"{method} needs an unbiased compressor, which states its variance, got {stripped}; take"
-            " uplink=qsgd, randomk, natural or terngrad, or strategy=ef21"
+            f"{method} needs an unbiased compressor, which states its variance, got {stripped};"
+            " take uplink=qsgd, randomk, natural or terngrad, or strategy=ef21"
         )
     return stripped
 

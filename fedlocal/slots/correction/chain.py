@@ -171,9 +171,9 @@ class Chain(Correction, Delegates):
             part.end(part_state, start, public_copy, step_sum, part_control)
             for part, part_state, part_control in self._each(state, control)
         ]
-        return _join_trees(part_state for part_state, _ in results), _join_trees(
-            report for _, report in results
-        )
+        states = _join_trees(part_state for part_state, _ in results)
+        reports = _join_trees(report for _, report in results)
+        return states, reports
 
     def combine_gradients(self, control: Tree, gradients: Tensor, weights: Tensor) -> Tree:
         return _join_trees(

@@ -163,9 +163,8 @@ def _measure_progress(
     # Estimate the rounds of the first `after` steps from the mean period; exact when they end.
     delay_rounds = rate.after * elapsed_rounds / np.maximum(first_step + step_indices, 1)
     # Stops before the end, where the learning rate may be zero.
-    decay_rounds = np.maximum(
-        np.minimum(elapsed_rounds, rate.rounds - rounds_per_step) - delay_rounds, 0
-    )
+    capped_rounds = np.minimum(elapsed_rounds, rate.rounds - rounds_per_step)
+    decay_rounds = np.maximum(capped_rounds - delay_rounds, 0)
     return decay_rounds / np.maximum(rate.rounds - delay_rounds, rounds_per_step)
 
 

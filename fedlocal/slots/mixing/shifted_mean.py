@@ -52,9 +52,8 @@ class ShiftedMean(Mixing, ReadsSums):
     ) -> tuple[Tensor, Tree]:
         direction = state + weighted_mean(received, info.weights)
         shift_change = self.uplink.rate_of(len(state)) * info.fraction * received.mean(0)
-        return (self.lr * info.lr * info.steps.mean() * direction).unsqueeze(
-            0
-        ), state + shift_change
+        update = self.lr * info.lr * info.steps.mean() * direction
+        return update.unsqueeze(0), state + shift_change
 
 
 def check_shifts(uplink: Compressor, downlink: Compressor, mixing: Mixing) -> None:

@@ -63,12 +63,8 @@ class FLTrust(RobustRule):
         norms = length(changes)
         # Avoid division by zero if a client's or the server's update has norm 0.
         divisors = torch.where(norms > 0, norms, 1.0)
-        cosines = (
-            changes
-            @ reference
-            / divisors
-            / length(reference).clamp(min=torch.finfo(reference.dtype).tiny)
-        )
+        projections = changes @ reference / divisors
+        cosines = projections / length(reference).clamp(min=torch.finfo(reference.dtype).tiny)
         trust = cosines.clamp(min=0)
         shares = trust / torch.where(trust.sum() > 0, trust.sum(), 1.0)
         return (shares * length(reference) / divisors) @ changes, state

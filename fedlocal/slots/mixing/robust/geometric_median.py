@@ -111,9 +111,9 @@ def _take_vardi_zhang_step(
     """
     target = weighted_mean(rows, pulls / pulls.sum())
     pull = (target - point).norm() * pulls.sum()
-    return (
-        target + point_weight / pull * (point - target) if pull > point_weight else weiszfeld_point
-    )
+    if pull > point_weight:
+        return target + point_weight / pull * (point - target)
+    return weiszfeld_point
 
 
 def compute_geometric_median(
@@ -180,12 +180,10 @@ class _Total:
     def excess(self, point: Tensor) -> float:
         """Return the objective at `point` minus that at the origin, accurate for distant points."""
         distances = (self.places - point).norm(dim=1)
-        increases = (
-            (point - 2 * self.places) @ point / (distances + self.apart).clamp(min=self.least)
-        )
-        return float(
-            self.weights @ (increases + (self.least - distances).relu().square() / 2 / self.least)
-        )
+        square_increases = (point - 2 * self.places) @ point
+        increases = square_increases / (distances + self.apart).clamp(min=self.least)
+        smoothing_terms = (self.least - distances).relu().square() / 2 / self.least
+        return float(self.weights @ (increases + smoothing_terms))
 
     def shares(self, point: Tensor) -> Tensor:
         """Return the weights [S] that express the minimizer `point` as a mean of `places`."""
