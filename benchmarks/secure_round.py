@@ -37,14 +37,14 @@ def rounds(width: int, masked: bool, keys: str) -> Iterator[tuple[float, int, in
         f" runtime=flower runtime.secure_aggregation={masked}"
     )
     job, grid = build(compose(line).cfg), InProcessGrid(app, SITES, {"keys": keys})
-    with grid.running():
+    with grid.use_run_identity():
         wait_for_sites(job, registry := create_registry(job, line, grid, 600), None)
     sim = replace(job.simulation, population=FlowerNodes(registry))
     sim = add_secure_aggregation(sim, registry) if masked else sim
     state = init_run_state(sim)
     while True:
         began = process_time()
-        with grid.running():
+        with grid.use_run_identity():
             state, _, record = advance(sim, state)
         yield process_time() - began, record.uplink_bytes[0], record.downlink_bytes[0]
 

@@ -32,21 +32,21 @@ class StackedLauncher(LocalLauncher):
         if jobs_at_once < 1:
             raise ValueError(f"hydra.launcher.jobs_at_once must be >= 1, got {jobs_at_once}")
 
-    def _size(self, jobs: int) -> int:
+    def _choose_stack_size(self, jobs: int) -> int:
         return min(self.jobs_at_once, max(1, ceil(jobs / self.n_jobs)))
 
-    def _run(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
+    def _run_jobs(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
         from fedlocal.cli.stacked_sweep import train_stacked
         from fedlocal.utils.determinism import use_cudnn_mode
         from fedlocal.utils.interrupt import defer_signals
 
         if signals is None:
             with _no_progress_bars(), defer_signals() as signals:
-                return self._run(jobs, signals)
+                return self._run_jobs(jobs, signals)
         setup_globals()
         # The flags belong to the process: a job that ends must leave them to the running jobs.
         with use_cudnn_mode(self._deterministic):
-            return train_stacked([partial(self._job, *job, signals) for job in jobs])
+            return train_stacked([partial(self._run_stacked_job, *job, signals) for job in jobs])
 
     @property
     def _deterministic(self) -> bool | None:
@@ -56,7 +56,9 @@ class StackedLauncher(LocalLauncher):
 
         return read_deterministic_flag(self.config)
 
-    def _job(self, number: int, overrides: Sequence[str], signals: list[int]) -> JobReturn:
+    def _run_stacked_job(
+        self, number: int, overrides: Sequence[str], signals: list[int]
+    ) -> JobReturn:
         """Compose and run one job with Hydra's callbacks; `signals` collects deferred signals."""
         from fedlocal.cli.hydra_job import prepare_guarded_job
 
@@ -66,7 +68,7 @@ class StackedLauncher(LocalLauncher):
         try:
             config = loader.load_sweep_config(self.config, list(overrides))
         except (HydraException, OmegaConfBaseException) as error:
-            return self.refused((number, overrides), error)
+            return self.skip_invalid_job((number, overrides), error)
         with open_dict(config):
             config.hydra.job.id = config.hydra.job.num = number
 

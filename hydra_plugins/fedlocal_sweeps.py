@@ -41,7 +41,7 @@ class JobLoader:
     def __init__(self, loader: Any) -> None:
         self._loader = loader
         # Pickled, as a configuration takes ten times the memory. None: not to be filled in.
-        self._composed: dict[tuple[str, ...], bytes | None] = {}
+        self._templates: dict[tuple[str, ...], bytes | None] = {}
 
     def __getattr__(self, name: str) -> Any:
         """Delegate all other attributes to Hydra's loader."""
@@ -56,9 +56,9 @@ class JobLoader:
         all_overrides = sweep_overrides
         folder, sweep_overrides = _apart(sweep_overrides)
         marked, numbers = _mark(sweep_overrides)
-        if marked not in self._composed:
-            self._composed[marked] = self._compose(master_config, marked, numbers)
-        template = self._composed[marked]
+        if marked not in self._templates:
+            self._templates[marked] = self._compose_template(master_config, marked, numbers)
+        template = self._templates[marked]
         if template is None:
             return self._loader.load_sweep_config(master_config, all_overrides)
         config = pickle.loads(template)
@@ -77,7 +77,7 @@ class JobLoader:
         config.hydra.overrides.task = [*sweep_overrides, *_task(config)[len(marked) :]]
         return config
 
-    def _compose(
+    def _compose_template(
         self, master: DictConfig, marked: tuple[str, ...], numbers: dict[int, tuple[str, str]]
     ) -> bytes | None:
         """Compose and pickle a config with placeholders for numbers; None if it is not reusable.
@@ -143,8 +143,8 @@ class GridSweeper(BasicSweeper):
         """Set up Hydra's sweeper with a caching config loader."""
         loader: Any = JobLoader(hydra_context.config_loader)
         super().setup(hydra_context=HydraContext(loader, hydra_context.callbacks), **others)
-        self._checked = set[str]()
-        self._lines = list[str]()
+        self._checked_overrides = set[str]()
+        self._pending_messages = list[str]()
 
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """Expand a sweep into job batches: add baselines, drop duplicates and assign folders."""
@@ -167,7 +167,9 @@ class GridSweeper(BasicSweeper):
         kept_overrides = list_kept_overrides(folder, is_numbered)
         jobs = route_custom_targets(round_ranges(jobs, overrides, kept_overrides))
         cli_keys = {one.get_key_element() for one in overrides[len(self.params) :]}
-        router = KeyRouter(self.config, self._load, self._list_planned_jobs(overrides), cli_keys)
+        router = KeyRouter(
+            self.config, self._compose_job, self._list_planned_jobs(overrides), cli_keys
+        )
         jobs, skipped = router.route(jobs)
         notes = list[str]()
         if self.config.get("baselines") is True:
@@ -175,7 +177,7 @@ class GridSweeper(BasicSweeper):
             from fedlocal.cli.baseline_jobs import add_baselines
 
             jobs = [[x for x in job if x.lower() != BASELINES] for job in jobs]
-            jobs, notes = add_baselines(jobs, self.config, self._composed)
+            jobs, notes = add_baselines(jobs, self.config, self._try_compose_job)
         lines = list[str]()
         unused = list[str]()
         if not has_per_strategy_reference(OmegaConf.to_container(self.config)):
@@ -183,13 +185,13 @@ class GridSweeper(BasicSweeper):
             COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOGGED))
         # Folders that the user names stay as they are named.
         if is_numbered:
-            numbered, lines = placed(jobs, folder, self._composed)
+            numbered, lines = placed(jobs, folder, self._try_compose_job)
             pairs = enumerate(numbered.items())
             jobs = [[*job, *[f"{FOLDER}{n}"] * (n != at)] for at, (n, job) in pairs]
         shared = [one.lstrip("+") for one in jobs[0] if all(one in job for job in jobs)]
         if len(jobs) > 1:
             lines.insert(0, f"{len(jobs)} jobs" + f", all with {' '.join(shared)}" * bool(shared))
-        self._lines = [*map(visible, [*lines, *skipped, *notes, *unused])]
+        self._pending_messages = [*map(visible, [*lines, *skipped, *notes, *unused])]
         return [*BasicSweeper.split_overrides_to_chunks(jobs, max_batch_size)]
 
     def _list_planned_jobs(self, overrides: Any) -> list[list[str]]:
@@ -211,15 +213,15 @@ class GridSweeper(BasicSweeper):
             axes.append(values if any(map(can_select_option, values)) else values[:1])
         return [[*job] for job in product(*axes)]
 
-    def _load(self, job: Sequence[str]) -> DictConfig:
+    def _compose_job(self, job: Sequence[str]) -> DictConfig:
         """Compose the config of a job from its overrides."""
         assert self.hydra_context is not None and self.config is not None
         return self.hydra_context.config_loader.load_sweep_config(self.config, [*job])
 
-    def _composed(self, job: Sequence[str]) -> DictConfig | None:
+    def _try_compose_job(self, job: Sequence[str]) -> DictConfig | None:
         """Compose the config of a job; return None if its overrides are invalid."""
         try:
-            return self._load(job)
+            return self._compose_job(job)
         except (HydraException, OmegaConfBaseException, ValueError):
             return None
 
@@ -234,7 +236,7 @@ class GridSweeper(BasicSweeper):
         assert self.config is not None
         for overrides in batch:
             settings, _ = _mark(_apart(overrides)[1])
-            if not self._checked.issuperset(settings):
+            if not self._checked_overrides.issuperset(settings):
                 try:
                     super().validate_batch_is_legal([overrides])
                 except (HydraException, OmegaConfBaseException) as error:
@@ -243,9 +245,9 @@ class GridSweeper(BasicSweeper):
                     )
                     prefix = f"{job_settings}: " if job_settings else ""
                     raise ConfigError(f"{prefix}{format_error_line(error)}") from error
-                self._checked.update(settings)
-        while self._lines:
-            print(self._lines.pop(0), flush=True)
+                self._checked_overrides.update(settings)
+        while self._pending_messages:
+            print(self._pending_messages.pop(0), flush=True)
 
 
 # Number and overrides of a job.
@@ -283,31 +285,31 @@ class LocalLauncher(BasicLauncher):
         from fedlocal.config.data import share_datasets
 
         jobs = [*enumerate(job_overrides, initial_job_idx)]
-        size = self._size(len(jobs))
+        size = self._choose_stack_size(len(jobs))
         stacks = [jobs[first : first + size] for first in range(0, len(jobs), size)]
         with share_datasets():
             if self.n_jobs == 1:
-                results = [self._run(stack) for stack in stacks]
+                results = [self._run_jobs(stack) for stack in stacks]
             else:
                 from fedlocal.cli.processes import run_in_processes
 
-                tasks = [partial(self._run, stack) for stack in stacks]
-                on_crash = partial(self._lost, stacks)
-                results = run_in_processes(tasks, self.n_jobs, on_crash, self._assigns_gpus())
+                tasks = [partial(self._run_jobs, stack) for stack in stacks]
+                on_crash = partial(self._record_crashed_jobs, stacks)
+                results = run_in_processes(tasks, self.n_jobs, on_crash, self._should_assign_gpus())
         return [job for stack in results for job in stack]
 
-    def _assigns_gpus(self) -> bool:
+    def _should_assign_gpus(self) -> bool:
         """Return whether `device` leaves the choice of a GPU open; otherwise no GPU is queried."""
         assert self.config is not None
         # A reference may have a value only in a job.
         device = str(OmegaConf.select(self.config, "device", throw_on_resolution_failure=False))
         return device != "cpu" and ":" not in device
 
-    def _size(self, jobs: int) -> int:
+    def _choose_stack_size(self, jobs: int) -> int:
         """Return how many of a sweep's jobs run interleaved in one process."""
         return 1
 
-    def _run(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
+    def _run_jobs(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
         """Run one stack of jobs; in a worker process, `signals` collects the deferred signals."""
         if signals is not None:
             from fedlocal.cli.hydra_job import prepare_guarded_job
@@ -318,9 +320,9 @@ class LocalLauncher(BasicLauncher):
         try:
             return [*super().launch([overrides], number)]
         except (HydraException, OmegaConfBaseException) as error:
-            return [self.refused(jobs[0], error)]
+            return [self.skip_invalid_job(jobs[0], error)]
 
-    def refused(self, job: Job, error: Exception) -> JobReturn:
+    def skip_invalid_job(self, job: Job, error: Exception) -> JobReturn:
         """Skip a job that cannot be composed, although each of its settings is valid alone."""
         from fedlocal.config.errors import format_error_line
         from fedlocal.config.known_keys import read_top_level_names
@@ -331,16 +333,18 @@ class LocalLauncher(BasicLauncher):
         if job[0] == 0 and self.n_jobs == 1 and swept_keys.isdisjoint(read_top_level_names()[1]):
             # No setting has been checked: this is a search, and no later job would be better.
             raise error
-        return self._left_out(job, 2, format_error_line(error))
+        return self._record_job_failure(job, 2, format_error_line(error))
 
-    def _lost(self, stacks: Sequence[Sequence[Job]], index: int, exit_code: int) -> list[JobReturn]:
+    def _record_crashed_jobs(
+        self, stacks: Sequence[Sequence[Job]], index: int, exit_code: int
+    ) -> list[JobReturn]:
         """Record the jobs of the stack at `index` as failed, after their process has died."""
         reason = f"its process ended with code {exit_code}"
         if exit_code == -signal.SIGKILL:
             reason = "interrupted: its process was killed, perhaps for lack of memory"
-        return [self._left_out(job, 1, reason) for job in stacks[index]]
+        return [self._record_job_failure(job, 1, reason) for job in stacks[index]]
 
-    def _left_out(self, job: Job, exit_code: int, reason: str) -> JobReturn:
+    def _record_job_failure(self, job: Job, exit_code: int, reason: str) -> JobReturn:
         """Record a failure in the sweep's folder; report completion, so that Hydra continues."""
         from fedlocal.cli.failures import record_failed_job
 

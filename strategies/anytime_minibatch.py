@@ -76,12 +76,14 @@ class MeanGradient(Mixing, ReadsSums):
         return steps / steps.sum()
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return (Quotients.of(info.weights, info.step_sums).weights,)
+        return (Quotients.from_divisors(info.weights, info.step_sums).weights,)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        return Quotients.of(info.weights, info.step_sums).sum(received).unsqueeze(0), state
+        return Quotients.from_divisors(info.weights, info.step_sums).sum(received).unsqueeze(
+            0
+        ), state
 
 
 class DualState(NamedTuple):

@@ -121,12 +121,12 @@ class CompressedTracking(EncodedOnGraph):
         noise = draw_shared_uniforms((2, len(models), size), info, models)
         trackers = recover_direction(changes, info.lr) + state.correction
         move = pull(self.graph, t, state.models.values, self.step) - info.lr * trackers
-        model_copies = self._sent(state.models, models + move, noise[0])
-        tracker_copies = self._sent(state.trackers, trackers, noise[1])
+        model_copies = self._update_public_copies(state.models, models + move, noise[0])
+        tracker_copies = self._update_public_copies(state.trackers, trackers, noise[1])
         correction = state.correction + pull(self.graph, t, tracker_copies.values, self.step)
         return move, Tracked(model_copies, tracker_copies, correction)
 
-    def _sent(self, copies: Copies, exact: Tensor, noise: Tensor) -> Copies:
+    def _update_public_copies(self, copies: Copies, exact: Tensor, noise: Tensor) -> Copies:
         """Update the public copies by their compressed differences from `exact` [K, P]."""
         link = self.compressor
         messages, links = map_rows(link.encode)(exact - copies.values, copies.links, noise)

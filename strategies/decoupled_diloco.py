@@ -73,17 +73,17 @@ class MeanByTokens(PartialMean, ReadsSums):
         return Unmerged(x.new_zeros(self.mask.count, num_clients))
 
     def sum_weights(self, state: Unmerged, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return (self._by_tokens(state, clients, info),)
+        return (self._compute_token_weights(state, clients, info),)
 
     def mix(
         self, state: Unmerged, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Unmerged]:
-        weights = self._by_tokens(state, clients, info)
+        weights = self._compute_token_weights(state, clients, info)
         steps = state.steps.index_add(1, clients, info.steps.expand(self.mask.count, -1))
         steps[info.round_index % self.mask.count] = 0
         return weighted_mean(received, weights).unsqueeze(0), Unmerged(steps)
 
-    def _by_tokens(self, state: Unmerged, clients: Tensor, info: Round) -> Tensor:
+    def _compute_token_weights(self, state: Unmerged, clients: Tensor, info: Round) -> Tensor:
         """Return the clients' token-based aggregation weights [S] for the round's fragment."""
         unmerged = state.steps[info.round_index % self.mask.count, clients]
         shares = (unmerged + (info.steps - self.delay).clamp(min=0)) * info.batch_sizes**2
@@ -110,9 +110,11 @@ class LengthAndDirection(MeanByTokens):
         self, state: Unmerged, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Unmerged]:
         _, new_state = super().mix(state, anchor, received, clients, info)
-        return self._merged(received, self._by_tokens(state, clients, info)).unsqueeze(0), new_state
+        return self._merge_updates(
+            received, self._compute_token_weights(state, clients, info)
+        ).unsqueeze(0), new_state
 
-    def _merged(self, received: Tensor, weights: Tensor) -> Tensor:
+    def _merge_updates(self, received: Tensor, weights: Tensor) -> Tensor:
         """Average the norms and directions of updates [S, P] separately, except embeddings."""
         assert self.spec is not None, "bind the mixing to the model's layers"
         layers = torch.tensor([name in self.spec.embeddings for name in self.spec.names])

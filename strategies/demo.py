@@ -57,9 +57,9 @@ class SignOfMean(Mixing, ReadsSums):
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        return self._move(weighted_mean(received, info.weights), anchor, info), state
+        return self._compute_sign_step(weighted_mean(received, info.weights), anchor, info), state
 
-    def _move(self, mean: Tensor, anchor: Tensor, info: Round) -> Tensor:
+    def _compute_sign_step(self, mean: Tensor, anchor: Tensor, info: Round) -> Tensor:
         """Return the global model's update: a sign step with decoupled weight decay."""
         # The sign of NaN is 0 in torch: propagate NaN, or divergence would go unnoticed.
         sign = torch.where(mean.isfinite(), mean.sign(), torch.nan)
@@ -83,7 +83,7 @@ class SignOfSendersMean(SignOfMean):
     ) -> tuple[Tensor, Tree]:
         sent = torch.stack([recover_coefficients(self.transform, row) for row in received])
         mean = invert_dct(self.transform, average_over_senders(sent, info.weights))
-        return self._move(mean, anchor, info), state
+        return self._compute_sign_step(mean, anchor, info), state
 
 
 def demo(

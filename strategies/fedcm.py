@@ -71,14 +71,14 @@ class ClientLevelMomentum(Correction, ReadsSums):
         return self.alpha * grad + (1 - self.alpha) * view.control.direction
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return (Quotients.of(info.weights, info.step_sums).weights,)
+        return (Quotients.from_divisors(info.weights, info.step_sums).weights,)
 
     def combine(
         self, control: ServerDirection, reports: Tree, received: Tensor, info: Round
     ) -> ServerDirection:
         # A client with learning rate 0 reveals no direction, so it repeats the last direction.
         idle_weight = torch.where(info.step_sums > 0, 0.0, info.weights).sum()
-        per_step = Quotients.of(info.weights, info.step_sums).sum(received)
+        per_step = Quotients.from_divisors(info.weights, info.step_sums).sum(received)
         return ServerDirection(idle_weight * control.direction - per_step)
 
 

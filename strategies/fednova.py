@@ -75,22 +75,22 @@ class NormalisedMean(WeightedMean, ReadsSums):
         return super().breaks | {Guarantee.PLAIN_MEAN}
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return (self._normalized(info).weights,)
+        return (self._normalize_weights(info).weights,)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        move = self._normalized(info).sum(received) * (info.weights @ info.step_sums)
+        move = self._normalize_weights(info).sum(received) * (info.weights @ info.step_sums)
         return move.unsqueeze(0), state
 
-    def _normalized(self, info: Round) -> Quotients:
+    def _normalize_weights(self, info: Round) -> Quotients:
         """Return the aggregation weights, each divided by its client's local work."""
         lengths = info.lengths
         if is_absent(lengths):
             rates = info.step_sums / self.reach(info.steps, torch.zeros_like(info.steps))
             lengths = rates * self.reach(info.steps, self.mu * rates)
         # A client whose steps have size 0 has not moved.
-        return Quotients.of(info.weights, torch.where(lengths > 0, lengths, 1.0))
+        return Quotients.from_divisors(info.weights, torch.where(lengths > 0, lengths, 1.0))
 
     def reach(self, steps: Tensor, pull: Tensor) -> Tensor:
         """Compute |a_i|_1, [S], the distance of local steps along a constant gradient of 1.
@@ -118,7 +118,7 @@ class ConvexNormalizedMean(NormalisedMean, ReadsSums):
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        weights = self._normalized(info).weights
+        weights = self._normalize_weights(info).weights
         return Quotients(weights, weights.sum()).sum(received).unsqueeze(0), state
 
 

@@ -86,11 +86,11 @@ class Adaptive(OuterOptimiser):
         self, pseudo_grad: Tensor, state: AdaptiveState, info: Round
     ) -> tuple[Tensor, AdaptiveState]:
         mean = self.beta1 * state.mean + (1 - self.beta1) * pseudo_grad
-        square = self._accumulate(state.square, pseudo_grad * pseudo_grad)
+        square = self._update_second_moment(state.square, pseudo_grad * pseudo_grad)
         move = -self.server_lr * mean / (torch.sqrt(square) + self.tau)
         return move, AdaptiveState(mean, square)
 
-    def _accumulate(self, square: Tensor, grad_square: Tensor) -> Tensor:
+    def _update_second_moment(self, square: Tensor, grad_square: Tensor) -> Tensor:
         """Return the second moment updated with the latest squared pseudo-gradient."""
         if self.rule == "adagrad":
             return square + grad_square

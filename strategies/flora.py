@@ -103,13 +103,13 @@ class NewAdapters(Adapters):
                 "flora keeps base layers in its vector, which a personalized model or a correction"
                 " would mistake for trained parameters; leave that component out, or use flex_lora"
             )
-        ranks = tuple(map(self._rank, range(num_clients)))
+        ranks = tuple(map(self._get_client_rank, range(num_clients)))
         stacks = Stacks(spec, ranks)
         return replace(
             strategy,
             inner=AdapterOnlyOptimizer(strategy.inner).bind(spec),
             uplink=OwnFactors(spec, ranks),
-            downlink=stacks if stacks.is_short else strategy.downlink,
+            downlink=stacks if stacks.is_smaller_than_model else strategy.downlink,
         )
 
     def starts(self, rows: Tensor, clients: IntArray, round_index: int, seed: int) -> Tensor:
@@ -121,11 +121,11 @@ class NewAdapters(Adapters):
             for a in (named[adapter.a] for adapter in self.spec.adapters):
                 # Use peft's initialization of A.
                 drawn = rng.uniform(-1, 1, a.shape) / a.shape[1] ** 0.5
-                drawn[self._rank(client) :] = 0
+                drawn[self._get_client_rank(client) :] = 0
                 a.copy_(torch.from_numpy(drawn))
         return rows
 
-    def _rank(self, client: int) -> int:
+    def _get_client_rank(self, client: int) -> int:
         """Return the client's LoRA rank; `ranks` is assigned to the clients cyclically."""
         return self.ranks[client % len(self.ranks)]
 

@@ -99,9 +99,11 @@ class FrozenMomentum(Correction, ReadsSums):
     def combine(
         self, control: ServerStatistics, reports: Tree, received: Tensor, info: Round
     ) -> ServerStatistics:
-        return self._update(control, weighted_mean(reports, info.weights), info)
+        return self._update_momentum(control, weighted_mean(reports, info.weights), info)
 
-    def _update(self, control: ServerStatistics, mean: Tensor, info: Round) -> ServerStatistics:
+    def _update_momentum(
+        self, control: ServerStatistics, mean: Tensor, info: Round
+    ) -> ServerStatistics:
         """Update the server's momentum with the cohort's `mean` gradient [P] and weight decay."""
         mean = mean + self.weight_decay * weighted_mean(info.read, info.weights)
         momentum = self.momentum * control.momentum + (1 - self.momentum) * mean
@@ -135,7 +137,7 @@ class VarianceReducedFrozenMomentum(FrozenMomentum, ReadsSums):
     def combine(
         self, control: ServerStatistics, reports: Tree, received: Tensor, info: Round
     ) -> ServerStatistics:
-        return self._update(control, control.mean, info)
+        return self._update_momentum(control, control.mean, info)
 
 
 def mime(

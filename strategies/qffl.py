@@ -59,19 +59,19 @@ class FairMean(Mixing, ReadsSums):
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return (self._powers(info.losses + SMALLEST),)
+        return (self._compute_loss_weights(info.losses + SMALLEST),)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
         losses = info.losses + SMALLEST
-        powers = self._powers(losses)
+        powers = self._compute_loss_weights(losses)
         # At learning rate 0 no client has moved.
         squared_norms = torch.where(info.lr > 0, length(received).square() / info.lr, 0.0)
         total = (powers * (1 + self.q * squared_norms / losses)).sum()
         return (weighted_mean(received, powers) / total).unsqueeze(0), state
 
-    def _powers(self, losses: Tensor) -> Tensor:
+    def _compute_loss_weights(self, losses: Tensor) -> Tensor:
         """Return the aggregation weights loss^q, [S], up to a common factor."""
         # Divide by the largest loss to avoid overflow; this factor cancels in `mix`.
         return (losses / losses.max()) ** self.q

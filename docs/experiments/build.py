@@ -128,7 +128,7 @@ def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd
     }
     # Bold rests on unpaired intervals, which could contradict the paired findings.
     unranked = experiment.columns if "values" in rows[0] else experiment.unmeasured
-    return paper_table(settings, values, unranked).markdown()
+    return paper_table(settings, values, unranked).to_markdown()
 
 
 def tabulate_findings(name: str, results: pd.DataFrame) -> list[str]:

@@ -25,7 +25,7 @@ def crossed_table(ends: pd.DataFrame, rows: list[str], columns: list[str], metri
         part = settings.merge(part, how="left", on=rows)
         name = f"{name_of(metric)}, {', '.join(found)}"
         values[name] = list(zip(part["mean"], part.deviation, part.seeds, strict=True))
-    return paper_table(settings.to_dict("records"), values).markdown()
+    return paper_table(settings.to_dict("records"), values).to_markdown()
 
 
 def draw_crossed(

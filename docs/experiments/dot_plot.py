@@ -15,7 +15,7 @@ def draw_dots(results: pd.DataFrame, path: Path, metric: str, keys: list[str]) -
     from matplotlib.figure import Figure
 
     rows = results[results.metric == metric].sort_values("mean", ascending=False)
-    labels = PLAIN.labels(rows[keys].replace("-", "").to_dict("records"))
+    labels = PLAIN.format_labels(rows[keys].replace("-", "").to_dict("records"))
     figure = Figure(figsize=(9, 3), layout="constrained")
     plot = figure.subplots()
     plot.errorbar(rows["mean"], labels, xerr=rows.deviation, fmt="o", color=PALETTE[0])

@@ -64,7 +64,7 @@ def draw_against(results: pd.DataFrame, cost: str, experiment: Experiment, file:
         x = np.interp(shown.x, [0, *spent.x], [0, *spent["mean"]]).tolist()
         curve = Series(x, shown["mean"].tolist(), shown.deviation.tolist())
         curves.append(Curve(dict(zip(keys, settings, strict=True)), curve))
-    plot = Plot(curves, COSTS[cost], name_of(experiment.y), losses=True)
+    plot = Plot(curves, COSTS[cost], name_of(experiment.y), is_loss=True)
     draw_panels(plot, file, Design([experiment.panel] if experiment.panel else []))
 
 
@@ -87,7 +87,7 @@ def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file
             for _, row in shown.iterrows()
         ]
         curves = join_points(points, x)
-    plot = Plot(curves, label_of(x), name_of(metric), x not in AXIS, losses="loss" in metric)
+    plot = Plot(curves, label_of(x), name_of(metric), x not in AXIS, is_loss="loss" in metric)
     if metric in TO_TARGET and shown["mean"].isna().any():
         plot = plot._replace(note="no point where a run missed its target")
     draw_panels(plot, file, Design([experiment.panel] if experiment.panel else []))

@@ -114,21 +114,21 @@ class FormerMember:
     """Descriptor that forwards a class member's legacy name to its current name, with a warning."""
 
     def __init__(self, legacy_name: str, current_name: str) -> None:
-        self._former = legacy_name
-        self._present = current_name
+        self._legacy_name = legacy_name
+        self._current_name = current_name
 
     def __get__(self, instance: Any, owner: type) -> Any:
         """Return the renamed member; a method that is now a function is bound to the instance."""
         # A class that overrides the legacy name, and has been warned of it, comes here by super().
         overriders = [
-            base for base in owner.__mro__ if vars(base).get(self._former, self) is not self
+            base for base in owner.__mro__ if vars(base).get(self._legacy_name, self) is not self
         ]
         if overriders and instance is not None:
-            return getattr(super(overriders[-1], instance), self._present)
-        _warn(f"{owner.__name__}.{self._former}", self._present)
-        if "." in self._present:
-            return _method(_import_object(self._present), instance)
-        return getattr(owner if instance is None else instance, self._present)
+            return getattr(super(overriders[-1], instance), self._current_name)
+        _warn(f"{owner.__name__}.{self._legacy_name}", self._current_name)
+        if "." in self._current_name:
+            return _method(_import_object(self._current_name), instance)
+        return getattr(owner if instance is None else instance, self._current_name)
 
 
 def adopt_overrides(kind: type) -> None:

@@ -52,10 +52,10 @@ class LaterFields:
 
     def read(self, instance: Any, name: str) -> Any:
         """Return a later field's value, or its default if the subclass repurposes the name."""
-        is_taken = self.is_taken(type(instance), name) and not hasattr(instance, _IS_SHARED)
+        is_taken = self.is_repurposed(type(instance), name) and not hasattr(instance, _IS_SHARED)
         return getattr(self.base if is_taken else instance, name)
 
-    def is_taken(self, kind: type, name: str) -> bool:
+    def is_repurposed(self, kind: type, name: str) -> bool:
         """Return whether a subclass uses the name of a later field for its own purpose."""
         return name in _find_taken_names(self, kind)
 
@@ -68,7 +68,7 @@ class LaterFields:
         restored = _find_redeclared_names(self, kind) - repurposed
         setattr(kind, _RESTORED, {name: getattr(self.base, name) for name in restored})
         for name in sorted(repurposed):
-            is_new = not any(self.is_taken(parent, name) for parent in kind.__bases__)
+            is_new = not any(self.is_repurposed(parent, name) for parent in kind.__bases__)
             if is_new and not _is_descriptor(kind, name):
                 log.warning(
                     "%(kind)s defines and reads %(name)s, so %(base)s ignores its value in a new"

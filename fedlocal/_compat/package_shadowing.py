@@ -37,14 +37,16 @@ class OwnPackages(MetaPathFinder):
         package, *submodules = name.split(".")
         user_spec = find_shadowing_module(package) if package in PACKAGES else None
         if user_spec is None or (submodules and PathFinder.find_spec(name, path)):
-            return self._below_ours(name, package, submodules)
+            return self._find_bundled_spec(name, package, submodules)
         if submodules:
             return _make_alias_spec(name, f"fedlocal.{name}")
         if isinstance(user_spec.loader, SourceFileLoader):
             user_spec.loader = WithOurs(user_spec.loader.name, user_spec.loader.path)
         return user_spec
 
-    def _below_ours(self, name: str, package: str, submodules: list[str]) -> ModuleSpec | None:
+    def _find_bundled_spec(
+        self, name: str, package: str, submodules: list[str]
+    ) -> ModuleSpec | None:
         """Return the spec of a bundled module imported as `fedlocal.<package>`, or None."""
         if package != "fedlocal" or not submodules or submodules[0] not in PACKAGES:
             return None

@@ -33,13 +33,13 @@ class ChangedSetting(NamedTuple):
 
     Attributes:
         key: Dotted config key.
-        former: Value that gives the behavior up to 0.5.
-        present: Value since 0.6.
+        legacy_value: Value that gives the behavior up to 0.5.
+        current_value: Value since 0.6.
     """
 
     key: str
-    former: Any
-    present: Any
+    legacy_value: Any
+    current_value: Any
 
 
 # By the `_target_` that takes the setting.

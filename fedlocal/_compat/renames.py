@@ -449,6 +449,9 @@ NAMES = {
 # NamedTuple are arguments of it as well.
 MEMBERS = {
     "fedlocal.rounds.ledger.RoundRecord": {"lasts": "duration_bounds"},
+    "fedlocal.objective.objective.Objective": {"alone": "sequential_reason"},
+    "fedlocal.rounds.run_state.ClientState": {"own": "personal"},
+    "fedlocal.rounds.run_state.PersonalState": {"personal": "params"},
     "fedlocal.rounds.goal.Goal": {"asked": "is_set"},
     "fedlocal.slots.correction.base.Correction": {
         "surveyed": "combine_gradients",

@@ -53,8 +53,8 @@ def check_loss_labels(task: Task, loss: Loss) -> None:
 
 def _list_pair_only_settings(algorithm: Algorithm, data: RunData) -> dict[str, bool]:
     """Map each setting that needs plain pairs (x, y) to whether the run uses it."""
-    hooks = Hooks(algorithm.complete)
-    mixing = type(algorithm.complete.mixing).__name__
+    hooks = Hooks(algorithm.full_strategy)
+    mixing = type(algorithm.full_strategy.mixing).__name__
     return {
         "augment (transform the examples in their Dataset)": (
             algorithm.steps.augment != NoAugment() and isinstance(data.clients.x, CollatedInputs)
@@ -67,8 +67,8 @@ def _list_pair_only_settings(algorithm: Algorithm, data: RunData) -> dict[str, b
 
 def _check_unequal_sizes(algorithm: Algorithm) -> None:
     """Raise ValueError if a setting does not support per-client batch sizes."""
-    strategy = algorithm.complete
-    mixing = type(algorithm.complete.mixing).__name__
+    strategy = algorithm.full_strategy
+    mixing = type(algorithm.full_strategy.mixing).__name__
     needs_one_size = {
         "privacy": algorithm.privacy is not None,
         "an asynchronous method": strategy.timing is Timing.ASYNCHRONOUS,
@@ -95,7 +95,7 @@ def _check_loader_sampling(
     algorithm: Algorithm, clients: LoaderClients, batch_size: BatchSize
 ) -> None:
     """Raise ValueError if the algorithm cannot honor a DataLoader's sampler or batch size."""
-    strategy = algorithm.complete
+    strategy = algorithm.full_strategy
     name = type(strategy.correction if strategy.companion is None else strategy.companion).__name__
     is_private = isinstance(algorithm.privacy, ExamplePrivacy)
     draws_itself = is_private or strategy.draws_pairs

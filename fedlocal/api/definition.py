@@ -119,10 +119,10 @@ class Algorithm:
         check_seed(self.seed)
         check_participation(self.participation)
         if isinstance(self.strategy, Strategy):
-            self.complete.check_participation(self.participation)
+            self.full_strategy.check_participation(self.participation)
 
     @property
-    def complete(self) -> Strategy:
+    def full_strategy(self) -> Strategy:
         """The strategy with the separately given `mixing`, `sampling` and `companion` applied."""
         assert isinstance(self.strategy, Strategy)
         strategy = self.strategy.beside(self.mixing, self.sampling, self.companion)
@@ -130,7 +130,7 @@ class Algorithm:
             return strategy
         return self.privacy.sampled(strategy)
 
-    def evaluates_clients(self, sizes: Iterable[int], is_remote: bool) -> bool:
+    def needs_client_evaluation(self, sizes: Iterable[int], is_remote: bool) -> bool:
         """Return the default of `evaluate.clients`: whether each client gets a test set.
 
         Args:
@@ -140,9 +140,9 @@ class Algorithm:
         """
         if isinstance(self.strategy, CustomMethod):
             return False
-        return self.complete.suits_clients and (is_remote or any(size > 1 for size in sizes))
+        return self.full_strategy.suits_clients and (is_remote or any(size > 1 for size in sizes))
 
-    def goal_column(self, has_client_tests: bool) -> str:
+    def choose_goal_column(self, has_client_tests: bool) -> str:
         """Return the default metric column of a goal.
 
         Args:
@@ -151,7 +151,9 @@ class Algorithm:
         if isinstance(self.strategy, CustomMethod):
             return Goal().column
         # In a private run, no decision may depend on the clients' examples.
-        personal = has_client_tests and self.complete.companion is not None and self.privacy is None
+        personal = (
+            has_client_tests and self.full_strategy.companion is not None and self.privacy is None
+        )
         return CLIENT_ACCURACY if personal else Goal().column
 
 
@@ -189,7 +191,7 @@ class Environment:
             )
 
     @property
-    def extended(self) -> list[Extension]:
+    def all_extensions(self) -> list[Extension]:
         """The extensions for faults, deadline, guard and availability, followed by custom ones."""
         return [
             Failures(self.faults or DropOut()),

@@ -107,7 +107,7 @@ def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
     is_random_in_training, _ = sim.objective.random
     # The conditions under which `full_batch` makes a single part.
     is_one_part = isinstance(sim.runtime, Loop) or is_random_in_training
-    return "a full gradient" if has_large_chunks or is_one_part or not sim.pads else ""
+    return "a full gradient" if has_large_chunks or is_one_part or not sim.can_pad else ""
 
 
 def _find_split_obstacle(sim: Simulation) -> str:
@@ -127,7 +127,7 @@ def _find_split_obstacle(sim: Simulation) -> str:
     rows = torch.arange(_TRIAL_WINDOWS, device=sim.start.device) % len(objective.y)
     return run_check(
         "that micro-batches give the gradient of the whole batch; this is assumed",
-        lambda size: why_not_accumulated(objective, sim.start, sim.own, rows[:size]),
+        lambda size: why_not_accumulated(objective, sim.start, sim.initial_parts, rows[:size]),
         min(_TRIAL_WINDOWS, limit_gradient_trial(int(sim.widths.max()))),
         least=2,
         fallback="",

@@ -195,7 +195,7 @@ def _place_public(public: Any, like: Tensor, source: Source) -> Any:
     if not isinstance(public, Tensor | np.ndarray):
         return public
     inputs = place_like(as_tensor(load_inputs(public), "public"), like, "public")
-    return inputs if source.scale is None else source.scale.numbers(inputs)
+    return inputs if source.scale is None else source.scale.normalize(inputs)
 
 
 def _create_model(

@@ -94,7 +94,7 @@ def create_link(
     """Return the link that compresses or attacks client updates; None if the run does neither."""
     if protocol.uplink == Identity() and not is_update_attack(protocol.attack):
         return None
-    link = UpdateLink.of(protocol.uplink, model, like, seed)
+    link = UpdateLink.from_model(protocol.uplink, model, like, seed)
     check_links(_compose_fedavg(protocol).bind(link.spec), link.start)
     return link
 

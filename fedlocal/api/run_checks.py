@@ -134,7 +134,7 @@ def _check_loss_context(sim: Simulation) -> None:
 
 def _warn_of_identical_batches(sim: Simulation) -> None:
     """Warn if clients have too few examples for two disjoint mini-batches."""
-    min_examples = 2 * sim.smallest_half
+    min_examples = 2 * sim.min_paired_batch_size
     num_small_clients = (
         int((sim.clients.sizes < min_examples).sum()) if sim.strategy.draws_pairs else 0
     )

@@ -99,7 +99,7 @@ def open_data(
             if (dataset := getattr(problem, name)) is not None:
                 if not isinstance(clients.x, CollatedInputs):
                     check_single_set(dataset, clients.x, name)
-                opened[name] = opener.open_sets({name: dataset}, is_evaluated=True)
+                opened[name] = opener.open_datasets({name: dataset}, is_evaluated=True)
     if isinstance(problem.clients, list | tuple) and not isinstance(clients.x, CollatedInputs):
         warn_of_identifiers(problem.clients, [problem.test, problem.validation])
     lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
@@ -108,7 +108,9 @@ def open_data(
 
     if evaluate.clients is None:
         is_remote = clients.here is not None
-        evaluate = replace(evaluate, clients=algorithm.evaluates_clients(clients.sizes, is_remote))
+        evaluate = replace(
+            evaluate, clients=algorithm.needs_client_evaluation(clients.sizes, is_remote)
+        )
     if held_out is None and evaluate.clients:
         clients, held_out = hold_out(clients, evaluate.client_fraction, algorithm.seed)
         is_random = problem.origin.is_random if is_partitioned else opened["clients"].is_random
@@ -156,7 +158,7 @@ def _open_clients(client_data: Any, opener: SetOpener, opened: dict[str, JoinedS
     if isinstance(client_data, Clients):
         return client_data
     named = {f"client {k}": one for k, one in enumerate(one_each(client_data))}
-    opened["clients"] = opener.open_sets(named)
+    opened["clients"] = opener.open_datasets(named)
     x, y, sizes, *_ = opened["clients"]
     chunks = tuple((rows,) for rows in _list_consecutive_rows(sizes))
     metadata: Any = vars(client_data) if isinstance(client_data, PreparedClients) else {}
@@ -176,7 +178,7 @@ def _open_client_tests(
     sizes = np.zeros(num_clients, dtype=np.int64)
     tested_ids = list_tested_clients(test_sets, num_clients)
     named = {f"client_test of client {k}": test_sets[k] for k in tested_ids}
-    joined = opened["client_test"] = opener.open_sets(named, is_evaluated=True)
+    joined = opened["client_test"] = opener.open_datasets(named, is_evaluated=True)
     sizes[tested_ids] = joined.sizes
     return HeldOut(joined.x, joined.y, tuple(_list_consecutive_rows(sizes)))
 

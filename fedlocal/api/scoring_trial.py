@@ -90,7 +90,7 @@ class ScoringTrial:
             decision = infer_scoring(user_scoring, evidence)
             decision = replace(decision, corrects_0_7=differs_from_0_7(decision, evidence))
         # Placeholders for the examples of other machines would raise false alarms.
-        if not self._select_rows():
+        if not self._select_local_rows():
             return replace(decision, conflicts=())
         for conflict in decision.conflicts:
             log.warning("%s", conflict)
@@ -101,7 +101,7 @@ class ScoringTrial:
         if self.task is not None and self.task.output is None:
             return None
         model = deep_copy(self.model).eval()
-        start = int(self._select_rows().get("clients", [0])[0])
+        start = int(self._select_local_rows().get("clients", [0])[0])
         # A model or a collate function may refuse a batch that is smaller than the run's.
         batch_size = self.data.batch_size or self.data.evaluate.batch_size
         bounded_size = min(batch_size, limit_forward_trial(self.data.evaluate.batch_size))
@@ -120,7 +120,7 @@ class ScoringTrial:
             output=output.clone(),
             targets=targets,
             loss=self.loss,
-            compute_moved=lambda: compute_perturbed_outputs(model, compute_output),
+            compute_perturbed=lambda: compute_perturbed_outputs(model, compute_output),
             read_targets=lambda: self._read_targets(model, size) or [targets],
         )
 
@@ -137,7 +137,7 @@ class ScoringTrial:
             return (self.task or Task()).compute_tensors(model, batch)
         return None
 
-    def _select_rows(self) -> dict[str, IntArray | range]:
+    def _select_local_rows(self) -> dict[str, IntArray | range]:
         """Return the rows of each set that are on this machine."""
         rows: dict[str, IntArray | range] = {
             name: range(len(source.y)) for name, source in self.sources.items()
@@ -156,7 +156,7 @@ class ScoringTrial:
         """Return targets from all sets, without training labels that are smoothed or mixed."""
         samples = {
             name: self._sample_targets(model, size, name, rows)
-            for name, rows in self._select_rows().items()
+            for name, rows in self._select_local_rows().items()
         }
         training = samples.pop("clients", [])
         if self.task is not None and not self.task.has_labels:

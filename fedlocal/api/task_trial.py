@@ -153,7 +153,7 @@ def _fit_task(
 
     With `uses_legacy_loss`, float targets of 0 and 1 default to the squared error.
     """
-    if (train := trial.try_set("clients")) is None:
+    if (train := trial.sample_outputs("clients")) is None:
         return None
     if train.output.dim() == 0:
         _check_scalar_forward(user_loss, observation)
@@ -162,7 +162,7 @@ def _fit_task(
         return replace(task, output=train.output, targets=train.targets), take_scalar_loss
     if user_loss is None and uses_legacy_loss:
         user_loss = _choose_binary_float_loss(train)
-    loss = trial.fit_loss(user_loss, train)
+    loss = trial.resolve_loss(user_loss, train)
     # The examples of clients on other machines are placeholders.
     starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
     if are_all_remote(data.clients.here):
@@ -175,7 +175,7 @@ def _fit_task(
         output=widen_to_float32(train.output[:1]).clone(),
         targets=train.targets,
         has_labels=train.has_labels,
-        check=trial.select_check(loss),
+        check=trial.select_target_check(loss),
         logit_count=trial.logit_count,
     )
     return task, loss
@@ -203,7 +203,7 @@ class _Trial:
     has_hooks: bool
     logit_count: int = 0
 
-    def try_set(self, name: str) -> SetSample | None:
+    def sample_outputs(self, name: str) -> SetSample | None:
         """Return sample outputs and targets of a dataset; None if only custom hooks can run it."""
         is_guess = self.has_hooks and self.task.forward is None
         try:
@@ -218,7 +218,7 @@ class _Trial:
         self.logit_count = max(self.logit_count, count)
         return None if is_guess and sample.output.shape[:1] != sample.first.shape[:1] else sample
 
-    def fit_loss(self, user_loss: Loss | None, train: SetSample) -> Loss:
+    def resolve_loss(self, user_loss: Loss | None, train: SetSample) -> Loss:
         """Return the user's loss or the default loss, after checking it on every dataset."""
         loss = self._choose_loss(user_loss, train)
         try:
@@ -268,7 +268,7 @@ class _Trial:
         for name in [*self.sets][1:]:
             # Balanced class weights must stay those of the training examples.
             copied = deepcopy(loss) if isinstance(loss, Criterion) else loss
-            self._check_set(name, self.try_set(name), copied)
+            self._check_set(name, self.sample_outputs(name), copied)
 
     def _check_set(self, name: str, sample: SetSample | None, loss: Loss) -> None:
         """Raise ValueError if the loss does not fit the sampled outputs and targets of `name`."""
@@ -288,7 +288,7 @@ class _Trial:
         if isinstance(x, Tensor):
             check_targets_shifted(self.model, loss, {name: (x, y)})
 
-    def select_check(self, loss: Any) -> Any:
+    def select_target_check(self, loss: Any) -> Any:
         """Return the function that validates each batch's targets (`Task.check`), or None.
 
         Collated data need it, because their classes are known only when a batch is read.

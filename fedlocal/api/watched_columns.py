@@ -23,7 +23,9 @@ def resolve_mode(sim: Simulation, key: str, column: str, mode: Mode) -> Mode:
     if column not in columns and is_model_column(sim, column):
         return choose_mode(key, column, mode, sim.metrics.find_direction(column))
     columns |= {
-        f"{one}_{name}": None for one, _ in list_held_out_sets(sim) for name in sim.metrics.of_model
+        f"{one}_{name}": None
+        for one, _ in list_held_out_sets(sim)
+        for name in sim.metrics.model_metrics
     }
     defined = [name for name in columns if not _is_undefined(sim, name)]
     if column == TRAIN_OBJECTIVE and column not in columns:

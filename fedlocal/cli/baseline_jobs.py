@@ -53,7 +53,7 @@ def add_baselines(
         )
         return append_baseline_jobs(jobs), [line]
     matcher = _Matcher(sweep, compose)
-    return append_baseline_jobs(jobs, matcher.complete), [*matcher.lines]
+    return append_baseline_jobs(jobs, matcher.build_overrides), [*matcher.messages]
 
 
 def _began_with_plain_sgd(folder: Path) -> bool:
@@ -77,18 +77,18 @@ class _Matcher:
     """Gives each baseline the optimizer and training length of the job it is compared with.
 
     Attributes:
-        lines: Messages about settings that could not be matched, as an ordered set.
+        messages: Messages about settings that could not be matched, as an ordered set.
     """
 
     def __init__(self, sweep: DictConfig, compose: Composer) -> None:
         unresolved: Any = OmegaConf.to_container(sweep)
-        self._is_variable = has_per_strategy_reference(unresolved)
-        self._of_recipe = [*flatten({PER_STRATEGY: unresolved.get(PER_STRATEGY)})]
+        self._is_user_variable = has_per_strategy_reference(unresolved)
+        self._recipe_keys = [*flatten({PER_STRATEGY: unresolved.get(PER_STRATEGY)})]
         self._compose = compose
         self._describe = cache(self._describe_job)
-        self.lines = dict[str, None]()
+        self.messages = dict[str, None]()
 
-    def complete(self, job: Job, baseline: Job) -> list[str]:
+    def build_overrides(self, job: Job, baseline: Job) -> list[str]:
         """Return the overrides that make a baseline train like a job.
 
         Args:
@@ -98,7 +98,7 @@ class _Matcher:
         name = baseline[0].partition("=")[2]
         job_training = self._describe((*job,))
         prefix = f"{PER_STRATEGY}.{name}."
-        keys = [*self._of_recipe, *map(override_key, job)]
+        keys = [*self._recipe_keys, *map(override_key, job)]
         explicit_keys = {key.removeprefix(prefix) for key in keys if key.startswith(prefix)}
         is_tuned = any(
             key == "lr" or key.split(".")[0] in ("inner", "strategy") for key in explicit_keys
@@ -111,13 +111,13 @@ class _Matcher:
         if conditions := [
             key for key in _list_conditions(baseline_training.cfg) if key not in explicit_keys
         ]:
-            self.lines[
+            self.messages[
                 f"the baseline {name} also runs with the {', '.join(conditions)} that a config"
                 " file sets; settings on the command line apply only to the methods"
             ] = None
         optimizer = match_optimizer(job_training, baseline_training)
         if is_tuned and optimizer:
-            self.lines[
+            self.messages[
                 f"{name} has its own settings in {PER_STRATEGY}, so its optimizer differs from that"
                 f" of strategy={job_training.cfg.hydra.runtime.choices.strategy} in"
                 f" {', '.join(key for key in optimizer if key != 'lr')}"
@@ -125,13 +125,15 @@ class _Matcher:
         settings = ({} if is_tuned else optimizer) | match_rounds(job_training, baseline_training)
         return [
             *overrides,
-            *self._write(settings, explicit_keys, prefix, job_training.optimizer.get("inner")),
+            *self._format_overrides(
+                settings, explicit_keys, prefix, job_training.optimizer.get("inner")
+            ),
         ]
 
     def _describe_job(self, job: tuple[str, ...]) -> Training | None:
         """Return the optimizer and length of a job's training; None if the job is invalid."""
         chosen = [one.partition("=")[2] for one in job if override_key(one) == "strategy"]
-        is_mixed = chosen and not self._is_variable
+        is_mixed = chosen and not self._is_user_variable
         cfg = self._compose(select_strategy_overrides(job, chosen[-1]) if is_mixed else job)
         try:
             return None if cfg is None else describe_training(cfg)
@@ -146,17 +148,17 @@ class _Matcher:
         """
         name = f"strategy={training.cfg.hydra.runtime.choices.strategy}"
         if not training.optimizer and not is_tuned:
-            self.lines[
+            self.messages[
                 f"the baselines of {name} use SGD, because no option of inner= is its client"
                 f" optimizer; +{PER_STRATEGY}.pooled.KEY=VALUE changes a baseline"
             ] = None
         if training.steps is None:
-            self.lines[
+            self.messages[
                 f"{name} may take another number of local steps than its baselines, because its"
                 " rounds have no fixed length; compare the column local_steps"
             ] = None
 
-    def _write(
+    def _format_overrides(
         self, settings: Settings, explicit_keys: Collection[str], prefix: str, optimizer_option: Any
     ) -> Job:
         """Format settings as `per_strategy` overrides, which reports do not treat as conditions.
@@ -172,7 +174,7 @@ class _Matcher:
             is_new = key.startswith("inner.") and key not in _OFFERED.get(optimizer_option, ())
             if is_new:
                 start = "++"
-            elif self._is_variable:
+            elif self._is_user_variable:
                 start = ""
             else:
                 start = f"+{prefix}"

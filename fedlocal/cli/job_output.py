@@ -29,9 +29,17 @@ from fedlocal.utils.run_layout import SUMMARY
 
 def print_setup(job: Job, description: dict[str, Any], sweep: str | None) -> None:
     """Print the examples that clients share, and for a single run its aggregation rule."""
-    if job.copies and NOTICES.is_new(f"{job.shared} {job.copies}"):
-        shared = "1 example is" if job.shared == 1 else f"{job.shared} examples are"
-        copies = "1 copy" if job.copies == 1 else f"{job.copies} copies"
+    if job.num_redundant_examples and NOTICES.is_new(
+        f"{job.num_shared_examples} {job.num_redundant_examples}"
+    ):
+        shared = (
+            "1 example is"
+            if job.num_shared_examples == 1
+            else f"{job.num_shared_examples} examples are"
+        )
+        copies = (
+            "1 copy" if job.num_redundant_examples == 1 else f"{job.num_redundant_examples} copies"
+        )
         print(
             f"{shared} held by more than one client, with {copies} in addition to the originals;"
             " weights by example count are split among the copies, so that each example counts"
@@ -113,6 +121,6 @@ def _select_comparable_metrics(job: Job, row: Row) -> Row:
     if isinstance(job.simulation, Simulation) and job.simulation.has_personal:
         # A mean over personalized models on the data of all clients compares with no other run.
         row = row | {"test_accuracy": None, "test_r2": None}
-    if isinstance(job.tested, Site):
+    if isinstance(job.test_part, Site):
         row = row | {"client_accuracy_mean": None}
     return row

@@ -96,7 +96,7 @@ def main() -> None:
                 arguments = reuse_folder_on_restart(command_line, arguments)
         # Hydra's parser accepts a flag only before or after all overrides.
         sys.argv[1:] = sorted(arguments, key=lambda given: given not in ("-m", "--multirun"))
-        with NOTICES.once_each(), allow_lazy_help(), shorten_warnings():
+        with NOTICES.suppress_duplicates(), allow_lazy_help(), shorten_warnings():
             app()
     except REFUSED as error:
         exit_codes.append(refuse(error))
@@ -113,7 +113,7 @@ def main() -> None:
     finally:
         ranks.close()
         if SweepReport.folder is not None:
-            if SweepReport.untold:
+            if SweepReport.needs_failure_list:
                 show_failed_jobs(SweepReport.folder / FAILED)
             exit_codes += collect_exit_codes(SweepReport.folder)
             remove_unused_folder(SweepReport.folder)

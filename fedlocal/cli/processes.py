@@ -73,7 +73,7 @@ def run_in_processes(
             while running or waiting:
                 while waiting and len(running) < num_parallel:
                     index = waiting.popleft()
-                    gpu = gpus and gpus.choose(one.gpu for one in running.values() if one.gpu)
+                    gpu = gpus and gpus.choose_share(one.gpu for one in running.values() if one.gpu)
                     pipe, process = _start(partial(_run_with_share, jobs[index], num_parallel, gpu))
                     running[pipe] = _Running(index, process, gpu)
                 ready = wait([*running], SECONDS)

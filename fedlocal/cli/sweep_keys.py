@@ -83,9 +83,9 @@ class KeyRouter:
             typed: The keys on the command line.
         """
         self._load = load
-        self._planned = planned
-        self._typed = typed
-        self._has_method_settings = not has_per_strategy_reference(OmegaConf.to_container(sweep))
+        self._experiment_jobs = planned
+        self._command_line_keys = typed
+        self._applies_per_strategy = not has_per_strategy_reference(OmegaConf.to_container(sweep))
         launcher = sweep.hydra.launcher
         self._forks = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1
         self._inspected: dict[tuple[str, ...], _Keys] = {}
@@ -105,9 +105,13 @@ class KeyRouter:
             examples.setdefault(options, job)
         if not self._needs_routing(examples):
             return [*jobs], []
-        keys_by_options = {options: self._inspect(job) for options, job in examples.items()}
+        keys_by_options = {options: self._inspect_keys(job) for options, job in examples.items()}
         missing = sorted({key for keys in keys_by_options.values() for key in keys.missing})
-        lines = {key: line for key in missing if (line := self._explain(key, keys_by_options))}
+        lines = {
+            key: line
+            for key in missing
+            if (line := self._explain_dropped_key(key, keys_by_options))
+        }
         routed_jobs = list[list[str]]()
         seen = set[tuple[str, ...]]()
         for options, job in zip(chosen, jobs, strict=True):
@@ -124,18 +128,20 @@ class KeyRouter:
         `examples` has one job per combination of options. Each option is composed only once,
         since composing all combinations would delay the first job.
         """
-        if len(examples) < 2 and not any(map(is_nested_override, next(iter(self._planned), ()))):
+        if len(examples) < 2 and not any(
+            map(is_nested_override, next(iter(self._experiment_jobs), ()))
+        ):
             return False
         seen = set[str]()
         for options, job in examples.items():
             if not seen.issuperset(options):
-                keys = self._inspect(job)
+                keys = self._inspect_keys(job)
                 if keys.missing or keys.unlisted:
                     return True
                 seen.update(options)
         return False
 
-    def _explain(self, key: str, keys_by_options: dict[Options, _Keys]) -> str:
+    def _explain_dropped_key(self, key: str, keys_by_options: dict[Options, _Keys]) -> str:
         """Return a message that names the options without a key; "" if the key must stay."""
         holders = {options: keys for options, keys in keys_by_options.items() if keys.has(key)}
         lacking = {
@@ -145,7 +151,7 @@ class KeyRouter:
             # A misspelled option may be the one with the key.
             for error in (keys.error for keys in keys_by_options.values() if keys.error):
                 raise error
-            return self._explain_replaced(key, lacking)
+            return self._explain_dropped_experiment_key(key, lacking)
         names = dict[str, None]()
         for options, keys in lacking.items():
             nearest = _find_nearest_options(options, holders)
@@ -155,22 +161,22 @@ class KeyRouter:
             names[name] = None
         return f"{key} goes only to the options that have it, and not to {', '.join(names)}"
 
-    def _explain_replaced(self, key: str, lacking: Iterable[Options]) -> str:
+    def _explain_dropped_experiment_key(self, key: str, lacking: Iterable[Options]) -> str:
         """Return a message on an experiment's key that only a replaced option has; else "".
 
         `lacking` lists the combinations of options that do not have the key.
         """
-        if key in self._typed:
+        if key in self._command_line_keys:
             return ""
-        for job in self._planned:
-            if key in map(override_key, job) and self._inspect(job).has(key):
+        for job in self._experiment_jobs:
+            if key in map(override_key, job) and self._inspect_keys(job).has(key):
                 differences = [one for options in lacking for one in options if one not in job]
                 same_group = [one for one in differences if override_key(one) == get_group(key)]
                 names = ", ".join(dict.fromkeys(same_group or differences))
                 return f"the experiment's {key} is dropped, because it is no key of {names}"
         return ""
 
-    def _inspect(self, job: Job) -> _Keys:
+    def _inspect_keys(self, job: Job) -> _Keys:
         """Return which keys a job has and lacks, or its composition error; cached per job."""
         if (*job,) not in self._inspected:
             try:
@@ -182,7 +188,7 @@ class KeyRouter:
     def _read_keys(self, job: Job) -> _Keys:
         """Compose a job to find which keys it has, sets and lacks."""
         strategies = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
-        if strategies and self._has_method_settings:
+        if strategies and self._applies_per_strategy:
             job = select_strategy_overrides(job, strategies[-1])
         cfg, missing = compose_known_keys(self._load, job, job)
         unresolved: Any = OmegaConf.to_container(cfg, resolve=False)

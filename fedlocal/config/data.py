@@ -263,8 +263,8 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     key = f"{id(raw_table)} trained on {sha256(clients.held.tobytes()).hexdigest()}"
     cache = _shared.get()
     if cache is None:
-        return raw_table.prepared(clients.held)
-    return _load_once(cache, key, partial(raw_table.prepared, clients.held))
+        return raw_table.preprocess_splits(clients.held)
+    return _load_once(cache, key, partial(raw_table.preprocess_splits, clients.held))
 
 
 def build_digest_function(dataset: Dataset) -> Callable[[], str]:

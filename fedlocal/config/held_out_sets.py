@@ -61,7 +61,7 @@ def load_with_test_part(
     source = (
         replace(full_dataset, client_ids=None, client_names=None) if ignores_ids else full_dataset
     )
-    test_rows = part.rows(source, has_public_preprocessing(full_dataset))
+    test_rows = part.select_test_rows(source, has_public_preprocessing(full_dataset))
     if str(group._target_).startswith("fedlocal.") and can_take_parameter("dataset", group, ROWS):
         with open_dict(group):
             group[ROWS] = test_rows.tolist()
@@ -134,4 +134,4 @@ def select_shared_options(group: DictConfig) -> dict[str, Any]:
 
 def has_public_preprocessing(dataset: Dataset) -> bool:
     """Return whether the dataset is a raw table whose preprocessing uses public statistics."""
-    return isinstance(dataset, Unprepared) and dataset.draft.public
+    return isinstance(dataset, Unprepared) and dataset.draft.is_public

@@ -87,7 +87,7 @@ class Loader(ConfigLoaderImpl):
 
         def load(given: list[str]) -> DictConfig:
             loaded.append(given)
-            cfg = self._with_clients(config_name, given, run_mode, *more, **named)
+            cfg = self._compose_with_client_defaults(config_name, given, run_mode, *more, **named)
             if prefers_files:
                 read_files = partial(self._read_files, config_name, given)
                 drop_shadowed_per_strategy(cfg, overrides, read_files)
@@ -152,7 +152,7 @@ class Loader(ConfigLoaderImpl):
 
         return self._files.drop_unused_choices(compose, check)
 
-    def _with_clients(
+    def _compose_with_client_defaults(
         self,
         config_name: str | None,
         overrides: list[str],
@@ -187,10 +187,14 @@ class Loader(ConfigLoaderImpl):
         with open_dict(cfg):
             cfg.pop(LEGACY_KEY, None)
         overridden = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in get_task_overrides(cfg)}
-        mark_open_settings(cfg, lambda: {*overridden, *self._set_by_files(config_name, overrides)})
+        mark_open_settings(
+            cfg, lambda: {*overridden, *self._list_keys_set_by_files(config_name, overrides)}
+        )
         return cfg
 
-    def _set_by_files(self, config_name: str | None, overrides: list[str]) -> Iterator[str]:
+    def _list_keys_set_by_files(
+        self, config_name: str | None, overrides: list[str]
+    ) -> Iterator[str]:
         """Yield the top-level keys and groups that files set, other than fedlocal's defaults."""
         _, repo = self._parse_overrides_and_create_caching_repo(config_name, overrides)
         for entry in self.compute_defaults_list(config_name, overrides, RunMode.RUN).defaults:

@@ -65,13 +65,15 @@ def compose_per_strategy(
     )
     selected = select_strategy_overrides(overrides, strategy)
     command_settings = [*map(parse_strategy_setting, overrides)]
-    recipe_overrides = [one.applied for one in strategy_settings if one not in command_settings]
+    recipe_overrides = [
+        one.ordinary_override for one in strategy_settings if one not in command_settings
+    ]
     if strategy_settings:
         replaced = {*map(override_key, ordinary)} - {"strategy"}
         optional = [one for one in recipe_overrides if one.partition(".")[0] in replaced]
         applied = [
             *select_ordinary_overrides(selected),
-            *(one.applied for one in strategy_settings),
+            *(one.ordinary_override for one in strategy_settings),
         ]
         cfg, missing = compose_known_keys(load, applied, optional)
         record_dropped_keys(cfg, map(override_key, missing))

@@ -42,7 +42,7 @@ class MethodSetting(NamedTuple):
         return f"+{PER_STRATEGY}.{self.strategy}.{self.key}={self.value}"
 
     @property
-    def applied(self) -> str:
+    def ordinary_override(self) -> str:
         """The ordinary override that gives a run this setting."""
         return allow_shared_keys([f"{self.key}={self.value}"])[0]
 

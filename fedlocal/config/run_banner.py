@@ -98,7 +98,7 @@ def _describe_table(job: Job, alone: bool = True) -> tuple[str, ...]:
     then listed only if they are the table's natural clients.
     """
     table = job.overview
-    overview = () if table is None else table.lines(each=alone or table.natural)
+    overview = () if table is None else table.format_table(each=alone or table.natural)
     return () if job.preparation is None else (*job.preparation.lines(), *overview)
 
 
@@ -140,7 +140,7 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
         )
     best = [] if sim.keep_best is None else ["checkpoint.best"]
     callbacks = [f"the callback {name}" for name in list_snapshot_keepers(job.callbacks)]
-    state_bytes = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
+    state_bytes = sum(tensor.nbytes for tensor in leaves(sim.init_client_state()))
     if state_bytes and (readers := old_state_readers(sim) + callbacks + best + runtime):
         yield (
             f"memory: a round also holds earlier states of its clients"
@@ -169,7 +169,7 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
         parameters = format_count(len(sim.start), "parameter", ",")
     else:
         note = "; each client keeps its own model" * sim.keeps_models
-        parameters = format_count(sim.trained_size, "parameter", ",")
+        parameters = format_count(sim.num_trained_parameters, "parameter", ",")
         if sim.model is None:
             parameters += " on client 0"
     length = format_count(sim.rounds, "round")

@@ -97,9 +97,9 @@ def fill_evaluation_defaults(
     """
     if cfg.evaluate.clients is None:
         sizes = [len(rows) for rows in partition]
-        cfg.evaluate.clients = algorithm.evaluates_clients(sizes, is_remote)
+        cfg.evaluate.clients = algorithm.needs_client_evaluation(sizes, is_remote)
     if cfg.goal.metric is None:
-        cfg.goal.metric = algorithm.goal_column(cfg.evaluate.clients)
+        cfg.goal.metric = algorithm.choose_goal_column(cfg.evaluate.clients)
 
 
 def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> Environment:

@@ -134,16 +134,16 @@ class _StoredRun:
             except ConfigError:
                 # Other rows may not fit the settings. Any other error occurs again in the run.
                 return _Trial(_Match.NOTHING)
-            match, data = self._match(job)
+            match, data = self._compare_data(job)
             return _Trial(match, examples_digest(job.simulation.clients.y), data)
 
-    def _match(self, job: Job) -> tuple[_Match, str]:
+    def _compare_data(self, job: Job) -> tuple[_Match, str]:
         """Return how closely a job's data match the stored run, and the digest of these data."""
         if (saved := self._read_identity()) is None:
             with explain_parse_errors(self._folder / SUMMARY, "the summary of a run"):
                 stored = read_json(self._folder / SUMMARY).get("data_sha256")
             # A finished run that cannot be compared is left as it is.
-            data = stored and job.digest() if job.digest else stored
+            data = stored and job.compute_data_digest() if job.compute_data_digest else stored
             return _Match.EXAMPLES if data == stored else _Match.NOTHING, data
         current = create_trainer(job.simulation).identify(saved)
         if current.data == saved.data:

@@ -114,13 +114,15 @@ class Dataset:
 
     def __post_init__(self) -> None:
         for part in ("test", "val"):
-            if (self._part("x", part) is None) != (self._part("y", part) is None):
+            if (self._get_split_tensor("x", part) is None) != (
+                self._get_split_tensor("y", part) is None
+            ):
                 raise ValueError(
                     f"dataset {self.name}: give both of x_{part} and y_{part}, or neither"
                 )
         for part in (*_NEEDED[:4], "x_val", "y_val"):
             if getattr(self, part) is not None:
-                object.__setattr__(self, part, self._tensor(part))
+                object.__setattr__(self, part, self._convert_field(part))
         if self.x_test is not None and len(self.x_test) == 0:
             for part in ("x_test", "y_test", "test_client_ids"):
                 object.__setattr__(self, part, None)
@@ -129,11 +131,11 @@ class Dataset:
                 object.__setattr__(self, ids, _as_ids(self.name, ids, getattr(self, ids)))
         self.validate()
 
-    def _part(self, kind: str, part: str) -> Tensor | None:
+    def _get_split_tensor(self, kind: str, part: str) -> Tensor | None:
         """Return the inputs (`kind` "x") or the targets ("y") of a split."""
         return getattr(self, f"{kind}_{part}")
 
-    def _tensor(self, field_name: str) -> Tensor:
+    def _convert_field(self, field_name: str) -> Tensor:
         """Convert a field to a tensor; labels and tokens become int64 unless `pixels` is set."""
         values = as_tensor(getattr(self, field_name), f"dataset {self.name}: {field_name}")
         num_indices = self.num_tokens if field_name.startswith("x") else self.num_classes
@@ -152,21 +154,21 @@ class Dataset:
             raise ValueError(f"dataset {self.name}: the train set is empty")
         if self.num_classes is not None and self.num_classes < 2:
             raise ValueError(f"dataset {self.name}: {self.num_classes} class; at least 2 needed")
-        self._check("train", self.x_train, self.y_train)
+        self._check_split("train", self.x_train, self.y_train)
         for part in ("test", "val"):
-            x = self._part("x", part)
-            y = self._part("y", part)
+            x = self._get_split_tensor("x", part)
+            y = self._get_split_tensor("y", part)
             if x is None or y is None:
                 continue
-            self._check(part, x, y)
+            self._check_split(part, x, y)
             if x.shape[1:] != self.x_train.shape[1:]:
                 raise ValueError(
                     f"dataset {self.name}: an example is {list(self.x_train.shape[1:])} in x_train "
                     f"but {list(x.shape[1:])} in x_{part}"
                 )
-        self._check_owners("client_ids", len(self.x_train), "training")
+        self._check_client_ids("client_ids", len(self.x_train), "training")
         num_test = 0 if self.x_test is None else len(self.x_test)
-        self._check_owners("test_client_ids", num_test, "test")
+        self._check_client_ids("test_client_ids", num_test, "test")
         ids = self.client_ids
         names = self.client_names
         if names is not None and (ids is None or not 0 <= ids.min() <= ids.max() < len(names)):
@@ -180,7 +182,7 @@ class Dataset:
                 " client_ids; give one per example"
             )
 
-    def _check_owners(self, name: str, count: int, kind: str) -> None:
+    def _check_client_ids(self, name: str, count: int, kind: str) -> None:
         """Raise ValueError unless the field `name` is None or has one client id per example."""
         ids = getattr(self, name)
         if ids is not None and len(ids) != count:
@@ -189,7 +191,7 @@ class Dataset:
                 " example needed"
             )
 
-    def _check(self, part: str, x: Tensor, y: Tensor) -> None:
+    def _check_split(self, part: str, x: Tensor, y: Tensor) -> None:
         """Validate the inputs and targets of one split."""
         if len(x) != len(y):
             raise ValueError(
@@ -199,11 +201,11 @@ class Dataset:
             raise ValueError(f"dataset {self.name}: x_{part} must be [n, ...], got {list(x.shape)}")
         self._check_inputs(part, x)
         if self.num_classes is None:
-            self._check_targets(part, y)
+            self._check_regression_targets(part, y)
         elif self.has_token_targets:
             self._check_token_targets(part, x, y, self.num_classes)
         elif are_masks(self.x_train, self.y_train):
-            self._check_masks(part, x, y, self.num_classes)
+            self._check_segmentation_masks(part, x, y, self.num_classes)
         else:
             self._check_labels(part, y, self.num_classes)
 
@@ -212,7 +214,9 @@ class Dataset:
             self.pixels.check(x)
             return
         if (self.num_tokens is None) != x.is_floating_point():
-            raise ValueError(f"dataset {self.name}: x_{part} is {short(x.dtype)}{self._kind(x)}")
+            raise ValueError(
+                f"dataset {self.name}: x_{part} is {short(x.dtype)}{self._explain_input_dtype(x)}"
+            )
         check_finite(x, f"dataset {self.name}: x_{part}")
         if self.num_tokens is None:
             return
@@ -225,7 +229,7 @@ class Dataset:
                 f"0..{self.num_tokens - 1}"
             )
 
-    def _kind(self, x: Tensor) -> str:
+    def _explain_input_dtype(self, x: Tensor) -> str:
         """Return a hint for inputs of the wrong dtype."""
         if self.num_tokens is not None:
             return f", and num_tokens={self.num_tokens} is for token indices, which are int64"
@@ -236,7 +240,7 @@ class Dataset:
             " need fedlocal.data.Dataset(..., num_tokens=) with the number of distinct tokens"
         )
 
-    def _check_targets(self, part: str, y: Tensor) -> None:
+    def _check_regression_targets(self, part: str, y: Tensor) -> None:
         if not y.is_floating_point() or y.dim() < 2:
             raise ValueError(
                 f"dataset {self.name}: regression needs y_{part} as float [n, d], got {y.dtype} "
@@ -250,17 +254,17 @@ class Dataset:
                 f"dataset {self.name}: y_{part} must be int64 {list(x.shape)}, a target for each"
                 f" token as in y_train, got {y.dtype} {list(y.shape)}"
             )
-        self._check_positions(part, y, num_classes, "token")
+        self._check_target_range(part, y, num_classes, "token")
 
-    def _check_masks(self, part: str, x: Tensor, y: Tensor, num_classes: int) -> None:
+    def _check_segmentation_masks(self, part: str, x: Tensor, y: Tensor, num_classes: int) -> None:
         if not are_masks(x, y):
             raise ValueError(
                 f"dataset {self.name}: y_{part} must be int64 {[len(x), *x.shape[-2:]]}, a class"
                 f" for each pixel as in y_train, got {y.dtype} {list(y.shape)}"
             )
-        self._check_positions(part, y, num_classes, "class")
+        self._check_target_range(part, y, num_classes, "class")
 
-    def _check_positions(self, part: str, y: Tensor, num_classes: int, kind: str) -> None:
+    def _check_target_range(self, part: str, y: Tensor, num_classes: int, kind: str) -> None:
         """Raise ValueError unless each token's or pixel's target is a class or `NO_TOKEN`."""
         low = int(y.amin())
         high = int(y.amax())

@@ -40,7 +40,7 @@ class Fold:
         if self.fold >= self.folds:
             raise ValueError(f"dataset.fold counts from 0 to {self.folds - 1}, got {self.fold}")
 
-    def rows(self, dataset: Dataset, by_place: bool = False) -> IntArray:
+    def select_test_rows(self, dataset: Dataset, by_place: bool = False) -> IntArray:
         """Return the indices of the dataset's training examples that are in this fold.
 
         Args:
@@ -76,10 +76,10 @@ class Fold:
                 f"dataset.folds={self.folds} needs one example or group per fold, but there are"
                 f" only {len(labels)} examples or groups"
             )
-        chosen = np.flatnonzero(self._dealt(labels, client_ids, by_place) == self.fold)
+        chosen = np.flatnonzero(self._assign_folds(labels, client_ids, by_place) == self.fold)
         return chosen if ties is None else ties.examples(chosen)[0]
 
-    def _dealt(self, labels: IntArray, client_ids: IntArray, by_place: bool) -> IntArray:
+    def _assign_folds(self, labels: IntArray, client_ids: IntArray, by_place: bool) -> IntArray:
         """Return the fold of each example, assigned round-robin in order of client and class.
 
         With `by_place`, the folds of a client's examples do not depend on other clients.
@@ -100,7 +100,7 @@ class Site:
 
     client: str | int
 
-    def rows(self, dataset: Dataset, by_place: bool = False) -> IntArray:
+    def select_test_rows(self, dataset: Dataset, by_place: bool = False) -> IntArray:
         """Return the indices of this client's training examples; `by_place` has no effect.
 
         Raises:

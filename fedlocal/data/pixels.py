@@ -41,7 +41,7 @@ class Scale(NamedTuple):
     mean: Tensor
     std: Tensor
 
-    def numbers(self, x: Tensor) -> Tensor:
+    def normalize(self, x: Tensor) -> Tensor:
         """Convert uint8 images [..., C, H, W] to normalized floats."""
         return (x.to(self.mean.dtype) / 255.0 - self.mean) / self.std
 

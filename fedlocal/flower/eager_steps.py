@@ -16,7 +16,9 @@ _EAGER = "eager"
 def mark_eager(content: RecordDict, status: TraceStatus) -> None:
     """Flag a request or reply if its sender has fallen back from traced to eager steps."""
     if status.reason:
-        content[_EAGER] = ConfigRecord({"affected": status.affected[0] if status.affected else 0})
+        content[_EAGER] = ConfigRecord(
+            {"affected": status.affected_rounds[0] if status.affected_rounds else 0}
+        )
 
 
 def report_trace_status(node: Node, request: RecordDict, reply: RecordDict) -> None:
@@ -36,7 +38,7 @@ def adopt_node_trace_status(status: TraceStatus, reply: RecordDict, site: str) -
     """Switch the server's run to eager steps if a site's reply says that its tracing failed."""
     if (record := reply.config_records.get(_EAGER)) is not None:
         first = record.get("affected")
-        number = status.number
+        number = status.round_number
         affected = range(first, number + 1) if isinstance(first, int) and first > 0 else range(0)
         reason = f"tracing failed in round {number} at site {site} (see its log)"
         status.stop(reason + describe_affected(affected), affected)

@@ -89,17 +89,17 @@ class PlacedEngine(Engine):
 
     Attributes:
         actors: Number of actors.
-        cards: Number of GPUs that Ray distributes; 0 lets it count them.
+        num_gpus: Number of GPUs that Ray distributes; 0 lets it count them.
         environment: Further environment variables of the server and the actors.
     """
 
     actors: int = 1
-    cards: int = 0
+    num_gpus: int = 0
     environment: Mapping[str, str] = field(default_factory=dict)
 
     def federation_config(self) -> str:
         """Return the value of `flwr run --federation-config`, including the number of GPUs."""
-        gpu_option = f" init-args-num-gpus={self.cards}" if self.cards else ""
+        gpu_option = f" init-args-num-gpus={self.num_gpus}" if self.num_gpus else ""
         return _format_federation_config(self, self.actors) + gpu_option
 
 

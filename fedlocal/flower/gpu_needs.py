@@ -22,12 +22,12 @@ class GpuNeeds(NamedTuple):
     """Estimated GPU memory of a run's processes, in bytes.
 
     Attributes:
-        worker: Peak of a worker that trains one client at a time.
-        others: Peak of the server, plus what this process holds. Both use the first GPU.
+        worker_bytes: Peak of a worker that trains one client at a time.
+        non_worker_bytes: Peak of the server, plus what this process holds. Both use the first GPU.
     """
 
-    worker: int
-    others: int
+    worker_bytes: int
+    non_worker_bytes: int
 
 
 def estimate_needs(sim: AnySimulation, num_nodes: int) -> GpuNeeds | None:
@@ -43,11 +43,11 @@ def estimate_needs(sim: AnySimulation, num_nodes: int) -> GpuNeeds | None:
     clients_per_node = min(cohort_size, ceil(len(sim.clients) / num_nodes))
     if isinstance(sim, MethodSimulation):
         # The batches and states of the user's hooks are unknown before they run.
-        model_bytes = sim.trained_size * sim.like.element_size()
+        model_bytes = sim.num_trained_parameters * sim.like.element_size()
         state_bytes = 0
         step_bytes = 0
     else:
-        state_bytes = sum(one.nbytes for one in leaves(sim.fresh_client()))
+        state_bytes = sum(one.nbytes for one in leaves(sim.init_client_state()))
         model_bytes = sim.start.nbytes
         step_bytes = _measure_step(sim)
     # The pool of a CUDA graph holds the activations of a step a second time.
@@ -71,11 +71,11 @@ def _measure_step(sim: Simulation) -> int:
     batch = Batch(
         torch.from_numpy(rows).to(device),
         key=torch.tensor(KEY, device=device) if any(objective.random) else (),
-        known=objective.known_in_trials(sim.start, sim.start, sim.own),
+        known=objective.known_in_trials(sim.start, sim.start, sim.initial_parts),
     )
     module.reset_peak_memory_stats(device)
     before = module.memory_allocated(device)
-    objective.gradient(sim.start, sim.own, batch)
+    objective.gradient(sim.start, sim.initial_parts, batch)
     peak = module.max_memory_allocated(device) - before
     module.empty_cache()
     return peak

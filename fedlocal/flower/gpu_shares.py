@@ -91,7 +91,7 @@ def assign_gpus(
 
 def _count_fitting_actors(total: int, needs: GpuNeeds) -> int:
     """Return the number of actors that fit on a GPU of `total` bytes; at least one."""
-    return max(1, (total - needs.others) // needs.worker)
+    return max(1, (total - needs.non_worker_bytes) // needs.worker_bytes)
 
 
 def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
@@ -103,7 +103,7 @@ def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
         " the %.1f GB; runtime.gpus sets another share",
         format_count(max_actors, "worker"),
         wanted,
-        needs.worker / 1e9,
+        needs.worker_bytes / 1e9,
         total / 1e9,
     )
     return max_actors
@@ -114,7 +114,7 @@ def _find_share_for_batches(actors: int, total: int, needs: GpuNeeds) -> float:
 
     With this fraction, the groups of all `actors` fit next to their data in `total` bytes.
     """
-    spare = max((total - needs.others) / actors - needs.worker, 0)
+    spare = max((total - needs.non_worker_bytes) / actors - needs.worker_bytes, 0)
     # A batch of clients takes `GPU_SHARE` of the share, and its CUDA graph as much again.
     return spare / (2 * GPU_SHARE * total)
 

@@ -53,13 +53,13 @@ class Objection(NamedTuple):
 
     Attributes:
         reason: The explanation for the operator.
-        is_lasting: Whether retrying is useless until somebody changes the node or the run.
+        is_permanent: Whether retrying is useless until somebody changes the node or the run.
         site: The site's name; "" if unknown.
         version: The site's version of fedlocal; "" if unknown.
     """
 
     reason: str
-    is_lasting: bool = False
+    is_permanent: bool = False
     site: str = ""
     version: str = ""
 

@@ -80,7 +80,7 @@ def run_in_process(
     """
     grid = InProcessGrid(client_app, num_supernodes, run_config, node_configs, carry, seed)
     context = create_context(grid.run.run_id, SUPERLINK_NODE_ID, {}, run_config or {})
-    with grid.running(), isolate_random_state(seed, SUPERLINK_NODE_ID):
+    with grid.use_run_identity(), isolate_random_state(seed, SUPERLINK_NODE_ID):
         server_app(grid, context)
     return context
 
@@ -111,11 +111,11 @@ class InProcessGrid(Grid):
         )
         self._mailbox = Mailbox(self._run.run_id)
         # Time that a node took for each message of the last call.
-        self._seconds: dict[str, float] = {}
+        self._reply_seconds: dict[str, float] = {}
         # A ServerApp may push from several threads.
         self._lock = RLock()
 
-    def running(self) -> AbstractContextManager[None]:
+    def use_run_identity(self) -> AbstractContextManager[None]:
         """Return a context manager that sets the run identity that Flower's `Message` needs."""
         return server_identity(self._run.run_id)
 
@@ -148,10 +148,10 @@ class InProcessGrid(Grid):
         """
         messages = list(messages)
         for message in messages:
-            self._mailbox.check(name_by_content(message))
+            self._mailbox.check_message(name_by_content(message))
         with self._lock:
-            self._seconds.clear()
-            return [self._push(message) for message in messages]
+            self._reply_seconds.clear()
+            return [self._deliver_message(message) for message in messages]
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
         """Return the replies that have arrived, in the order of the ids; each can be pulled once.
@@ -159,7 +159,7 @@ class InProcessGrid(Grid):
         The reply to an unknown, already pulled or expired id is an error.
         """
         with self._lock:
-            answers = [self._mailbox.pull(one) for one in dict.fromkeys(message_ids)]
+            answers = [self._mailbox.pull_reply(one) for one in dict.fromkeys(message_ids)]
         return [answer for answer in answers if answer is not None]
 
     def send_and_receive(
@@ -171,28 +171,30 @@ class InProcessGrid(Grid):
         """
         sent = self.push_messages(messages)
         limit = inf if timeout is None else timeout
-        slow = {message_id for message_id in sent if self._seconds.get(message_id, 0.0) > limit}
+        slow = {
+            message_id for message_id in sent if self._reply_seconds.get(message_id, 0.0) > limit
+        }
         if slow:
             log.warning("%d nodes took longer than the timeout of %g s", len(slow), limit)
         return self.pull_messages(message_id for message_id in sent if message_id not in slow)
 
-    def _push(self, message: Message) -> str:
+    def _deliver_message(self, message: Message) -> str:
         """Deliver a message and store the reply; return the message id ("" for an unknown node)."""
         if message.metadata.dst_node_id not in self._nodes:
             known = ", ".join(map(str, self._nodes))
             log.error("No node %d: the nodes are %s", message.metadata.dst_node_id, known)
             return ""
-        if self._mailbox.send(message):
-            for instruction in self._arriving(message):
+        if self._mailbox.register_message(message):
+            for instruction in self._transmit_message(message):
                 node = self._nodes[instruction.metadata.dst_node_id]
                 began = perf_counter()
-                answer = node.answer(instruction)
-                self._seconds[message.metadata.message_id] = perf_counter() - began
-                for reply in self._arriving(answer):
-                    self._mailbox.receive(reply)
+                answer = node.handle_message(instruction)
+                self._reply_seconds[message.metadata.message_id] = perf_counter() - began
+                for reply in self._transmit_message(answer):
+                    self._mailbox.store_reply(reply)
         return message.metadata.message_id
 
-    def _arriving(self, message: Message) -> list[Message]:
+    def _transmit_message(self, message: Message) -> list[Message]:
         """Pass a message through the simulated network; return the messages that arrive."""
         # Copied when sent, since it may arrive later, and when received, since it may arrive twice.
         return [copy_message(arrived) for arrived in self._carry(copy_message(message))]

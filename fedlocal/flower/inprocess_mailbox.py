@@ -20,7 +20,7 @@ class Mailbox:
         self._sent: dict[str, Metadata] = {}
         self._replies: dict[str, Message] = {}
 
-    def check(self, message: Message) -> None:
+    def check_message(self, message: Message) -> None:
         """Raise ValueError for an instruction that a SuperLink would refuse."""
         metadata = message.metadata
         problem = ""
@@ -33,7 +33,7 @@ class Mailbox:
         if problem:
             raise ValueError(f"cannot push a message: {problem}")
 
-    def send(self, message: Message) -> bool:
+    def register_message(self, message: Message) -> bool:
         """Record a sent message; return False if this message is in transit already."""
         message_id = message.metadata.message_id
         if message_id in self._sent:
@@ -41,7 +41,7 @@ class Mailbox:
         self._sent[message_id] = copy(message.metadata)
         return True
 
-    def receive(self, reply: Message) -> None:
+    def store_reply(self, reply: Message) -> None:
         """Store a reply; log and drop a reply that is late, duplicated, or answers no message."""
         request_id = reply.metadata.reply_to_message_id
         if request_id not in self._sent:
@@ -51,15 +51,15 @@ class Mailbox:
         else:
             self._replies[request_id] = reply
 
-    def pull(self, message_id: str) -> Message | None:
+    def pull_reply(self, message_id: str) -> Message | None:
         """Return a message's reply, an error if no reply can arrive, or None while pending."""
-        answer = self._answer(message_id)
+        answer = self._find_reply(message_id)
         if answer is not None:
             self._sent.pop(message_id, None)
             self._replies.pop(message_id, None)
         return answer
 
-    def _answer(self, message_id: str) -> Message | None:
+    def _find_reply(self, message_id: str) -> Message | None:
         """Return the stored reply, an error reply if unknown or expired, or None while pending."""
         sent = self._sent.get(message_id)
         reply = self._replies.get(message_id)

@@ -44,22 +44,22 @@ class Node:
     Attributes:
         client_app: The app that every node runs.
         context: Its node_config, run_config, and state between messages.
-        seed: Seed of the app's unseeded draws, together with the node's id and `answered`.
-        answered: Number of messages answered so far.
+        seed: Seed of the app's unseeded draws, together with the node's id and `num_replies`.
+        num_replies: Number of messages answered so far.
     """
 
     client_app: ClientApp
     context: Context
     seed: int
-    answered: int = 0
+    num_replies: int = 0
 
-    def answer(self, instruction: Message) -> Message:
+    def handle_message(self, instruction: Message) -> Message:
         """Return the app's reply; if it raises or exits, the error that a SuperNode would send."""
         context = copy_context(self.context)
-        with isolate_random_state(self.seed, context.node_id, self.answered):
-            self.answered += 1
+        with isolate_random_state(self.seed, context.node_id, self.num_replies):
+            self.num_replies += 1
             try:
-                reply = self._run(instruction, context)
+                reply = self._call_client_app(instruction, context)
             except SystemExit:
                 # Changes of the app's state are lost with its process.
                 context = self.context
@@ -73,7 +73,7 @@ class Node:
         self.context = copy_context(context)
         return name_by_content(reply)
 
-    def _run(self, instruction: Message, context: Context) -> Message:
+    def _call_client_app(self, instruction: Message, context: Context) -> Message:
         """Call the ClientApp, check that it returned a Message, and assign that reply an id."""
         reply = self.client_app(instruction, context)
         if not isinstance(reply, Message):

@@ -55,8 +55,8 @@ class DataHistory:
             DamagedState: The node's file is damaged.
         """
         self._file = Path(state_folder) / f"{run}-{DATA}.npz" if state_folder else None
-        self._kept = stored_records
-        self._used = file_tracker
+        self._stored_records = stored_records
+        self._file_tracker = file_tracker
         records = load_records(self._file) if self._file else stored_records
         self._data: dict[str, Any] = {**records.config_records.get(DATA, {})}
         self._stamps = {k: one.numpy() for k, one in records.array_records.get(_STAMPS, {}).items()}
@@ -73,7 +73,7 @@ class DataHistory:
         """True if the node knows of no data in this run."""
         return not self._data["digests"]
 
-    def find_version(self, digest: str, rows: int, report: Callable[[str], None]) -> int:
+    def register_version(self, digest: str, rows: int, report: Callable[[str], None]) -> int:
         """Record the current data's digest and return its version, 0 for the run's first data.
 
         `rows` is the current row count. If the data have changed, `report` receives a message.
@@ -96,30 +96,34 @@ class DataHistory:
             self._file.touch()
         return data["digests"].index(digest)
 
-    def record_reply(self, version: int) -> None:
+    def record_used_files(self, version: int) -> None:
         """Record which data files the node has read so far, and which must therefore not change.
 
         After a reply from changed data (`version` > 0), no replaced file counts as a repair.
         """
         for key, before in [*self._stamps.items()]:
-            if version or self._used is None or self._used.digest != key:
+            if version or self._file_tracker is None or self._file_tracker.digest != key:
                 self._stamps = {}
                 self._save()
-            elif not np.array_equal(before, after := self._used.add_stamps(before)):
+            elif not np.array_equal(before, after := self._file_tracker.add_stamps(before)):
                 self._stamps = {key: after}
                 self._save()
 
     def _is_repair(self) -> bool:
         """Return whether the data have changed only in files that the run has not used yet."""
-        used = self._used
+        used = self._file_tracker
         stamps = self._stamps
-        return used is not None and used.digest in stamps and used.have_stamps(stamps[used.digest])
+        return (
+            used is not None
+            and used.digest in stamps
+            and used.has_matching_stamps(stamps[used.digest])
+        )
 
     def _save(self) -> None:
         """Write the history to its file, or to the node's records if there is no state folder."""
         stamps = ArrayRecord({key: Array(one) for key, one in self._stamps.items()})
         records = RecordDict({DATA: ConfigRecord(self._data), _STAMPS: stamps})
         if self._file is None:
-            self._kept.update(records)
+            self._stored_records.update(records)
         else:
             save_records(records, self._file)

@@ -126,7 +126,7 @@ def write_models(
     if "epsilon" in closing:
         guarantee = UNPROTECTED if is_personalized else get_guarantee(closing)
     scoring = ScoringRecord(get_decision(node.sim).scoring)
-    described = {PREPARATION: node.preparation, IMAGE_FORMAT: node.images, SCORING: scoring}
+    described = {PREPARATION: node.preprocessing, IMAGE_FORMAT: node.image_format, SCORING: scoring}
     inputs = {name: one.to_json() for name, one in described.items() if one is not None}
     members = plan.members.tolist()
     is_shared = not is_personalized or len(members) == 1
@@ -177,9 +177,9 @@ def _compute_personal_models(
     """Return each requested client's shared parameters [P] and local parts, such as buffers."""
     sim = node.sim
     plan = request.delivery.plan
-    members = node.receivers(state, request.delivery)
-    rows = members.models()
-    parts = members.own
+    members = node.receive_broadcast(state, request.delivery)
+    rows = members.compute_models()
+    parts = members.personal_parts
     if (companion := sim.strategy.companion) is not None:
         end = plan.round_index, plan.first_step
         rows, parts = own_models(companion, sim, plan.members, members.states, rows, parts, end)

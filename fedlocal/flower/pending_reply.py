@@ -32,20 +32,20 @@ class PendingReply:
         self.node = message.metadata.dst_node_id
         self.content: RecordDict | None = None
         self._grid = grid
-        self._count = count
+        self._payload_count = count
         self._timeout = message.metadata.ttl
-        self._sent = monotonic()
+        self._sent_at = monotonic()
         self._id = next(iter(grid.push_messages([message])), None) or ""
         self.failure = "" if self._id else "the message could not be sent"
         count.total += count_payload_bytes(message.content) if self._id else 0
-        self._next_poll = self._sent
+        self._next_poll = self._sent_at
         self._download: Future[list[Message]] | None = None
 
     def poll(self) -> bool:
         """Return whether the reply has arrived or failed."""
         if self.content is not None or self.failure:
             return True
-        waited = monotonic() - self._sent
+        waited = monotonic() - self._sent_at
         is_late = waited >= self._timeout
         if self._download is None and (is_late or monotonic() >= self._next_poll):
             self._next_poll = monotonic() + choose_pause(waited)
@@ -55,9 +55,9 @@ class PendingReply:
             messages = self._download.result()
             self._download = None
             if messages:
-                self.content, self.failure = open_reply(messages[0], self._count)
+                self.content, self.failure = open_reply(messages[0], self._payload_count)
         # Flower reports an expired message as one that it cannot find.
-        has_expired = self.failure and monotonic() - self._sent >= self._timeout
+        has_expired = self.failure and monotonic() - self._sent_at >= self._timeout
         if self.content is None and (is_late or has_expired):
             self.failure = f"no reply within {self._timeout:g} s (runtime.timeout_seconds)"
         return self.content is not None or bool(self.failure)

@@ -95,14 +95,14 @@ def write_train_request(
             "run": train_request.run,
             "round": plan.round_index,
             "first-step": plan.first_step,
-            "whole": delivery.whole,
+            "whole": delivery.has_full_models,
             "gradients_only": plan.gradients_only,
             "scores": plan.scores,
             "invited": plan.invited.tolist(),
             "members": plan.members.tolist(),
             "steps": plan.steps.tolist(),
-            "counted": delivery.counted.tolist(),
-            "rows": delivery.rows.tolist(),
+            "counted": delivery.counted_rounds.tolist(),
+            "rows": delivery.model_indices.tolist(),
             "sizes": [len(payload) for payload in delivery.payloads],
         }
     )

@@ -49,7 +49,7 @@ class Roster:
         """Digest of the names, the keys, their order and the root certificate."""
         return fingerprint(json.dumps([self.authority, *self.keys.items()]))
 
-    def name_of(self, key: ec.EllipticCurvePrivateKey) -> str:
+    def find_site_name(self, key: ec.EllipticCurvePrivateKey) -> str:
         """Return the name of the site with this key; raise ValueError if there is none."""
         for name, text in self.keys.items():
             if public_key(text) == key.public_key():

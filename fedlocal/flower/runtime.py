@@ -79,7 +79,7 @@ class FlowerEngine(Engine, PlansDevices):
         if is_command():
             check_system()
 
-    def _planned_devices(self, server: torch.device) -> list[torch.device]:
+    def _plan_node_devices(self, server: torch.device) -> list[torch.device]:
         is_hidden = self.gpus == 0 and count_gpus(server)
         return [torch.device("cpu") if is_hidden else server] * self.supernodes
 
@@ -102,8 +102,8 @@ class FlowerEngine(Engine, PlansDevices):
                 " only on Python 3.11 to 3.14, and runtime=vmapped runs without it"
             )
         if self.secure_aggregation:
-            check_maskable(job.slots)
-            check_sites(job.slots, self.supernodes, self.min_nodes)
+            check_maskable(job.strategy_simulation)
+            check_sites(job.strategy_simulation, self.supernodes, self.min_nodes)
         check_clients_per_node(job.simulation, self.supernodes)
         needs = estimate_needs(job.simulation, self.supernodes)
         engine = assign_gpus(self, about["config"]["device"], get_device(job.simulation), needs)

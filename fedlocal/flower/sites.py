@@ -58,7 +58,7 @@ class Site:
     keeps_models: bool = True
     model_round: int = 0
 
-    def note_answer(self) -> None:
+    def record_reply_time(self) -> None:
         """Record that the site has just answered."""
         self.last_answer = datetime.now(UTC).isoformat(timespec="seconds")
 

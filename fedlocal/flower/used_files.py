@@ -55,7 +55,7 @@ class UsedFiles:
         stamps[is_new] = [*map(self._read_stamp, np.flatnonzero(is_new))]
         return stamps
 
-    def have_stamps(self, stamps: IntArray) -> bool:
+    def has_matching_stamps(self, stamps: IntArray) -> bool:
         """Return whether all used files still match their recorded fingerprints `stamps` [n]."""
         return all(self._read_stamp(row) == stamps[row] for row in np.flatnonzero(stamps != UNUSED))
 

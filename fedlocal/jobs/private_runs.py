@@ -134,4 +134,6 @@ def apply_recorded_restarts(folder: Path, job: Job) -> AnySimulation:
     if job.simulation.account is None:
         return job.simulation
     report = read_json(folder / SUMMARY).get("privacy") or {}
-    return apply_restarts(job.slots, [Restart(**each) for each in report.get(RESTARTS, ())])
+    return apply_restarts(
+        job.strategy_simulation, [Restart(**each) for each in report.get(RESTARTS, ())]
+    )

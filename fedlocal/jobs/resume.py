@@ -119,14 +119,16 @@ class _JobRules(ResumeRules):
     unread: Collection[str]
 
     @property
-    def accepts_repairs(self) -> bool:
+    def allows_changed_inputs(self) -> bool:
         return not self.job.checkpoint.strict
 
     def build_error(self, reason: str) -> ConfigError:
         return ConfigError(f"{self.folder}: {reason}")
 
-    def explain_difference(self, difference: str, saved: Identity) -> ConfigError:
-        if self.stored is not None and (code := compare_code(self.stored, self.record)):
+    def build_difference_error(self, difference: str, saved: Identity) -> ConfigError:
+        if self.stored_record is not None and (
+            code := compare_code(self.stored_record, self.record)
+        ):
             return ConfigError(
                 f"{self.folder} holds another run: {difference} differ after a change of"
                 f" {join_differences(code)}. Undo that change, or run in another folder"
@@ -140,7 +142,7 @@ class _JobRules(ResumeRules):
                 reader += f" (now {'; '.join(self.job.preparation.lines()[:2])})"
         is_streamed = isinstance(self.job.simulation.clients.x, StreamedInputs)
         advice = _REPAIR if is_streamed else ""
-        if self.job.function is not None:
+        if self.job.data_function is not None:
             advice += _UNSEEDED
         return ConfigError(
             f"{self.folder} holds another run: settings and code are the same, and {difference}"
@@ -159,17 +161,17 @@ class _JobRules(ResumeRules):
             f" with {identify_code()}{unknown}{changed_draws(saved, self.job.simulation)}"
         )
 
-    def check(self, saved: Checkpoint, has_same_settings: bool) -> None:
+    def check_resumable(self, saved: Checkpoint, has_same_settings: bool) -> None:
         # The oldest checkpoints have no digest of the data.
         if not saved.identity.data:
             self.check_split(saved.identity)
 
     def check_split(self, saved: Identity) -> bool:
         # Without a digest, only `keep_split` can tell which call of a function gave the rows.
-        if self.job.function is not None and self.job.function.replay is None:
-            raise self.explain_difference("the data", saved)
+        if self.job.data_function is not None and self.job.data_function.replay is None:
+            raise self.build_difference_error("the data", saved)
         if not has_stored_partition(self.job, self.folder):
-            raise self.explain_difference("the partition", saved)
+            raise self.build_difference_error("the partition", saved)
         return True
 
     def find_lost_attempt(self) -> str | None:
@@ -183,8 +185,12 @@ class _JobRules(ResumeRules):
 def _check_data(folder: Path, job: Job) -> None:
     """Raise ConfigError if the job's data hash differs from that in the finished run's summary."""
     stored_digest = read_json(folder / SUMMARY).get(DATA)
-    if stored_digest is not None and job.digest is not None and stored_digest != job.digest():
-        advice = "" if job.function is None else _UNSEEDED
+    if (
+        stored_digest is not None
+        and job.compute_data_digest is not None
+        and stored_digest != job.compute_data_digest()
+    ):
+        advice = "" if job.data_function is None else _UNSEEDED
         raise ConfigError(
             f"{folder} holds a run on other data: an input file has changed."
             f" Restore that file, or run in another folder{advice}"

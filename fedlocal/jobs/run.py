@@ -179,8 +179,8 @@ def _write_initial_files(
     save_origin(folder, origin)
     save_record(folder, record)
     write_data(job, folder)
-    if job.template:
-        write_atomically(folder / PUBLIC_TEMPLATE, job.template)
+    if job.public_template:
+        write_atomically(folder / PUBLIC_TEMPLATE, job.public_template)
         if is_single_run:
             print(
                 f"{visible(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in what is"
@@ -214,7 +214,7 @@ def run_without_files(job: Job) -> None:
         defer_signals() as pending_signals,
     ):
         try:
-            run = follow_run(job.slots, checks, returns_results=False)
+            run = follow_run(job.strategy_simulation, checks, returns_results=False)
         except ValueError as error:
             raise ConfigError(str(error)) from error
         try:

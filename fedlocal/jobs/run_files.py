@@ -86,7 +86,7 @@ def write_outcome(
     result.save_files(folder)
     # Remove stale predictions: an extended run may diverge, and then writes no new ones.
     (folder / PREDICTIONS).unlink(missing_ok=True)
-    site = str(job.tested.client) if isinstance(job.tested, Site) else ""
+    site = str(job.test_part.client) if isinstance(job.test_part, Site) else ""
     if isinstance(sim, Simulation):
         predictions = compute_predictions(sim, result, site)
     else:
@@ -124,8 +124,8 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         **({"node_devices": [*devices]} if (devices := node_devices(sim)) else {}),
         "partition_sha256": digest(job.partition),
         # Number of examples that several clients hold, and of their copies beyond the first.
-        "shared_examples": job.shared,
-        "redundant_examples": job.copies,
+        "shared_examples": job.num_shared_examples,
+        "redundant_examples": job.num_redundant_examples,
         # Reason why the run cannot be retimed under another clock; "" if it can.
         "clock_decided": clock_decided(sim),
         "client_weights": np.round(sim.clients.counts, 6).tolist(),
@@ -134,12 +134,12 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         "code_sha256": code_sha256(origin),
         "versions": origin.versions,
     }
-    if job.digest is not None:
-        summary[DATA] = job.digest()
-    if isinstance(job.tested, Site):
-        summary["held_out"] = str(job.tested.client)
-    if isinstance(job.tested, Fold):
-        summary["cross_validation"] = _describe_fold(job.tested, sim)
+    if job.compute_data_digest is not None:
+        summary[DATA] = job.compute_data_digest()
+    if isinstance(job.test_part, Site):
+        summary["held_out"] = str(job.test_part.client)
+    if isinstance(job.test_part, Fold):
+        summary["cross_validation"] = _describe_fold(job.test_part, sim)
     # A `fedlocal.Method` may log a custom metric as `exchanged_bytes`.
     summary |= {key: value for key, value in site_summary.items() if key not in result.history[-1]}
     return summary

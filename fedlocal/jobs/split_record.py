@@ -31,14 +31,14 @@ def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_single_r
         folder: Its folder.
         is_single_run: Whether it belongs to no sweep.
     """
-    if job.function is None:
+    if job.data_function is None:
         return
     settings = _digest_settings(dataset)
     digests = {} if is_single_run else _digest_data(job)
     is_private = job.simulation.account is not None
     record = {
         "format": FORMAT,
-        "replay": job.function.replay and asdict(job.function.replay),
+        "replay": job.data_function.replay and asdict(job.data_function.replay),
         "settings": settings,
         # A digest would leak information about private examples.
         "digests": {} if is_private else digests,
@@ -69,8 +69,8 @@ def _digest_data(job: Job) -> dict[str, str]:
     sim = job.simulation
     # The model and the loss decide whether examples are collated.
     form = type(sim.clients.x).__name__
-    if job.digest is not None:
-        return {form: job.digest()}
+    if job.compute_data_digest is not None:
+        return {form: job.compute_data_digest()}
     digests = {f"{form} labels": examples_digest(job.labels)}
     if job.preparation is None:
         seed = f" with seed {sim.seed}" if sim.origin.is_redrawn else ""

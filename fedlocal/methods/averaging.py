@@ -25,7 +25,7 @@ class _RunningMean:
     def __init__(self, target: Tensor) -> None:
         is_integer = not (target.is_floating_point() or target.is_complex())
         self._target = target
-        self._is_whole = is_integer
+        self._is_integer = is_integer
         dtype = torch.float32 if is_integer or target.itemsize < 4 else target.dtype
         self._total = torch.zeros_like(target, dtype=dtype)
         self._weight = 0.0
@@ -40,10 +40,10 @@ class _RunningMean:
         if self.is_constant is not False:
             self.is_constant &= compare_numbers(value, widen_to_float32(self._target))
 
-    def write(self) -> None:
+    def write_to_model(self) -> None:
         """Copy the mean into the global model's tensor, rounded for an integer dtype."""
         mean = self._total.div_(self._weight)
-        self._target.copy_(mean.round() if self._is_whole else mean)
+        self._target.copy_(mean.round() if self._is_integer else mean)
 
 
 @torch.no_grad()
@@ -70,7 +70,7 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
     constant_flags = read_flags(mean.is_constant for mean in means.values())
     for mean, is_constant in zip(means.values(), constant_flags, strict=True):
         if not is_constant:
-            mean.write()
+            mean.write_to_model()
     return len(means)
 
 

@@ -127,10 +127,10 @@ class BatchDrawer:
         task: Calls the model on a batch.
         cursor: The client's position in its batch sequence; None with `batch_order=round`.
         steps: Number of batches that the hook has consumed, plus the steps that it has reported.
-        drawn: Number of these steps whose batches are random.
-        stated: Number of steps that the hook has reported with `client.count_steps`.
-        unfilled: Number of examples missing from the incomplete last batches of epochs.
-        has_sampled: Whether a custom loader has used `draw_order`.
+        random_steps: Number of these steps whose batches are random.
+        reported_steps: Number of steps that the hook has reported with `client.count_steps`.
+        missing_examples: Number of examples missing from the incomplete last batches of epochs.
+        has_used_sampler: Whether a custom loader has used `draw_order`.
         successor: On the drawer of `setup_client`: the drawer of the `train` call that is running.
         has_given_data: Whether the hook has taken a batch, a dataset or a loader.
         on_batch: Called before the hook gets a batch.
@@ -147,15 +147,15 @@ class BatchDrawer:
         self._data = data
         self._round_index = round_index
         self._seed = seed
-        self._skips = itertools.count(0, _STRIDE)
-        self._epoch_skips = itertools.count(0, _EPOCH_STRIDE)
-        self.stated = 0
+        self._rng_offsets = itertools.count(0, _STRIDE)
+        self._epoch_rng_offsets = itertools.count(0, _EPOCH_STRIDE)
+        self.reported_steps = 0
         self.client = client
         self.cursor = cursor
         self.steps = 0
-        self.drawn = 0
-        self.unfilled = 0
-        self.has_sampled = False
+        self.random_steps = 0
+        self.missing_examples = 0
+        self.has_used_sampler = False
         self.successor: BatchDrawer | None = None
         self.has_given_data = False
         self.task = data.task
@@ -170,7 +170,7 @@ class BatchDrawer:
     def dataset(self) -> TrainingDataset:
         """The client's examples in this round."""
         data = self._data
-        examples = self._select(data.clients.examples(self.client))
+        examples = self._select_examples(data.clients.examples(self.client))
         rng = self._create_rng(Purpose.TRANSFORMS, _STRIDE // 2)
         return TrainingDataset(examples, data.augment, data.dense, rng)
 
@@ -180,7 +180,7 @@ class BatchDrawer:
         return "dataset" in vars(self) and self.dataset.was_read
 
     @contextmanager
-    def replace(self, earlier: "BatchDrawer | None") -> Iterator[None]:
+    def take_over_loaders(self, earlier: "BatchDrawer | None") -> Iterator[None]:
         """Redirect the loaders and datasets of an `earlier` drawer to this one, within the block.
 
         A loader that `setup_client` created thus yields the current round's batches in `train`.
@@ -196,27 +196,31 @@ class BatchDrawer:
 
     def add_steps(self, steps: int) -> None:
         """Count local steps that the hook took on batches from a custom loader."""
-        self.stated += steps
+        self.reported_steps += steps
         self.steps += steps
-        self.drawn += steps
+        self.random_steps += steps
 
-    def draw(self) -> "RoundBatches":
+    def draw_batches(self) -> "RoundBatches":
         """Return the round's random batches; the first call matches `rounds/cohort.py`."""
         data = self._data
         steps = data.count_steps(self.client, self._round_index, self._seed)
         if self.cursor is not None:
             return RoundBatches(self, self._continue_sequence(self.cursor, steps), steps)
-        skip = next(self._skips)
+        skip = next(self._rng_offsets)
         rng = self._create_rng(Purpose.BATCHES, skip)
         rows = draw_client_batches(data.clients, self.client, steps, data.batch_size, rng)
-        return RoundBatches(self, self._read(self._select(rows), rows.size, skip), steps)
+        return RoundBatches(
+            self, self._load_batches(self._select_examples(rows), rows.size, skip), steps
+        )
 
     def draw_order(self) -> IntArray:
         """Return the order of a new epoch, as indices into `dataset`."""
         if self.cursor is not None:
             refuse_other_loader(self.cursor.sequences.order)
-        self.has_sampled = True
-        return self.epoch.draw_order(self._create_rng(Purpose.BATCHES, next(self._epoch_skips)))
+        self.has_used_sampler = True
+        return self.epoch.draw_order(
+            self._create_rng(Purpose.BATCHES, next(self._epoch_rng_offsets))
+        )
 
     def draw_epoch(self, steps: int) -> "RoundBatches":
         """Return the `steps` batches of one pass over `client.loader()`.
@@ -226,15 +230,15 @@ class BatchDrawer:
         """
         if self.cursor is not None:
             return RoundBatches(self, self._continue_sequence(self.cursor, steps), steps)
-        skip = next(self._epoch_skips)
+        skip = next(self._epoch_rng_offsets)
         order = self.epoch.draw_order(self._create_rng(Purpose.BATCHES, skip))
         padded = np.resize(order, (steps, self.epoch.batch_size))
-        examples = self._select(self._data.clients.examples(self.client)[padded])
-        return RoundBatches(self, self._read(examples, len(order), skip), steps)
+        examples = self._select_examples(self._data.clients.examples(self.client)[padded])
+        return RoundBatches(self, self._load_batches(examples, len(order), skip), steps)
 
-    def read_all(self) -> "RoundBatches":
+    def read_all_examples(self) -> "RoundBatches":
         """Return batches that hold each of the client's examples once."""
-        examples = self._select(np.sort(self._data.clients.examples(self.client)))
+        examples = self._select_examples(np.sort(self._data.clients.examples(self.client)))
         batches = OrderedBatches(examples, int(self._data.widths[self.client]))
         return RoundBatches(self, iter(batches), len(batches))
 
@@ -243,7 +247,9 @@ class BatchDrawer:
         prefetch_count = steps
         while steps:
             rows = cursor.sequences.draw(self.client, cursor.position, prefetch_count)
-            for batch in self._read(self._select(rows), rows.size, next(self._skips)):
+            for batch in self._load_batches(
+                self._select_examples(rows), rows.size, next(self._rng_offsets)
+            ):
                 steps -= 1
                 cursor.position += 1
                 expected_position = cursor.position
@@ -253,11 +259,11 @@ class BatchDrawer:
                     prefetch_count = 1
                     break
 
-    def _select(self, rows: IntArray) -> ExampleSet:
+    def _select_examples(self, rows: IntArray) -> ExampleSet:
         """Return the examples at `rows`, poisoned if this client attacks in this round."""
         return self._data.select_examples(self.client, self._round_index, rows)
 
-    def _read(self, examples: ExampleSet, length: int, skip: int) -> Iterator[Any]:
+    def _load_batches(self, examples: ExampleSet, length: int, skip: int) -> Iterator[Any]:
         """Load, augment and yield one batch per step.
 
         Args:
@@ -278,8 +284,8 @@ class BatchDrawer:
                     draws = self._draw_augmentation(rows, images, skip)
                 batch_draws = draws[step, : ends[step]]
                 batch = augment_batch(data.augment, data.dense, images, targets, batch_draws)
-            self.drawn += 1
-            self.unfilled += max(0, rows.shape[1] - ends[step])
+            self.random_steps += 1
+            self.missing_examples += max(0, rows.shape[1] - ends[step])
             yield batch
 
     def _draw_augmentation(self, rows: IntArray, images: Tensor, skip: int) -> Tensor:

@@ -43,19 +43,19 @@ class _Setup:
 
     Attributes:
         model: The model that the client trains.
-        working: Resets the model that all clients share; None if the client keeps a personal model.
+        working_model: Resets the model that all clients share; None if the client keeps a personal model.
         eval_layers: The layers that setup put in eval mode.
         store: Saves and loads the client's state.
-        initial: The state right after setup; None once a later state has been loaded.
+        initial_state: The state right after setup; None once a later state has been loaded.
         optimizers: The optimizers that setup got from `client.optimizer()`.
         drawer: The source of the batches, loaders and datasets that setup took, if any.
     """
 
     model: nn.Module
-    working: WorkingModel | None
+    working_model: WorkingModel | None
     eval_layers: list[nn.Module]
     store: StateStore
-    initial: Packed | None
+    initial_state: Packed | None
     optimizers: Sequence[ClientOptimizer] = ()
     drawer: BatchDrawer | None = None
 
@@ -66,11 +66,11 @@ class _Setup:
 
         Without `copies_parameters`, the caller must overwrite all parameters of the working model.
         """
-        if self.working is not None:
-            self.working.reset(copies_parameters)
+        if self.working_model is not None:
+            self.working_model.reset(copies_parameters)
         if stored is not None:
-            self.initial = None
-        values = stored or self.initial
+            self.initial_state = None
+        values = stored or self.initial_state
         assert values is not None
         return self.model, self.store.load(values)
 
@@ -86,8 +86,8 @@ class ClientRunner:
     def __init__(self, sim: MethodSimulation, is_local: bool = False) -> None:
         self._is_local = is_local
         self._sim = sim
-        self._resets = ResetWatch(sim)
-        self._training = TrainingWatch(sim)
+        self._reset_watch = ResetWatch(sim)
+        self._training_watch = TrainingWatch(sim)
         self._setups: dict[int, _Setup] = {}
         self._sequences = BatchSequences(
             sim.clients, sim.data.batch_size, sim.batch_order, sim.seed
@@ -113,29 +113,31 @@ class ClientRunner:
         """
         sim = self._sim
         call = HookCall("train", steps.round_index + 1, client_id)
-        with sim.hooks.locate(call):
+        with sim.hooks.locate_errors(call):
             # Restore the client's model and state.
-            setup = self._find_setup(client_id, stored)
+            setup = self._get_or_create_setup(client_id, stored)
             # The default hooks overwrite all parameters, and use the message for nothing else.
             is_default = not overrides(sim.method, "broadcast", "train")
-            only_loads_message = is_default and setup.working is not None and setup.working.is_plain
+            only_loads_message = (
+                is_default and setup.working_model is not None and setup.working_model.is_plain
+            )
             model, state = setup.load(stored, copies_parameters=not only_loads_message)
             watch = ClientWatch(sim, model)
             unpack_message = borrow if only_loads_message else unpack
             if stored is not None:
-                setup.store.check(stored)
-                self._resets.recall(client_id, stored)
+                setup.store.check_resumable(stored)
+                self._reset_watch.restore_notes(client_id, stored)
 
             # Run the hook under observation.
             enter_train_mode(model, setup.eval_layers)
             drawer = self._create_drawer(client_id, steps.round_index, position)
             schedule = StepSchedule(sim.protocol, sim.method.lr, steps, drawer)
-            added_names = setup.working.added if setup.working else ()
-            client = self._create_view(call, model, state, schedule)
+            added_names = setup.working_model.added_attributes if setup.working_model else ()
+            client = self._create_client_view(call, model, state, schedule)
             with (
-                self._resets.observe(model, call, added_names) as drawer.on_batch,
-                self._training.observe(schedule),
-                drawer.replace(setup.drawer),
+                self._reset_watch.observe(model, call, added_names) as drawer.on_batch,
+                self._training_watch.observe(schedule),
+                drawer.take_over_loaders(setup.drawer),
                 schedule.activate(),
             ):
                 for optimizer in setup.optimizers:
@@ -145,21 +147,23 @@ class ClientRunner:
                 )
 
             # Prepare the reply and the logs for the server.
-            reply, residual = self._compress(
+            reply, residual = self._compress_reply(
                 client_id, reply, message=message, stored=stored, schedule=schedule
             )
             reply = pack(reply, "the reply", sim.constants)
             logs = get_logs(client).compute_means() | watch.report() | schedule.report()
-            logs |= self._training.report(schedule, model, message, has_state=stored is not None)
+            logs |= self._training_watch.report(
+                schedule, model, message, has_state=stored is not None
+            )
             logs |= _report_taken_batches(drawer, position, has_uncounted_steps=UNCOUNTED in logs)
 
             # Store the client's state for its next round.
             model.zero_grad()
             # A remote node must not have to store a state only for these notes.
-            notes = self._resets.get_notes(client_id) if self._is_local else {}
+            notes = self._reset_watch.get_notes(client_id) if self._is_local else {}
             next_stored = setup.store.save(state, residual, **notes)
         # A state that equals the initial state need not be stored.
-        is_initial = not next_stored.tensors and next_stored == setup.initial
+        is_initial = not next_stored.tensors and next_stored == setup.initial_state
         return Update(
             client=client_id,
             reply=reply,
@@ -174,22 +178,22 @@ class ClientRunner:
         """Evaluate the global model on a client, or its personal model if `model` is None."""
         sim = self._sim
         call = HookCall("evaluate", number, client_id)
-        with sim.hooks.locate(call):
+        with sim.hooks.locate_errors(call):
             if model is None:
                 return score_client(sim, call, lambda: self.load(client_id, stored)[0])
-            return score_client(sim, call, lambda: self.load_global(model))
+            return score_client(sim, call, lambda: self.load_global_model(model))
 
     def load(self, client_id: int, stored: Packed | None) -> tuple[nn.Module, dict[Any, Any]]:
         """Return a client's restored model and `client.state`, both valid until the next call."""
-        return self._find_setup(client_id, stored).load(stored)
+        return self._get_or_create_setup(client_id, stored).load(stored)
 
-    def load_global(self, model: Packed) -> nn.Module:
+    def load_global_model(self, model: Packed) -> nn.Module:
         """Return the working model with the values of the global model."""
         values = unpack(model, self._sim.constants, self._sim.device)
-        self._working.access.write(values, "server.model")
-        return self._working.module
+        self._working_model.module_values.write(values, "server.model")
+        return self._working_model.module
 
-    def _compress(
+    def _compress_reply(
         self,
         client_id: int,
         reply: Any,
@@ -203,61 +207,61 @@ class ClientRunner:
         if link is None:
             return reply, None
         # This also validates the uncompressed replies that an attack reads.
-        update = link.subtract(reply, view(message, sim.constants))
-        if not link.compresses:
+        update = link.compute_update(reply, view(message, sim.constants))
+        if not link.is_compressed:
             return reply, None
         state = read_protocol_state(stored, sim.device)
-        count = schedule.count
+        count = schedule.num_steps
         if state is None:
             state = link.uplink.init(link.start)
-        num_steps, lr_sum = update.new_tensor([count, count * schedule.compute_mean_rate()])
+        num_steps, lr_sum = update.new_tensor([count, count * schedule.compute_mean_lr()])
         state = link.uplink.observe(state, num_steps, lr_sum)
         return link.encode(
             reply, update, state, client=client_id, round_index=schedule.steps.round_index
         )
 
-    def _find_setup(self, client_id: int, stored: Packed | None) -> _Setup:
+    def _get_or_create_setup(self, client_id: int, stored: Packed | None) -> _Setup:
         """Return a client's cached setup; run setup if it or a needed initial state is missing."""
         setup = self._setups.get(client_id)
-        if setup is None or (stored is None and setup.initial is None):
-            setup = self._setups[client_id] = self._set_up(client_id)
+        if setup is None or (stored is None and setup.initial_state is None):
+            setup = self._setups[client_id] = self._set_up_client(client_id)
         return setup
 
-    def _set_up(self, client_id: int) -> _Setup:
+    def _set_up_client(self, client_id: int) -> _Setup:
         """Run `setup_client`, and record the objects that it created and their initial values."""
         sim = self._sim
         call = HookCall("setup_client", 0, client_id)
         if not sim.keeps_models and not overrides(sim.method, "setup_client"):
             # Without a hook, there is no change to look for.
-            self._working.reset()
-            store = StateStore(sim, "client", {}, self._working)
-            model = self._working.module
+            self._working_model.reset()
+            store = StateStore(sim, "client", {}, self._working_model)
+            model = self._working_model.module
             return _Setup(
                 model=model,
-                working=self._working,
+                working_model=self._working_model,
                 eval_layers=[],
                 store=store,
-                initial=store.save({}),
+                initial_state=store.save({}),
             )
-        with sim.hooks.locate(call):
-            model = sim.create_model(client_id) if sim.keeps_models else self._working.reset()
+        with sim.hooks.locate_errors(call):
+            model = sim.create_model(client_id) if sim.keeps_models else self._working_model.reset()
             drawer = self._create_drawer(client_id, round_index=0, position=0)
             state = dict[Any, Any]()
-            steps = RoundSteps(round_index=0, first_step=0, longest=1)
+            steps = RoundSteps(round_index=0, first_step=0, max_steps=1)
             schedule = StepSchedule(sim.protocol, sim.method.lr, steps, drawer)
-            with self._training.observe(schedule), schedule.activate():
-                sim.hooks.run(call, self._create_view(call, model.train(), state, schedule))
-            working = None if sim.keeps_models else self._working.record_setup()
+            with self._training_watch.observe(schedule), schedule.activate():
+                sim.hooks.run(call, self._create_client_view(call, model.train(), state, schedule))
+            working = None if sim.keeps_models else self._working_model.record_setup()
             store = StateStore(sim, "client", state, working or model)
             eval_layers = list_eval_layers(model)
             optimizers = [*schedule.records]
             used_drawer = drawer if drawer.has_given_data else None
             return _Setup(
                 model=model,
-                working=working,
+                working_model=working,
                 eval_layers=eval_layers,
                 store=store,
-                initial=store.save(state),
+                initial_state=store.save(state),
                 optimizers=optimizers,
                 drawer=used_drawer,
             )
@@ -272,7 +276,7 @@ class ClientRunner:
             cursor.position = position
         return BatchDrawer(sim.data, client_id, round_index, seed=sim.seed, cursor=cursor)
 
-    def _create_view(
+    def _create_client_view(
         self, call: HookCall, model: nn.Module, state: dict[Any, Any], schedule: StepSchedule
     ) -> Client:
         """Return the `Client` object that a hook receives."""
@@ -293,7 +297,7 @@ class ClientRunner:
         )
 
     @cached_property
-    def _working(self) -> WorkingModel:
+    def _working_model(self) -> WorkingModel:
         """The model instance that all clients without a personal model train in turn."""
         assert self._sim.model is not None
         module = self._sim.create_model(0)
@@ -315,9 +319,9 @@ def _report_taken_batches(
     if drawer.cursor is None:
         return {}
     taken = drawer.cursor.position - start_position
-    has_custom_loader = drawer.has_read_dataset and (drawer.stated or has_uncounted_steps)
+    has_custom_loader = drawer.has_read_dataset and (drawer.reported_steps or has_uncounted_steps)
     # This process does not see the reads of a loader's workers.
-    if has_custom_loader or (drawer.stated and not taken):
+    if has_custom_loader or (drawer.reported_steps and not taken):
         refuse_other_loader(drawer.cursor.sequences.order)
     return {TAKEN_BATCHES: float(taken)}
 

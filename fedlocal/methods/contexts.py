@@ -40,7 +40,7 @@ class OuterContext:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._settings = _list_setting_accessors(device.type)
-        self._values = self._read()
+        self._values = self._read_settings()
         self._variables = copy_context()
 
     def run(self, function: Callable[[], Any]) -> Any:
@@ -53,10 +53,10 @@ class OuterContext:
             stack.enter_context(reset_modes(self._device))
             result = self._variables.run(function)
             # A global flag that one client sets holds for the next, as in a plain loop.
-            self._values = self._read()
+            self._values = self._read_settings()
             return result
 
-    def _read(self) -> list[Any]:
+    def _read_settings(self) -> list[Any]:
         """Return the current value of each tracked torch setting."""
         return [get() for get, _ in self._settings]
 

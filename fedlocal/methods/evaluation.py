@@ -34,7 +34,7 @@ def score_global(sim: MethodSimulation, round_number: int, load: LoadModel) -> C
     """Evaluate the global model, which `load` returns, and return its metric columns."""
     sets = {"train": sim.train, **_list_shared_sets(sim)}
     call = HookCall("evaluate", round_number)
-    with sim.hooks.locate(call):
+    with sim.hooks.locate_errors(call):
         return _name_columns(_score_sets(sim, call, load, sets))
 
 
@@ -58,7 +58,7 @@ def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]
     weighted = average_over_clients(client_columns, sim.clients.counts)
     means = average_over_clients(client_columns)
     means |= {name: value for name, value in weighted.items() if name.startswith("train_")}
-    if "perplexity" in sim.metrics.metrics or "perplexity" in sim.metrics.of_model:
+    if "perplexity" in sim.metrics.metrics or "perplexity" in sim.metrics.model_metrics:
         return means
     for name in ("test", "validation"):
         loss = means.get(f"{name}_loss")

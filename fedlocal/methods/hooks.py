@@ -44,7 +44,7 @@ class HookRunner:
     """Calls a method's hooks with seeded randomness, and checks that shared objects stay unchanged.
 
     Attributes:
-        has_read_rate: Whether any hook in this process has read `Method.lr`.
+        has_read_lr: Whether any hook in this process has read `Method.lr`.
     """
 
     def __init__(
@@ -56,18 +56,18 @@ class HookRunner:
         classes = [kind for kind in type(method).__mro__ if kind not in (Method, object)]
         self._settings = Snapshot(method, _COMPARED, classes)
         self._public = public
-        self._warned = set[str]()
-        self._base = QuantizedBase(nn.Module() if model is None else model)
-        self.has_read_rate = False
+        self._warned_topics = set[str]()
+        self._quantized_base = QuantizedBase(nn.Module() if model is None else model)
+        self.has_read_lr = False
 
     def warn_once(self, topic: str, message: str) -> None:
         """Warn about the method, unless this process has warned about the topic."""
-        if topic not in self._warned:
-            self._warned.add(topic)
+        if topic not in self._warned_topics:
+            self._warned_topics.add(topic)
             warn(f"{type(self._method).__name__}: {message}", stacklevel=2)
 
     def run(self, call: HookCall, *arguments: Any) -> Any:
-        """Call a hook with seeded random generators and return its result; use inside `locate`."""
+        """Call a hook with seeded random generators and return its result; use inside `locate_errors`."""
         seed = self._derive_seed(call)
         device_seeding = nullcontext()
         if self._device.type != "cpu":
@@ -77,30 +77,30 @@ class HookRunner:
             reset_modes(self._device),
             seed_globals(seed),
             device_seeding,
-            report_rate_reads(self._note_rate_read),
+            report_rate_reads(self._record_lr_read),
             torch.set_grad_enabled(call.hook != "evaluate"),
         ):
             result = getattr(self._method, call.hook)(*arguments)
-        self.check_settings(call)
+        self.check_method_unchanged(call)
         if self._count_public_writes() != writes_before:
             raise MethodError("the public data, which all share, were changed; change a clone()")
-        if self._base.parameters and overrides(self._method, call.hook):
-            self._base.check("the initial model")
+        if self._quantized_base.parameters and overrides(self._method, call.hook):
+            self._quantized_base.check("the initial model")
         return result
 
-    def check_settings(self, call: HookCall) -> None:
+    def check_method_unchanged(self, call: HookCall) -> None:
         """Raise MethodError, and undo the change, if a hook modified an attribute of the method."""
         if changed := self._settings.find_change():
             self._settings.restore()
             role = "client" if call.hook in ("setup_client", "train") else "server"
-            with self.locate(call):
+            with self.locate_errors(call):
                 raise MethodError(
                     f"{changed} has changed, but self holds only settings, which are neither stored"
                     f" nor sent; keep the value in {role}.state"
                 )
 
     @contextmanager
-    def locate(self, call: HookCall) -> Iterator[None]:
+    def locate_errors(self, call: HookCall) -> Iterator[None]:
         """Add the hook, client and round to an error raised in the block, unless it has them."""
         try:
             # A client trains inside `aggregate`, where fedlocal's reads of `lr` must not count.
@@ -108,7 +108,7 @@ class HookRunner:
                 yield
         except Exception as error:
             if not getattr(error, "is_located", False):
-                _add_error_location(error, self._describe(call))
+                _add_error_location(error, self._describe_call(call))
             raise
 
     def _derive_seed(self, call: HookCall) -> int:
@@ -117,15 +117,15 @@ class HookRunner:
         rng = generator(self._seed, Purpose.HOOKS, participant, call.round)
         return int(rng.integers(1 << 32, size=HOOKS.index(call.hook) + 1)[-1])
 
-    def _note_rate_read(self) -> None:
+    def _record_lr_read(self) -> None:
         """Record that a hook has read `Method.lr`."""
-        self.has_read_rate = True
+        self.has_read_lr = True
 
     def _count_public_writes(self) -> int:
         """Return the number of in-place writes to the public data; 0 unless it is a tensor."""
         return count_writes(self._public) if isinstance(self._public, torch.Tensor) else 0
 
-    def _describe(self, call: HookCall) -> str:
+    def _describe_call(self, call: HookCall) -> str:
         """Return a location for error messages, such as "MyMethod.train, client 3, round 2"."""
         client = "" if call.client is None else f", client {call.client}"
         when = f", round {call.round}" if call.round else ""

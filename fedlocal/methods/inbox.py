@@ -34,16 +34,16 @@ class Inbox:
         round_index: The index of the round, from 0.
         broadcast: The message to all clients, if replies are converted to differences from it.
         attack_state: The state of a model poisoning attack.
-        facts: The largest value that any client has reported for each of `FACTS`.
-        shared_facts: The `FACTS` that all clients have reported.
-        unfilled: The total number of examples missing from incomplete batches.
+        diagnostics: The largest value that any client has reported for each of `FACTS`.
+        shared_diagnostics: The `FACTS` that all clients have reported.
+        missing_examples: The total number of examples missing from incomplete batches.
         taken_batches: The number of batches that each client consumed from its sequence.
         steps: Each client's number of local steps.
-        rates: Each client's mean learning rate.
+        mean_lrs: Each client's mean learning rate.
         nbytes: The size of each client's reply in bytes.
         logs: The logged metrics of each client whose reply was accepted.
-        stored: The next state of each client whose reply was accepted.
-        not_finite: The clients whose reply or loss is not finite.
+        client_states: The next state of each client whose reply was accepted.
+        non_finite_clients: The clients whose reply or loss is not finite.
     """
 
     sim: MethodSimulation
@@ -51,16 +51,16 @@ class Inbox:
     round_index: int
     broadcast: Any
     attack_state: Tree
-    facts: dict[str, float] = field(default_factory=dict)
-    shared_facts: set[str] = field(default_factory=FACTS.copy)
-    unfilled: float = 0
+    diagnostics: dict[str, float] = field(default_factory=dict)
+    shared_diagnostics: set[str] = field(default_factory=FACTS.copy)
+    missing_examples: float = 0
     taken_batches: dict[int, int] = field(default_factory=dict)
     steps: dict[int, int] = field(default_factory=dict)
-    rates: dict[int, float] = field(default_factory=dict)
+    mean_lrs: dict[int, float] = field(default_factory=dict)
     nbytes: dict[int, int] = field(default_factory=dict)
     logs: dict[int, dict[str, float]] = field(default_factory=dict)
-    stored: dict[int, Any] = field(default_factory=dict)
-    not_finite: list[int] = field(default_factory=list)
+    client_states: dict[int, Any] = field(default_factory=dict)
+    non_finite_clients: list[int] = field(default_factory=list)
 
     def receive(self, ids: list[int], updates: Iterable[Update]) -> Iterator[tuple[int, Any]]:
         """Record each update and yield (client id, reply); `guard=skip` drops non-finite ones."""
@@ -70,37 +70,39 @@ class Inbox:
         unpack_reply = (
             unpack if overrides(sim.method, "aggregate") or sim.guard.mode == "skip" else borrow
         )
-        for client, reply, steps, logs, stored in self._forge(ids, updates):
+        for client, reply, steps, logs, stored in self._apply_attack(ids, updates):
             self.steps[client] = steps
             self.nbytes[client] = count_bytes(reply, sim.like.dtype)
             self._extract_diagnostics(client, logs)
-            if link is not None and link.compresses:
+            if link is not None and link.is_compressed:
                 # The compressed bytes have a header of their own.
                 self.nbytes[client] -= OVERHEAD
                 sent = view(reply, sim.constants)
                 update = link.decode(sent, client, self.round_index)
                 # `sent[1]` is the reply without its trained parameters.
-                reply = pack(link.add(sent[1], self.broadcast, update), "the reply", sim.constants)
+                reply = pack(
+                    link.apply_update(sent[1], self.broadcast, update), "the reply", sim.constants
+                )
             if sim.guard.mode != "off" and not _is_reply_finite(sim, reply, logs):
-                self.not_finite.append(client)
+                self.non_finite_clients.append(client)
                 if sim.guard.mode == "skip":
                     continue
             self.watch.check_message("train", reply)
             self.logs[client] = logs
-            self.stored[client] = stored
+            self.client_states[client] = stored
             yield client, unpack_reply(reply, sim.constants, sim.device)
 
     def _extract_diagnostics(self, client: int, logs: dict[str, float]) -> None:
         """Move the internal entries of a client's logs into the inbox, leaving only its metrics."""
         if MEAN_RATE in logs:
-            self.rates[client] = logs.pop(MEAN_RATE)
-        self.unfilled += logs.pop(UNFILLED, 0)
+            self.mean_lrs[client] = logs.pop(MEAN_RATE)
+        self.missing_examples += logs.pop(UNFILLED, 0)
         self.taken_batches[client] = int(logs.pop(TAKEN_BATCHES, 0))
-        self.shared_facts &= logs.keys()
+        self.shared_diagnostics &= logs.keys()
         for name in FACTS & logs.keys():
-            self.facts[name] = max(self.facts.get(name, 0.0), logs.pop(name))
+            self.diagnostics[name] = max(self.diagnostics.get(name, 0.0), logs.pop(name))
 
-    def _forge(self, ids: list[int], updates: Iterable[Update]) -> Iterable[Update]:
+    def _apply_attack(self, ids: list[int], updates: Iterable[Update]) -> Iterable[Update]:
         """Replace the Byzantine clients' replies by those that a model poisoning attack forges.
 
         An active attack needs all updates at once. Otherwise `updates` is returned unread.
@@ -144,7 +146,7 @@ class Inbox:
         # Turn the forged vectors back into replies.
         byzantine_rows = np.flatnonzero(is_byzantine)
         for row, vector in zip(byzantine_rows, forged.expand_as(overheard.own), strict=True):
-            if link.compresses:
+            if link.is_compressed:
                 compressor_state = link.uplink.init(link.start)
                 other_entries = replies[row][1]
                 reply, _ = link.encode(
@@ -155,15 +157,15 @@ class Inbox:
                     round_index=round_index,
                 )
             else:
-                reply = link.add(replies[row], self.broadcast, vector)
+                reply = link.apply_update(replies[row], self.broadcast, vector)
             received[row] = received[row]._replace(reply=pack(reply, "the reply", sim.constants))
         return received
 
     def _read_update_vector(self, link: UpdateLink, client: int, reply: Any) -> torch.Tensor:
         """Return the change [P] of the trained parameters in a reply, which may be compressed."""
-        if link.compresses:
+        if link.is_compressed:
             return link.decode(reply, client, self.round_index)
-        return link.subtract(reply, self.broadcast)
+        return link.compute_update(reply, self.broadcast)
 
 
 def _copy_reply(update: Update) -> Update:
@@ -174,8 +176,8 @@ def _copy_reply(update: Update) -> Update:
 
 def _is_reply_finite(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> bool:
     """Return whether a reply is finite, including its parameter norm, as FedAvg requires."""
-    entries = view(reply, sim.constants) if sim.updated_names else None
-    parameters = map(entries.get, sim.updated_names) if isinstance(entries, dict) else ()
+    entries = view(reply, sim.constants) if sim.reply_parameter_names else None
+    parameters = map(entries.get, sim.reply_parameter_names) if isinstance(entries, dict) else ()
     trained = {id(one): one for one in parameters if is_dense(one) and one.is_floating_point()}
     vectors = (widen_to_float32(one).flatten() for one in trained.values())
     squared_norm = sum(vector.dot(vector) for vector in vectors)

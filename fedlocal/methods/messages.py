@@ -61,16 +61,18 @@ class Outbox:
     """Copies the broadcasts of a round, and stores a tensor once if several of them have it."""
 
     def __init__(self) -> None:
-        self._latest: dict[tuple[int, torch.Size], Tensor] = {}
+        self._latest_copies: dict[tuple[int, torch.Size], Tensor] = {}
 
-    def keep(self, message: Packed) -> Packed:
+    def copy_message(self, message: Packed) -> Packed:
         """Return a copy of a message; tensors equal to the previous message's reuse its copies."""
         tensors = {(position, one.shape): one for position, one in enumerate(message.tensors)}
-        repeated = read_flags(_is_repeated(t, self._latest.get(key)) for key, t in tensors.items())
+        repeated = read_flags(
+            _is_repeated(t, self._latest_copies.get(key)) for key, t in tensors.items()
+        )
         for (key, tensor), is_repeated in zip(tensors.items(), repeated, strict=True):
             if not is_repeated:
-                self._latest[key] = copy_tensor(tensor)
-        return message._replace(tensors=tuple(self._latest[key] for key in tensors))
+                self._latest_copies[key] = copy_tensor(tensor)
+        return message._replace(tensors=tuple(self._latest_copies[key] for key in tensors))
 
 
 def _is_repeated(tensor: Tensor, previous: Tensor | None) -> Flag:

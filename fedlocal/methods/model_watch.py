@@ -42,29 +42,29 @@ class ServerWatch:
         self._sim = sim
         self._model = model
         self._statistics = _read_statistics(model)
-        self._sums = _sum_parameters(model) if len(self._statistics) else []
+        self._checksums = _sum_parameters(model) if len(self._statistics) else []
         self._frozen = {
             name: sim.constants[name] if are_equal(one, sim.constants.get(name)) else one.clone()
             for name, one in model.named_parameters()
             if not one.requires_grad and (sim.model is None or name in sim.constants)
         }
-        self._of_loss = {name: one.clone() for name, one in _list_buffers(sim.loss)}
-        self._is_first = True
-        self._sent = dict[str, str]()
+        self._loss_buffers = {name: one.clone() for name, one in _list_buffers(sim.loss)}
+        self._is_first_round = True
+        self._sent_frozen_names = dict[str, str]()
         if sim.model is not None and sim.client_test is not None and not sim.keeps_models:
             self._warn_of_changed_layers(sim.model)
 
     def begin_round(self) -> None:
         """On the first call, stop tracking frozen parameters that changed before a resume."""
-        if self._is_first:
-            for name in self._list_changed():
+        if self._is_first_round:
+            for name in self._list_changed_frozen():
                 del self._frozen[name]
-        self._is_first = False
+        self._is_first_round = False
 
     def check_message(self, hook: str, message: Packed) -> None:
         """Record whether a hook's first message has a frozen parameter, for `end_round` to warn."""
-        if hook not in self._sent:
-            self._sent[hook] = self._find_frozen(message)
+        if hook not in self._sent_frozen_names:
+            self._sent_frozen_names[hook] = self._find_sent_frozen_parameter(message)
 
     def end_round(self, diagnostics: set[str]) -> None:
         """Issue warnings after aggregation; `diagnostics` are those that any client reported."""
@@ -91,7 +91,7 @@ class ServerWatch:
         is_stale = UPDATED in diagnostics and are_equal(
             _read_statistics(self._model), self._statistics
         )
-        if is_stale and self._sums and _sum_parameters(self._model) != self._sums:
+        if is_stale and self._checksums and _sum_parameters(self._model) != self._checksums:
             self._sim.hooks.warn_once(
                 "statistics",
                 "server.model is evaluated with its initial running statistics (BatchNorm),"
@@ -102,7 +102,7 @@ class ServerWatch:
     def _warn_of_stateful_loss(self) -> None:
         """Warn if a buffer of the loss module, which all clients share, has changed."""
         for name, buffer in _list_buffers(self._sim.loss):
-            if not are_equal(buffer, self._of_loss.get(name, buffer)):
+            if not are_equal(buffer, self._loss_buffers.get(name, buffer)):
                 self._sim.hooks.warn_once(
                     "loss",
                     f"the buffer {name} of the loss changes, but all clients and evaluations share"
@@ -111,7 +111,7 @@ class ServerWatch:
 
     def _warn_of_frozen_parameters(self) -> None:
         """Warn of frozen parameters that have changed or that a message carries needlessly."""
-        for name in self._list_changed():
+        for name in self._list_changed_frozen():
             del self._frozen[name]
             self._sim.hooks.warn_once(
                 "frozen changed",
@@ -119,7 +119,7 @@ class ServerWatch:
                 " if it should stay fixed, leave it out of aggregate: even a mean of equal values"
                 " rounds",
             )
-        for hook, name in self._sent.items():
+        for hook, name in self._sent_frozen_names.items():
             if name in self._frozen:
                 self._sim.hooks.warn_once(
                     "frozen sent",
@@ -127,14 +127,14 @@ class ServerWatch:
                     " leave it out, or send it unchanged under its name in the state_dict",
                 )
 
-    def _list_changed(self) -> list[str]:
+    def _list_changed_frozen(self) -> list[str]:
         """Return the names of the frozen parameters whose values have changed since setup."""
         named = self._model.named_parameters() if self._frozen else ()
         frozen = {n: one for n, one in named if n in self._frozen and not one.requires_grad}
         same = read_flags(compare_tensors(one, self._frozen[name]) for name, one in frozen.items())
         return [name for name, is_same in zip(frozen, same, strict=True) if not is_same]
 
-    def _find_frozen(self, message: Packed) -> str:
+    def _find_sent_frozen_parameter(self, message: Packed) -> str:
         """Return the name of a frozen matrix whose copy or all-zero delta is sent, or ""."""
         trained = [one for one in self._model.parameters() if one.requires_grad]
         for name, frozen in self._frozen.items():

@@ -38,7 +38,7 @@ class Structure:
         vars(self.owner).clear()
         vars(self.owner).update(self.attributes)
         for container in self._list_containers():
-            if (container or id(container) in self._items) and self._has_other_items(container):
+            if (container or id(container) in self._items) and self._has_changed_items(container):
                 fill_container(container, self._items.get(id(container), []))
 
     def has_changed(self) -> bool:
@@ -47,7 +47,7 @@ class Structure:
             type(self.owner) is not self._class
             or vars(self.owner).keys() != self.attributes.keys()
             or bool(self.find_changes())
-            or any(map(self._has_other_items, self._list_containers()))
+            or any(map(self._has_changed_items, self._list_containers()))
         )
 
     def find_changes(self) -> dict[str, Any]:
@@ -58,7 +58,7 @@ class Structure:
             if key not in OF_TORCH
             and (
                 value is not self.attributes.get(key, self)
-                or (isinstance(value, MUTABLE) and self._has_other_items(value))
+                or (isinstance(value, MUTABLE) and self._has_changed_items(value))
             )
         }
 
@@ -69,7 +69,7 @@ class Structure:
             return [*self._containers, *hooks]
         return self._containers
 
-    def _has_other_items(self, container: Any) -> bool:
+    def _has_changed_items(self, container: Any) -> bool:
         """Return whether a container's items have changed since the snapshot."""
         before = self._items.get(id(container), ())
         if not before or len(before) != len(container):

@@ -26,10 +26,10 @@ class ModuleValues:
 
     def __init__(self, module: nn.Module, base: "ModuleValues | None" = None) -> None:
         """Record the module, and reuse the records of `base` for unchanged layers."""
-        base_parts = () if base is None else base._parts.values()
+        base_parts = () if base is None else base._snapshots.values()
         unchanged = {id(part.owner): part for part in base_parts if not part.has_changed()}
         named = (*module.named_modules(), *module.named_parameters())
-        self._parts: dict[str, Structure] = {
+        self._snapshots: dict[str, Structure] = {
             name: unchanged.get(id(one)) or Structure(one) for name, one in named
         }
         self._module = module
@@ -37,7 +37,7 @@ class ModuleValues:
         self._memory = {
             name: (tensor, tensor.data) for name, tensor in _list_writable_tensors(module)
         }
-        self._base = QuantizedBase(module)
+        self._quantized_base = QuantizedBase(module)
         self._shapes = _collect_shapes(module)
 
     def read(self, path: str) -> Values:
@@ -48,10 +48,10 @@ class ModuleValues:
             HookError: A quantized parameter has changed. These parameters are not returned.
         """
         self._check_shapes(_collect_shapes(self._module), path)
-        self._base.check(path)
+        self._quantized_base.check(path)
         attributes = {
             name: {k: v for k, v in part.find_changes().items() if _can_store(v, part.owner)}
-            for name, part in self._parts.items()
+            for name, part in self._snapshots.items()
         }
         parameters = dict(_list_unquantized(self._module))
         buffers = [name for name, _ in self._module.named_buffers()]
@@ -78,13 +78,17 @@ class ModuleValues:
             MethodError: The values belong to another architecture; `path` names the module.
         """
         # States from before version 0.8 list the quantized parameters.
-        tensors = {n: one for n, one in values["tensors"].items() if n not in self._base.parameters}
+        tensors = {
+            n: one
+            for n, one in values["tensors"].items()
+            if n not in self._quantized_base.parameters
+        }
         trained = {name: one for name, one in values["trained"].items() if name in tensors}
         self._check_shapes({name: tensors[name].shape for name in trained}, path)
-        for part in self._parts.values():
+        for part in self._snapshots.values():
             part.restore()
-        self._base.restore()
-        self._base.check(path)
+        self._quantized_base.restore()
+        self._quantized_base.check(path)
         for name, is_trained in trained.items():
             parameter, memory = self._memory[name]
             parameter.grad = None
@@ -92,20 +96,22 @@ class ModuleValues:
             parameter.requires_grad_(is_trained)
         for name, value in tensors.items():
             if name not in trained:
-                self._write_other(name, value, values)
-        self.write_extras(values["attributes"], {})
+                self._write_non_parameter(name, value, values)
+        self.write_attributes_and_gradients(values["attributes"], {})
 
-    def write_extras(self, attributes: dict[str, Any], gradients: dict[str, Tensor]) -> None:
+    def write_attributes_and_gradients(
+        self, attributes: dict[str, Any], gradients: dict[str, Tensor]
+    ) -> None:
         """Set attributes by layer name, and gradients by parameter name."""
         for name, changes in attributes.items():
-            vars(self._parts[name].owner).update(changes)
+            vars(self._snapshots[name].owner).update(changes)
         for name, gradient in gradients.items():
             parameter, _ = self._memory[name]
             parameter.grad = gradient.to(parameter)
 
-    def holds(self, values: Values) -> bool:
+    def is_unchanged(self, values: Values) -> bool:
         """Return whether the module has its recorded structure and memory, and these values."""
-        if any(part.has_changed() for part in self._parts.values()):
+        if any(part.has_changed() for part in self._snapshots.values()):
             return False
         return all(
             tensor.data_ptr() == memory.data_ptr()
@@ -116,7 +122,7 @@ class ModuleValues:
 
     def find_unstored_change(self) -> str:
         """Describe a change that `read` leaves out and `write` undoes; "" if there is none."""
-        for name, part in self._parts.items():
+        for name, part in self._snapshots.items():
             for key, value in part.find_changes().items():
                 # New attributes and containers of other types are mostly caches of `forward`.
                 is_setting = part.attributes.get(key) is not None or key == "forward"
@@ -132,7 +138,7 @@ class ModuleValues:
             (key for key in (*current, *recorded) if current.get(key) != recorded.get(key)), ""
         )
 
-    def _write_other(self, name: str, value: Tensor, values: Values) -> None:
+    def _write_non_parameter(self, name: str, value: Tensor, values: Values) -> None:
         """Write a buffer or tensor attribute, in place if its shape and dtype are unchanged."""
         tensor, memory = self._memory.get(name, (value, None))
         if memory is not None and (memory.shape, memory.dtype) == (value.shape, value.dtype):

@@ -85,7 +85,7 @@ class ClientOptimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients, and note an overflow before the round's first step."""
-        if (schedule := find_schedule()) and not schedule.stepped:
+        if (schedule := find_schedule()) and not schedule.stepped_lrs:
             schedule.has_overflow |= any(has_overflow(one["params"]) for one in self.param_groups)
         super().zero_grad(set_to_none)
 
@@ -119,7 +119,7 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
     """
     schedule = get_schedule()
     inner = schedule.protocol.inner
-    first_lr = schedule.get_rate(0)
+    first_lr = schedule.get_lr(0)
     lr = first_lr if method_lr is None or method_lr == schedule.method_lr else method_lr
     if isinstance(inner, AdamW):
         adam_class = ClientAdam if isinstance(inner, Adam) else ClientAdamW
@@ -139,7 +139,7 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
     else:
         optimizer = ClientSGD(params, lr, weight_decay=inner.weight_decay)
     for group in optimizer.param_groups:
-        schedule.has_given_rate |= group["lr"] is lr
+        schedule.has_applied_run_lr |= group["lr"] is lr
         if isinstance(schedule.lr, Rate) and group["lr"] == first_lr:
             group["run_lr"] = first_lr
     follow_schedule(optimizer)
@@ -152,14 +152,14 @@ def follow_schedule(optimizer: ClientOptimizer) -> None:
     A group whose learning rate was set to a multiple of `client.lr` keeps that factor.
     """
     schedule = get_schedule()
-    scheduled_lr = schedule.get_rate(schedule.get_record(optimizer).position)
+    scheduled_lr = schedule.get_lr(schedule.get_record(optimizer).position)
     if not isinstance(schedule.lr, Rate):
         return
     for group in optimizer.param_groups:
         previous_lr = group.get("run_lr", scheduled_lr)
         factor = group.get("lr_factor", 1.0)
         if previous_lr and group["lr"] != previous_lr * factor:
-            if "initial_lr" in group or not schedule.read:
+            if "initial_lr" in group or not schedule.queried_lrs:
                 raise MethodError(
                     f"a scheduler or lr={group['lr']} would replace the run's rate={schedule.lr};"
                     " set a multiple of client.lr, such as 0.1 * client.lr, or leave rate= out"

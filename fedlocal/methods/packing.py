@@ -71,7 +71,7 @@ class Packer:
             MethodError: A part of the value has an unsupported type.
         """
         try:
-            return self._convert(value, path)
+            return self._convert_value(value, path)
         except RecursionError:
             raise MethodError(f"{path} contains itself, or is nested too deeply") from None
 
@@ -87,9 +87,9 @@ class Packer:
         if isinstance(key, str) and are_equal(tensor, self.constants.get(key)):
             return ["constant", key]
         kind = "tensor" if self.device in (None, tensor.device) else "cpu"
-        return [kind, self._keep(tensor)]
+        return [kind, self._register_tensor(tensor)]
 
-    def _convert(self, value: Any, path: str) -> Any:
+    def _convert_value(self, value: Any, path: str) -> Any:
         """Convert a value recursively to its JSON structure; see `add`."""
         if isinstance(value, np.number | np.bool_):
             value = value.item()
@@ -107,7 +107,9 @@ class Packer:
             ]
         elif isinstance(value, list | tuple | deque):
             kind = "tuple" if isinstance(value, tuple) else "list"
-            parts = [self._convert(part, f"{path}[{index}]") for index, part in enumerate(value)]
+            parts = [
+                self._convert_value(part, f"{path}[{index}]") for index, part in enumerate(value)
+            ]
         else:
             raise MethodError(f"{path} is {self.describe_unsupported(value)}")
         structure = [kind, parts, describe_container(value) or [kind]]
@@ -124,9 +126,9 @@ class Packer:
                 f"{path} has a key of type {type(key).__name__}; keys must be strings or integers,"
                 " for example int(label)"
             )
-        return [key, self._convert(value, f"{path}[{key!r}]")]
+        return [key, self._convert_value(value, f"{path}[{key!r}]")]
 
-    def _keep(self, tensor: Tensor) -> int:
+    def _register_tensor(self, tensor: Tensor) -> int:
         """Add a tensor and return its index; tied weights share one index."""
         key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
         if key not in self._positions:

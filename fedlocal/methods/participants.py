@@ -58,7 +58,7 @@ class Client:
                 augmentation.
         """
         drawer = self._schedule.drawer
-        return drawer.read_all() if all_examples else drawer.draw()
+        return drawer.read_all_examples() if all_examples else drawer.draw_batches()
 
     @property
     def dataset(self) -> ClientDataset:
@@ -104,7 +104,7 @@ class Client:
     @property
     def lr(self) -> float:
         """The learning rate of the current step, which follows the run's schedule."""
-        return get_schedule().read_rate()
+        return get_schedule().query_current_lr()
 
     def new_model(self, client_id: int) -> nn.Module:
         """Return a new model of any client, as `Server.new_model` does.

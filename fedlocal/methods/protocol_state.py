@@ -19,11 +19,11 @@ _KEY = "protocol"
 class _ArrayPacker(Packer):
     """A `Packer` that also accepts NumPy arrays, for the states of availability models."""
 
-    def _convert(self, value: Any, path: str) -> Any:
+    def _convert_value(self, value: Any, path: str) -> Any:
         if isinstance(value, np.ndarray):
             _, position = self.add_tensor(torch.from_numpy(value.copy()))
             return ["array", position]
-        return super()._convert(value, path)
+        return super()._convert_value(value, path)
 
 
 def add_protocol_state(

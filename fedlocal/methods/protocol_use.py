@@ -48,15 +48,15 @@ class ProtocolWatch:
     """Checks the clients' diagnostics of each round for run settings that the hooks ignore.
 
     Attributes:
-        has_changed_rate: Whether a client has changed the learning rate of `client.optimizer()`.
+        has_changed_lr: Whether a client has changed the learning rate of `client.optimizer()`.
     """
 
     def __init__(self, sim: MethodSimulation) -> None:
         self._sim = sim
         self._name = type(sim.method).__name__
         self._is_postponed = False
-        self.has_changed_rate = False
-        self._named = set[str]()
+        self.has_changed_lr = False
+        self._seen_diagnostics = set[str]()
 
     def check_round(self, diagnostics: set[str], round_number: int, is_first: bool) -> None:
         """Raise or warn if the hooks ignored run settings in a round that had replies.
@@ -79,16 +79,16 @@ class ProtocolWatch:
         if self._is_postponed and round_number == self._sim.rounds:
             for fault in _list_unused_settings(self._sim, diagnostics):
                 log.warning("%s: client.optimizer() never took a step, so %s", self._name, fault)
-        self.has_changed_rate |= CHANGED_RATE in diagnostics
+        self.has_changed_lr |= CHANGED_RATE in diagnostics
         _warn_of_shadowed_settings(self._sim, diagnostics)
         self._warn_of_bypasses(
-            diagnostics - {OWN_RATE} if self._sim.hooks.has_read_rate else diagnostics
+            diagnostics - {OWN_RATE} if self._sim.hooks.has_read_lr else diagnostics
         )
 
     def _warn_of_bypasses(self, diagnostics: set[str]) -> None:
         """Warn once each if `train` miscounts steps or bypasses the run's data, sampler or lr."""
-        unreported = diagnostics - self._named
-        self._named |= diagnostics
+        unreported = diagnostics - self._seen_diagnostics
+        self._seen_diagnostics |= diagnostics
         if bypasses := [text for name, text in _BYPASSES.items() if name in unreported]:
             log.warning("%s.train changes weights %s", self._name, "; and ".join(bypasses))
         if COUNTED_TWICE in unreported:

@@ -31,12 +31,12 @@ class ResetWatch:
         # For one client in each of two rounds: the attributes before two steps and after `train`.
         self._samples: dict[int, list[dict[str, Any]]] = {}
         # By client: a parameter that it has frozen or unfrozen.
-        self._switched: dict[int | None, str] = {}
+        self._toggled_names: dict[int | None, str] = {}
         # A parameter whose gradient is reused for several batches; "" once it has been probed.
-        self._accumulated: str | None = None
+        self._accumulating_name: str | None = None
         self._gradient: Callable[[], Any] = lambda: None
         self._writes = 0
-        self._has_leftover = False
+        self._has_leftover_gradient = False
 
     @contextmanager
     def observe(
@@ -54,46 +54,46 @@ class ResetWatch:
         last_trained = [(name, one) for name, one in named if trained[name]][-1:]
 
         def sample() -> None:
-            self._find_accumulation(last_trained)
+            self._detect_accumulation(last_trained)
             if is_sampled and len(samples) < 2:
                 samples.append(_read_attributes(model, stored))
 
-        needs_probe = call.round > 1 and self._has_leftover
+        needs_probe = call.round > 1 and self._has_leftover_gradient
         with self._probe_gradient(model) if needs_probe else nullcontext():
             yield sample
         if is_sampled:
             self._samples[call.round] = [*samples, _read_attributes(model, stored)]
             if len(self._samples) == 2:
-                self._compare_samples()
+                self._warn_of_reset_attributes()
         if is_model_reset:
-            self._compare_trained(model, call, trained)
-        self._find_accumulation(last_trained)
-        self._has_leftover = any(
-            self._accumulated == name and one.grad is not None and bool(one.grad.any())
+            self._warn_of_reset_requires_grad(model, call, trained)
+        self._detect_accumulation(last_trained)
+        self._has_leftover_gradient = any(
+            self._accumulating_name == name and one.grad is not None and bool(one.grad.any())
             for name, one in last_trained
         )
 
-    def recall(self, client: int, stored: Packed) -> None:
+    def restore_notes(self, client: int, stored: Packed) -> None:
         """Read from a stored state which parameter the client froze or unfroze before a resume."""
-        if client not in self._switched and '"switched": ' in stored.structure:
-            self._switched[client] = json.loads(stored.structure).get("switched", "")
+        if client not in self._toggled_names and '"switched": ' in stored.structure:
+            self._toggled_names[client] = json.loads(stored.structure).get("switched", "")
 
     def get_notes(self, client: int) -> dict[str, str]:
         """Return the parameter that a client has frozen or unfrozen, to store with its state."""
-        return {"switched": name} if (name := self._switched.get(client)) else {}
+        return {"switched": name} if (name := self._toggled_names.get(client)) else {}
 
-    def _find_accumulation(self, parameters: list[tuple[str, Any]]) -> None:
+    def _detect_accumulation(self, parameters: list[tuple[str, Any]]) -> None:
         """Record the name of a parameter whose `.grad` is updated in place across batches."""
-        if self._accumulated is not None:
+        if self._accumulating_name is not None:
             return
         for name, param in parameters:
             if is_dense(param.grad):
                 is_same = param.grad is self._gradient() and count_writes(param.grad) > self._writes
                 self._gradient = ref(param.grad)
                 self._writes = count_writes(param.grad)
-                self._accumulated = name if is_same else None
+                self._accumulating_name = name if is_same else None
 
-    def _compare_samples(self) -> None:
+    def _warn_of_reset_attributes(self) -> None:
         """Warn of attributes that change during `train` and start over in the next round."""
         first_round, second_round = self._samples.values()
         for name in second_round[-1]:
@@ -102,15 +102,15 @@ class ResetWatch:
             if _is_restarted_state(first, second):
                 self._warn_of_reset(name)
 
-    def _compare_trained(
+    def _warn_of_reset_requires_grad(
         self, model: nn.Module, call: HookCall, was_trained: dict[str, bool]
     ) -> None:
         """Warn if a client changed `requires_grad` in an earlier round but not in this one."""
         named = model.named_parameters()
         if name := next((n for n, p in named if was_trained.get(n) is (not p.requires_grad)), ""):
-            self._switched[call.client] = name
-        elif self._switched.get(call.client):
-            self._warn_of_reset(f"{self._switched[call.client]}.requires_grad")
+            self._toggled_names[call.client] = name
+        elif self._toggled_names.get(call.client):
+            self._warn_of_reset(f"{self._toggled_names[call.client]}.requires_grad")
 
     def _warn_of_reset(self, name: str) -> None:
         """Warn that the model attribute `name` does not persist between rounds."""
@@ -123,8 +123,8 @@ class ResetWatch:
     @contextmanager
     def _probe_gradient(self, model: nn.Module) -> Iterator[None]:
         """Warn if the block calls `backward` before `zero_grad`, as if old gradients persisted."""
-        parameter = dict(model.named_parameters()).get(self._accumulated or "")
-        self._accumulated = ""
+        parameter = dict(model.named_parameters()).get(self._accumulating_name or "")
+        self._accumulating_name = ""
         if parameter is None or not parameter.requires_grad or parameter.is_complex():
             yield
             return

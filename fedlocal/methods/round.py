@@ -132,12 +132,12 @@ def _score_models(
         assert server.model is not None
         return server.model
 
-    columns = score_global(sim, state.round_index, load_global) if server.is_global else {}
+    columns = score_global(sim, state.round_index, load_global) if server.has_global_model else {}
     if sim.keeps_models:
         honest = [*filter(sim.protocol.is_honest, range(len(sim.clients)))]
         scores = sim.population.score(sim, state, honest, None)
         means = average_client_scores(sim, scores)
-        prefix = "personal_" if server.is_global else ""
+        prefix = "personal_" if server.has_global_model else ""
         columns |= {prefix + name: value for name, value in means.items()}
     elif sim.client_test is not None:
         load_global()
@@ -187,7 +187,7 @@ def _train(
 
     # Build the state from which the next round starts.
     protocol_state = _Carried(
-        first_step=protocol_state.first_step + int(inbox.facts.get(SCHEDULED, 0)),
+        first_step=protocol_state.first_step + int(inbox.diagnostics.get(SCHEDULED, 0)),
         availability=availability.advance(protocol_state.availability, sim.seed, round_number),
         attack=inbox.attack_state,
     )
@@ -197,7 +197,7 @@ def _train(
     next_state = state._replace(
         round_index=round_number,
         server=server.save(HookCall("aggregate", round_number), protocol_entries),
-        clients=sim.population.commit(state.clients, inbox.stored),
+        clients=sim.population.commit(state.clients, inbox.client_states),
         steps=state.steps + int(record.steps.max(initial=0)),
         uplink_bytes=state.uplink_bytes + int(record.uplink_bytes.sum()),
         downlink_bytes=state.downlink_bytes + int(record.downlink_bytes.sum()),
@@ -267,12 +267,12 @@ def _exchange(
     if sim.guard.mode == "skip":
         # `server.selected` must not name a client whose reply turns out to be left out.
         replies = iter([*replies])
-        ids = [*inbox.stored]
-        if ids and inbox.not_finite:
-            log.warning("replies of clients %s are left out: not finite", inbox.not_finite)
+        ids = [*inbox.client_states]
+        if ids and inbox.non_finite_clients:
+            log.warning("replies of clients %s are left out: not finite", inbox.non_finite_clients)
     if ids:
         server.aggregate(round_index + 1, ids, replies)
-        server.watch.end_round({*inbox.facts})
+        server.watch.end_round({*inbox.diagnostics})
     return inbox
 
 
@@ -294,24 +294,26 @@ def _collect_columns(
     """Return the training metrics; in the first round, also check that no setting was ignored."""
     honest_logs = {k: logs for k, logs in inbox.logs.items() if sim.protocol.is_honest(k)}
     logged = average_over_clients(honest_logs, sim.weights) | server.compute_logs()
-    if inbox.stored:
+    if inbox.client_states:
         # A single client may ignore its data on purpose, as a free rider does.
-        diagnostics = {*inbox.facts, *logged} - ({OWN_DATA, OWN_RATE} - inbox.shared_facts)
+        diagnostics = {*inbox.diagnostics, *logged} - (
+            {OWN_DATA, OWN_RATE} - inbox.shared_diagnostics
+        )
         server.protocol_watch.check_round(diagnostics, inbox.round_index + 1, is_first)
     logged.pop(AVERAGED, None)
-    busiest = max(inbox.rates, key=inbox.steps.__getitem__, default=-1)
+    busiest = max(inbox.mean_lrs, key=inbox.steps.__getitem__, default=-1)
     return {
-        "lr": inbox.rates.get(busiest) if inbox.stored else None,
-        "answered": len(inbox.stored),
-        **({"left_out": len(inbox.not_finite)} if sim.guard.mode == "skip" else {}),
+        "lr": inbox.mean_lrs.get(busiest) if inbox.client_states else None,
+        "answered": len(inbox.client_states),
+        **({"left_out": len(inbox.non_finite_clients)} if sim.guard.mode == "skip" else {}),
         **logged,
-        **({UNFILLED: inbox.unfilled} if inbox.unfilled else {}),
+        **({UNFILLED: inbox.missing_examples} if inbox.missing_examples else {}),
     }
 
 
 def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inbox) -> str:
     """Return the message that ends the run for non-finite replies or weights; "" to continue."""
-    diverged = inbox.not_finite
+    diverged = inbox.non_finite_clients
     if diverged and len(diverged) == len(inbox.steps):
         return "no client's reply and loss are finite; a smaller lr usually helps"
     if diverged and sim.guard.mode == "stop":

@@ -33,7 +33,7 @@ class ServerRunner:
 
     Attributes:
         model: `server.model`, with the values that were loaded last.
-        is_global: Whether that model is the run's result. Otherwise the clients' models are.
+        has_global_model: Whether that model is the run's result. Otherwise the clients' models are.
         watch: Warns of mishandled statistics and frozen parameters in the global model.
         protocol_watch: Reports run settings that the hooks ignore.
         objective_column: Decides whether `train_objective` is measured or logged.
@@ -48,20 +48,20 @@ class ServerRunner:
         self.model = initial_model
         self._eval_layers: list[nn.Module] = []
         call = HookCall("setup_server")
-        server = self._create_view(0, [])
-        with sim.hooks.locate(call):
+        server = self._create_server_view(0, [])
+        with sim.hooks.locate_errors(call):
             sim.hooks.run(call, server)
             self.model = _check_model(server.model, sim)
             if sim.link is not None and self.model is not None:
                 sim.link.check_model(self.model)
             is_replaced = self.model is not initial_model
-            self.is_global = self.model is not None and (is_replaced or not sim.keeps_models)
+            self.has_global_model = self.model is not None and (is_replaced or not sim.keeps_models)
             self._store = StateStore(sim, "server", self._state, self.model)
-            self._access = None if self.model is None else ModuleValues(self.model)
+            self._model_values = None if self.model is None else ModuleValues(self.model)
         self._eval_layers = list_eval_layers(self.model)
         self.protocol_watch = ProtocolWatch(sim)
         self.objective_column = ObjectiveColumn()
-        watched_model = cast(nn.Module, self.model) if self.is_global else nn.Module()
+        watched_model = cast(nn.Module, self.model) if self.has_global_model else nn.Module()
         self.watch = ServerWatch(sim, watched_model)
 
     def load(self, stored: Packed) -> dict[Any, Any]:
@@ -77,22 +77,22 @@ class ServerRunner:
             call: The hook call to name in error messages.
             carried: Internal state to store too; see `add_protocol_state`.
         """
-        with self._sim.hooks.locate(call):
+        with self._sim.hooks.locate_errors(call):
             return self._store.save(self._state, carried)
 
-    def is_used(self) -> bool:
+    def is_model_used(self) -> bool:
         """Return whether `model` is the global model or has been changed by a hook."""
-        if self.is_global or self.model is None or self._sim.model is None:
-            return self.is_global
+        if self.has_global_model or self.model is None or self._sim.model is None:
+            return self.has_global_model
         initial = self._sim.model.state_dict()
         entries = self.model.state_dict().items()
         tensors = ((name, value) for name, value in entries if torch.is_tensor(value))
         return not all(are_equal(tensor, initial.get(name)) for name, tensor in tensors)
 
     def pack_model(self) -> Packed:
-        """Return the values of the global model, for `ClientRunner.load_global`."""
-        assert self._access is not None
-        values = self._access.read("server.model")
+        """Return the values of the global model, for `ClientRunner.load_global_model`."""
+        assert self._model_values is not None
+        values = self._model_values.read("server.model")
         for changes in values["attributes"].values():
             for key in [key for key, value in changes.items() if not can_pack(value)]:
                 del changes[key]
@@ -105,7 +105,7 @@ class ServerRunner:
     def broadcast(self, number: int, selected: list[int]) -> dict[int, Packed]:
         """Run the `broadcast` hook, and return the packed message for each selected client."""
         sim = self._sim
-        server = self._create_view(number, selected)
+        server = self._create_server_view(number, selected)
         outbox = Outbox()
         messages = {}
         is_plain = self.model is None or has_plain_state(self.model)
@@ -114,9 +114,9 @@ class ServerRunner:
         receivers = selected[:1] if is_shared else selected
         for client in receivers:
             call = HookCall("broadcast", number, client)
-            with sim.hooks.locate(call):
+            with sim.hooks.locate_errors(call):
                 message = sim.hooks.run(call, server, client)
-                messages[client] = outbox.keep(pack(message, "the message", sim.constants))
+                messages[client] = outbox.copy_message(pack(message, "the message", sim.constants))
             self.watch.check_message("broadcast", messages[client])
         return {client: messages[selected[0] if is_shared else client] for client in selected}
 
@@ -124,9 +124,11 @@ class ServerRunner:
         """Run the `aggregate` hook on the (client id, reply) pairs, then consume unread ones."""
         sim = self._sim
         call = HookCall("aggregate", number)
-        replies = Replies(pairs, len(ids), sim.device, partial(sim.hooks.check_settings, call))
-        with sim.hooks.locate(call):
-            result = sim.hooks.run(call, self._create_view(number, ids), replies)
+        replies = Replies(
+            pairs, len(ids), sim.device, partial(sim.hooks.check_method_unchanged, call)
+        )
+        with sim.hooks.locate_errors(call):
+            result = sim.hooks.run(call, self._create_server_view(number, ids), replies)
             if result is not None:
                 raise MethodError(
                     f"it returned a {type(result).__name__}, which nothing reads; change"
@@ -134,7 +136,7 @@ class ServerRunner:
                 )
             replies.finish()
 
-    def _create_view(self, round_number: int, selected: Sequence[int]) -> Server:
+    def _create_server_view(self, round_number: int, selected: Sequence[int]) -> Server:
         """Return the `Server` object that a hook receives."""
         sim = self._sim
         model = self.model
@@ -183,23 +185,23 @@ class Replies:
                 "replies can be iterated only once; keep them all with replies = dict(replies)"
             )
         self._has_begun = True
-        return iter(self._take_next, None)
+        return iter(self._read_next_isolated, None)
 
     def finish(self) -> None:
         """Re-raise a client error that `aggregate` caught, or train the clients it did not read."""
         if self._error is not None:
             raise self._error
-        deque(iter(self._take_next, None), maxlen=0)
+        deque(iter(self._read_next_isolated, None), maxlen=0)
 
-    def _take_next(self) -> tuple[int, Any] | None:
+    def _read_next_isolated(self) -> tuple[int, Any] | None:
         """Return the next pair or None, outside the contexts of `aggregate`; record any error."""
         try:
-            return self._outer.run(self._receive)
+            return self._outer.run(self._read_next_reply)
         except BaseException as error:
             self._error = error
             raise
 
-    def _receive(self) -> tuple[int, Any] | None:
+    def _read_next_reply(self) -> tuple[int, Any] | None:
         """Check that the method is unmodified, and return the next pair; None after the last."""
         # A change that `aggregate` has made must not be blamed on `train`.
         self._check()

@@ -34,17 +34,17 @@ class SetupObjects:
     Attributes:
         by_path: The objects by access path, such as "client.state['optimizer']".
         paths: The path of each object, by its `id()`.
-        fixed: Ids of the objects that are not traversed, since they are stored elsewhere or shared.
+        opaque_ids: Ids of the objects that are not traversed, since they are stored elsewhere or shared.
         memory: The `.data` that each traversed tensor had after setup, by path.
-        names: The attribute names that each traversed object had after setup, by path.
+        attribute_names: The attribute names that each traversed object had after setup, by path.
     """
 
     def __init__(self, roots: Named, fixed: Iterable[int] = ()) -> None:
         self.by_path = dict[str, Any]()
         self.paths = dict[int, str]()
-        self.fixed = {*fixed}
+        self.opaque_ids = {*fixed}
         self.memory = dict[str, Tensor]()
-        self.names = dict[str, set[str]]()
+        self.attribute_names = dict[str, set[str]]()
         self._watched: dict[int, tuple[SimpleNamespace, Snapshot]] = {}
         queue = deque(roots)
         while queue:
@@ -55,18 +55,18 @@ class SetupObjects:
                 path += "'"
             self.by_path[path] = value
             self.paths[id(value)] = path
-            if id(value) not in self.fixed:
+            if id(value) not in self.opaque_ids:
                 queue.extend(_list_children(value, path))
                 if isinstance(value, Tensor):
                     self.memory[path] = value.data
                 elif attributes := read_attributes(value):
-                    self.names[path] = {*attributes}
+                    self.attribute_names[path] = {*attributes}
                 elif attributes is None and _is_third_party(value):
                     public = SimpleNamespace(**_read_public_attributes(value))
                     self._watched[id(value)] = public, Snapshot(public, _COMPARED, is_deep=False)
-        self.fixed = self.fixed & self.paths.keys()
+        self.opaque_ids = self.opaque_ids & self.paths.keys()
 
-    def read_stored(self, value: Any) -> dict[str, Any] | None:
+    def read_attributes_to_store(self, value: Any) -> dict[str, Any] | None:
         """Return the attributes of an object that a stored state must include, or None.
 
         A third-party object is stored only once one of its public attributes has changed.

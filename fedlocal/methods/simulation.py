@@ -229,7 +229,7 @@ class MethodSimulation:
         return WidenedLoss(self.loss) if is_built_in else self.loss
 
     @cached_property
-    def shared(self) -> SetupObjects:
+    def shared_objects(self) -> SetupObjects:
         """The objects that belong to no participant, such as the closures of the model's hooks."""
         model = self.create_model(0) if self.model is None else self.model
         return find_shared_objects(self.method, self.public, self.client_loss, model)
@@ -240,14 +240,14 @@ class MethodSimulation:
         return {} if self.model is None else find_constants(self.model)
 
     @cached_property
-    def updated_names(self) -> list[str]:
+    def reply_parameter_names(self) -> list[str]:
         """The names of the trained parameters that each reply has; [] unless replies are models."""
         if self.model is None or not has_model_replies(self.method):
             return []
         return [name for name, one in self.model.named_parameters() if one.requires_grad]
 
     @cached_property
-    def trained_size(self) -> int:
+    def num_trained_parameters(self) -> int:
         """The number of trained parameters of the initial model, or of the first client's."""
         model = self.create_model(0) if self.model is None else self.model
         return count_trainable_parameters(model)

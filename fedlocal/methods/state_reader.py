@@ -34,19 +34,19 @@ class StateReader:
 
     Attributes:
         nodes: The nodes of the graph from `StateWriter`.
-        known: The objects that setup has built.
+        setup_objects: The objects that setup has built.
         unpack: Returns a new value for a structure from `Packer`.
         unstored: The objects that were not stored but are still alive, by path.
-        is_copy: Whether to return new containers and tensors, and leave `known` unchanged.
-        accepts_base: Whether a container of an unknown class may become one of its base class.
+        returns_copies: Whether to return new containers and tensors, and leave `setup_objects` unchanged.
+        accepts_base_class: Whether a container of an unknown class may become one of its base class.
     """
 
     nodes: list[Node]
-    known: SetupObjects
+    setup_objects: SetupObjects
     unpack: Callable[[Any], Tensor]
     unstored: Mapping[str, Any]
-    is_copy: bool = False
-    accepts_base: bool = False
+    returns_copies: bool = False
+    accepts_base_class: bool = False
     _values: dict[int, Any] = field(default_factory=dict)
 
     def read(self, reference: Any) -> Any:
@@ -56,16 +56,20 @@ class StateReader:
         index = reference[0]
         if index not in self._values:
             try:
-                self._values[index] = self._build(index, self.nodes[index])
+                self._values[index] = self._build_value(index, self.nodes[index])
             except MissingObject:
                 self._values.pop(index, None)
                 raise
         return self._values[index]
 
-    def _build(self, index: int, node: Node) -> Any:
+    def _build_value(self, index: int, node: Node) -> Any:
         """Return the value of a node, restored in place if a setup hook created the object."""
-        setup_object = self.known.by_path.get(node.get("path", ""))
-        target = None if self.is_copy or id(setup_object) in self.known.fixed else setup_object
+        setup_object = self.setup_objects.by_path.get(node.get("path", ""))
+        target = (
+            None
+            if self.returns_copies or id(setup_object) in self.setup_objects.opaque_ids
+            else setup_object
+        )
         match node["kind"]:
             case "tensor":
                 return self._build_tensor(node, target)
@@ -83,18 +87,18 @@ class StateReader:
                 return torch.device(node["name"]) if setup_object is None else setup_object
             case "unstored" if node["name"] in self.unstored:
                 return self.unstored[node["name"]]
-            case "unstored" if "data" in node and self.accepts_base:
+            case "unstored" if "data" in node and self.accepts_base_class:
                 return self.unpack(node["data"])
         if setup_object is None or node["kind"] == "unstored":
             raise MissingObject
         self._values[index] = setup_object
         if target is not None:
-            self._fill_object(node, target)
+            self._restore_object(node, target)
         return setup_object
 
     def _build_tensor(self, node: Node, target: Tensor | None) -> Tensor:
         """Restore a tensor with its strides and shared memory, into `target` if there is one."""
-        if "view" in node and not self.is_copy:
+        if "view" in node and not self.returns_copies:
             reference, shape, stride, offset = node["view"]
             base = self.read(reference).data
             if base.stride() == tuple(self.nodes[reference[0]]["stride"]):
@@ -102,7 +106,7 @@ class StateReader:
                 return self._wrap_tensor(node, data, target)
         data = self.unpack(node["data"])
         if target is not None and node["is_in_place"]:
-            memory = self.known.memory[node["path"]]
+            memory = self.setup_objects.memory[node["path"]]
             data = memory if are_equal(data, memory) else memory.copy_(data)
         elif data.stride() != tuple(node.get("stride", data.stride())):
             data = data.new_empty_strided(data.shape, node["stride"]).copy_(data)
@@ -145,17 +149,20 @@ class StateReader:
         if "factory" in node and isinstance(container, defaultdict):
             container.default_factory = self.read(node["factory"])
         if hasattr(container, "__dict__"):
-            self._fill_object(node, container)
+            self._restore_object(node, container)
         return container
 
-    def _fill_object(self, node: Node, target: Any) -> None:
+    def _restore_object(self, node: Node, target: Any) -> None:
         """Restore an existing object's attributes, captured variables and random state."""
         if node["kind"] == "generator":
             _set_rng_state(target, self.read(node["state"]))
         if node["kind"] == "object":
             for key in (read_attributes(target) or {}).keys() - node["attributes"].keys():
                 # A private attribute may be one that another version of torch has added.
-                if not (key.startswith("_") and key in self.known.names.get(node["path"], ())):
+                if not (
+                    key.startswith("_")
+                    and key in self.setup_objects.attribute_names.get(node["path"], ())
+                ):
                     object.__delattr__(target, key)
         for reference in node.get("inner", ()):
             with suppress(MissingObject):

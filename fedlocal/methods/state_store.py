@@ -53,28 +53,30 @@ class StateStore:
         entries = [*list_values(state, f"{role}.state", set())]
         self._objects = {f"{role}.model": model} if isinstance(model, nn.Module) else {}
         self._objects |= select_objects(entries)
-        self._kept = {
+        self._persistent_modules = {
             path: one for path, one in self._objects.items() if isinstance(one, nn.Module)
         }
-        self._access = {path: ModuleValues(one) for path, one in self._kept.items()}
-        self._modules = dict(self._kept)
-        self._added = {}
+        self._module_values = {
+            path: ModuleValues(one) for path, one in self._persistent_modules.items()
+        }
+        self._modules = dict(self._persistent_modules)
+        self._added_attributes = {}
         if isinstance(model, WorkingModel):
             self._modules["client.model"] = model.module
-            self._added = model.added
+            self._added_attributes = model.added_attributes
         roots: list[tuple[str, Any]] = [*self._objects.items()]
         roots += ((path, value) for path, value in entries if needs_setup(value))
         if isinstance(model, WorkingModel) and not roots:
-            model.known = model.known or self._find_known(roots)
-            self._known, self._roots = model.known
+            model.setup_index = model.setup_index or self._index_setup_objects(roots)
+            self._setup_objects, self._roots = model.setup_index
         else:
-            self._known, self._roots = self._find_known(roots)
+            self._setup_objects, self._roots = self._index_setup_objects(roots)
         # Objects that cannot be stored stay alive. `_is_lost` says whether a resume needs them.
         self._unstored = dict[str, Any]()
         self._is_lost = dict[str, bool]()
-        self._latest: Packed | None = None
+        self._last_saved: Packed | None = None
         # The stored form of a state without any content, which most clients have.
-        self._empty: Packed | None = None
+        self._empty_state: Packed | None = None
         self._id = uuid4().hex
 
     def save(self, state: dict[Any, Any], carried: Any = None, /, **notes: str) -> Packed:
@@ -88,24 +90,24 @@ class StateStore:
         Raises:
             MethodError: An entry cannot be stored; the message names its key.
         """
-        has_objects = self._objects or self._roots or self._added or self._unstored
+        has_objects = self._objects or self._roots or self._added_attributes or self._unstored
         is_empty = not (state or notes or has_objects) and carried is None
-        if is_empty and self._empty:
-            return self._empty
-        graph, tensors, self._unstored = self._describe(state)
+        if is_empty and self._empty_state:
+            return self._empty_state
+        graph, tensors, self._unstored = self._serialize_state(state)
         graph = graph | notes
         tensors = add_protocol_state(graph, tensors, carried)
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
         if self._unstored.keys() - self._is_lost.keys():
-            self._find_lost(state, stored)
+            self._record_lost_objects(state, stored)
         if lost := [path for path in self._unstored if self._is_lost[path]]:
             self._sim.hooks.warn_once(f"{self._role} lost", _describe_lost_objects(lost))
             stored = stored._replace(structure=json.dumps(graph | {"lost": lost, "id": self._id}))
-        self._latest = stored if self._objects or self._unstored else None
-        self._empty = stored if is_empty else None
+        self._last_saved = stored if self._objects or self._unstored else None
+        self._empty_state = stored if is_empty else None
         return stored
 
-    def check(self, stored: Packed) -> None:
+    def check_resumable(self, stored: Packed) -> None:
         """Raise MethodError if a state needs unserializable objects left in another process."""
         if self._id not in stored.structure:
             check_state_complete(stored)
@@ -114,14 +116,14 @@ class StateStore:
     def load(self, stored: Packed) -> dict[Any, Any]:
         """Load what `save` returned into the objects and the model; return the state."""
         try:
-            return {} if stored is self._empty else self._load(stored)
+            return {} if stored is self._empty_state else self._deserialize_state(stored)
         except MissingObject:
             raise MethodError(
                 f"setup_{self._role} creates other modules or optimizers than the stored run has;"
                 " restore the method, or run in another folder"
             ) from None
 
-    def _load(self, stored: Packed) -> dict[Any, Any]:
+    def _deserialize_state(self, stored: Packed) -> dict[Any, Any]:
         """Implement `load` for either format; raise MissingObject if the setup objects differ."""
         graph = json.loads(stored.structure)
         unpack = self._create_unpacker(stored)
@@ -131,12 +133,14 @@ class StateStore:
             self._load_objects(parts[1:], unpack, is_format_5=True)
             return unpack(parts[0])
         self._load_objects(graph["objects"], unpack, is_format_5=False)
-        if stored is not self._latest:
-            self._latest = None
+        if stored is not self._last_saved:
+            self._last_saved = None
             self._load_state_dicts(stored)
-        is_alive = stored is self._latest or graph.get("id") == self._id
+        is_alive = stored is self._last_saved or graph.get("id") == self._id
         unstored = self._unstored if is_alive else {}
-        return self._read_graph(graph, StateReader(graph["nodes"], self._known, unpack, unstored))
+        return self._read_graph(
+            graph, StateReader(graph["nodes"], self._setup_objects, unpack, unstored)
+        )
 
     def _load_objects(
         self, contents: list[Any], unpack: Callable[[Any], Any], is_format_5: bool
@@ -150,7 +154,7 @@ class StateStore:
             raise MissingObject
         for (path, target), content in zip(self._objects.items(), contents, strict=True):
             if isinstance(target, nn.Module):
-                self._access[path].write(unpack(content), path)
+                self._module_values[path].write(unpack(content), path)
             elif isinstance(target, Tensor):
                 if content is not None:
                     data = unpack(content)
@@ -164,57 +168,71 @@ class StateStore:
         for reference in graph["roots"]:
             with suppress(MissingObject):
                 reader.read(reference)
-        for name, (table, key) in self._added.items():
+        for name, (table, key) in self._added_attributes.items():
             with suppress(MissingObject, KeyError):
                 table[key] = reader.read(graph["added"][name])
-        reader.accepts_base = True
-        for access, references in zip(self._access.values(), graph["extras"], strict=True):
-            access.write_extras(*map(reader.read, references))
+        reader.accepts_base_class = True
+        for access, references in zip(self._module_values.values(), graph["extras"], strict=True):
+            access.write_attributes_and_gradients(*map(reader.read, references))
         return reader.read(graph["state"])
 
-    def _describe(self, state: dict[Any, Any]) -> tuple[Any, tuple[Tensor, ...], dict[str, Any]]:
+    def _serialize_state(
+        self, state: dict[Any, Any]
+    ) -> tuple[Any, tuple[Tensor, ...], dict[str, Any]]:
         """Serialize a state; return the JSON graph, its tensors, and unstorable objects by path."""
         role = self._role
         sim = self._sim
         advice = f"create it in setup_{role} and change it in place, or keep its state_dict()"
         packer = Packer(sim.constants, [*self._objects.values()], sim.device, advice)
-        writer = StateWriter(self._known, packer)
+        writer = StateWriter(self._setup_objects, packer)
         graph: dict[str, Any] = {"nodes": writer.nodes, "objects": [], "extras": []}
         graph["state"] = writer.add(state, f"{role}.state", is_entry=True)
         graph["roots"] = [writer.add(value, path) for path, value in self._roots]
         graph["added"] = {
             name: writer.add(table.get(key), f"client.model.{name}")
-            for name, (table, key) in self._added.items()
+            for name, (table, key) in self._added_attributes.items()
         }
         for path, value in self._objects.items():
             if isinstance(value, nn.Module):
-                values = self._access[path].read(path)
+                values = self._module_values[path].read(path)
                 extras = values["attributes"], _read_gradients(value, path)
                 graph["extras"].append([writer.add(part, path) for part in extras])
                 content = packer.add(values | {"attributes": {}}, path)
             elif isinstance(value, Tensor):
-                content = packer.add_tensor(value) if id(value) in self._known.fixed else None
+                content = (
+                    packer.add_tensor(value)
+                    if id(value) in self._setup_objects.opaque_ids
+                    else None
+                )
             else:
                 content = writer.add(value.state_dict(), f"{path}.state_dict()")
             graph["objects"].append(content)
-        fixed = (value for value in self._known.by_path.values() if id(value) in self._known.fixed)
-        self._warn_of_differences(writer.link_views(filter(is_dense, fixed)))
+        fixed = (
+            value
+            for value in self._setup_objects.by_path.values()
+            if id(value) in self._setup_objects.opaque_ids
+        )
+        self._warn_of_lost_changes(writer.link_views(filter(is_dense, fixed)))
         return graph, packer.finish(None).tensors, writer.unstored
 
-    def _warn_of_differences(self, copied: list[tuple[str, Tensor]]) -> None:
+    def _warn_of_lost_changes(self, copied: list[tuple[str, Tensor]]) -> None:
         """Warn of module changes and shared memory that will not survive until the next round.
 
         `copied` has the path of each state entry that views a model's tensor, with that tensor.
         """
         warn = self._sim.hooks.warn_once
-        for path, access in self._access.items():
+        for path, access in self._module_values.items():
             if change := access.find_unstored_change():
                 warn(
                     f"{path} undone",
                     f"a change to {change} in {path} is undone after each round; make the change in"
                     f" setup_{self._role}, or repeat it in every round",
                 )
-            tensor_ids = {id(one) for _, one in list_tensors(self._kept[path])} if copied else ()
+            tensor_ids = (
+                {id(one) for _, one in list_tensors(self._persistent_modules[path])}
+                if copied
+                else ()
+            )
             if entry := next((entry for entry, base in copied if id(base) in tensor_ids), None):
                 warn(
                     f"{path} copied",
@@ -227,27 +245,31 @@ class StateStore:
         graph = json.loads(stored.structure)
         reader = StateReader(
             nodes=graph["nodes"],
-            known=self._known,
+            setup_objects=self._setup_objects,
             unpack=self._create_unpacker(stored),
             unstored={},
-            is_copy=True,
-            accepts_base=True,
+            returns_copies=True,
+            accepts_base_class=True,
         )
         for target, content in zip(self._objects.values(), graph["objects"], strict=True):
             if not isinstance(target, nn.Module | Tensor):
                 with suppress(MissingObject):
                     target.load_state_dict(reader.read(content))
 
-    def _find_lost(self, state: dict[Any, Any], stored: Packed) -> None:
+    def _record_lost_objects(self, state: dict[Any, Any], stored: Packed) -> None:
         """Record which unstored objects are not rebuilt by the `load_state_dict` of their owner."""
         self._load_state_dicts(stored)
-        still_unstored = self._describe(state)[2]
+        still_unstored = self._serialize_state(state)[2]
         remaining_ids = {*map(id, still_unstored.values())}
         for path, one in self._unstored.items():
             # Some optimizers keep the closure or the loss function of their last step.
             is_closure = callable(one) and not (isinstance(one, nn.Module) and one.state_dict())
-            is_closure = is_closure and ".hooks[" not in path and path not in self._known.by_path
-            if ".state_dict()" in path or path.startswith(tuple(f"{at}[" for at in self._kept)):
+            is_closure = (
+                is_closure and ".hooks[" not in path and path not in self._setup_objects.by_path
+            )
+            if ".state_dict()" in path or path.startswith(
+                tuple(f"{at}[" for at in self._persistent_modules)
+            ):
                 self._is_lost[path] = not (is_closure or can_pack(one))
             else:
                 self._is_lost[path] = not is_closure and id(one) in remaining_ids
@@ -258,17 +280,20 @@ class StateStore:
         objects = [*self._objects.values()]
         return partial(rebuild, leaves=create_readers(stored, sim.constants, sim.device, objects))
 
-    def _find_known(self, roots: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:
+    def _index_setup_objects(self, roots: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:
         """Return all objects that setup has built, and the roots from which they are reachable."""
-        shared = self._sim.shared.paths.keys() - {id(one) for _, one in roots}
-        added = [(f"client.model.{name}", table[key]) for name, (table, key) in self._added.items()]
+        shared = self._sim.shared_objects.paths.keys() - {id(one) for _, one in roots}
+        added = [
+            (f"client.model.{name}", table[key])
+            for name, (table, key) in self._added_attributes.items()
+        ]
         parts = []
         for path, module in self._modules.items():
             for name, one in (*module.named_modules(), *list_tensors(module)):
                 part_path = f"{path}.{name}".rstrip(".")
                 parts.append((part_path, one))
                 roots += list_named_hooks(one, part_path)
-        for path, module in self._kept.items():
+        for path, module in self._persistent_modules.items():
             values = ((f"{path}.{name}", table[key]) for name, table, key in list_entries(module))
             roots += ((name, one) for name, one in values if not isinstance(one, (*PLAIN, Tensor)))
         fixed = {id(one) for _, one in parts} - {id(one) for _, one in added if is_dense(one)}

@@ -53,7 +53,7 @@ class StateWriter:
     """
 
     def __init__(self, known: SetupObjects, packer: Packer) -> None:
-        self._known = known
+        self._setup_objects = known
         self._packer = packer
         self.nodes = list[Node]()
         self.unstored = dict[str, Any]()
@@ -74,28 +74,28 @@ class StateWriter:
         Raises:
             MethodError: An entry has an unsupported type.
         """
-        if type(value) is int and value in self._known.paths:
+        if type(value) is int and value in self._setup_objects.paths:
             # Optimizers index by `id(parameter)`, which differs in another process.
-            self.nodes.append(Node(kind="id", path=self._known.paths[value]))
+            self.nodes.append(Node(kind="id", path=self._setup_objects.paths[value]))
             return [len(self.nodes) - 1]
         if type(value) in PLAIN:
             return value
-        if is_entry and isinstance(value, Tensor) and self._is_of_others(value):
+        if is_entry and isinstance(value, Tensor) and self._is_external_tensor(value):
             value = value.detach()
         if id(value) not in self._seen:
             index = len(self.nodes)
             node = Node()
             self._seen[id(value)] = index, value
             self.nodes.append(node)
-            if id(value) in self._known.paths:
-                node["path"] = self._known.paths[id(value)]
-            if "path" in node and id(value) in self._known.fixed:
+            if id(value) in self._setup_objects.paths:
+                node["path"] = self._setup_objects.paths[id(value)]
+            if "path" in node and id(value) in self._setup_objects.opaque_ids:
                 node["kind"] = "reference"
             elif is_dense(value):
                 self._tensors.append(_TensorRecord(value, index, path, is_entry))
                 node |= self._describe_tensor(value, path, is_entry, key)
             else:
-                node |= self._describe(value, path, is_entry)
+                node |= self._describe_value(value, path, is_entry)
         return [self._seen[id(value)][0]]
 
     def link_views(self, model_tensors: Iterable[Tensor]) -> list[tuple[str, Tensor]]:
@@ -113,7 +113,7 @@ class StateWriter:
         def rank_span(span: tuple[int, int, _TensorRecord]) -> tuple[int, int, bool]:
             """Sort a base before its views; among equal ranges, a setup object comes first."""
             start, end, record = span
-            return start, -end, id(record.tensor) not in self._known.paths
+            return start, -end, id(record.tensor) not in self._setup_objects.paths
 
         records = [_TensorRecord(one) for one in model_tensors] + self._tensors
         spans = [(*_find_address_range(one.tensor), one) for one in records if one.tensor.numel()]
@@ -139,9 +139,11 @@ class StateWriter:
                 self.nodes[reference[0]]["stride"] = base.stride()
         return copied
 
-    def _is_of_others(self, tensor: Tensor) -> bool:
+    def _is_external_tensor(self, tensor: Tensor) -> bool:
         """Return whether a tensor belongs to a model or a shared object, and not to the state."""
-        return id(tensor) in self._known.fixed and id(tensor) not in map(id, self._packer.objects)
+        return id(tensor) in self._setup_objects.opaque_ids and id(tensor) not in map(
+            id, self._packer.objects
+        )
 
     def _describe_tensor(self, tensor: Tensor, path: str, is_entry: bool, key: Any) -> Node:
         """Return the node of a dense tensor, with its gradient and memory layout; see `add`."""
@@ -153,19 +155,19 @@ class StateWriter:
         # A fused optimizer needs its state in the layout of the parameters.
         if not (is_entry or tensor.is_contiguous()):
             node["stride"] = torch.empty_like(tensor).stride()
-        setup_path = self._known.paths.get(id(tensor), "")
-        if (memory := self._known.memory.get(setup_path)) is not None:
+        setup_path = self._setup_objects.paths.get(id(tensor), "")
+        if (memory := self._setup_objects.memory.get(setup_path)) is not None:
             node["is_in_place"] = _get_memory_key(memory) == _get_memory_key(tensor)
         return node
 
-    def _describe(self, value: Any, path: str, is_entry: bool) -> Node:
+    def _describe_value(self, value: Any, path: str, is_entry: bool) -> Node:
         """Return the node of any value except a dense tensor, or record the value as unstored."""
-        is_known = id(value) in self._known.paths
+        is_known = id(value) in self._setup_objects.paths
         form = describe_container(value)
         if (
             not form
             and type(value) is defaultdict
-            and id(value.default_factory) in self._known.paths
+            and id(value.default_factory) in self._setup_objects.paths
         ):
             factory = self.add(value.default_factory, path)
             items = self._describe_items(value, path, is_entry)
@@ -188,7 +190,7 @@ class StateWriter:
         self.unstored[path] = value
         node = Node(kind="unstored", name=path)
         if can_pack(value):
-            # See `StateReader.accepts_base`.
+            # See `StateReader.accepts_base_class`.
             node["data"] = self._packer.add(value, path)
         return node
 
@@ -201,7 +203,7 @@ class StateWriter:
         node = Node(kind="items", items=[self.add(v, at, is_entry, k) for k, (at, v) in values])
         # A parameter that is a key keeps its identity.
         node["keys"] = [
-            self.add(key, f"a key of {path}", is_entry and id(key) not in self._known.paths)
+            self.add(key, f"a key of {path}", is_entry and id(key) not in self._setup_objects.paths)
             for key in container
         ]
         if attributes := getattr(container, "__dict__", None):
@@ -212,7 +214,7 @@ class StateWriter:
         """Return the node of an object from setup; None for an iterator that cannot be stored."""
         inner = (*list_captured(value, path), *list_named_hooks(value, path))
         node = Node(kind="reference", inner=[self.add(one, at) for at, one in inner])
-        if (attributes := self._known.read_stored(value)) is not None:
+        if (attributes := self._setup_objects.read_attributes_to_store(value)) is not None:
             references = self._describe_attributes(attributes, path)
             return node | Node(kind="object", attributes=references)
         # The position of an iterator cannot be read.

@@ -38,12 +38,12 @@ class RoundSteps(NamedTuple):
     Attributes:
         round_index: The index of the round, from 0.
         first_step: The index of the round's first step in the schedule.
-        longest: The most batches that `client.batches()` yields for any client of the round.
+        max_steps: The most batches that `client.batches()` yields for any client of the round.
     """
 
     round_index: int
     first_step: int
-    longest: int
+    max_steps: int
 
 
 @dataclass
@@ -76,10 +76,10 @@ class StepSchedule:
         steps: The round's place in the schedule.
         drawer: The source of the hook's batches.
         records: The progress of each optimizer.
-        stepped: The learning rates that optimizers have used, by their positions in the round.
-        read: The learning rates that `client.lr` has returned.
+        stepped_lrs: The learning rates that optimizers have used, by their positions in the round.
+        queried_lrs: The learning rates that `client.lr` has returned.
         has_optimizer: Whether the hook has an optimizer from `client.optimizer()`.
-        has_given_rate: Whether a parameter group of a new optimizer has the run's learning rate.
+        has_applied_run_lr: Whether a parameter group of a new optimizer has the run's learning rate.
         has_overflow: Whether an optimizer has discarded gradients that were not finite.
     """
 
@@ -87,20 +87,20 @@ class StepSchedule:
     method_lr: Any
     steps: RoundSteps
     drawer: BatchDrawer
-    stepped: dict[int, Any] = field(default_factory=dict)
-    read: dict[int, Any] = field(default_factory=dict)
+    stepped_lrs: dict[int, Any] = field(default_factory=dict)
+    queried_lrs: dict[int, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.lr = self.protocol.rate or self.method_lr
         # A hook may create an optimizer, or a model, in every step.
         self.records = WeakKeyDictionary[Any, OptimizerRecord]()
         self._by_parameter = WeakIdKeyDictionary()
-        self._latest = OptimizerRecord(position=0)
+        self._latest_record = OptimizerRecord(position=0)
         self.has_optimizer = False
-        self.has_given_rate = False
+        self.has_applied_run_lr = False
         self.has_overflow = False
         # By the id of an optimizer's first parameter: (actual lr, scheduled lr) of each step.
-        self._used = dict[int, list[tuple[float, float]]]()
+        self._lr_history = dict[int, list[tuple[float, float]]]()
 
     @contextmanager
     def activate(self) -> Iterator[None]:
@@ -121,16 +121,16 @@ class StepSchedule:
             self.records[optimizer] = OptimizerRecord(max([0, *(one.position for one in earlier)]))
             for one in params:
                 self._by_parameter[one] = self.records[optimizer]
-        self._latest = self.records[optimizer]
-        return self._latest
+        self._latest_record = self.records[optimizer]
+        return self._latest_record
 
     def record_step(self, optimizer: Any, position: int) -> None:
         """Record the scheduled and the actual learning rate of the round's step `position`.
 
         The actual value is that of the group whose initial lr is closest to the scheduled one.
         """
-        self.stepped[position] = self.get_rate(position)
-        scheduled = self.stepped[position]
+        self.stepped_lrs[position] = self.get_lr(position)
+        scheduled = self.stepped_lrs[position]
         # `Method.lr` may be anything, such as a rate for each client.
         scheduled_lr = float(scheduled) if isinstance(scheduled, Real) else nan
         groups = [one for one in optimizer.param_groups if one["params"]]
@@ -138,79 +138,79 @@ class StepSchedule:
             group = min(
                 groups, key=lambda one: abs(one.get("initial_lr", one["lr"]) - scheduled_lr)
             )
-            steps = self._used.setdefault(id(groups[0]["params"][0]), [])
+            steps = self._lr_history.setdefault(id(groups[0]["params"][0]), [])
             steps.append((float(group["lr"]), scheduled_lr))
 
-    def get_rate(self, position: int) -> Any:
+    def get_lr(self, position: int) -> Any:
         """Return the learning rate of a step of the round."""
         if not isinstance(self.lr, Rate):
             return self.lr
-        num_known = len(self._rates)
+        num_known = len(self._scheduled_lrs)
         if position >= num_known:
             extended = self.lr.at(self.steps.round_index, self.steps.first_step, 2 * position)
-            if not np.array_equal(extended[:num_known], self._rates):
+            if not np.array_equal(extended[:num_known], self._scheduled_lrs):
                 # The schedule spreads its rates over the round, so further steps keep the last.
-                extended = np.pad(self._rates, (0, 2 * position - num_known), "edge")
-            self._rates = extended
-        return float(self._rates[position])
+                extended = np.pad(self._scheduled_lrs, (0, 2 * position - num_known), "edge")
+            self._scheduled_lrs = extended
+        return float(self._scheduled_lrs[position])
 
-    def read_rate(self) -> Any:
+    def query_current_lr(self) -> Any:
         """Return and record `client.lr`: the lr for the latest batch, even after its step."""
-        position = self.drawer.drawn - 1
-        steps_taken = self._latest.position
+        position = self.drawer.random_steps - 1
+        steps_taken = self._latest_record.position
         # A hook may take its batches in advance, or use one for several steps.
-        if self.stepped or (self.records and position - 1 not in self.read):
+        if self.stepped_lrs or (self.records and position - 1 not in self.queried_lrs):
             position = min(max(position, steps_taken - 1), steps_taken)
         position = max(position, 0)
-        return self.read.setdefault(position, self.get_rate(position))
+        return self.queried_lrs.setdefault(position, self.get_lr(position))
 
     def report(self) -> dict[str, float]:
         """Return the diagnostics on steps and learning rates, as entries for `Update.logs`."""
         diagnostics = {
-            STEPPED: bool(self.stepped),
-            READ_RATE: bool(self.read),
-            SCHEDULED: self.count,
+            STEPPED: bool(self.stepped_lrs),
+            READ_RATE: bool(self.queried_lrs),
+            SCHEDULED: self.num_steps,
         }
-        custom_lrs = self._list_own_rates()
+        custom_lrs = self._list_custom_lrs()
         diagnostics[CHANGED_RATE] = bool(custom_lrs)
-        diagnostics[HELD_RATE] = self._holds_rate()
-        diagnostics[UNFILLED] = self.drawer.unfilled
+        diagnostics[HELD_RATE] = self._has_read_lr_only_once()
+        diagnostics[UNFILLED] = self.drawer.missing_examples
         mean = (
-            average_learning_rates(np.array(custom_lrs)) if custom_lrs else self.compute_mean_rate()
+            average_learning_rates(np.array(custom_lrs)) if custom_lrs else self.compute_mean_lr()
         )
         lr_entry = {} if isnan(mean) else {MEAN_RATE: mean}
         return {name: float(value) for name, value in diagnostics.items() if value} | lr_entry
 
     @property
-    def count(self) -> int:
+    def num_steps(self) -> int:
         """The steps to advance the schedule by: at least FedAvg's, and at most one per batch."""
         drawer = self.drawer
-        steps_taken = len(self.stepped) or drawer.drawn
-        return min(max(steps_taken, self.steps.longest), drawer.steps)
+        steps_taken = len(self.stepped_lrs) or drawer.random_steps
+        return min(max(steps_taken, self.steps.max_steps), drawer.steps)
 
-    def compute_mean_rate(self) -> float:
+    def compute_mean_lr(self) -> float:
         """Return the mean scheduled learning rate of the hook's steps; NaN if it is not numeric."""
-        rates = [*(self.stepped or self.read).values()] or [self.lr]
+        rates = [*(self.stepped_lrs or self.queried_lrs).values()] or [self.lr]
         if not isinstance(rates[0], Real):
             return nan
         return average_learning_rates(np.array(rates, np.float64))
 
-    def _holds_rate(self) -> bool:
+    def _has_read_lr_only_once(self) -> bool:
         """Return whether the hook read `client.lr` for one step only, although it varies."""
-        if self.stepped or len(self.read) != 1 or not isinstance(self.lr, Rate):
+        if self.stepped_lrs or len(self.queried_lrs) != 1 or not isinstance(self.lr, Rate):
             return False
-        return len(np.unique(self._rates[: self.drawer.drawn])) > 1
+        return len(np.unique(self._scheduled_lrs[: self.drawer.random_steps])) > 1
 
-    def _list_own_rates(self) -> list[float]:
+    def _list_custom_lrs(self) -> list[float]:
         """Return the actual lrs of the most used optimizer; [] if any followed the schedule."""
-        if any(all(used == rate for used, rate in steps) for steps in self._used.values()):
+        if any(all(used == rate for used, rate in steps) for steps in self._lr_history.values()):
             return []
-        return [used for used, _ in max(self._used.values(), key=len, default=[])]
+        return [used for used, _ in max(self._lr_history.values(), key=len, default=[])]
 
     @cached_property
-    def _rates(self) -> FloatArray:
-        """The scheduled learning rate of each step of the round; `get_rate` may extend it."""
-        return self.lr.at(self.steps.round_index, self.steps.first_step, self.steps.longest)
+    def _scheduled_lrs(self) -> FloatArray:
+        """The scheduled learning rate of each step of the round; `get_lr` may extend it."""
+        return self.lr.at(self.steps.round_index, self.steps.first_step, self.steps.max_steps)
 
 
 def find_schedule() -> StepSchedule | None:

@@ -39,7 +39,7 @@ class TrainingDataset(ExampleDataset):
     def collate_fn(self, items: list[Any]) -> Any:
         return self.open_reader().collate(items, int(self._create_rng().integers(1 << 32)))
 
-    def _read(self, positions: IntArray) -> list[Any]:
+    def _read_items(self, positions: IntArray) -> list[Any]:
         self.was_read = True
         rng = self._create_rng()
         seeds = rng.integers(1 << 32, size=len(positions))

@@ -24,9 +24,9 @@ class TrainingWatch:
 
     def __init__(self, sim: MethodSimulation) -> None:
         self._sim = sim
-        self._has_data = False
-        self._has_rate = False
-        self._steps = 0
+        self._has_used_data = False
+        self._has_used_lr = False
+        self._optimizer_steps = 0
 
     @contextmanager
     def observe(self, schedule: StepSchedule) -> Iterator[None]:
@@ -34,15 +34,17 @@ class TrainingWatch:
 
         def note_step(optimizer: Optimizer, *_: Any) -> None:
             if find_schedule() is schedule:
-                self._steps += 1
+                self._optimizer_steps += 1
                 # The method's constructor may have copied the rate.
-                self._has_rate = self._has_rate or _has_rate(optimizer, schedule.method_lr)
+                self._has_used_lr = self._has_used_lr or _has_rate(optimizer, schedule.method_lr)
 
-        self._steps = 0
+        self._optimizer_steps = 0
         with register_optimizer_step_pre_hook(note_step):
             yield
-        self._has_data |= schedule.drawer.has_given_data
-        self._has_rate |= schedule.has_given_rate or bool(schedule.read) or schedule.lr is None
+        self._has_used_data |= schedule.drawer.has_given_data
+        self._has_used_lr |= (
+            schedule.has_applied_run_lr or bool(schedule.queried_lrs) or schedule.lr is None
+        )
 
     def report(
         self, schedule: StepSchedule, model: nn.Module, message: Packed, has_state: bool
@@ -53,18 +55,22 @@ class TrainingWatch:
         that the client read in another process.
         """
         drawer = schedule.drawer
-        has_custom_loader = drawer.has_read_dataset and self._steps > 2 * drawer.steps
+        has_custom_loader = drawer.has_read_dataset and self._optimizer_steps > 2 * drawer.steps
         bypasses = {
-            UNCOUNTED: not drawer.steps or (has_custom_loader and not drawer.stated),
-            OWN_DATA: not (has_state or self._has_data),
-            OWN_RATE: not (has_state or self._has_rate or self._sim.hooks.has_read_rate),
-            OWN_SAMPLER: drawer.stated and drawer.epoch.is_weighted and not drawer.has_sampled,
+            UNCOUNTED: not drawer.steps or (has_custom_loader and not drawer.reported_steps),
+            OWN_DATA: not (has_state or self._has_used_data),
+            OWN_RATE: not (has_state or self._has_used_lr or self._sim.hooks.has_read_lr),
+            OWN_SAMPLER: drawer.reported_steps
+            and drawer.epoch.is_weighted
+            and not drawer.has_used_sampler,
         }
-        is_doubled = drawer.steps == 2 * drawer.stated > 0
+        is_doubled = drawer.steps == 2 * drawer.reported_steps > 0
         diagnostics: dict[str, Any] = {COUNTED_TWICE: is_doubled and not drawer.has_read_dataset}
-        if any(bypasses.values()) and (self._steps or self._has_new_weights(model, message)):
+        if any(bypasses.values()) and (
+            self._optimizer_steps or self._has_new_weights(model, message)
+        ):
             diagnostics |= bypasses
-        if schedule.has_optimizer and drawer.steps and not self._steps:
+        if schedule.has_optimizer and drawer.steps and not self._optimizer_steps:
             diagnostics[SKIPPED] = (
                 schedule.has_overflow
                 or has_overflow(model.parameters())

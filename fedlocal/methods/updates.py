@@ -49,7 +49,7 @@ class UpdateLink:
     seed: int
 
     @classmethod
-    def of(cls, uplink: Compressor, model: nn.Module, like: Tensor, seed: int) -> Self:
+    def from_model(cls, uplink: Compressor, model: nn.Module, like: Tensor, seed: int) -> Self:
         """Build the converter for an initial model; `like` has the run's dtype and device."""
         spec = ParamSpec.of(model)
         named = dict(model.named_parameters())
@@ -66,7 +66,7 @@ class UpdateLink:
         )
 
     @property
-    def compresses(self) -> bool:
+    def is_compressed(self) -> bool:
         """True if replies are sent compressed."""
         return self.uplink != Identity()
 
@@ -91,7 +91,7 @@ class UpdateLink:
                 )
         return self.spec.flat(named, self.start).to(self.start.device)
 
-    def subtract(self, reply: Any, broadcast: Mapping[str, Any]) -> Tensor:
+    def compute_update(self, reply: Any, broadcast: Mapping[str, Any]) -> Tensor:
         """Return reply minus broadcast, [P]; raise MethodError if a frozen parameter changed."""
         update = self.flatten(reply).sub_(self.flatten(broadcast))
         keys = [key for key in self.frozen if key in reply]
@@ -128,7 +128,7 @@ class UpdateLink:
         message = self.read_message(compressed, client, round_index)
         return self.uplink.decode(message, self._draw_noise(client, round_index), self.spec.size)
 
-    def add(self, reply: Any, broadcast: Mapping[str, Any], update: Tensor) -> Any:
+    def apply_update(self, reply: Any, broadcast: Mapping[str, Any], update: Tensor) -> Any:
         """Return a reply whose trained parameters are the broadcast's plus an update."""
         result = copy(reply)
         changes = self.spec.named(update)
@@ -153,4 +153,4 @@ class UpdateLink:
         uplink = self.uplink
         x = self.start
         sample, _ = uplink.encode(torch.zeros_like(x), uplink.init(x), self._draw_noise(0, 0))
-        return Format(sample, uplink.layout(len(x)), nbytes=0, shortest=0)
+        return Format(sample, uplink.layout(len(x)), nbytes=0, min_nbytes=0)

@@ -14,10 +14,10 @@ class WorkingModel:
 
     Attributes:
         module: The module.
-        access: Reads and restores the module's values.
-        added: The dict and the key of each tensor and attribute that the client's setup created,
+        module_values: Reads and restores the module's values.
+        added_attributes: The dict and the key of each tensor and attribute that the client's setup created,
             by name. The client's state stores their values.
-        known: `StateStore`'s cached index of the module's objects and its roots, shared by all
+        setup_index: `StateStore`'s cached index of the module's objects and its roots, shared by all
             clients whose states have no objects.
         is_plain: Whether `load_state_dict` only copies its argument, into all parameters.
     """
@@ -31,8 +31,8 @@ class WorkingModel:
             base: The `WorkingModel` from before `setup_client`, whose unchanged parts are reused.
         """
         self.module = module
-        self.access = ModuleValues(module, base and base.access)
-        self._values = self.access.read("client.model")
+        self.module_values = ModuleValues(module, base and base.module_values)
+        self._values = self.module_values.read("client.model")
         self._tensors = self._values["tensors"]
         # An expanded view of a parameter can be reset only through that parameter.
         is_expanded = any(0 in one.stride() for one in self._tensors.values() if is_dense(one))
@@ -42,26 +42,26 @@ class WorkingModel:
             initial_name = base._names.get(tensor.data_ptr(), name) if base else name
             original = initial.get(initial_name)
             self._tensors[name] = original if are_equal(tensor, original) else tensor.clone()
-        self.added: dict[str, tuple[dict[str, Any], str]] = {}
-        self.known: Any = None
+        self.added_attributes: dict[str, tuple[dict[str, Any], str]] = {}
+        self.setup_index: Any = None
         if base is None:
             self._names = {one.data_ptr(): name for name, one in module.named_parameters()}
             self._entries = {name: table[key] for name, table, key in list_entries(module)}
         else:
-            self.added = base._find_added()
+            self.added_attributes = base._find_added_attributes()
 
     def reset(self, copies_parameters: bool = True) -> nn.Module:
         """Restore the module to the snapshot and return it; see `ModuleValues.write`."""
-        self.access.write(self._values, "client.model", copies_parameters)
+        self.module_values.write(self._values, "client.model", copies_parameters)
         return self.module
 
     def record_setup(self) -> "WorkingModel":
         """Return a snapshot of the module after `setup_client`; `self` if nothing has changed."""
-        if self.access.holds(self._values):
+        if self.module_values.is_unchanged(self._values):
             return self
         return WorkingModel(self.module, self._tensors, self)
 
-    def _find_added(self) -> dict[str, tuple[dict[str, Any], str]]:
+    def _find_added_attributes(self) -> dict[str, tuple[dict[str, Any], str]]:
         """Return (holding dict, key) of each attribute set since the snapshot, by dotted name."""
         tensors = {id(one) for one in self._entries.values() if isinstance(one, Tensor)}
         return {

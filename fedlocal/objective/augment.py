@@ -168,7 +168,7 @@ class CropFlip(Augment, MovesTargets):
             check_number(f"augment.{key}", value)
             if not 0 <= value <= most:
                 raise ValueError(f"augment.{key} must be in [0, {most}], got {value}")
-        if _LATER.is_taken(type(self), "fill"):
+        if _LATER.is_repurposed(type(self), "fill"):
             return
         object.__setattr__(self, "fill", _parse_fill(self.fill))
         if mode == "reflect" and self.fill != 0:

@@ -186,7 +186,7 @@ def objective_of(
 
     def examples(rows: IntArray) -> tuple[Tensor, Tensor]:
         ids = torch.from_numpy(rows).to(x.device)
-        return trim_examples(trimming, x[ids] if scale is None else scale.numbers(x[ids]), y[ids])
+        return trim_examples(trimming, x[ids] if scale is None else scale.normalize(x[ids]), y[ids])
 
     steps.augment.check(examples(np.arange(1))[0])
     sample = np.arange(min(len(x), sizes.forward))
@@ -288,7 +288,7 @@ def _compute_first_output(dry_run: DryRun, size: int) -> Tensor:
     """Compute the eval-mode output of a copy of the model on the first `size` examples."""
     model = deep_copy(dry_run.model).eval()
     with torch.no_grad():
-        return replace(dry_run, model=model).select(slice(size)).output()
+        return replace(dry_run, model=model).select(slice(size)).compute_output()
 
 
 def _probe_batches(model: nn.Module, inputs: Tensor, is_random: bool) -> tuple[bool, bool]:

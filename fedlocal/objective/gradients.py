@@ -52,7 +52,7 @@ class Batch(NamedTuple):
     drawn: Tree = ()
     known: Tree = ()
 
-    def half(self, which: int) -> "Batch":
+    def take_half(self, which: int) -> "Batch":
         """Return half of the batch: the examples at even positions for 0, at odd ones for 1."""
         indices, mask, draws = take((self.indices, self.mask, self.draws), slice(which, None, 2))
         key = self.key if is_absent(self.key) else self.key + which
@@ -114,7 +114,7 @@ class Gradients(NamedTuple):
         precision: Precision of matrix products.
         pads: Returns whether a padded batch with a mask gives exactly the gradient of its real
             examples, with this model and loss. If not, batches are never padded.
-        alone: Reason why clients must be computed one at a time and without tracing; "" if there is
+        sequential_reason: Reason why clients must be computed one at a time and without tracing; "" if there is
             no such restriction.
         in_context: Whether the loss reads `Batch.known`.
         targets: Returns the number of a batch's targets that count in its loss, [].
@@ -124,6 +124,6 @@ class Gradients(NamedTuple):
     plain: Callable[[Tensor, LocalParts, Batch], StepGradient]
     precision: Precision = "full"
     pads: Callable[[], bool] = lambda: False
-    alone: str = ""
+    sequential_reason: str = ""
     in_context: bool = False
     targets: Callable[[Batch], Tensor] = lambda batch: batch.indices.new_ones(())

@@ -65,13 +65,13 @@ class ModelTensors:
     @contextmanager
     def restore_after(self) -> Iterator[None]:
         """Restore the current tensors at the end of the context."""
-        before = self.held()
+        before = self.take_snapshot()
         try:
             yield
         finally:
             self.restore(before)
 
-    def held(self) -> list[Tensor]:
+    def take_snapshot(self) -> list[Tensor]:
         """Return the model's current tensors, for `restore`."""
         return [store[key] for _, store, key in self._places]
 
@@ -81,13 +81,13 @@ class ModelTensors:
             if (new := store.get(key)) is None or new is tensor or not is_resized(tensor, new):
                 store[key] = tensor
 
-    def put(self, named: Mapping[str, Tensor]) -> None:
+    def assign(self, named: Mapping[str, Tensor]) -> None:
         """Replace the model's parameters and buffers of these names with the given tensors."""
         for name, store, key in self._places:
             if name in named:
                 store[key] = named[name]
 
-    def now(self) -> dict[str, Tensor]:
+    def get_current(self) -> dict[str, Tensor]:
         """Return the model's current tensors by name; `forward` may have reassigned buffers."""
         return {name: store[key] for name, store, key in self._places}
 

@@ -81,7 +81,7 @@ class ForwardPass(NamedTuple):
                     "the model's last layer does not take a tensor as its input; name a layer:"
                     f" {_names(self.layers)}"
                 )
-            return self._like_output(last[0])
+            return self._to_output_dtype(last[0])
         if layer not in self.layers:
             close = did_you_mean(layer, self.layers)
             raise ValueError(f"no layer is named {layer!r}{close}; there are {_names(self.layers)}")
@@ -96,9 +96,9 @@ class ForwardPass(NamedTuple):
                 f"the output of the layer {layer} is overwritten by a later layer; build the later"
                 " layer without inplace=True, or name the later layer instead"
             )
-        return self._like_output(call.output)
+        return self._to_output_dtype(call.output)
 
-    def _like_output(self, features: Tensor) -> Tensor:
+    def _to_output_dtype(self, features: Tensor) -> Tensor:
         """Return features in the dtype of the output, which autocast lowers inside the model."""
         return features.to(self.output.dtype) if features.is_floating_point() else features
 
@@ -116,18 +116,18 @@ class OtherModel:
         self._run = run
 
     @cached_property
-    def _done(self) -> ForwardPass:
+    def _forward_pass(self) -> ForwardPass:
         """The forward pass, computed on first access."""
         return self._run()
 
     @property
     def output(self) -> Tensor:
         """Output of the model, [B, ...]."""
-        return self._done.output
+        return self._forward_pass.output
 
     def features(self, layer: str | None = None) -> Tensor:
         """Return the output of `layer`, [B, ...]; for None, the input of the last layer."""
-        return self._done.features(layer)
+        return self._forward_pass.features(layer)
 
 
 class LossContext:

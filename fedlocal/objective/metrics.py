@@ -61,7 +61,7 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: The targets are not classes.
         """
-        predicted, true = select_counted_classes(self.outputs, self.targets, self._rule())
+        predicted, true = select_counted_classes(self.outputs, self.targets, self._require_rule())
         return true.cpu().numpy(), predicted.cpu().numpy()
 
     def scores(self) -> tuple[Tensor, Tensor]:
@@ -70,14 +70,14 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: The targets are not classes.
         """
-        return select_counted_scores(self.outputs, self.targets, self._rule())
+        return select_counted_scores(self.outputs, self.targets, self._require_rule())
 
     def labels(self) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
         """Return true labels, predicted labels and scores, [n, L] each, for multi-label data.
 
         Return None for other data. A multi-label example has one score for each of its L labels.
         """
-        rule = self._rule()
+        rule = self._require_rule()
         if rule.axis is not None or self.targets.ndim != 2 or self.targets.shape[1] < 2:
             return None
         predicted = predict_classes(self.outputs, self.targets, rule)
@@ -92,8 +92,8 @@ class Evaluated(NamedTuple):
         """
         if (labels := self.labels()) is None:
             return None
-        true = read_labels(self.outputs, self.targets, self._rule())
-        counted = is_counted(true, self._rule()).cpu().numpy()
+        true = read_labels(self.outputs, self.targets, self._require_rule())
+        counted = is_counted(true, self._require_rule()).cpu().numpy()
         tables = (true.cpu().numpy(), *labels[1:], counted)
         columns = zip(*(table.T for table in tables), strict=True)
         return [
@@ -116,11 +116,11 @@ class Evaluated(NamedTuple):
             " needs equal shapes"
         )
 
-    def _find_counted_numbers(self) -> Tensor | None:
+    def _find_regression_mask(self) -> Tensor | None:
         """Return a mask of the targets that regression metrics count; None if all count."""
         return None
 
-    def _rule(self) -> Rule:
+    def _require_rule(self) -> Rule:
         """Return the prediction rule; raise if targets are not classes, or are all ignored."""
         if self.rule is None:
             raise ValueError(
@@ -237,7 +237,7 @@ class AUROC(Metric):
         absent = sorted({*range(classes)} - {*true.unique().tolist()})
         if absent:
             raise Undefined(f"it needs examples of every class, but class {absent[0]} has none")
-        if scores.ndim == 2 and evaluated._rule().threshold:
+        if scores.ndim == 2 and evaluated._require_rule().threshold:
             if classes > 2:
                 # Sigmoids of one class against the rest need not sum to 1.
                 one_hot = true.cpu().numpy()[:, None] == np.arange(classes)
@@ -288,7 +288,7 @@ class R2(Metric):
         outputs, targets = evaluated.numbers()
         outputs, targets = (t.reshape(len(targets), -1) for t in (outputs, targets))
         counted = torch.ones_like(targets, dtype=torch.bool)
-        if (mask := evaluated._find_counted_numbers()) is not None:
+        if (mask := evaluated._find_regression_mask()) is not None:
             counted = mask.reshape(targets.shape).to(targets.device)
         # The variance of equal targets may differ from 0 by rounding.
         largest = targets.masked_fill(~counted, -inf).amax(0)
@@ -308,7 +308,7 @@ def _compute_errors(evaluated: Evaluated) -> Tensor:
     """Return outputs minus targets, without the ignored targets."""
     outputs, targets = evaluated.numbers()
     errors = outputs - targets
-    if (counted := evaluated._find_counted_numbers()) is None:
+    if (counted := evaluated._find_regression_mask()) is None:
         return errors
     if not counted.any():
         raise Undefined(NO_TARGET)

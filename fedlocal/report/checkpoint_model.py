@@ -205,8 +205,8 @@ def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
     if isinstance(job.simulation, MethodSimulation):
         # Its setup hooks may read the examples.
         return None
-    hooks = job.slots.hooks
-    companion = job.slots.strategy.companion
+    hooks = job.strategy_simulation.hooks
+    companion = job.strategy_simulation.strategy.companion
     is_tuned = companion is not None and companion.tuning_steps
     if hooks.clients_choose or is_tuned or isinstance(companion, LearnsOnReceipt):
         return None

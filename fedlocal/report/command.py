@@ -139,18 +139,20 @@ def main(arguments: list[str] | None = None) -> None:
             _print_notes([f"warning of {line}" for line in report.warnings])
             _print_notes(note_outdated_comparison(report, out_dir))
             if options.figure is not None:
-                design = report.design._replace(
+                design = report.figure_options._replace(
                     panels=options.panel, width=_parse_figure_width(options.width)
                 )
                 figure = _inside(options.out, options.figure)
-                _print_notes(draw_groups(report.shown, figure, options.y, options.x, design))
+                _print_notes(
+                    draw_groups(report.displayed_groups, figure, options.y, options.x, design)
+                )
     except (ValueError, OSError) as error:
         _print_notes([str(error)])
         sys.exit(2)
     if table or options.columns or options.across or options.best or options.compare:
         for paper_table in filter(None, [paper.results, paper.comparison]):
             show_table(paper_table)
-        show_published(report.published, report.design.names)
+        show_published(report.published_comparisons, report.figure_options.names)
         print(visible(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {out_dir}"))
     else:
         show(report, out_dir)

@@ -39,7 +39,7 @@ class Listed(NamedTuple):
     """One run's row in the output of `fedlocal-runs`.
 
     Attributes:
-        began: Start time, in seconds since the epoch.
+        start_time: Start time, in seconds since the epoch.
         name: The run's `name` setting, or "".
         result: Last value of the run's main metric, formatted.
         state: "finished", "diverged", "running", "failed", "interrupted" or "damaged".
@@ -48,7 +48,7 @@ class Listed(NamedTuple):
         settings: Command-line overrides.
     """
 
-    began: float
+    start_time: float
     name: str
     result: str
     state: str
@@ -119,7 +119,7 @@ def listed(folder: Path) -> Listed:
 def lines(runs: list[Listed]) -> list[str]:
     """Return the lines of the table of runs; long settings are cut at the end of the line."""
     line_width = get_terminal_size().columns if sys.stdout.isatty() else WIDE
-    dates = [f"{datetime.fromtimestamp(run.began):%Y-%m-%d %H:%M}" for run in runs]
+    dates = [f"{datetime.fromtimestamp(run.start_time):%Y-%m-%d %H:%M}" for run in runs]
     cells = [[date, *map(visible, run[1:])] for date, run in zip(dates, runs, strict=True)]
     *columns, settings = zip(*cells, strict=True)
     padded = [

@@ -28,7 +28,7 @@ class OwnMethods(NamedTuple):
         targets = self.targets.get(choice, set())
         return min(targets) if choice == OWN and len(targets) == 1 else choice
 
-    def absorb_keys(self, row: Mapping[str, str]) -> dict[str, str]:
+    def merge_implied_keys(self, row: Mapping[str, str]) -> dict[str, str]:
         """Return settings in which `strategy` alone identifies a custom strategy.
 
         `strategy._target_` and `name` become "" where `strategy` implies them.

@@ -135,16 +135,18 @@ def _read_rows(rows: Any, preprocessing: Preparation, dataset: DictConfig) -> Ne
     """Encode a table file, a DataFrame or dicts of rows like the training table."""
     if isinstance(rows, str | Path):
         read_options = {key: dataset.get(key) for key in ("header", "encoding", "decimal")}
-        sheet = read_sheet(Path(rows).expanduser(), **read_options, texts=preprocessing.texts)
+        sheet = read_sheet(
+            Path(rows).expanduser(), **read_options, texts=preprocessing.text_columns
+        )
     else:
         frame = rows if hasattr(rows, "columns") else _build_frame(rows)
         frame = _normalize_frame(frame, preprocessing)
-        sheet = preprocessing.sheet_of(frame)
-    sheet = preprocessing.adopted(sheet)
+        sheet = preprocessing.wrap_frame(frame)
+    sheet = preprocessing.adapt_sheet(sheet)
     with locate_cell_errors([sheet]) if isinstance(rows, str | Path) else nullcontext():
-        x = torch.from_numpy(preprocessing.encoded(sheet.frame))
+        x = torch.from_numpy(preprocessing.encode_rows(sheet.frame))
     log_schema_warnings(sheet, preprocessing)
-    index = sheet.frame.index if sheet.places is None else sheet.places
+    index = sheet.frame.index if sheet.row_positions is None else sheet.row_positions
     tabulate = partial(preprocessing.answers, index=index)
     return NewInputs(x.split(_ROWS), (x.shape[1],), preprocessing.target.classes, tabulate)
 

@@ -59,19 +59,19 @@ class Names:
     Texts from `--label` take precedence. Otherwise, strategies are spelled as in their papers.
 
     Attributes:
-        chosen: The `--label` text for a value of any setting, for a key, or for a metric.
-        own: The custom strategies and their names.
+        custom_labels: The `--label` text for a value of any setting, for a key, or for a metric.
+        custom_strategies: The custom strategies and their names.
         percent: Whether accuracies and similar fractions are shown in percent.
         time_kind: How `sim_seconds` is described: "simulated", or "measured" for real arrivals.
     """
 
-    chosen: Mapping[str, str] = field(default_factory=dict)
-    own: OwnMethods = field(default_factory=lambda: OwnMethods({}, {}))
+    custom_labels: Mapping[str, str] = field(default_factory=dict)
+    custom_strategies: OwnMethods = field(default_factory=lambda: OwnMethods({}, {}))
     percent: bool = False
     time_kind: str = "simulated"
 
     @classmethod
-    def of(cls, arguments: Sequence[str], allowed: Iterable[str]) -> "Names":
+    def from_label_arguments(cls, arguments: Sequence[str], allowed: Iterable[str]) -> "Names":
         """Parse the `--label` arguments, each of the form "OLD=NEW".
 
         Raises:
@@ -89,65 +89,72 @@ class Names:
             chosen[old] = new
         return cls(chosen)
 
-    def value(self, key: str, text: str) -> str:
+    def format_value(self, key: str, text: str) -> str:
         """Return the display text of a setting's value."""
-        if text in self.chosen or key not in (STRATEGY, TARGET):
-            return self.chosen.get(text, text)
-        path = self.own.find_path(text)
-        if (name := self.own.names.get(path)) is None:
+        if text in self.custom_labels or key not in (STRATEGY, TARGET):
+            return self.custom_labels.get(text, text)
+        path = self.custom_strategies.find_path(text)
+        if (name := self.custom_strategies.names.get(path)) is None:
             return read_strategy_spellings().get(text, text)
-        return self.chosen.get(path) or self.chosen.get(name, name)
+        return self.custom_labels.get(path) or self.custom_labels.get(name, name)
 
-    def keys(self, keys: Sequence[str]) -> dict[str, str]:
+    def format_keys(self, keys: Sequence[str]) -> dict[str, str]:
         """Return the display name of each key."""
-        is_method = self.own.names and STRATEGY not in keys
+        is_method = self.custom_strategies.names and STRATEGY not in keys
         short = shorten_keys([*keys]) | {TARGET if is_method else STRATEGY: "method"}
         short |= {key: key for key in keys if short[key] in VAGUE}
         return {
-            key: self.chosen.get(key) or self.chosen.get(short[key], short[key]) for key in keys
+            key: self.custom_labels.get(key) or self.custom_labels.get(short[key], short[key])
+            for key in keys
         }
 
-    def metric(self, key: str) -> str:
+    def format_metric(self, key: str) -> str:
         """Return the display name of a metric or a cost."""
-        name = self.label_time(WORDS[key]) if key in WORDS else name_of(key)
-        return self.chosen.get(key) or name
+        name = self.apply_time_kind(WORDS[key]) if key in WORDS else name_of(key)
+        return self.custom_labels.get(key) or name
 
-    def label_time(self, label: str) -> str:
+    def apply_time_kind(self, label: str) -> str:
         """Replace a leading "simulated" in a label with `time_kind`, such as "measured"."""
         return re.sub("^simulated", self.time_kind, label)
 
-    def factor(self, metric: str) -> int:
+    def get_display_factor(self, metric: str) -> int:
         """Return 100 if a metric is displayed in percent, and 1 otherwise."""
         return 100 if self.percent and FRACTIONS.fullmatch(metric) else 1
 
     def add_unit(self, metric: str, label: str) -> str:
         """Return the label of a metric, marked if the metric is shown in percent."""
-        return label if self.factor(metric) == 1 else f"{label} (%)"
+        return label if self.get_display_factor(metric) == 1 else f"{label} (%)"
 
-    def format_level(self, metric: str, level: float) -> str:
+    def format_metric_value(self, metric: str, level: float) -> str:
         """Return a value of a metric for a heading, such as "0.9" or "90%"."""
-        return f"{level:g}" if self.factor(metric) == 1 else f"{100 * level:g}%"
+        return f"{level:g}" if self.get_display_factor(metric) == 1 else f"{100 * level:g}%"
 
-    def title(self, row: Mapping[str, str], keys: Sequence[str], empty: str = "none") -> str:
+    def format_settings(
+        self, row: Mapping[str, str], keys: Sequence[str], empty: str = "none"
+    ) -> str:
         """Format `keys` as "name = value, ..."; `empty` replaces a missing value ("" omits it).
 
-        >>> Names().title({"strategy": "vrl_sgd", "partition.alpha": "1"}, ["partition.alpha"])
+        >>> Names().format_settings({"strategy": "vrl_sgd", "partition.alpha": "1"}, ["partition.alpha"])
         'alpha = 1'
         """
         (row,) = self.merge_method_keys([{key: row[key] for key in keys}])
         keys = [*row]
-        prefixes = self._heads(keys)
+        prefixes = self._build_key_prefixes(keys)
         return ", ".join(
-            prefixes[key] + self.value(key, row[key] or empty) for key in keys if row[key] or empty
+            prefixes[key] + self.format_value(key, row[key] or empty)
+            for key in keys
+            if row[key] or empty
         )
 
-    def labels(self, rows: Sequence[Mapping[str, str]]) -> list[str]:
+    def format_labels(self, rows: Sequence[Mapping[str, str]]) -> list[str]:
         """Return a display label for each row, made of the settings that distinguish the rows."""
         rows = self.merge_method_keys(rows)
         keys = sorted(rows[0], key=lambda key: key != "strategy")
-        spelled = [{key: self.value(key, row[key]) for key in keys} for row in rows]
+        spelled = [{key: self.format_value(key, row[key]) for key in keys} for row in rows]
         varied = [key for key in keys if len({row[key] for row in rows}) > 1]
-        return [one.replace("  ", ", ") for one in labels(spelled, self._heads(varied))]
+        return [
+            one.replace("  ", ", ") for one in labels(spelled, self._build_key_prefixes(varied))
+        ]
 
     def merge_method_keys(self, rows: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
         """Merge the keys that identify a variant or a custom strategy into the key `strategy`.
@@ -155,29 +162,32 @@ class Names:
         For example, `fedopt` with the optimizer `adam` becomes `fedadam`. The merged keys are
         emptied, and dropped if no row has a value left.
         """
-        merged = [self.own.absorb_keys(self._name_variant(row)) for row in rows]
+        merged = [
+            self.custom_strategies.merge_implied_keys(self._name_variant(row)) for row in rows
+        ]
         before = {key for row in rows for key in row if row[key]}
         after = {key for row in merged for key in row if row[key]}
         return [{key: row[key] for key in row if key not in before - after} for row in merged]
 
-    def merge_groups(self, groups: Sequence[Group]) -> list[Group]:
+    def relabel_groups(self, groups: Sequence[Group]) -> list[Group]:
         """Apply `merge_method_keys` to the groups, and relabel them if there are several."""
         rows = self.merge_method_keys([group.settings for group in groups])
-        texts = self.labels(rows) if len(groups) > 1 else [group.label for group in groups]
+        texts = self.format_labels(rows) if len(groups) > 1 else [group.label for group in groups]
         return [*map(Group, texts, rows, (group.runs for group in groups))]
 
     def _name_variant(self, row: Mapping[str, str]) -> Mapping[str, str]:
         """Replace `fedopt` and its optimizer with the variant's name, unless either has a label."""
         variant = row.get("strategy", ""), row.get(VARIANT, "")
-        if variant not in VARIANTS or self.chosen.keys() & {*variant}:
+        if variant not in VARIANTS or self.custom_labels.keys() & {*variant}:
             return row
         return {**row, "strategy": VARIANTS[variant], VARIANT: ""}
 
-    def _heads(self, keys: Sequence[str]) -> dict[str, str]:
+    def _build_key_prefixes(self, keys: Sequence[str]) -> dict[str, str]:
         """Return the prefix "name = " of each key; "" if its values need no prefix."""
-        unprefixed = NAME, STRATEGY, "client", *[TARGET] * bool(self.own.names)
+        unprefixed = NAME, STRATEGY, "client", *[TARGET] * bool(self.custom_strategies.names)
         return {
-            key: "" if key in unprefixed else f"{name} = " for key, name in self.keys(keys).items()
+            key: "" if key in unprefixed else f"{name} = "
+            for key, name in self.format_keys(keys).items()
         }
 
 

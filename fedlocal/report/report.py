@@ -100,11 +100,11 @@ class Report:
         target: Accuracy to which time is measured; None without a test accuracy.
         target_reason: Where the target comes from.
         target_table: Row per group; None without a target.
-        heat: Keys of the heat map; None where fewer than two vary.
+        heat_map_keys: Keys of the heat map; None where fewer than two vary.
         metric: Metric of the heat map.
         notes: Caveats for comparing the runs.
-        design: Display names, and the compared settings.
-        tuned: The hyperparameter selection of `--best`, which determined `groups`; or None.
+        figure_options: Display names, and the compared settings.
+        tuning: The hyperparameter selection of `--best`, which determined `groups`; or None.
     """
 
     runs: list[FinishedRun]
@@ -114,42 +114,42 @@ class Report:
     target: float | None
     target_reason: str
     target_table: pd.DataFrame | None
-    heat: tuple[str, str] | None
+    heat_map_keys: tuple[str, str] | None
     metric: str
     notes: list[str]
-    design: Design = USUAL
-    tuned: Tuned | None = None
+    figure_options: Design = USUAL
+    tuning: Tuned | None = None
 
     @cached_property
-    def shown(self) -> list[Group]:
+    def displayed_groups(self) -> list[Group]:
         """The groups to display, repeated for each value of a key that does not affect them."""
         return repeat_shared_groups(self.groups)
 
     @cached_property
     def heat_groups(self) -> list[Group]:
         """The groups for heat maps, with the keys that identify a method merged where possible."""
-        return _select_heat_groups(self.groups, self.design.names, self.heat)
+        return _select_heat_groups(self.groups, self.figure_options.names, self.heat_map_keys)
 
     @cached_property
-    def published(self) -> list[Comparison]:
+    def published_comparisons(self) -> list[Comparison]:
         """Comparisons of the groups with the published results that their recipes state."""
         return compare_with_published(self.groups)
 
     @cached_property
-    def unequal(self) -> list[str]:
+    def comparability_notes(self) -> list[str]:
         """Notes under every table, on ineffective keys and on unequal code, data or protocols."""
-        rows = [group.settings for group in self.shown]
-        names = self.design.names
+        rows = [group.settings for group in self.displayed_groups]
+        names = self.figure_options.names
         comparison_keys = split_comparison_keys(
-            rows, [k for k in self.design.compared if k in rows[0]]
+            rows, [k for k in self.figure_options.compared if k in rows[0]]
         )
-        finished = select_finished(self.shown)
+        finished = select_finished(self.displayed_groups)
         return [
             *note_missing_keys(self.runs),
             *note_identical_weights(self.runs),
             *note_budgets(self.runs),
             *list_record_notes(select_finished(self.groups)),
-            *note_conditions(self.shown, comparison_keys, names),
+            *note_conditions(self.displayed_groups, comparison_keys, names),
             *note_protocols(finished, comparison_keys, names),
             *note_dense_broadcast(self.runs, names),
             *note_update_shares(self.runs),
@@ -161,9 +161,9 @@ class Report:
         return list_warnings(self.runs)
 
     @property
-    def below(self) -> list[str]:
+    def run_table_notes(self) -> list[str]:
         """Notes under the table of runs, with the privacy cost of selecting one run."""
-        return self.unequal + note_selection_privacy_cost(self.runs)
+        return self.comparability_notes + note_selection_privacy_cost(self.runs)
 
 
 def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool = False) -> Report:
@@ -192,7 +192,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         rows, split_comparison_keys(rows, [key for key in compared if key in rows[0]])
     )
     heat_keys = choose_heat_map_keys(
-        groups if options.heat else names.merge_groups(groups), options.heat
+        groups if options.heat else names.relabel_groups(groups), options.heat
     )
     heat_groups = _select_heat_groups(groups, names, heat_keys)
     is_automatic = options.heat is None
@@ -214,7 +214,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         runs,
         groups,
         tabulate_runs(runs),
-        tabulate_groups(groups if tuned is None else tuned.with_values),
+        tabulate_groups(groups if tuned is None else tuned.groups_with_best_values),
         target,
         reason,
         None if target is None else tabulate_target(groups, target),
@@ -230,7 +230,7 @@ def _select_heat_groups(
     groups: list[Group], names: Names, keys: tuple[str, str] | None
 ) -> list[Group]:
     """Merge the keys that identify each group's method, unless that alters a heat map axis."""
-    merged = names.merge_groups(groups)
+    merged = names.relabel_groups(groups)
     pairs = [*zip(merged, groups, strict=True)]
     changed = (key for key in keys or () if key != "strategy")
     if any(one.settings.get(key) != old.settings[key] for key in changed for one, old in pairs):
@@ -245,7 +245,7 @@ def _read_labels(arguments: Sequence[str], groups: list[Group]) -> Names:
     allowed = (
         {*_list_labelable_names(groups), *custom.names, *custom.names.values()} if arguments else ()
     )
-    return replace(Names.of(arguments, allowed), own=custom)
+    return replace(Names.from_label_arguments(arguments, allowed), custom_strategies=custom)
 
 
 def _list_labelable_names(groups: list[Group]) -> set[str]:

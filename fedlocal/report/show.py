@@ -67,7 +67,7 @@ def show(report: "Report", folder: Path) -> None:
     """
     from fedlocal.report.tabular.tables import apply_names
 
-    names = report.design.names
+    names = report.figure_options.names
     table = apply_names(report.run_table, names).to_dict("records")
     settings = [key for key in table[0] if key not in COLUMNS and not is_evaluation(key)]
     texts = [{key: str(row[key]) for key in settings} for row in table]
@@ -85,10 +85,10 @@ def show(report: "Report", folder: Path) -> None:
         show_table(build_paper_tables(report).results)
     else:
         print_rows(table, list_varied_keys(texts), names)
-    show_published(report.published, names)
+    show_published(report.published_comparisons, names)
     print(visible(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
     if not shows_means:
-        for remark in report.below:
+        for remark in report.run_table_notes:
             print(visible(remark))
 
 
@@ -131,9 +131,9 @@ def show_published_run(folder: Path) -> None:
 def show_table(table: "PaperTable") -> None:
     """Print a table for a paper with its notes; an asterisk replaces bold type."""
     texts = table.texts.map(visible)
-    marks = table.best.apply(lambda bold: bold.map({True: "*", False: " " * bool(bold.any())}))
+    marks = table.is_bold.apply(lambda bold: bold.map({True: "*", False: " " * bool(bold.any())}))
     columns = {visible(str(name)): [*texts[name] + marks[name]] for name in texts}
-    count = len(texts.columns) - table.results
+    count = len(texts.columns) - table.result_column_count
     _print_columns(dict([*columns.items()][:count]), dict([*columns.items()][count:]), count)
     for note in table.notes:
         print(visible(note.replace("Bold:", "*:")))
@@ -177,7 +177,7 @@ def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = P
     shown = [key for key in _list_metrics(rows) if any(row.get(key) is not None for row in rows)]
     shown = [key for key in shown if IN_PLACE_OF.get(key) not in shown]
     metrics = {
-        names.add_unit(key, names.label_time(_get_style(key)[0])): [
+        names.add_unit(key, names.apply_time_kind(_get_style(key)[0])): [
             _cell(key, row.get(key), names) for row in rows
         ]
         for key in shown
@@ -265,4 +265,4 @@ def _cell(key: str, value: Any, names: Names) -> str:
     """Format a metric's value for the terminal; "" for None."""
     if value is None:
         return ""
-    return _get_style(key)[1](value) if names.factor(key) == 1 else f"{value:.2f}"
+    return _get_style(key)[1](value) if names.get_display_factor(key) == 1 else f"{value:.2f}"

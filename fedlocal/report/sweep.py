@@ -21,11 +21,11 @@ class SweepReport(Callback):
 
     Attributes:
         folder: Folder of the sweep that began last, which Hydra passes to callbacks alone.
-        untold: Whether the jobs log to separate files and the failed jobs are not yet listed.
+        needs_failure_list: Whether the jobs log to separate files and the failed jobs are not yet listed.
     """
 
     folder: ClassVar[Path | None] = None
-    untold: ClassVar[bool] = False
+    needs_failure_list: ClassVar[bool] = False
 
     def __init__(self, format: int = FORMAT) -> None:
         assert format == FORMAT, "conf/config.yaml names another format than fedlocal.utils.formats"
@@ -33,11 +33,11 @@ class SweepReport(Callback):
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Remember the folder, and delete the list of failures of an earlier start."""
         SweepReport.folder = Path(config.hydra.sweep.dir)
-        SweepReport.untold = "submitit_folder" in config.hydra.launcher
+        SweepReport.needs_failure_list = "submitit_folder" in config.hydra.launcher
         (SweepReport.folder / FAILED).unlink(missing_ok=True)
         allow_failed_grid_trials(config.hydra.sweeper)
         if _has_private_jobs(config):
-            _prepare_secret_records(SweepReport.folder, SweepReport.untold)
+            _prepare_secret_records(SweepReport.folder, SweepReport.needs_failure_list)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Write the tables and figures of the jobs."""
@@ -60,7 +60,7 @@ class SweepReport(Callback):
             # First the table: the figures take a few seconds.
             show(report, folder)
             show_failed_jobs(folder / FAILED)
-            SweepReport.untold = False
+            SweepReport.needs_failure_list = False
             with hide_private_report(report, folder):
                 write_report(report, folder)
 

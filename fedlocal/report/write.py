@@ -70,33 +70,33 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     for name in SOMETIMES:
         # Remove the optional files of an earlier report in this folder.
         (into / name).unlink(missing_ok=True)
-    names = report.design.names
+    names = report.figure_options.names
     runs = apply_names(report.run_table, names).map(format_cell)
-    write_table(report.run_table, mark_units(runs, names), into / "summary", report.below)
+    write_table(report.run_table, mark_units(runs, names), into / "summary", report.run_table_notes)
     for stem, means in (("groups", report.group_table), ("target", report.target_table)):
         if means is not None:
             texts = format_table(apply_names(means, names))
-            write_table(means, mark_units(texts, names), into / stem, report.unequal)
+            write_table(means, mark_units(texts, names), into / stem, report.comparability_notes)
     if report.warnings:
         items = "".join(f"- {markdown(line)}\n" for line in report.warnings)
         (into / WARNING_LIST).write_text(items, encoding="utf-8")
-    if report.published:
-        write_published(report.published, names, into)
-    draw(report.shown, into / CURVES, report.design)
+    if report.published_comparisons:
+        write_published(report.published_comparisons, names, into)
+    draw(report.displayed_groups, into / CURVES, report.figure_options)
     if has_client_scores(report.groups):
         draw_clients(report.groups, into / "clients.png", names)
-    if parts := split_by_client(report.shown):
-        write_client_table(parts, names, into, report.unequal)
+    if parts := split_by_client(report.displayed_groups):
+        write_client_table(parts, names, into, report.comparability_notes)
     if "auc" in list_prediction_metrics(report.groups):
         for kind in OF_CLASSIFIER:
-            plot = build_classifier_plot(report.shown, kind)
-            figure_options = add_client_panels(plot, report.design)
+            plot = build_classifier_plot(report.displayed_groups, kind)
+            figure_options = add_client_panels(plot, report.figure_options)
             save_picture(figure_of(plot, figure_options), into / f"{kind}.png")
-    if report.heat is not None:
-        maps = heat_maps(report.heat_groups, report.heat, report.metric, names)
+    if report.heat_map_keys is not None:
+        maps = heat_maps(report.heat_groups, report.heat_map_keys, report.metric, names)
         sign = direction(report.metric, report.groups)
         is_time = report.metric.startswith("sim_seconds")
-        name = names.metric(report.metric) if is_time else report.metric.replace("_", " ")
+        name = names.format_metric(report.metric) if is_time else report.metric.replace("_", " ")
         label = names.add_unit(report.metric, name)
         draw_heat(maps, label, into / "heat.png", sign)
     if html:

@@ -46,5 +46,5 @@ def _read_all_positions(sim: Simulation, state: RunState) -> IntArray:
 
 
 def _create_sequences(sim: Simulation) -> BatchSequences:
-    smallest_half = sim.smallest_half if sim.strategy.draws_pairs else 0
+    smallest_half = sim.min_paired_batch_size if sim.strategy.draws_pairs else 0
     return BatchSequences(sim.clients, sim.batch_size, sim.batch_order, sim.seed, smallest_half)

@@ -76,7 +76,7 @@ def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> floa
             return None
     if is_accuracy:
         return pool_accuracy(states)
-    return metrics.of_states(_strip_metric_prefix(name), states)
+    return metrics.compute_from_states(_strip_metric_prefix(name), states)
 
 
 def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
@@ -116,7 +116,7 @@ def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
 def is_optional_score(sim: Simulation, name: str) -> bool:
     """Return whether clients may report this metric without the server expecting its column."""
     base_name = _strip_metric_prefix(name)
-    is_known = base_name in ("r2", "perplexity") or sim.metrics.is_of_model(base_name)
+    is_known = base_name in ("r2", "perplexity") or sim.metrics.is_model_metric_score(base_name)
     return is_known and base_name.isidentifier() and name in list_client_metrics(sim, [base_name])
 
 
@@ -137,7 +137,7 @@ def _strip_metric_prefix(name: str) -> str:
 
 def _get_direction(metrics: OwnMetrics, name: str) -> bool | None:
     """Return whether a metric declares that larger is better; None if it declares nothing."""
-    directions = BUILT_IN | get_declared_directions({**metrics.metrics, **metrics.of_model})
+    directions = BUILT_IN | get_declared_directions({**metrics.metrics, **metrics.model_metrics})
     return directions.get(_strip_metric_prefix(name))
 
 
@@ -169,4 +169,4 @@ def average_extreme_decile(values: Sequence[float], best: bool = False) -> float
 
 def _is_pooled(metrics: OwnMetrics, name: str) -> bool:
     """Return whether a client metric also has a value on the test examples of all clients."""
-    return _strip_metric_prefix(name) in ("accuracy", *metrics.pooled)
+    return _strip_metric_prefix(name) in ("accuracy", *metrics.stateful_names)

@@ -30,7 +30,7 @@ def init_client(
         correction=strategy.correction.init(x),
         uplink=strategy.uplink.init(x),
         mixing=strategy.mixing.memory(x),
-        own=_init_personal_state(strategy, parts, keeps_buffers),
+        personal=_init_personal_state(strategy, parts, keeps_buffers),
         companion=_init_companion(strategy.companion, x, parts),
         previous=x if keeps_previous_model else (),
     )

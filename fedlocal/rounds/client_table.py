@@ -101,9 +101,9 @@ class ClientTable:
         block = self.block[ids]
         row = self.row[ids]
         used_blocks, source_indices = np.unique(block, return_inverse=True)
-        sources = [self._source(number) for number in used_blocks]
+        sources = [self._get_block(number) for number in used_blocks]
         if _is_whole(sources, row):
-            return self._handed_out(sources[0].states)
+            return self._move_to_device(sources[0].states)
         locations = list(zip(source_indices.tolist(), row.tolist(), strict=True))
         spilled = any(source.spilled for source in sources)
 
@@ -112,7 +112,7 @@ class ClientTable:
             return torch.stack([one.cpu() for one in rows] if spilled else rows)
 
         states = tree_map(gather_rows, *[source.states for source in sources])
-        return self._handed_out(states)
+        return self._move_to_device(states)
 
     def everyone(self) -> Tree:
         """Return the states of all clients, every tensor [K, ...]."""
@@ -217,13 +217,13 @@ class ClientTable:
         blocks = (b if b.spilled else _create_block([b.states], b.size, spill) for b in self.blocks)
         return replace(self, blocks=tuple(blocks))
 
-    def _source(self, number: int) -> Block:
+    def _get_block(self, number: int) -> Block:
         """Return the block with this index; for -1, a one-row block with the initial state."""
         if number >= 0:
             return self.blocks[number]
         return Block(tree_map(lambda t: t.unsqueeze(0), self.fresh), 1, spilled=False)
 
-    def _handed_out(self, states: Tree) -> Tree:
+    def _move_to_device(self, states: Tree) -> Tree:
         """Move states to the table's device."""
         return tree_map(lambda t, like: t.to(like.device), states, self.fresh)
 

@@ -41,7 +41,7 @@ def _tune_allocator(sim: "Simulation") -> None:
         reuse_large_blocks(
             sim.start.nbytes,
             ceil(sim.participation * len(sim.clients)),
-            lambda: len(sim.clients) * sum(one.nbytes for one in leaves(sim.fresh_client())),
+            lambda: len(sim.clients) * sum(one.nbytes for one in leaves(sim.init_client_state())),
         )
 
 
@@ -51,17 +51,17 @@ def _build_gradients(sim: "Simulation") -> Gradients:
     # A trace would merge repeated computations, and so keep their results in memory.
     saves_memory = describe_memory_options(objective.model)
     sequential_reason = (
-        objective.alone
-        or objective.too_long_to_trace
+        objective.sequential_reason
+        or objective.long_trace_reason
         or saves_memory
-        or get_writes(objective.model).reason
+        or get_writes(objective.model).sequential_reason
     )
     gradients = Gradients(
         objective.step,
         objective.gradient,
         objective.precision,
-        pads=lambda: sim.pads,
-        alone=sequential_reason,
+        pads=lambda: sim.can_pad,
+        sequential_reason=sequential_reason,
         in_context=objective.in_context is not None,
         targets=objective.counted_targets,
     )
@@ -127,7 +127,9 @@ def can_pad_batches(sim: "Simulation") -> bool:
     """Return whether padding leaves the gradients of the run's batches unchanged."""
     chunks = [chunk for k in sim.clients.present for chunk in sim.clients.chunks[k]]
     examples = np.concatenate(chunks)
-    return padding_is_exact(sim.objective, sim.start, sim.own, _list_batch_sizes(sim), examples)
+    return padding_is_exact(
+        sim.objective, sim.start, sim.initial_parts, _list_batch_sizes(sim), examples
+    )
 
 
 def _list_batch_sizes(sim: "Simulation") -> list[int]:

@@ -36,7 +36,7 @@ class _Watched(NamedTuple):
     value: Any
     on_clients: bool
 
-    def record(self, largest: int, is_deep: bool = True) -> Snapshot:
+    def take_snapshot(self, largest: int, is_deep: bool = True) -> Snapshot:
         """Snapshot the object's attributes, copying arrays of up to `largest` elements."""
         custom_classes = [kind for kind in type(self.value).__mro__ if not is_builtin(kind)]
         return Snapshot(self.value, largest, custom_classes, is_deep)
@@ -50,8 +50,8 @@ class ComponentWatch:
     """
 
     def __init__(self, strategy: Strategy) -> None:
-        self._parts = _find_watched_components(strategy)
-        self._unreported = self._parts
+        self._components = _find_watched_components(strategy)
+        self._unreported = self._components
         self._rounds = 0
         self.reason = ""
 
@@ -59,16 +59,16 @@ class ComponentWatch:
     def observe(self) -> Iterator[None]:
         """Warn about components whose attributes change during the enclosed round."""
         self._rounds += 1
-        before = self._record_in_round()
+        before = self._take_round_snapshots()
         yield
-        self._report(before)
+        self._report_changes(before)
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
         """Warn about changes in the block, and undo them if it must be repeated sequentially."""
-        before = self._record_in_round()
+        before = self._take_round_snapshots()
         yield
-        self._report(before)
+        self._report_changes(before)
         if self.reason:
             for _, snapshot in before:
                 snapshot.restore()
@@ -81,21 +81,21 @@ class ComponentWatch:
             reports: Whether the changes are reported.
         """
         max_elements = _COPIED_OFTEN if self._rounds and not self.reason else _COPIED_ONCE
-        snapshots = [(part, part.record(max_elements)) for part in self._parts]
+        snapshots = [(part, part.take_snapshot(max_elements)) for part in self._components]
         try:
             yield
-            self._report(snapshots if reports else [])
+            self._report_changes(snapshots if reports else [])
         finally:
             for _, snapshot in snapshots:
                 snapshot.restore()
 
-    def _record_in_round(self) -> list[tuple[_Watched, Snapshot]]:
+    def _take_round_snapshots(self) -> list[tuple[_Watched, Snapshot]]:
         """Snapshot the components without a reported change; deeply in rounds 1, 2, 4, 8, ..."""
         # A deep record of a component that holds a network can take longer than a round.
         is_deep = self._rounds.bit_count() <= 1
-        return [(part, part.record(_COPIED_OFTEN, is_deep)) for part in self._unreported]
+        return [(part, part.take_snapshot(_COPIED_OFTEN, is_deep)) for part in self._unreported]
 
-    def _report(self, snapshots: list[tuple[_Watched, Snapshot]]) -> None:
+    def _report_changes(self, snapshots: list[tuple[_Watched, Snapshot]]) -> None:
         """Warn once about each component that differs from its snapshot."""
         for component, snapshot in snapshots:
             others = [other for other in self._unreported if other is not component]

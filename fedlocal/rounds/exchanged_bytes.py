@@ -17,7 +17,7 @@ class CountsEvaluations(ABC):
     """A population that counts the bytes of evaluations apart from those of training."""
 
     @abstractmethod
-    def count_evaluation(self, done: int, every: int) -> AbstractContextManager[None]:
+    def count_evaluation_bytes(self, done: int, every: int) -> AbstractContextManager[None]:
         """Return a context that attributes the exchanged bytes to an evaluation.
 
         Args:
@@ -30,7 +30,7 @@ def count_evaluation(sim: Simulation, state: RunState) -> AbstractContextManager
     """Return a context in which all exchanged bytes belong to the evaluation of this state."""
     if not isinstance(sim.population, CountsEvaluations):
         return nullcontext()
-    return sim.population.count_evaluation(state.round_index, sim.evaluate.every)
+    return sim.population.count_evaluation_bytes(state.round_index, sim.evaluate.every)
 
 
 def add_exchanged_bytes(state: RunState, nbytes: int) -> RunState:

@@ -113,7 +113,7 @@ class Goal:
         """Return whether the target or early stopping ends a run with this history of metrics."""
         if not rows or rows[-1][self.column] is None:
             return False
-        return (self.stop and self.reached(rows[-1])) or self._given_up(rows)
+        return (self.stop and self.reached(rows[-1])) or self._is_patience_exhausted(rows)
 
     def reached(self, row: Mapping[str, Any]) -> bool:
         """Return whether this row is at the target or better."""
@@ -122,7 +122,7 @@ class Goal:
             return False
         if self.column in COST_FIELDS:
             return CostBudget(self.column, self.target).is_spent(value)
-        return self._signed(value) >= self._signed(self.target)
+        return self._apply_direction(value) >= self._apply_direction(self.target)
 
     def summary(self, rows: Rows) -> dict[str, float | None]:
         """Return the cost of reaching the target: None values if missed, {} without a target."""
@@ -131,7 +131,7 @@ class Goal:
         spent = (_read_costs(row) for row in rows if self.reached(row))
         return next(spent, dict.fromkeys(TO_TARGET))
 
-    def _given_up(self, rows: Rows) -> bool:
+    def _is_patience_exhausted(self, rows: Rows) -> bool:
         """Return whether the last `patience` evaluations brought no improvement."""
         if self.patience is None:
             return False
@@ -140,14 +140,14 @@ class Goal:
         for row in rows:
             if (value := row[self.column]) is None:
                 continue
-            if isfinite(value) and self._signed(value) > best + self.min_change:
-                best = self._signed(value)
+            if isfinite(value) and self._apply_direction(value) > best + self.min_change:
+                best = self._apply_direction(value)
                 evaluations_since_best = 0
             else:
                 evaluations_since_best += 1
         return evaluations_since_best >= self.patience
 
-    def _signed(self, value: float) -> float:
+    def _apply_direction(self, value: float) -> float:
         """Return the value with the sign for which larger is better."""
         return value if is_larger_better(self.column, self.mode) else -value
 

@@ -67,22 +67,25 @@ def _gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntAr
         return plan.members, _sum_over_ranks(sim, state, plan, sim.population.ranks)
     can_stream = type(sim.population) is InProcess and get_guard(sim).mode not in LEAVES_OUT
     if not (can_stream and _can_sum_gradients(sim, len(plan.members))):
-        return sim.population.gradients(sim, state, plan)
-    parts = ((rows, group.gradients()) for rows, group in in_parts(sim, state, plan))
+        return sim.population.compute_gradients(sim, state, plan)
+    parts = ((rows, group.compute_gradients()) for rows, group in in_parts(sim, state, plan))
     weights = build_round_info(sim, state, plan, plan.members).weights
     return plan.members, summed(parts, weights)
 
 
 def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ranks) -> RunningSums:
     """Sum the members' weighted gradients over all ranks; each rank computes those of its share."""
-    indices = ranks.divide(plan.members)[ranks.rank]
+    indices = ranks.partition_clients(plan.members)[ranks.rank]
     rank_plan = select_members(plan, indices)
-    parts = ((indices[rows], group.gradients()) for rows, group in in_parts(sim, state, rank_plan))
+    parts = (
+        (indices[rows], group.compute_gradients())
+        for rows, group in in_parts(sim, state, rank_plan)
+    )
     zero_part = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(indices) == 0 else None
     weights = build_round_info(sim, state, plan, plan.members, lazy=True).weights
     sums = summed(zero_part or parts, weights)
     # The norms of the other ranks' rows are zero here.
-    sums.join(ranks.add_up(sums.lengths), ranks.add_up)
+    sums.all_reduce(ranks.all_reduce_sum(sums.lengths), ranks.all_reduce_sum)
     return sums
 
 

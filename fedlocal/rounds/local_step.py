@@ -30,44 +30,44 @@ class LocalStep:
     strategy: Strategy
     hooks: Hooks
     gradients: Gradients
-    personal: ParamSpec | None
+    personal_spec: ParamSpec | None
 
     def take(
         self, local: LocalState, at_start: RoundStart, batch: Batch, control: Tree, lr: Tensor
     ) -> LocalState:
         """Take one step on `batch`; `control` is the server's broadcast for the correction."""
         whole_batch = batch if is_absent(at_start.known) else batch._replace(known=at_start.known)
-        batch = whole_batch.half(0) if self._pairs else whole_batch
-        grad = self.gradients.step(local.x, local.own.parts, batch)
+        batch = whole_batch.take_half(0) if self._draws_pairs else whole_batch
+        grad = self.gradients.step(local.x, local.personal.parts, batch)
         before = local
         if isinstance(grad, RewrittenGradient):
             shared_params, personal_params = grad.point
             local = local._replace(
-                x=shared_params, own=local.own._replace(personal=personal_params)
+                x=shared_params, personal=local.personal._replace(params=personal_params)
             )
 
         direction = grad.shared
         correction = local.correction
         companion = local.companion
-        if not self._is_plain:
-            view = self._view(local, at_start, whole_batch, control, lr)
+        if not self._uses_raw_gradient:
+            view = self._build_view(local, at_start, whole_batch, control, lr)
             companion, direction = self._step_companion(direction, local, view, batch)
-            view = self._of_correction(view)
-            direction, correction = self._correct(direction, local, at_start, view)
+            view = self._restrict_correction_view(view)
+            direction, correction = self._correct_gradient(direction, local, at_start, view)
 
         x, optimizer_state, sent, loss = self._step_shared(local, grad, direction, batch, lr)
-        if self._shifts:
+        if self._has_post_step_shift:
             state = correction if self.hooks.updates_state else at_start.correction
             x = shift_model(self.strategy.correction, x, state, control, lr)
         if self.hooks.delay:
             sent = _advance_sent_model(local.sent, x)
-        personal = self._step_own(local.own, grad, lr)
+        personal = self._step_personal(local.personal, grad, lr)
         after = LocalState(
             x=x,
             inner=optimizer_state,
             loss_sum=local.loss_sum + loss,
             step_sum=local.step_sum + lr,
-            own=personal,
+            personal=personal,
             correction=correction,
             companion=companion,
             sent=sent,
@@ -96,21 +96,23 @@ class LocalStep:
             loss = torch.where(targets > 0, loss, 0.0)
         else:
             x, optimizer_state = self.strategy.inner.step(x, direction, optimizer_state, lr)
-        if self._adds_up:
+        if self._sums_features:
             # Sums of features, which neither the learning rate nor a correction may scale.
             x = local.x - grad.shared
         return x, optimizer_state, sent, loss
 
-    def _step_own(self, before: PersonalState, grad: StepGradient, lr: Tensor) -> PersonalState:
+    def _step_personal(
+        self, before: PersonalState, grad: StepGradient, lr: Tensor
+    ) -> PersonalState:
         """Step the personal parameters, without a correction, and store the updated buffers."""
-        if self.personal is None:
+        if self.personal_spec is None:
             return before if is_absent(grad.buffers) else before._replace(buffers=grad.buffers)
-        optimizer: InnerOptimiser = self.strategy.inner.bind(self.personal)
-        direction = self.hooks.personal_direction(grad.personal, before.personal)
-        params, optimizer_state = optimizer.step(before.personal, direction, before.inner, lr)
+        optimizer: InnerOptimiser = self.strategy.inner.bind(self.personal_spec)
+        direction = self.hooks.personal_direction(grad.personal, before.params)
+        params, optimizer_state = optimizer.step(before.params, direction, before.inner, lr)
         return PersonalState(params, optimizer_state, grad.buffers)
 
-    def _correct(
+    def _correct_gradient(
         self, grad: Tensor, local: LocalState, at_start: RoundStart, view: View
     ) -> tuple[Tensor, Tree]:
         """Return the corrected gradient and the correction's next state; () if that is constant."""
@@ -126,15 +128,15 @@ class LocalStep:
             )
         return corrected if isinstance(corrected, tuple) else (corrected, ())
 
-    def _view(
+    def _build_view(
         self, local: LocalState, at_start: RoundStart, whole_batch: Batch, control: Tree, lr: Tensor
     ) -> View:
         """Return what the correction and the personalization component may read in a step."""
-        batch = whole_batch.half(0) if self._pairs else whole_batch
+        batch = whole_batch.take_half(0) if self._draws_pairs else whole_batch
 
         def gradient(point: Tensor, batch: Batch = batch) -> Tensor:
             # The same augmentation and dropout masks at every point.
-            return self.gradients.step(point, local.own.parts, batch).shared
+            return self.gradients.step(point, local.personal.parts, batch).shared
 
         view = View(
             start=at_start.start,
@@ -143,9 +145,9 @@ class LocalStep:
             lr=lr,
             weight_decay=self.hooks.decay_of_loss,
         )
-        if not self._pairs:
+        if not self._draws_pairs:
             return view
-        return view._replace(second_gradient=partial(gradient, batch=whole_batch.half(1)))
+        return view._replace(second_gradient=partial(gradient, batch=whole_batch.take_half(1)))
 
     def _step_companion(
         self, grad: Tensor, local: LocalState, view: View, batch: Batch
@@ -159,7 +161,7 @@ class LocalStep:
 
         def gradient(point: Tensor) -> Tensor:
             # The buffers come from the last model that the personalization component evaluates.
-            parts = local.own.parts._replace(buffers=before.buffers)
+            parts = local.personal.parts._replace(buffers=before.buffers)
             step = self.gradients.step(point, parts, batch)
             buffer_history.append(step.buffers)
             return step.shared
@@ -169,7 +171,7 @@ class LocalStep:
         shared = companion.shared_gradient(grad, local.x, state, view)
         return CompanionState(state, buffer_history[-1]), shared
 
-    def _of_correction(self, view: View) -> View:
+    def _restrict_correction_view(self, view: View) -> View:
         """Disable `view.gradient` for the correction if personalization replaces the gradient."""
         companion = self.strategy.companion
         if companion is None or type(companion).shared_gradient is Companion.shared_gradient:
@@ -177,7 +179,7 @@ class LocalStep:
         return view._replace(gradient=_replaced)
 
     @cached_property
-    def _pairs(self) -> bool:
+    def _draws_pairs(self) -> bool:
         """True if each step draws two mini-batches."""
         return self.strategy.draws_pairs
 
@@ -186,18 +188,18 @@ class LocalStep:
         return self.strategy.sends_gradients
 
     @cached_property
-    def _shifts(self) -> bool:
+    def _has_post_step_shift(self) -> bool:
         """True if the correction shifts the model after the optimizer's step."""
         return has_post_step_shift(self.strategy.correction)
 
     @cached_property
-    def _adds_up(self) -> bool:
+    def _sums_features(self) -> bool:
         """True if the shared vector accumulates sums of features instead of optimizer steps."""
         sums = self.hooks.exchanges
         return sums is not None and not sums.by_steps
 
     @cached_property
-    def _is_plain(self) -> bool:
+    def _uses_raw_gradient(self) -> bool:
         """True if neither a correction nor personalization changes the gradient."""
         correction = self.strategy.correction
         return self.strategy.companion is None and type(correction) is NoCorrection
@@ -227,7 +229,7 @@ def _select_shared_or_personal(
     is_shared: Tensor, before: LocalState, after: LocalState
 ) -> LocalState:
     """Keep the step of the shared parameters if `is_shared` [], else that of the personal ones."""
-    unchanged_personal = before.own._replace(buffers=after.own.buffers)
-    after_shared_step = after._replace(own=unchanged_personal)
-    after_personal_step = before._replace(loss_sum=after.loss_sum, own=after.own)
+    unchanged_personal = before.personal._replace(buffers=after.personal.buffers)
+    after_shared_step = after._replace(personal=unchanged_personal)
+    after_personal_step = before._replace(loss_sum=after.loss_sum, personal=after.personal)
     return select(is_shared, after_shared_step, after_personal_step)

@@ -66,5 +66,5 @@ def derive_single_client(sim: "Simulation", examples: Examples, period: Period) 
         objective=replace(sim.objective, x=examples.x, y=examples.y, private=None),
         clients=Clients(*examples, (whole,), np.ones(1), sim.clients.pixels),
         batch_size=find_base_size(sim.batch_size) or None,
-        dishonest=NO_CLIENTS,
+        byzantine=NO_CLIENTS,
     )

@@ -35,25 +35,27 @@ class Population(Protocol[Run]):
         """
         ...
 
-    def gradients(self, sim: Run, state: RunState, plan: RoundPlan) -> tuple[IntArray, Tensor]:
+    def compute_gradients(
+        self, sim: Run, state: RunState, plan: RoundPlan
+    ) -> tuple[IntArray, Tensor]:
         """Return the replying clients' ids, [S], and full gradients at the global model, [S, P]."""
         ...
 
-    def losses(self, sim: Run, state: RunState, ids: IntArray) -> FloatArray:
+    def compute_losses(self, sim: Run, state: RunState, ids: IntArray) -> FloatArray:
         """Return each client's training loss at the model that the client would receive, [D]."""
         ...
 
-    def models(self, sim: Run, state: RunState) -> Tensor:
+    def collect_models(self, sim: Run, state: RunState) -> Tensor:
         """Return each client's model after the last synchronization, [K, P]."""
         ...
 
-    def own(self, sim: Run, state: RunState) -> LocalParts | None:
+    def collect_personal_parts(self, sim: Run, state: RunState) -> LocalParts | None:
         """Return the clients' personal model parts, every tensor [K, ...]; None if remote.
 
         Large parts are `LazyRows`, so read them with `take`.
         """
         ...
 
-    def scores(self, sim: Run, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
+    def compute_scores(self, sim: Run, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
         """Evaluate clients on their own test examples; those that do not answer are missing."""
         ...

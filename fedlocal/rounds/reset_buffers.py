@@ -24,25 +24,25 @@ def is_optimizer_state_reset(strategy: Strategy) -> bool:
 
 def drop_optimizer_state(state: ClientState) -> ClientState:
     """Drop the optimizer state of a client's shared and personal parameters."""
-    return state._replace(inner=(), own=state.own._replace(inner=()))
+    return state._replace(inner=(), personal=state.personal._replace(inner=()))
 
 
 def lacks_optimizer_state(state: ClientState) -> bool:
     """Return whether a client state has no optimizer state; see `drop_optimizer_state`."""
-    return is_absent(state.inner) and is_absent(state.own.inner)
+    return is_absent(state.inner) and is_absent(state.personal.inner)
 
 
 def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
     """Add initial optimizer state to one client's state; x [P] gives shape and dtype."""
-    personal = state.own
-    if not is_absent(personal.personal):
-        personal = personal._replace(inner=inner.init(personal.personal))
-    return state._replace(inner=inner.init(x), own=personal)
+    personal = state.personal
+    if not is_absent(personal.params):
+        personal = personal._replace(inner=inner.init(personal.params))
+    return state._replace(inner=inner.init(x), personal=personal)
 
 
 def add_small_buffers(state: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
     """Add optimizer state to a client's initial state, unless `count` copies are large."""
-    size = len(x) + sum(tensor.numel() for tensor in leaves(state.own.personal))
+    size = len(x) + sum(tensor.numel() for tensor in leaves(state.personal.params))
     is_wanted = is_optimizer_state_reset(strategy) and not is_large(count, size)
     return add_optimizer_state(state, strategy.inner, x) if is_wanted else state
 
@@ -54,5 +54,7 @@ def fill_optimizer_states(
     if not (is_optimizer_state_reset(strategy) and lacks_optimizer_state(states)):
         return states
     sample = add_optimizer_state(take(states, 0), strategy.inner, x)
-    shared, personal = expand(tree_map(torch.zeros_like, (sample.inner, sample.own.inner)), count)
-    return states._replace(inner=shared, own=states.own._replace(inner=personal))
+    shared, personal = expand(
+        tree_map(torch.zeros_like, (sample.inner, sample.personal.inner)), count
+    )
+    return states._replace(inner=shared, personal=states.personal._replace(inner=personal))

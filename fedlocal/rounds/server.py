@@ -81,7 +81,7 @@ def build_round_info(
     personal_steps = sim.personal_steps
     shared_steps = plan.steps_of(members) - personal_steps
     steps = torch.from_numpy(shared_steps.astype(np.float64))
-    lrs = sim.step_sizes(plan)[personal_steps:]
+    lrs = sim.compute_learning_rates(plan)[personal_steps:]
     effective_lrs = compute_step_lengths(
         sim.strategy.inner, sim.strategy.correction, torch.tensor(lrs)
     )
@@ -163,7 +163,7 @@ def weigh_by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
 
 def compute_mean_lr(sim: Simulation, plan: RoundPlan) -> float:
     """Return the mean learning rate of the shared parameters."""
-    return average_learning_rates(sim.step_sizes(plan)[sim.personal_steps :])
+    return average_learning_rates(sim.compute_learning_rates(plan)[sim.personal_steps :])
 
 
 def average_learning_rates(rates: FloatArray) -> float:
@@ -339,9 +339,9 @@ def _broadcast(
         lr_sum = info.lr * info.steps.mean()
         state = link.with_step_sum(state, lr_sum.expand(len(server_step)))
         message, next_state = map_rows(link.encode)(server_step, state, noise)
-        sent_message = () if link.sends_model(state) else message
-        return sent_message, next_state, link.model_change(next_state)
+        sent_message = () if link.needs_full_model(state) else message
+        return sent_message, next_state, link.compute_model_change(next_state)
     message, next_state = map_rows(link.encode)(server_step, state, noise)
     if isinstance(link, ForwardsUpdates):
-        message = link.filled(message, updates, clients, info)
+        message = link.insert_updates(message, updates, clients, info)
     return message, next_state, link.decode_rows(message, noise, server_step.shape[1])

@@ -58,7 +58,7 @@ def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecor
     with sim.watch.observe():
         after, row, record = run_round(sim, state)
     row["wall_seconds"] = state.wall_seconds + perf_counter() - began
-    return sim.tracing.store(after)._replace(wall_seconds=row["wall_seconds"]), row, record
+    return sim.tracing.store_reason(after)._replace(wall_seconds=row["wall_seconds"]), row, record
 
 
 @contextmanager
@@ -79,7 +79,7 @@ def describe_memory_use(sim: Simulation) -> str:
     clients = len(sim.clients)
     members = ceil(sim.participation * clients)
     batch = sim.clients.widths(sim.batch_size).max()
-    state_bytes = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
+    state_bytes = sum(tensor.nbytes for tensor in leaves(sim.init_client_state()))
     states = (
         f", and a state of {decimal(state_bytes)} for each of {clients:,} (spill=FOLDER: on disk)"
     )

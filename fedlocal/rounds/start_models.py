@@ -26,7 +26,9 @@ def build_start_models(
     """
 
     def build_rows(places: IntArray | slice) -> Tensor:
-        return sim.starts(broadcast_rows(anchor, rows[places]), members[places], round_index)
+        return sim.compute_start_models(
+            broadcast_rows(anchor, rows[places]), members[places], round_index
+        )
 
     if lazy and len(anchor) > 1:
         return cast(Tensor, LazyRows(np.arange(len(members)), build_rows))

@@ -52,7 +52,7 @@ def train_streamed(
     stack = Stack(len(members))
     work = build_cohort_work(sim, plan, lazy=True, positions=read_positions(sim, state, members))
     table = train_groups(cohort, state.clients, work, put_uploads=(sums or stack).put)
-    uploads, noise = stack.rows if sums is None else sums.result()
+    uploads, noise = stack.rows if sums is None else sums.build_summed_upload()
     return table, Answers(members, plan.invited, uploads, noise)
 
 
@@ -77,7 +77,7 @@ def train_groups(
     runner = find_group_runner(sim)
     pool = sim.once(create_pool)
     assert runner is not None and isinstance(sim.population, InProcess)
-    broadcast = expand_broadcast(cohort.starts(lazy=True))
+    broadcast = expand_broadcast(cohort.build_start_broadcast(lazy=True))
     # From here on only the writer holds the states that were released.
     writer = TableWriter(
         before if sim.once(old_state_readers) else before.released(), sim.population.spill, pool
@@ -129,7 +129,7 @@ def sum_stacked_updates(
         sim, outcome.before, outcome.plan, members, choice=uploads.choice, max_norm=outcome.longest
     )
     sums.put(np.arange(len(members)), (uploads, received.noise))
-    uploads, noise = sums.result()
+    uploads, noise = sums.build_summed_upload()
     return received._replace(uploads=uploads, noise=noise), None
 
 

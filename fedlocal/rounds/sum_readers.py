@@ -19,7 +19,7 @@ from fedlocal.vectors.trees import Tree, is_absent
 def list_stack_readers(strategy: Strategy) -> list[str]:
     """Return the components that need individual client updates, each as `slot=Class`."""
     screening_hooks = ("screen", "screen_info", "screen_reports")
-    screens = any(map(Hooks(strategy).mixing_overrides, screening_hooks))
+    screens = any(map(Hooks(strategy).has_mixing_override, screening_hooks))
     readers = [
         (slot, component)
         for slot, component, hook in _list_upload_readers(strategy)

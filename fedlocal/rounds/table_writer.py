@@ -20,8 +20,8 @@ class TableWriter:
         self._table = table
         self._spill = spill
         self._pool = pool
-        self._waiting: list[tuple[IntArray, Tree]] = []
-        self._count = 0
+        self._pending_blocks: list[tuple[IntArray, Tree]] = []
+        self._num_pending = 0
         self.uses_pool = table.has_large_states and spill is None
 
     def take(self, ids: IntArray) -> Tree:
@@ -33,16 +33,18 @@ class TableWriter:
         if self.uses_pool:
             for index in range(len(ids)):
                 row = slice(index, index + 1)
-                self._waiting.append((ids[row], tree_map(self._pool.keep, take(states, row))))
+                self._pending_blocks.append(
+                    (ids[row], tree_map(self._pool.ensure_pooled, take(states, row)))
+                )
         elif not self._table.is_empty:
-            self._waiting.append((ids, states))
-        self._count += len(ids)
-        if self._count * self._table.state_nbytes >= BYTES_PER_CLIENT * len(self._table):
+            self._pending_blocks.append((ids, states))
+        self._num_pending += len(ids)
+        if self._num_pending * self._table.state_nbytes >= BYTES_PER_CLIENT * len(self._table):
             self.flush()
 
     def flush(self) -> ClientTable:
         """Write the pending states, and return the updated table."""
-        self._table = self._table.put_blocks(self._waiting, self._spill)
-        self._waiting = []
-        self._count = 0
+        self._table = self._table.put_blocks(self._pending_blocks, self._spill)
+        self._pending_blocks = []
+        self._num_pending = 0
         return self._table

@@ -31,44 +31,46 @@ class TraceStatus:
         layout: Names of the tensors in the run's flat vectors.
         is_huge: Whether a check must not add a copy of the model to the peak memory. Only steps are
             traced then, and the first step of a round is checked instead of the last.
-        foreign: The layers and losses that are from neither torch nor fedlocal.
+        third_party_parts: The layers and losses that are from neither torch nor fedlocal.
         is_perceptron: Whether the model has only `_DENSE_LAYERS`, and its step no user's code.
-        number: Number of the round, counted from 1.
-        due: The latest round with checks; a graph is checked at its first use since then.
+        round_number: Number of the round, counted from 1.
+        last_check_round: The latest round with checks; a graph is checked at its first use since then.
         is_last: Whether this is the run's last round.
         reason: Why the steps run eagerly for the rest of the run; "" while they may be traced.
-        affected: The rounds that may have used a wrong trace, if this process has found one.
+        affected_rounds: The rounds that may have used a wrong trace, if this process has found one.
     """
 
     def __init__(self, objective: Objective | None = None) -> None:
         self.layout = objective and objective.layout
         self.is_huge = objective is not None and objective.spec.size >= _HUGE
         parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
-        self.foreign = select_third_party(parts or ())
-        self.is_perceptron = objective is not None and not self.foreign and _is_dense(objective)
+        self.third_party_parts = select_third_party(parts or ())
+        self.is_perceptron = (
+            objective is not None and not self.third_party_parts and _is_dense(objective)
+        )
         self.reason = ""
-        self.affected = range(0)
+        self.affected_rounds = range(0)
         self.begin_round(1, is_last=False)
 
     def begin_round(self, number: int, is_last: bool, reason: str = "") -> None:
         """Start round `number`; `reason` is why an earlier round stopped tracing, if one did."""
-        self.number = number
+        self.round_number = number
         self.is_last = is_last
         self.reason = self.reason or reason
-        self.due = number if is_last else find_checked_round(number)
+        self.last_check_round = number if is_last else find_checked_round(number)
 
     def stop(self, reason: str, affected: range = range(0)) -> None:
         """Stop tracing and warn; `affected` are the rounds that may have used a wrong trace.
 
         A later reason replaces an earlier one only if it affects more rounds.
         """
-        if reason and (not self.reason or len(affected) > len(self.affected)):
+        if reason and (not self.reason or len(affected) > len(self.affected_rounds)):
             self.reason = reason
-            self.affected = affected
+            self.affected_rounds = affected
             effect = "and earlier results may be wrong" if affected else "which is slower"
             log.warning("local steps run without tracing, %s, because %s", effect, reason)
 
-    def store(self, state: RunState) -> RunState:
+    def store_reason(self, state: RunState) -> RunState:
         """Store in the state why tracing stopped, so that a resumed run takes eager steps too."""
         if not self.reason:
             return state
@@ -86,14 +88,14 @@ class TracingRunner(ABC):
     """A runner that may trace local steps."""
 
     @abstractmethod
-    def follow(self, status: TraceStatus) -> None:
+    def set_trace_status(self, status: TraceStatus) -> None:
         """Adopt the run's shared `TraceStatus`; called before the first cohort trains."""
 
 
 def attach_status(runner: object, status: TraceStatus) -> None:
     """Give a runner the status of its run, if it may trace."""
     if isinstance(runner, TracingRunner):
-        runner.follow(status)
+        runner.set_trace_status(status)
 
 
 def get_eager_reason(state: RunState) -> str:

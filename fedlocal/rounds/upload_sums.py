@@ -56,12 +56,12 @@ class UploadSums:
         self._max_norm = max_norm
         info = build_round_info(sim, state, plan, members, choice, lazy=True)
         self._info = info._replace(choices=choice)
-        self._clip = clipping_norm(sim.strategy, state.server)
+        self._clip_norm = clipping_norm(sim.strategy, state.server)
         self._clients = torch.as_tensor(members, device=sim.start.device)
         self._nbytes = np.zeros(len(members), dtype=np.int64)
         self._finite = torch.ones_like(self._clients, dtype=torch.bool)
-        self._places = np.arange(len(members)) if places is None else places
-        order = order_longest_first(plan.steps_of(members)[self._places])
+        self._local_indices = np.arange(len(members)) if places is None else places
+        order = order_longest_first(plan.steps_of(members)[self._local_indices])
         self._blocks = Blocks(order, count_rows_per_block(len(sim.start)))
         self._separates_messages = separates_messages
         # The weights [S] of each sum; empty before the first upload.
@@ -70,12 +70,12 @@ class UploadSums:
         self._changes: Tree = ()
         self._reports: Tree = ()
         # The stacks [S] of the uploads' single numbers.
-        self._numbers: Tree = ()
+        self._scalars: Tree = ()
 
     def put(self, places: IntArray, rows: tuple[Upload, Tensor]) -> None:
         """Add the uploads and noise [n, ...] at these indices [n] among this process's members."""
-        for block, (uploads, noise) in self._blocks.completed_by(places, rows):
-            self._add(self._places[block], uploads, noise)
+        for block, (uploads, noise) in self._blocks.add_and_pop_blocks(places, rows):
+            self._add_block(self._local_indices[block], uploads, noise)
 
     def add_messages(self, places: IntArray, messages: Tree, noise: Tensor) -> None:
         """Decode and add the messages [n, ...] of the members with these indices in the cohort."""
@@ -84,37 +84,39 @@ class UploadSums:
             self._changes = self._create_sums()
         # The guard and adaptive clipping read the norms from before the clipping.
         norms = length(changes.to(self._sim.start.dtype))
-        terms = changes if self._clip is None else clip_rows(changes, norms, self._clip)
+        terms = changes if self._clip_norm is None else clip_rows(changes, norms, self._clip_norm)
         self._changes.add(torch.from_numpy(places).to(self._clients.device), terms, norms)
 
-    def send_changes(self, ranks: Ranks, shares: list[IntArray]) -> None:
+    def start_all_reduce(self, ranks: Ranks, shares: list[IntArray]) -> None:
         """Start to sum the decoded messages over all ranks; `join` waits for the result.
 
         `shares` holds the member indices of each rank.
         """
         if len(shares[ranks.rank]) == 0:
             self._changes.clear()
-        self._changes.start_join(ranks.start_sum)
+        self._changes.start_all_reduce(ranks.start_sum)
 
     def join(self, ranks: Ranks, shares: list[IntArray]) -> None:
         """Merge the sums of all ranks; `shares` holds the member indices of each rank."""
         if len(shares[ranks.rank]) == 0:
             tree_map(RunningSums.clear, self._reports if self._separates_messages else self._sums)
         lengths = tree_map(lambda sums: sums.lengths, self._sums)
-        member_values = self._numbers, torch.from_numpy(self._nbytes), self._finite, lengths
-        rank_values = take(member_values, torch.from_numpy(self._places))
-        self._numbers, nbytes, self._finite, lengths = ranks.gather_rows(rank_values, shares)
+        member_values = self._scalars, torch.from_numpy(self._nbytes), self._finite, lengths
+        rank_values = take(member_values, torch.from_numpy(self._local_indices))
+        self._scalars, nbytes, self._finite, lengths = ranks.gather_rows(rank_values, shares)
         self._nbytes = nbytes.numpy()
-        if _has_weighting_reports(self._numbers):
+        if _has_weighting_reports(self._scalars):
             # Each rank has scaled its sums by the reports that it knew.
             self._reweigh()
-        tree_map(lambda sums, norms: sums.join(norms, ranks.add_up), self._sums, lengths)
+        tree_map(
+            lambda sums, norms: sums.all_reduce(norms, ranks.all_reduce_sum), self._sums, lengths
+        )
 
-    def result(self) -> tuple[Upload, Tensor]:
+    def build_summed_upload(self) -> tuple[Upload, Tensor]:
         """Return an `Upload` that holds the sums, and an empty tensor [S, 0] as its noise."""
         inner, correction, buffers = self._reports
         message = SummedMessages(self._changes, self._nbytes, self._finite)
-        uploads = self._numbers._replace(
+        uploads = self._scalars._replace(
             message=message, inner=inner, correction=correction, buffers=buffers
         )
         return uploads, self._sim.start.new_zeros(len(self._nbytes), 0)
@@ -123,16 +125,16 @@ class UploadSums:
     def _sums(self) -> Tree:
         return self._changes, self._reports
 
-    def _add(self, indices: IntArray, uploads: Upload, noise: Tensor) -> None:
+    def _add_block(self, indices: IntArray, uploads: Upload, noise: Tensor) -> None:
         """Add a block of uploads to the sums, and record their sizes and scalar values."""
         ids = torch.from_numpy(indices).to(self._clients.device)
         count = len(self._clients)
-        self._nbytes[indices] = self._sim.messages.upload_nbytes(uploads)
+        self._nbytes[indices] = self._sim.messages.count_upload_bytes(uploads)
         reports = uploads.inner, uploads.correction, uploads.buffers
         scalars = uploads._replace(message=(), inner=(), correction=(), buffers=())
         # The first member's numbers stand in for those that have not arrived.
-        self._numbers = self._numbers or tree_map(lambda t: t[0].repeat(count), scalars)
-        tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._numbers, scalars)
+        self._scalars = self._scalars or tree_map(lambda t: t[0].repeat(count), scalars)
+        tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._scalars, scalars)
         changes_weights = _has_weighting_reports(scalars)
         if changes_weights or reports != ((), (), ()):
             self._finite.index_copy_(0, ids, has_finite_reports(uploads))
@@ -150,8 +152,8 @@ class UploadSums:
 
     def _reweigh(self) -> None:
         """Update the weights with the targets and losses that were reported so far."""
-        info = weigh_by_targets(self._sim, self._info, self._numbers)
-        self._weights = self._compute_weights(info._replace(losses=self._numbers.start_loss))
+        info = weigh_by_targets(self._sim, self._info, self._scalars)
+        self._weights = self._compute_weights(info._replace(losses=self._scalars.start_loss))
         tree_map(lambda sums: sums.reweigh(self._weights), self._sums)
 
     def _compute_weights(self, info: Round) -> list[Tensor]:

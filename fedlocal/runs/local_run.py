@@ -182,7 +182,13 @@ def _begin_run(
     stored = load_record(checkpoint_folder) if has_checkpoint(checkpoint_folder) else None
     if stored is not None and (reason := explain_refusal(stored, record, computes=False)):
         raise ValueError(f"resume={folder} {reason}")
-    rules = _CallRules(folder=folder, stored=stored, record=record, sim=sim, every=checkpoint_every)
+    rules = _CallRules(
+        folder=folder,
+        stored_record=stored,
+        record=record,
+        sim=sim,
+        checkpoint_every=checkpoint_every,
+    )
     if folder_existed:
         run = resume_run(create_trainer(sim), rules)
     else:
@@ -204,16 +210,16 @@ class _CallRules(ResumeRules):
 
     Attributes:
         sim: The run.
-        every: Rounds between the checkpoints of this call.
+        checkpoint_every: Rounds between the checkpoints of this call.
     """
 
     sim: AnySimulation
-    every: int
+    checkpoint_every: int
 
     def build_error(self, reason: str) -> ValueError:
         return ValueError(f"resume={self.folder}: {reason}")
 
-    def explain_difference(self, difference: str, saved: Identity) -> ValueError:
+    def build_difference_error(self, difference: str, saved: Identity) -> ValueError:
         hint = ""
         if saved.version != identify_code():
             hint = "; loaders of fedlocal.data may need an earlier reading=, see docs/upgrading.md"
@@ -223,7 +229,7 @@ class _CallRules(ResumeRules):
                 " privacy.rounds to the original number"
             )
         changes = self.describe_changed_settings() if difference == SETTINGS else ""
-        return self._refuse_other_run(changes or f"{difference} differs", hint)
+        return self._build_mismatch_error(changes or f"{difference} differs", hint)
 
     def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:
         compared = "but not all of its settings can be compared"
@@ -236,24 +242,26 @@ class _CallRules(ResumeRules):
             f" {identify_code()}; its data are the same, {compared}{changed_draws(saved, self.sim)}"
         )
 
-    def check(self, saved: Checkpoint, has_same_settings: bool) -> None:
+    def check_resumable(self, saved: Checkpoint, has_same_settings: bool) -> None:
         if (completed_rounds := len(saved.progress.history)) > self.sim.rounds:
             raise ValueError(
                 f"resume={self.folder} holds {completed_rounds} rounds of this run, more than"
                 f" rounds={self.sim.rounds}; give at least as many, or another folder"
             )
         has_rounds_left = not has_all_rounds(self.sim, saved.progress.history)
-        if self.stored and (reason := explain_refusal(self.stored, self.record, has_rounds_left)):
+        if self.stored_record and (
+            reason := explain_refusal(self.stored_record, self.record, has_rounds_left)
+        ):
             raise ValueError(f"resume={self.folder} {reason}")
         self._check_batch_order(saved.identity)
         if has_same_settings:
             return
         changes = self.describe_changed_settings()
         # Without a record, the settings of another version may have other names or defaults.
-        if self.stored is None and strip_digest(saved.identity.version) == __version__:
+        if self.stored_record is None and strip_digest(saved.identity.version) == __version__:
             changes = "; ".join(find_changed_settings(self.folder / CHECKPOINT, self.sim)[:3])
         if changes:
-            raise self._refuse_other_run(changes)
+            raise self._build_mismatch_error(changes)
 
     def find_lost_attempt(self) -> str | None:
         if not isinstance(self.sim, Simulation) or self.sim.account is None:
@@ -262,22 +270,29 @@ class _CallRules(ResumeRules):
 
     def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
         if saved is None:
-            return bound_first_rounds(sim, self.folder, self.every)
+            return bound_first_rounds(sim, self.folder, self.checkpoint_every)
         # A later version may have added settings.
         current_settings = self.record.settings.items()
-        matches = self.stored is not None and self.stored.settings.items() <= current_settings
+        matches = (
+            self.stored_record is not None
+            and self.stored_record.settings.items() <= current_settings
+        )
         checkpoint = Checkpoint(saved, progress)
         return bound_later_rounds(
-            sim, checkpoint, self.folder, every=self.every, matches_record=matches
+            sim, checkpoint, self.folder, every=self.checkpoint_every, matches_record=matches
         )
 
     def _check_batch_order(self, saved: Identity) -> None:
         """Refuse a non-default `batch_order` if the stored digest predates that setting."""
-        has_order = "batch_order" in self.stored.settings if self.stored else is_recorded(saved)
+        has_order = (
+            "batch_order" in self.stored_record.settings
+            if self.stored_record
+            else is_recorded(saved)
+        )
         if not has_order and self.sim.batch_order != "round":
-            raise self._refuse_other_run(f"batch_order: round -> {self.sim.batch_order}")
+            raise self._build_mismatch_error(f"batch_order: round -> {self.sim.batch_order}")
 
-    def _refuse_other_run(self, difference: str, hint: str = "") -> ValueError:
+    def _build_mismatch_error(self, difference: str, hint: str = "") -> ValueError:
         """Return the error for a checkpoint of a run with other settings or data."""
         return ValueError(
             f"resume={self.folder} holds the checkpoint of another run: {difference}; use the"

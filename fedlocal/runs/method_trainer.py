@@ -43,9 +43,9 @@ class MethodTrainer(Trainer):
 
     def __init__(self, sim: MethodSimulation) -> None:
         self.sim = sim
-        self._watch = GroupWatch(sim)
+        self._group_recorder = GroupWatch(sim)
         # The first round after those of a version whose column lr ignored schedulers.
-        self._first_exact_rate: int | None = None
+        self._first_correct_lr_round: int | None = None
         self.settings = RunSettings(
             rounds=sim.rounds,
             device=sim.device,
@@ -54,7 +54,7 @@ class MethodTrainer(Trainer):
             keep_best=sim.keep_best,
             guard=sim.guard,
             max_steps=sim.max_steps,
-            model_nbytes=sim.trained_size * sim.like.element_size(),
+            model_nbytes=sim.num_trained_parameters * sim.like.element_size(),
         )
 
     @cached_property
@@ -74,7 +74,7 @@ class MethodTrainer(Trainer):
         if state.round_index < self.sim.rounds:
             _check_stored_states_complete(state)
         if version is not None and parse_release(version) < (0, 8) and state.round_index:
-            self._first_exact_rate = state.round_index + 1
+            self._first_correct_lr_round = state.round_index + 1
         warnings = describe_corrections(self.sim, version, state.round_index)
         warnings += describe_batch_correction(self.sim, version, state.round_index)
         return ActiveRun(self, stored, warnings + describe_lost_best(self.sim, stored))
@@ -83,16 +83,16 @@ class MethodTrainer(Trainer):
         keep_freed()
         if self.sim.population.is_local:
             _warm_up_optimizer_imports()
-        with reset_modes(self.sim.device), self._watch.observe_round():
+        with reset_modes(self.sim.device), self._group_recorder.observe_round():
             state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
-        self._warn_of_earlier_rates()
+        self._warn_of_legacy_lr_column()
         row = self._complete_row(row, record, state, progress.history)
         return Step(state, row, record, EXECUTOR)
 
     def build_result(self, progress: Progress) -> Result:
         result = build_method_result(self.sim, self.server, progress)
-        if self._watch.groups is not None:
-            get_protocol(result)["parameter_groups"] = self._watch.groups
+        if self._group_recorder.groups is not None:
+            get_protocol(result)["parameter_groups"] = self._group_recorder.groups
         return result
 
     def identify(self, saved: Identity | None = None) -> Identity:
@@ -118,15 +118,15 @@ class MethodTrainer(Trainer):
             row.setdefault(column, None)
         return row
 
-    def _warn_of_earlier_rates(self) -> None:
+    def _warn_of_legacy_lr_column(self) -> None:
         """Warn once if the rounds of a version before 0.8 may have logged a wrong learning rate."""
-        if self._first_exact_rate and self.server.protocol_watch.has_changed_rate:
+        if self._first_correct_lr_round and self.server.protocol_watch.has_changed_lr:
             log.warning(
                 "the column lr is corrected from round %d on: before 0.8, it ignored the changes"
                 " that a scheduler or train makes to the rates of client.optimizer()",
-                self._first_exact_rate,
+                self._first_correct_lr_round,
             )
-            self._first_exact_rate = None
+            self._first_correct_lr_round = None
 
     def _list_watched_columns(self) -> dict[str, str]:
         """Return the metric columns for early stopping and for the best round, by setting name."""

@@ -138,7 +138,9 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
 
     def distribute(table: ClientTable) -> ClientTable:
         stored_clients = from_first(list_stored_clients(table))
-        return distribute_states(table, stored_clients, ranks, shards_clients, trainer.spill)
+        return distribute_states(
+            table, stored_clients, ranks, shards_clients, trainer.offload_folder
+        )
 
     progress = _restore_thread_counts(run.progress, ranks.rank, ranks.size)
     run.progress = map_tables(progress, distribute)
@@ -165,7 +167,7 @@ def _compare_inputs(sim: Simulation, rank: int) -> None:
     `Ranks.check_agreement` cannot notice these differences. The run continues, because two machines
     may only have rounded their preprocessing differently.
     """
-    tensors = *sim.objective.constants.values(), *leaves(sim.own)
+    tensors = *sim.objective.constants.values(), *leaves(sim.initial_parts)
     dense = (
         tensor for tensor in tensors if tensor.layout == torch.strided and not tensor.is_quantized
     )

@@ -41,7 +41,7 @@ class RankTrainer(SlotTrainer):
         ranks: The process group of the run.
         keeps_snapshots: Whether a callback on any rank may read or keep the states of a round.
         returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
-        spill: Folder to which client states are offloaded; None keeps them in memory.
+        offload_folder: Folder to which client states are offloaded; None keeps them in memory.
     """
 
     def __init__(
@@ -51,8 +51,8 @@ class RankTrainer(SlotTrainer):
         self.ranks = ranks
         self.keeps_snapshots = keeps_snapshots
         self.returns_results = returns_results
-        self.spill = cast(InProcess, sim.population).spill
-        self._shared_runner: Runner | None = None
+        self.offload_folder = cast(InProcess, sim.population).spill
+        self._distributed_runner: Runner | None = None
 
     def run_round(
         self, sim: Simulation, progress: Progress, release: bool
@@ -61,22 +61,24 @@ class RankTrainer(SlotTrainer):
         state, row, record = super().run_round(sim, progress, can_release)
         # All ranks stop tracing together, since only the state of rank 0 is stored.
         has_stopped = sim.tracing.reason != get_eager_reason(progress.state)
-        has_any_stopped, nbytes = self.ranks.find_largest([has_stopped, self._pop_sent_bytes()])
+        has_any_stopped, nbytes = self.ranks.all_reduce_max([has_stopped, self._pop_sent_bytes()])
         state = add_exchanged_bytes(state, nbytes)
         if has_any_stopped:
-            for reason, affected in gather_values((sim.tracing.reason, sim.tracing.affected)):
+            for reason, affected in gather_values(
+                (sim.tracing.reason, sim.tracing.affected_rounds)
+            ):
                 sim.tracing.stop(reason, affected)
         if self.sim.keep_best is not None or self.sim.goal.is_set:
             # Metrics may differ between ranks, and all must choose the same best and last round.
             row = from_first(row)
-        return sim.tracing.store(state), row, record
+        return sim.tracing.store_reason(state), row, record
 
     def evaluate(self, state: RunState) -> Row:
-        assert self.running is not None, "an evaluation follows a round"
-        return model_metrics(self.running, state)
+        assert self.running_sim is not None, "an evaluation follows a round"
+        return model_metrics(self.running_sim, state)
 
     def build_result(self, progress: Progress) -> Result:
-        return build_run_result(self._alone, progress)
+        return build_run_result(self._single_process_sim, progress)
 
     def save(self, progress: Progress, folder: Path | None) -> None:
         """Write the complete checkpoint on rank 0, which alone has a folder.
@@ -84,8 +86,10 @@ class RankTrainer(SlotTrainer):
         The states of the other ranks pass through a temporary file, a piece at a time.
         """
         share_warnings()
-        file = StateFile(self.spill or (folder and folder.parent))
-        progress = _collect(progress, target=0, file=file, stay_mapped=self.spill is not None)
+        file = StateFile(self.offload_folder or (folder and folder.parent))
+        progress = _collect(
+            progress, target=0, file=file, stay_mapped=self.offload_folder is not None
+        )
         if folder is not None:
             # The checkpoint includes its own transfer, which the running count gets a round later.
             progress = _add_transfer_bytes(progress, SENT_BYTES.count)
@@ -97,23 +101,23 @@ class RankTrainer(SlotTrainer):
         has_models = sim.has_personal or sim.strategy.companion is not None
         if self.returns_results or has_models or can_client_models_differ(sim, progress.state):
             target = None if self.returns_results else 0
-            progress = _collect(progress, target, StateFile(self.spill), stay_mapped=True)
+            progress = _collect(progress, target, StateFile(self.offload_folder), stay_mapped=True)
         # No process may end while another one still receives its states.
-        (nbytes,) = self.ranks.find_largest([self._pop_sent_bytes()])
+        (nbytes,) = self.ranks.all_reduce_max([self._pop_sent_bytes()])
         return _add_transfer_bytes(progress, nbytes)
 
     @property
     def runner(self) -> Runner:
         """The runner that trains the clients; the distributed runner if clients are sharded."""
-        return self._shared_runner or super().runner
+        return self._distributed_runner or super().runner
 
     def select_population(self, sim: Simulation) -> Simulation:
         if not can_shard_clients(sim):
             return sim
         runner = cast(DistributedRunner, sim.cohort)
-        self._shared_runner = runner
+        self._distributed_runner = runner
         threads = min(gather_values(torch.get_num_threads()))
-        population = OnRanks(self.spill, ranks=self.ranks, threads=threads)
+        population = OnRanks(self.offload_folder, ranks=self.ranks, threads=threads)
         sharded_sim = replace(derive_single_process(sim), population=population)
         vars(sharded_sim).update(cohort=runner.inner, watch=sim.watch, tracing=sim.tracing)
         return sharded_sim
@@ -124,7 +128,7 @@ class RankTrainer(SlotTrainer):
         return 0 if self.ranks.rank else nbytes
 
     @cached_property
-    def _alone(self) -> Simulation:
+    def _single_process_sim(self) -> Simulation:
         """The run as a single process, without ranks."""
         return derive_single_process(self.sim).with_runner_of(self.sim)
 

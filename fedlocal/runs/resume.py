@@ -34,26 +34,30 @@ class ResumeRules(ABC):
 
     Attributes:
         folder: Folder of the run.
-        stored: The record in the folder, if it has one.
+        stored_record: The record in the folder, if it has one.
         record: The record of the run that would resume it.
     """
 
     folder: Path
-    stored: RunRecord | None
+    stored_record: RunRecord | None
     record: RunRecord
 
     def describe_changed_settings(self) -> str:
         """Return the settings that differ from the stored record; "" if none does."""
-        return format_changes(compare_settings(self.stored, self.record)) if self.stored else ""
+        return (
+            format_changes(compare_settings(self.stored_record, self.record))
+            if self.stored_record
+            else ""
+        )
 
     def update_record(self, completed_rounds: int) -> RunRecord:
         """Return the record to store for the resumed run, and warn if it has changed."""
-        if self.stored is None or not completed_rounds:
+        if self.stored_record is None or not completed_rounds:
             return self.record
-        return accept_changes(self.folder, self.stored, self.record, completed_rounds)
+        return accept_changes(self.folder, self.stored_record, self.record, completed_rounds)
 
     @property
-    def accepts_repairs(self) -> bool:
+    def allows_changed_inputs(self) -> bool:
         """True if changed input files of a streamed dataset cause a warning instead of an error.
 
         A streamed run may find a damaged file late, which the user then replaces.
@@ -73,7 +77,7 @@ class ResumeRules(ABC):
         """Return the error that refuses the folder for this reason."""
 
     @abstractmethod
-    def explain_difference(self, difference: str, saved: Identity) -> Exception:
+    def build_difference_error(self, difference: str, saved: Identity) -> Exception:
         """Return the error for the checkpoint of another run; see `Identity.difference`."""
 
     @abstractmethod
@@ -81,7 +85,7 @@ class ResumeRules(ABC):
         """Return the notice that another version has written the checkpoint."""
 
     @abstractmethod
-    def check(self, saved: Checkpoint, has_same_settings: bool) -> None:
+    def check_resumable(self, saved: Checkpoint, has_same_settings: bool) -> None:
         """Raise an error if other records show that a matching checkpoint cannot be resumed."""
 
     @abstractmethod
@@ -149,7 +153,11 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
     """
     stored = saved.identity
     current = trainer.identify(stored)
-    if rules.accepts_repairs and current.data != stored.data and current.has_same_split(stored):
+    if (
+        rules.allows_changed_inputs
+        and current.data != stored.data
+        and current.has_same_split(stored)
+    ):
         log.warning("%s is resumed with changed inputs", rules.folder)
         current = current._replace(data=stored.data)
 
@@ -162,10 +170,10 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
     _warn_of_changed_transforms(rules.folder, seeding_bugs, len(saved.progress.history))
 
     if difference := stored.difference(current):
-        raise rules.explain_difference(difference, stored)
+        raise rules.build_difference_error(difference, stored)
     is_upgrade = stored.version != current.version
     has_same_settings = not is_upgrade or stored.run == current.run
-    rules.check(saved, has_same_settings)
+    rules.check_resumable(saved, has_same_settings)
     if is_upgrade and not seeding_bugs:
         return rules.describe_upgrade(stored, has_same_settings)
     return ""

@@ -35,7 +35,7 @@ class SlotTrainer(Trainer):
 
     Attributes:
         sim: The simulation as it was built.
-        running: The simulation that computes the rounds, with the clock and the byte counting of
+        running_sim: The simulation that computes the rounds, with the clock and the byte counting of
             the version that began the run. None before the first step.
     """
 
@@ -52,21 +52,21 @@ class SlotTrainer(Trainer):
             model_nbytes=sim.start.nbytes,
             defers_scores=is_live(sim.clock),
         )
-        self.running: Simulation | None = None
+        self.running_sim: Simulation | None = None
 
     def create_state(self) -> RunState:
         return init_run_state(self.sim)
 
     def step(self, progress: Progress, release: bool) -> Step:
-        if self.running is None:
+        if self.running_sim is None:
             sim = self.select_population(restore_legacy_clock(self.sim, progress))
-            self.running = restore_byte_counting(sim, progress.state)
-            if release and can_store_region_rows(self.running):
-                state = share_region_rows(self.running.strategy, progress.state)
+            self.running_sim = restore_byte_counting(sim, progress.state)
+            if release and can_store_region_rows(self.running_sim):
+                state = share_region_rows(self.running_sim.strategy, progress.state)
                 progress = progress._replace(state=state)
             else:
                 progress = expand_shared_rows(progress)
-        state, row, record = self.run_round(self.running, progress, release)
+        state, row, record = self.run_round(self.running_sim, progress, release)
         return Step(state, row, record, self._describe_executor(state))
 
     def _describe_executor(self, state: RunState) -> str:
@@ -111,7 +111,7 @@ class SlotTrainer(Trainer):
     @property
     def runner(self) -> Runner:
         """The runner that trains the clients."""
-        return (self.running or self.sim).cohort
+        return (self.running_sim or self.sim).cohort
 
     def select_population(self, sim: Simulation) -> Simulation:
         """Return the simulation to run; a subclass may change where its clients are trained."""

@@ -48,9 +48,9 @@ class Changes:
         self._model = model
         self._loss = loss
         self._settings = settings_of(model)
-        self._followed = False
+        self._has_stopped_tracing = False
         generator = torch.Generator().manual_seed(KEY)
-        self._moved = MOVED * torch.randn(sim.start.shape, generator=generator).to(sim.start)
+        self._perturbation = MOVED * torch.randn(sim.start.shape, generator=generator).to(sim.start)
         rows = np.arange(min(len(sim.objective.x), PROBED))
         if sim.objective.task is not None:
             rows = select_first_examples(sim.clients, 0, min(PROBED, sim.widths[0]))
@@ -59,13 +59,15 @@ class Changes:
             key=torch.tensor(KEY, device=sim.start.device) if any(sim.objective.random) else (),
         )
         batch = int(sim.widths.max())
-        self._size = min(len(rows), limit_gradient_trial(batch))
-        self._probed = run_check(_SUBJECT, self._probe_first, self._size, min(2, batch), [])
+        self._batch_size = min(len(rows), limit_gradient_trial(batch))
+        self._reference = run_check(
+            _SUBJECT, self._compute_reference, self._batch_size, min(2, batch), []
+        )
 
-    def _probe_first(self, size: int) -> list[Tensor]:
+    def _compute_reference(self, size: int) -> list[Tensor]:
         """Compute the reference gradient and step; later probes reuse this batch size."""
-        self._size = size
-        return self._probe(self._present())
+        self._batch_size = size
+        return self._probe_objective(self._get_current_objective())
 
     def check(self, runner: Runner) -> None:
         """Recompute the probe, and stop tracing and padding in the runner if its result changed.
@@ -75,26 +77,26 @@ class Changes:
         Raises:
             RuntimeError: The loss is a module and has changed; the run computes with a copy of it.
         """
-        self._check_settings()
-        if self._followed or self._is_called(runner):
+        self._warn_if_settings_changed()
+        if self._has_stopped_tracing or self._is_user_code_called(runner):
             return
         reason = "there is not enough memory to detect changes between rounds"
-        if self._probed:
+        if self._reference:
             reason = run_check(_SUBJECT, lambda _: self._describe_change(), fallback=reason)
         if reason:
-            self._followed = True
+            self._has_stopped_tracing = True
             runner.stop_tracing(reason)
 
     def _describe_change(self) -> str:
         """Return why the step differs from the reference; "" if it does not."""
-        current = self._probe(self._present())
-        if all(map(are_close, current, self._probed)):
+        current = self._probe_objective(self._get_current_objective())
+        if all(map(are_close, current, self._reference)):
             return ""
         if (
             isinstance(self._loss, nn.Module)
-            and self._reproduces(replace(self._sim.objective, precision="full"), self._probed)
+            and self._can_reproduce(replace(self._sim.objective, precision="full"), self._reference)
             # A change repeats, unlike the rounding of sums in varying order.
-            and self._reproduces(self._present(), current)
+            and self._can_reproduce(self._get_current_objective(), current)
         ):
             raise RuntimeError(
                 "the loss has changed during the run, but the run uses a copy of the loss module;"
@@ -103,12 +105,12 @@ class Changes:
             )
         return "a Python value that the local step reads changed between rounds"
 
-    def _is_called(self, runner: Runner) -> bool:
+    def _is_user_code_called(self, runner: Runner) -> bool:
         """Return whether each step calls the user's objects, and so sees any change to them."""
         is_eager = self._sim.objective.task is not None or getattr(runner, "calls_user_code", False)
         return is_eager and not isinstance(self._loss, nn.Module)
 
-    def _check_settings(self) -> None:
+    def _warn_if_settings_changed(self) -> None:
         """Warn if a number or string attribute of the user's model changed since the last call."""
         before = self._settings
         self._settings = settings_of(self._model)
@@ -121,17 +123,19 @@ class Changes:
                 stacklevel=4,
             )
 
-    def _present(self) -> Objective:
+    def _get_current_objective(self) -> Objective:
         """Return the objective with the current state of the user's loss."""
         # A run copies the loss only if it is a module.
-        return self._begun() if isinstance(self._loss, nn.Module) else self._same
+        return (
+            self._build_objective() if isinstance(self._loss, nn.Module) else self._cached_objective
+        )
 
     @cached_property
-    def _same(self) -> Objective:
+    def _cached_objective(self) -> Objective:
         """The cached objective for a loss that is not a module, and so is not copied."""
-        return self._begun()
+        return self._build_objective()
 
-    def _begun(self) -> Objective:
+    def _build_objective(self) -> Objective:
         """Build a full-precision objective from the user's loss, as a new run would."""
         objective = replace(self._sim.objective, precision="full")
         loss = place_loss(self._loss, self._sim.start)
@@ -144,19 +148,24 @@ class Changes:
                 # Such a loss has no class weights, which would need all targets.
                 x, y = objective.examples(self._batch)
             with torch.no_grad():
-                loss.fit(objective.output(self._sim.start, self._sim.own, x[: self._size]), y)
+                loss.fit(
+                    objective.output(
+                        self._sim.start, self._sim.initial_parts, x[: self._batch_size]
+                    ),
+                    y,
+                )
         return objective.with_loss(loss)
 
-    def _reproduces(self, objective: Objective, expected: list[Tensor]) -> bool:
+    def _can_reproduce(self, objective: Objective, expected: list[Tensor]) -> bool:
         """Return whether probing this objective gives the expected tensors."""
-        return all(map(are_close, self._probe(objective), expected))
+        return all(map(are_close, self._probe_objective(objective), expected))
 
     @comparable()
     @torch.no_grad()
-    def _probe(self, objective: Objective) -> list[Tensor]:
+    def _probe_objective(self, objective: Objective) -> list[Tensor]:
         """Return the gradient and local step at the fixed point, summed over the probe batches."""
         rows = self._batch.indices
-        first, *others = cover_examples(len(rows), self._size)
+        first, *others = cover_examples(len(rows), self._batch_size)
         sums = self._probe_batch(objective, rows[first])
         for part in others:
             pairs = zip(sums, self._probe_batch(objective, rows[part]), strict=True)
@@ -167,17 +176,23 @@ class Changes:
     def _probe_batch(self, objective: Objective, rows: Tensor) -> list[Tensor]:
         """Return the tensors of the gradient and of one local step on the examples at `rows`."""
         sim = self._sim
-        point = self._sim.start + self._moved
-        loss_context = objective.known_in_trials(sim.start, sim.start - self._moved, sim.own)
+        point = self._sim.start + self._perturbation
+        loss_context = objective.known_in_trials(
+            sim.start, sim.start - self._perturbation, sim.initial_parts
+        )
         batch = self._batch._replace(indices=rows, known=loss_context)
-        gradient = objective.gradient(point, sim.own, batch)
+        gradient = objective.gradient(point, sim.initial_parts, batch)
         with sim.watch.trial(reports=False):
-            step = self._step(
-                point, gradient.shared, lambda at: objective.gradient(at, sim.own, batch).shared
+            step = self._take_first_step(
+                point,
+                gradient.shared,
+                lambda at: objective.gradient(at, sim.initial_parts, batch).shared,
             )
         return [*leaves((tuple(gradient), step))]
 
-    def _step(self, point: Tensor, grad: Tensor, gradient: Callable[[Tensor], Tensor]) -> Tree:
+    def _take_first_step(
+        self, point: Tensor, grad: Tensor, gradient: Callable[[Tensor], Tensor]
+    ) -> Tree:
         """Return the first local step of a client's first round, taken at `point`."""
         start = self._sim.start
         strategy = self._sim.strategy

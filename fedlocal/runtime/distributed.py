@@ -93,7 +93,7 @@ class DistributedRunner(TracingRunner):
         """See `Runner.about`."""
         return f"{dist.get_world_size()} processes, each: {self.inner.about}"
 
-    def follow(self, status: TraceStatus) -> None:
+    def set_trace_status(self, status: TraceStatus) -> None:
         attach_status(self.inner, status)
 
     def stop_tracing(self, reason: str) -> None:
@@ -104,7 +104,7 @@ class DistributedRunner(TracingRunner):
         self, states: ClientState, broadcast: Broadcast, plan: CohortWork
     ) -> tuple[ClientState, Upload]:
         """See `Runner.run`."""
-        ranks = self._join(broadcast.model.device)
+        ranks = self._find_ranks_once(broadcast.model.device)
         ranks.check_agreement(broadcast.model, plan.clients)
 
         def compute_rows(rows: IntArray) -> Tree:
@@ -125,9 +125,11 @@ class DistributedRunner(TracingRunner):
             rank_examples = [examples[row] for row in rows]
             return self.inner.gradients(models[ids], take(parts, ids), rank_examples, rank_keys)
 
-        return _compute_across_ranks(compute_rows, len(examples), self._join(models.device))
+        return _compute_across_ranks(
+            compute_rows, len(examples), self._find_ranks_once(models.device)
+        )
 
-    def _join(self, device: torch.device) -> Ranks:
+    def _find_ranks_once(self, device: torch.device) -> Ranks:
         """Return the process group, which is discovered on first use.
 
         Discovery waits for all ranks, so `__init__` cannot do it: rank 0 may build a runner alone.

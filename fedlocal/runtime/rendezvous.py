@@ -59,11 +59,11 @@ def find_ranks(device: torch.device) -> Ranks:
     if not all(can_use_nccl) or len({*device_ids}) < len(device_ids):
         return ranks
     if dist.group.WORLD not in _OURS:
-        return replace(ranks, via=device) if "nccl" in dist.get_backend() else ranks
+        return replace(ranks, exchange_device=device) if "nccl" in dist.get_backend() else ranks
     if len(_OURS) == 1:
         timeout = _OURS[dist.group.WORLD]
         _OURS[dist.new_group(timeout=timeout, backend="nccl", device_id=device)] = timeout
-    return replace(ranks, via=device, group=[*_OURS][1])
+    return replace(ranks, exchange_device=device, group=[*_OURS][1])
 
 
 def _identify_device(device: torch.device) -> str:

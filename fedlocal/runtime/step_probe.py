@@ -36,23 +36,23 @@ class StepProbe:
         states: States of the cohort's clients.
         broadcast: What the clients receive.
         plan: Work of the cohort.
-        pads: Returns whether batches of different sizes may be padded.
-        recordings: Receives the trace of `single`, which the run can use.
+        can_pad: Returns whether batches of different sizes may be padded.
+        recordings: Receives the trace of `single_client_graph`, which the run can use.
     """
 
     client: ClientParts
     states: ClientState
     broadcast: Broadcast
     plan: CohortWork
-    pads: Callable[[], bool]
+    can_pad: Callable[[], bool]
     recordings: trace.Recordings = field(default_factory=dict)
 
     @property
     def batch_size(self) -> int:
         """Number of examples in the step."""
-        return self._round[2].batches.indices.shape[-1]
+        return self._round_inputs[2].batches.indices.shape[-1]
 
-    def try_eagerly(self, third_party: list[Any]) -> None:
+    def check_no_side_effects(self, third_party: list[Any]) -> None:
         """Raise NotTraceable if an eager gradient changes a variable of these layers or losses."""
         before = read_numeric_variables(third_party)
         self._compute_gradient()
@@ -67,27 +67,27 @@ class StepProbe:
     @cached_property
     def _start_model(self) -> Tensor:
         """The parameters [1, P] at which the probed client starts."""
-        return compute_start_models(self.client, *self._round)
+        return compute_start_models(self.client, *self._round_inputs)
 
     def _compute_gradient(self) -> Tree:
         """Return the step's gradient, which is computed eagerly."""
-        state, broadcast, work = self._round
+        state, broadcast, work = self._round_inputs
         inputs = self._start_model, self.client.parts(state, broadcast), batch(work, 0)
         return self.client.gradients.step(*take(inputs, 0))
 
-    def gradient_flops(self) -> int:
+    def count_gradient_flops(self) -> int:
         """Compute the step's gradient, and return its FLOPs."""
         # Padding the work may take trial gradients, which must not be counted.
         _ = self._start_model
         return count_flops(self._compute_gradient)
 
     @cached_property
-    def single(self) -> GraphModule | None:
+    def single_client_graph(self) -> GraphModule | None:
         """The traced graph of the step for one client; None if it cannot be traced."""
-        if self.client.gradients.alone:
+        if self.client.gradients.sequential_reason:
             return None
-        _, broadcast, work = self._round
-        at_start, local = self._begun
+        _, broadcast, work = self._round_inputs
+        at_start, local = self._begin_outputs
         if isinstance(gradient := self.client.gradients.step, TrimmedGradient):
             work = work._replace(batches=encode_length(work.batches, gradient.longest))
         shared = at_start, work.mask, broadcast.correction
@@ -99,27 +99,27 @@ class StepProbe:
         return recording[0]
 
     @cached_property
-    def vmapped(self) -> GraphModule | None:
+    def vmapped_graph(self) -> GraphModule | None:
         """The larger traced graph of the step under vmap; None if it cannot be traced."""
-        if self.client.gradients.alone:
+        if self.client.gradients.sequential_reason:
             return None
-        _, broadcast, work = self._round
-        at_start, local = self._begun
+        _, broadcast, work = self._round_inputs
+        at_start, local = self._begin_outputs
         arguments = local, at_start, batch(work, 0), broadcast.correction, work.rates[0]
         recording = _try_tracing(torch.vmap(self.client.step), arguments)
         return None if recording is None else recording[0]
 
     @cached_property
-    def _round(self) -> tuple[ClientState, Broadcast, PaddedWork]:
+    def _round_inputs(self) -> tuple[ClientState, Broadcast, PaddedWork]:
         """The client's state, broadcast and work, as a group of one."""
         row = int(np.argmax([indices.shape[1] for indices in self.plan.indices]))
         state, broadcast = take((self.states, self.broadcast), slice(row, row + 1))
-        return state, broadcast, pad_work(self.plan, np.array([row]), broadcast.model, self.pads)
+        return state, broadcast, pad_work(self.plan, np.array([row]), broadcast.model, self.can_pad)
 
     @cached_property
-    def _begun(self) -> Tree:
+    def _begin_outputs(self) -> Tree:
         """The result of `Client.begin` for the probed client."""
-        return vectorize_begin(self.client)(*self._round)
+        return vectorize_begin(self.client)(*self._round_inputs)
 
 
 def _try_tracing(step: Callable[..., Tree], arguments: Tree) -> tuple[GraphModule, Tree] | None:

@@ -39,7 +39,7 @@ def _has_small_steps(sim: AnySimulation) -> bool:
     if isinstance(sim, MethodSimulation):
         x = sim.clients.x
         is_flat = x.dim() == 2 and x.is_floating_point()
-        return is_flat and int(sim.data.widths.max()) * sim.trained_size < SMALL
+        return is_flat and int(sim.data.widths.max()) * sim.num_trained_parameters < SMALL
     x = sim.objective.x
     stacked = isinstance(sim.runtime, BatchedRuntime)
     if stacked or x.dim() != 2 or not x.is_floating_point():

@@ -114,7 +114,7 @@ class ForwardsUpdates(ABC):
     """A downlink whose message consists of the clients' updates, so the server keeps them all."""
 
     @abstractmethod
-    def filled(self, message: Tree, received: Tensor, clients: Tensor, info: Round) -> Tree:
+    def insert_updates(self, message: Tree, received: Tensor, clients: Tensor, info: Round) -> Tree:
         """Return the encoded downlink message [1, ...] with the cohort's updates inserted.
 
         The other arguments are those of `Mixing.mix`.
@@ -132,10 +132,10 @@ class TracksDirection(ABC):
         """Return the sender's state with the sum of the round's learning rates, [A]."""
 
     @abstractmethod
-    def model_change(self, state: Tree) -> Tensor:
+    def compute_model_change(self, state: Tree) -> Tensor:
         """Return the change of the global model [A, P], given the sender's state after `encode`."""
 
-    def sends_model(self, state: Tree) -> bool:
+    def needs_full_model(self, state: Tree) -> bool:
         """Return whether clients need the whole model after a step from this state."""
         return False
 

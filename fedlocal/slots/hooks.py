@@ -59,7 +59,7 @@ class Hooks:
         self.updates_state = correction.updates_state
         self.decay_of_loss = inner.decay_of_loss
 
-    def mixing_overrides(self, name: str) -> bool:
+    def has_mixing_override(self, name: str) -> bool:
         """Return whether the aggregation rule overrides the `Mixing` hook called `name`."""
         return meant(type(self._strategy.mixing), name) is not getattr(Mixing, name)
 

@@ -94,7 +94,9 @@ class Strategy:
                     f" timing{advise_on_defaults(broken, component, None)}"
                 )
             for other_slot, other in self.components():
-                for broken in sorted(component.requires & self._breaks(other_slot, other), key=str):
+                for broken in sorted(
+                    component.requires & self._find_broken_guarantees(other_slot, other), key=str
+                ):
                     raise ValueError(
                         f"{slot}={component} needs: {describe_guarantee(broken)};"
                         f" {other_slot}={other} breaks that. Choose another {slot} or another"
@@ -207,7 +209,7 @@ class Strategy:
         return replace(self, **bound)
 
     @staticmethod
-    def _breaks(slot: str, component: Component) -> frozenset[Guarantee]:
+    def _find_broken_guarantees(slot: str, component: Component) -> frozenset[Guarantee]:
         """Return the guarantees that a component breaks, including by lossy compression."""
         lossy = isinstance(component, Compressor) and not component.lossless
         return component.breaks | {LOSSY[slot]} if lossy else component.breaks

@@ -80,7 +80,7 @@ class MlflowTracker:
         self._folder = folder
         saved_id = load_run_id(folder, "mlflow") if resumed else None
         if saved_id is None:
-            self._id = self._open(config, self.name or name, group)
+            self._id = self._create_run(config, self.name or name, group)
             save_run_id(folder, "mlflow", self._id)
         else:
             self._id = saved_id
@@ -98,24 +98,24 @@ class MlflowTracker:
         defined = {key: float(value) for key, value in row.items() if value is not None}
         if step == self._sent + 1:
             # A crash may have left this round partly logged.
-            defined = {key: x for key, x in defined.items() if not self._has(key, step)}
+            defined = {key: x for key, x in defined.items() if not self._has_metric(key, step)}
         # The round number is logged last, and so marks the round as complete.
         defined["round"] = defined.pop("round")
         timestamp_ms = int(time.time() * 1000)
         metrics = [Metric(key, value, timestamp_ms, step) for key, value in defined.items()]
         self._client.log_batch(self._id, metrics=metrics)
 
-    def _has(self, key: str, step: int) -> bool:
+    def _has_metric(self, key: str, step: int) -> bool:
         """Return whether MLflow already has this metric at this step."""
         return any(one.step == step for one in self._client.get_metric_history(self._id, key))
 
     def finish(self, summary: dict[str, Any] | None) -> None:
         """Send the summary and files, then close the run (as failed if `summary` is None)."""
         if summary is not None:
-            self._send(summary)
+            self._send_results(summary)
         self._client.set_terminated(self._id, "FAILED" if summary is None else "FINISHED")
 
-    def _open(self, config: dict[str, Any], name: str, group: str | None) -> str:
+    def _create_run(self, config: dict[str, Any], name: str, group: str | None) -> str:
         """Create the run, and the experiment if there is none; returns the run's id."""
         from mlflow.entities import Param
 
@@ -126,7 +126,7 @@ class MlflowTracker:
             self._client.log_batch(run_id, params=[Param(key, text) for key, text in batch])
         return run_id
 
-    def _send(self, summary: dict[str, Any]) -> None:
+    def _send_results(self, summary: dict[str, Any]) -> None:
         """Log the summary's non-metric values as tags, and upload the artifacts."""
         from mlflow.entities import RunTag
 

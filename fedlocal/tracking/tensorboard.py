@@ -41,15 +41,15 @@ class TensorBoardTracker:
             self._writer.add_text("config", _format_as_code_block(config))
             self._writer.file_writer.add_summary(hparams_pb(_to_hparams(config)))
         for row in read_earlier_rows(folder, resumed)[max(purge_step - 1, 0) :]:
-            self._write(row)
+            self._write_scalars(row)
 
     def log(self, row: dict[str, Any]) -> None:
         """Write one round's metrics. None values are skipped."""
-        self._write(row)
+        self._write_scalars(row)
         # A crash must not lose more rounds than metrics.csv does.
         self._writer.flush()
 
-    def _write(self, row: dict[str, Any]) -> None:
+    def _write_scalars(self, row: dict[str, Any]) -> None:
         for key, value in row.items():
             if key != "round" and value is not None:
                 self._writer.add_scalar(key, value, row["round"])

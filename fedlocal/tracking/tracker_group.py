@@ -30,26 +30,26 @@ class TrackerGroup(Tracker):
         """Start all services. A run that is not resumed gets a new run id at each service."""
         if not resumed:
             delete_run_ids(folder)
-        self._each(lambda one: one.start(folder, config, name, group, resumed))
+        self._call_each_service(lambda one: one.start(folder, config, name, group, resumed))
 
     def log(self, row: dict[str, Any]) -> None:
-        self._each(lambda one: one.log(row))
+        self._call_each_service(lambda one: one.log(row))
 
     def finish(self, summary: dict[str, Any] | None) -> None:
         self._send_results(summary)
-        self._close_shared(summary)
+        self._close_wandb_runs(summary)
 
     def _send_results(self, summary: dict[str, Any] | None) -> None:
         """Finish the services, but leave open the W&B run, to which the user's code may log."""
-        self._each(
+        self._call_each_service(
             lambda one: send_results(one, summary) if _is_shared(one) else one.finish(summary)
         )
 
-    def _close_shared(self, summary: dict[str, Any] | None) -> None:
+    def _close_wandb_runs(self, summary: dict[str, Any] | None) -> None:
         """Close the W&B runs that `_send_results` left open for the user's code."""
-        self._each(lambda one: close_run(one, summary) if _is_shared(one) else None)
+        self._call_each_service(lambda one: close_run(one, summary) if _is_shared(one) else None)
 
-    def _each(self, action: Callable[[Service], None]) -> None:
+    def _call_each_service(self, action: Callable[[Service], None]) -> None:
         """Apply an action to each service; disable a service that raises, with a warning."""
         for service in list(self._services):
             try:
@@ -100,12 +100,12 @@ class Tracking(Callback, SharedResource):
             sweep: Name of the run's sweep, if any.
         """
         self._trackers = TrackerGroup(services)
-        self._about = folder, config, name, sweep
+        self._start_arguments = folder, config, name, sweep
         self.summary: dict[str, Any] | None = None
 
     def on_start(self, run: Snapshot) -> None:
-        self._trackers.start(*self._about, resumed=run.round)
-        self._hide_files()
+        self._trackers.start(*self._start_arguments, resumed=run.round)
+        self._restrict_seed_files()
 
     def on_round(self, run: Snapshot) -> None:
         self._trackers.log(run.row)
@@ -113,14 +113,14 @@ class Tracking(Callback, SharedResource):
     def on_end(self, run: Snapshot) -> None:
         # The results go first, because the user's `on_end` may call `wandb.finish`.
         self._trackers._send_results(self.summary)
-        self._hide_files()
+        self._restrict_seed_files()
 
     def close(self) -> None:
-        self._trackers._close_shared(self.summary)
-        self._hide_files()
+        self._trackers._close_wandb_runs(self.summary)
+        self._restrict_seed_files()
 
-    def _hide_files(self) -> None:
+    def _restrict_seed_files(self) -> None:
         """In a differentially private run, make the files that contain the seed owner-only."""
-        folder, config, *_ = self._about
+        folder, config, *_ = self._start_arguments
         if is_private(config):
             hide_seed(folder)

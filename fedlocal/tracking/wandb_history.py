@@ -29,8 +29,8 @@ class SharedHistory:
 
     def __init__(self, run: Any, sent: Collection[int], has_steps: bool) -> None:
         self._run = run
-        self._write = run.log
-        self._sent = sent
+        self._original_log = run.log
+        self._sent_rounds = sent
         self._has_steps = has_steps
         self._finished_round = 0
         self._logged_round = max(sent, default=0)
@@ -48,7 +48,7 @@ class SharedHistory:
     def close(self, exit_code: int) -> None:
         """Finish the run."""
         _open[:] = [one for one in _open if one is not self]
-        self._run.log = self._write
+        self._run.log = self._original_log
         self._run.finish(exit_code=exit_code)
         if _open:
             _open[0]._activate()
@@ -58,25 +58,25 @@ class SharedHistory:
         if len(_open) > 1:
             self._activate()
         number = self._finished_round = row["round"]
-        if number in self._sent:
+        if number in self._sent_rounds:
             return
         self._logged_round = number
         step = None
         if self._has_steps:
             step = self._round_step = max(number, self._round_step + 1, self._run.step)
-        self._write({**row, LOGGED_ROUND: number}, step=step)
+        self._original_log({**row, LOGGED_ROUND: number}, step=step)
 
     def log_user_row(self, data: Mapping[str, Any], step: int | None, commit: bool | None) -> None:
         """Log the arguments of a `wandb.log` call."""
         if self._has_steps:
             counter = self._run.step
-            is_repeated = self._finished_round + 1 in self._sent
+            is_repeated = self._finished_round + 1 in self._sent_rounds
             if step is not None and step < counter and not is_repeated:
                 step = None
             if step is None and counter == self._round_step:
                 # The user's keys, such as `round`, must not replace those of the open round.
-                self._write({}, commit=True)
-        self._write({**data, LOGGED_ROUND: self._logged_round}, step=step, commit=commit)
+                self._original_log({}, commit=True)
+        self._original_log({**data, LOGGED_ROUND: self._logged_round}, step=step, commit=commit)
 
     def _activate(self) -> None:
         """Point `wandb.run`, `wandb.config`, `wandb.summary` and `wandb.log` to this run."""

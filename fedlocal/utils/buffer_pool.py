@@ -39,8 +39,8 @@ class BufferPool:
     """A pool of memory blocks for large CPU tensors; a block is reused once no tensor uses it."""
 
     def __init__(self) -> None:
-        self._mapped = 0
-        self._trained = 0
+        self._mapped_bytes = 0
+        self._trained_bytes = 0
         self._process = psutil.Process()
         # The first check returns what the trials and the tracing before it have left.
         self._settling = 0
@@ -58,7 +58,7 @@ class BufferPool:
         finally:
             _ACTIVE.remove(self)
 
-    def keep(self, tensor: Tensor) -> Tensor:
+    def ensure_pooled(self, tensor: Tensor) -> Tensor:
         """Return a tensor itself if it fills a buffer of the pool, and otherwise a `copy`."""
         is_pooled = tensor.is_cpu and (tensor.data_ptr(), tensor.nbytes) in self._used
         return tensor if is_pooled and tensor.is_contiguous() else self.copy(tensor)
@@ -75,7 +75,7 @@ class BufferPool:
         try:
             buffer = self._free[nbytes].pop()
         except IndexError:
-            buffer = self._new(nbytes)
+            buffer = self._map_new_buffer(nbytes)
         # The storage of the tensor, and of every view of it, keeps this array alive.
         array = np.frombuffer(buffer, np.uint8)
         weakref.finalize(array, _give_back, weakref.ref(self), buffer).atexit = False
@@ -88,11 +88,11 @@ class BufferPool:
 
         `nbytes` is the size of the models trained since the last call; it paces the measurements.
         """
-        self._trained += nbytes
-        if self._trained < MEASURED_AFTER:
+        self._trained_bytes += nbytes
+        if self._trained_bytes < MEASURED_AFTER:
             return
-        self._trained = 0
-        used = self._process.memory_info().rss - self._mapped
+        self._trained_bytes = 0
+        used = self._process.memory_info().rss - self._mapped_bytes
         if self._settling:
             self._settling -= 1
             self._limit = max(self._limit, used + SLACK)
@@ -101,15 +101,15 @@ class BufferPool:
             self._settling = SETTLING
             self._limit = 0
 
-    def give_back(self, buffer: mmap.mmap) -> None:
+    def recycle_buffer(self, buffer: mmap.mmap) -> None:
         """Keep an unused buffer for reuse, or release it to the system."""
         if len(free := self._free[len(buffer)]) < SPARE:
             free.append(buffer)
         else:
-            self._mapped -= len(buffer)
+            self._mapped_bytes -= len(buffer)
 
-    def _new(self, nbytes: int) -> mmap.mmap:
-        self._mapped += nbytes
+    def _map_new_buffer(self, nbytes: int) -> mmap.mmap:
+        self._mapped_bytes += nbytes
         return _map_zero_pages(nbytes)
 
 
@@ -135,4 +135,4 @@ def _map_zero_pages(nbytes: int) -> mmap.mmap:
 def _give_back(pool: "weakref.ref[BufferPool]", buffer: mmap.mmap) -> None:
     """Return a freed buffer to its pool, unless the pool has been garbage collected."""
     if (alive := pool()) is not None:
-        alive.give_back(buffer)
+        alive.recycle_buffer(buffer)

@@ -53,7 +53,7 @@ class GpuPool:
             gpus.append(self._find_least_busy(range(len(free)), Counter(gpus)))
         self.shares = [GpuShare(gpu, self._free[gpu] / gpus.count(gpu)) for gpu in gpus]
 
-    def choose(self, taken: Iterable[GpuShare]) -> GpuShare:
+    def choose_share(self, taken: Iterable[GpuShare]) -> GpuShare:
         """Return a share of the least busy GPU, given the shares of the running jobs."""
         running = [*taken]
         left = {share.gpu: share for share in Counter(self.shares) - Counter(running)}

@@ -39,13 +39,13 @@ class Notices:
         self._file: IO[bytes] | None = None
 
     @contextmanager
-    def once_each(self) -> Iterator[None]:
+    def suppress_duplicates(self) -> Iterator[None]:
         """Suppress duplicate messages inside the context."""
         with TemporaryFile("a+b", buffering=0) as self._file:
             yield
 
     def is_new(self, text: str) -> bool:
-        """Record a text, and return whether it is new; always True outside of `once_each`."""
+        """Record a text, and return whether it is new; always True outside of `suppress_duplicates`."""
         if self._file is None or self._file.closed:
             return True
         digest = sha256(text.encode(errors="replace")).digest()

@@ -58,7 +58,7 @@ class WarningLog:
         with LOG_LOCK:
             count = len(self.messages)
             for message, category in messages.items():
-                self._add(message[:MAX_CHARACTERS], category)
+                self._add_message(message[:MAX_CHARACTERS], category)
             if self.on_change is not None and len(self.messages) > count:
                 self.on_change()
 
@@ -73,7 +73,7 @@ class WarningLog:
         self.messages.clear()
         self._similar.clear()
 
-    def _add(self, message: str, category: str) -> None:
+    def _add_message(self, message: str, category: str) -> None:
         """Store a new message, or an overflow notice past the total or similarity limit."""
         if message in self.messages:
             return

@@ -65,7 +65,7 @@ class Snapshot:
         self._records: list[_Record] = []
         self._seen = {id(root)}
         for owner in (root, *filter(_has_own_attributes, classes)):
-            self._add_attributes(owner, "self", _LEVELS if is_deep else 1)
+            self._track_attributes(owner, "self", _LEVELS if is_deep else 1)
 
     def find_change(self) -> str:
         """Return the path of something that has changed, such as self.steps; "" if nothing has."""
@@ -77,7 +77,7 @@ class Snapshot:
             if record.find():
                 record.undo()
 
-    def _add(self, value: Any, path: str, levels: int) -> None:
+    def _track_value(self, value: Any, path: str, levels: int) -> None:
         """Track a mutable value at an attribute `path`, and its contents up to `levels` deep."""
         if isinstance(value, _PLAIN) or id(value) in self._seen or levels == 0:
             return
@@ -86,13 +86,13 @@ class Snapshot:
             self._records.append(record)
         if isinstance(value, dict | list | tuple | deque):
             for item in islice(value.values() if isinstance(value, dict) else value, _ITEMS):
-                self._add(item, path, levels - 1)
+                self._track_value(item, path, levels - 1)
         elif isinstance(value, MethodType):
-            self._add(value.__self__, path, levels - 1)
+            self._track_value(value.__self__, path, levels - 1)
         elif record is None and _has_own_attributes(type(value)):
-            self._add_attributes(value, path, levels - 1)
+            self._track_attributes(value, path, levels - 1)
 
-    def _add_attributes(self, owner: Any, path: str, levels: int) -> None:
+    def _track_attributes(self, owner: Any, path: str, levels: int) -> None:
         """Track the attributes of an object or class, and their values up to `levels` deep."""
         before = _read_attributes(owner)
 
@@ -102,7 +102,7 @@ class Snapshot:
 
         self._records.append(_Record(find, partial(_write_attributes, owner, before)))
         for name, value in before.items():
-            self._add(value, f"{path}.{name}", levels)
+            self._track_value(value, f"{path}.{name}", levels)
 
 
 def _record_contents(value: Any, path: str, largest: int) -> _Record | None:

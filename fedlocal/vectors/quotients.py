@@ -14,21 +14,21 @@ class Quotients(NamedTuple):
 
     Attributes:
         weights: w_i / d_i times the smallest divisor, [S]; 1 / d_i would overflow in float16.
-        unit: The smallest positive d_i, [].
+        min_divisor: The smallest positive d_i, [].
 
-    >>> Quotients.of(torch.ones(3), torch.tensor([2.0, 0.0, 4.0])).sum(torch.ones(3, 1))
+    >>> Quotients.from_divisors(torch.ones(3), torch.tensor([2.0, 0.0, 4.0])).sum(torch.ones(3, 1))
     tensor([0.7500])
     """
 
     weights: Tensor
-    unit: Tensor
+    min_divisor: Tensor
 
     @classmethod
-    def of(cls, weights: Tensor, divisors: Tensor) -> "Quotients":
+    def from_divisors(cls, weights: Tensor, divisors: Tensor) -> "Quotients":
         """Combine the weights w [S] and the divisors d [S] of S rows."""
         unit = torch.where(divisors > 0, divisors, torch.inf).min()
         return cls(torch.where(divisors > 0, weights * (unit / divisors), 0.0), unit)
 
     def sum(self, rows: Rows) -> Tensor:
         """Return the sum of w_i * row_i / d_i, [S, P] -> [P]."""
-        return weighted_mean(rows, self.weights) / self.unit
+        return weighted_mean(rows, self.weights) / self.min_divisor

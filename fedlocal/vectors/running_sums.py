@@ -68,14 +68,14 @@ class RunningSums:
 
     def __init__(self, weights: Sequence[Tensor]) -> None:
         """Keep one sum for each vector of weights [S]."""
-        self._shares = [_normalize_by_max(one) for one in weights]
+        self._relative_weights = [_normalize_by_max(one) for one in weights]
         self.lengths = torch.zeros_like(weights[0])
         self._added = torch.zeros_like(weights[0], dtype=torch.bool)
         self._totals: list[Tensor] = []
         self._dtype = weights[0].dtype
         # By the index of a sum, the function that adds the rows of other processes to it.
         self._pending: dict[int, Callable[[Tensor], Tensor]] = {}
-        # After `start_join`, the function that waits for each sum over the processes.
+        # After `start_all_reduce`, the function that waits for each sum over the processes.
         self._waits: list[Callable[[], Tensor]] = []
 
     def __len__(self) -> int:
@@ -88,10 +88,12 @@ class RunningSums:
         wide = torch.promote_types(rows.dtype, torch.float32)
         if not self._totals:
             self._dtype = rows.dtype
-            self._totals = [rows.new_zeros(rows.shape[1:], dtype=wide) for _ in self._shares]
+            self._totals = [
+                rows.new_zeros(rows.shape[1:], dtype=wide) for _ in self._relative_weights
+            ]
         self.lengths.index_copy_(0, places, lengths)
         self._added.index_fill_(0, places, True)
-        for total, shares in zip(self._totals, self._shares, strict=True):
+        for total, shares in zip(self._totals, self._relative_weights, strict=True):
             if len(rows) == 1:
                 total.addcmul_(rows[0], shares[places][0].to(wide))
             else:
@@ -102,14 +104,14 @@ class RunningSums:
         for tensor in (*self._totals, self.lengths, self._added):
             tensor.zero_()
 
-    def start_join(self, start_sum: Callable[[Tensor], Callable[[], Tensor]]) -> None:
-        """Start summing over the processes asynchronously; `join` waits for the results.
+    def start_all_reduce(self, start_sum: Callable[[Tensor], Callable[[], Tensor]]) -> None:
+        """Start summing over the processes asynchronously; `all_reduce` waits for the results.
 
         `start_sum` starts the all-reduce of a tensor and returns a function that waits for it.
         """
         self._waits = [start_sum(total) for total in self._totals]
 
-    def join(self, lengths: Tensor, add_up: Callable[[Tensor], Tensor]) -> None:
+    def all_reduce(self, lengths: Tensor, add_up: Callable[[Tensor], Tensor]) -> None:
         """Include the rows that other processes have added with the same weights.
 
         Args:
@@ -130,9 +132,9 @@ class RunningSums:
             ValueError: The weights of the rows that were already added have changed by more than a
                 common factor.
         """
-        before = self._shares
-        self._shares = [_normalize_by_max(one) for one in weights]
-        for total, old, new in zip(self._totals, before, self._shares, strict=True):
+        before = self._relative_weights
+        self._relative_weights = [_normalize_by_max(one) for one in weights]
+        for total, old, new in zip(self._totals, before, self._relative_weights, strict=True):
             old = old[self._added]
             new = new[self._added]
             if torch.equal(old, new):
@@ -152,7 +154,9 @@ class RunningSums:
         Raises:
             ValueError: The weights are not a multiple of the weights of any kept sum.
         """
-        for index, (total, shares) in enumerate(zip(self._totals, self._shares, strict=True)):
+        for index, (total, shares) in enumerate(
+            zip(self._totals, self._relative_weights, strict=True)
+        ):
             if _are_proportional(weights, shares):
                 if (add_up := self._pending.pop(index, None)) is not None:
                     total = self._totals[index] = add_up(total)

@@ -71,9 +71,9 @@ class Blocks:
     """Regroups rows that arrive in any order into consecutive blocks of a fixed order.
 
     >>> blocks = Blocks(order=np.array([2, 0, 1]), width=2)
-    >>> [*blocks.completed_by(np.array([0, 1]), torch.tensor([10, 11]))]
+    >>> [*blocks.add_and_pop_blocks(np.array([0, 1]), torch.tensor([10, 11]))]
     []
-    >>> [rows.tolist() for _, rows in blocks.completed_by(np.array([2]), torch.tensor([12]))]
+    >>> [rows.tolist() for _, rows in blocks.add_and_pop_blocks(np.array([2]), torch.tensor([12]))]
     [[12, 10], [11]]
     """
 
@@ -85,7 +85,7 @@ class Blocks:
         self._waiting: dict[int, list[tuple[Places, Tree]]] = defaultdict(list)
         self._next = 0
 
-    def completed_by(self, indices: Places, rows: Tree) -> Iterator[tuple[Places, Tree]]:
+    def add_and_pop_blocks(self, indices: Places, rows: Tree) -> Iterator[tuple[Places, Tree]]:
         """Add rows [n, ...], and yield (indices, rows) of the next complete blocks in order."""
         ranks = self._rank[indices]
         if self._width == 1 == len(indices) and ranks[0] == self._next and not self._waiting:
@@ -97,10 +97,10 @@ class Blocks:
         blocks, firsts = np.unique(ranks[by_rank] // self._width, return_index=True)
         for block, picked in zip(blocks.tolist(), np.split(by_rank, firsts[1:]), strict=True):
             self._waiting[block].append((ranks[picked], pick_rows(rows, picked)))
-            while (complete := self._pop()) is not None:
+            while (complete := self._pop_next_block()) is not None:
                 yield complete
 
-    def _pop(self) -> tuple[Places, Tree] | None:
+    def _pop_next_block(self) -> tuple[Places, Tree] | None:
         """Remove the next block and return its indices and rows; None if it is incomplete."""
         indices = self._order[self._next * self._width :][: self._width]
         parts = self._waiting.get(self._next, [])

@@ -154,8 +154,8 @@ def without_memory():
                 return torch_private.change_layout(func, args, kwargs or {})
             return func(torch.full(args[0].shape, 7), *args[1:], **kwargs or {})
 
-    huge = Sevens.laid_out_like(torch.empty(1 << 40, 2, device="meta"), torch.device("cpu"))
-    small = Sevens.laid_out_like(torch.empty(1, 2), torch.device("cpu"))
+    huge = Sevens.from_layout(torch.empty(1 << 40, 2, device="meta"), torch.device("cpu"))
+    small = Sevens.from_layout(torch.empty(1, 2), torch.device("cpu"))
     assert not torch.overrides.has_torch_function((small,))
     assert huge.t_().shape == (2, 1 << 40) and (small + 1).tolist() == [[8, 8]]
 

@@ -277,13 +277,13 @@ def small_micro_batches(here, monkeypatch):
     write(here / "train.bin", 4000)
     (here / "own_loss.py").write_text(OWN)
     monkeypatch.setattr(large_batches, "_TOKENS", 50 * 8)
-    sizes, value = [], BatchLoss._value
+    sizes, value = [], BatchLoss._compute_seeded_loss
 
     def counted(self, point, buffers, inputs, *others):
         sizes.append(len(inputs))
         return value(self, point, buffers, inputs, *others)
 
-    monkeypatch.setattr(BatchLoss, "_value", counted)
+    monkeypatch.setattr(BatchLoss, "_compute_seeded_loss", counted)
     return sizes
 
 
@@ -360,7 +360,7 @@ def test_later_runs_read_only_their_batches(cli, here, monkeypatch):
     monkeypatch.setattr(
         WindowSource, "read", lambda *given: rows.append(len(given[1])) or read(*given)
     )
-    monkeypatch.setattr(token_stream.TokenStream, "_scanned", None)
+    monkeypatch.setattr(token_stream.TokenStream, "_scan_tokens", None)
     token_stream._MAPPED.clear()
     assert cli(*RUN.split(), "rounds=3", "hydra.run.dir=first").code == 0
     assert cli(*RUN.split(), "partition=iid", "K=2", "seed=1", "hydra.run.dir=other").code == 0

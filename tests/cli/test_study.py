@@ -46,7 +46,7 @@ def with_patients(table, here):
 def rows_of(*overrides):
     """Rows of the table that are trained on, and those that are tested on."""
     data = build_dataset(compose(" ".join([*TABLE, *overrides])).cfg)
-    return data.part("train")[1], data.part("test")[1]
+    return data.get_split_rows("train")[1], data.get_split_rows("test")[1]
 
 
 def test_folds_share_out_all_rows_by_client_and_class(table):
@@ -156,9 +156,11 @@ def test_a_study_by_two_commands(table, cli, here, capsys, monkeypatch):
     ]
     scores = pd.read_csv("study/by_client.csv").set_index(["strategy", "client"])
     assert scores.examples["pooled"].to_dict() == {"all": 600, **table.site.value_counts()}
-    assert scores.auc["north alone", "north"] == scores.auc["local_only", "north"]
-    assert scores.auc["north alone", "east"] != scores.auc["local_only", "east"]
-    assert (scores.auc_low < scores.auc).all() and (scores.auc < scores.auc_high).all()
+    assert scores.compute_auc["north alone", "north"] == scores.compute_auc["local_only", "north"]
+    assert scores.compute_auc["north alone", "east"] != scores.compute_auc["local_only", "east"]
+    assert (scores.auc_low < scores.compute_auc).all() and (
+        scores.compute_auc < scores.auc_high
+    ).all()
     assert all(
         (here / f"study/{name}.png").stat().st_size > 9999 for name in ("roc", "calibration")
     )

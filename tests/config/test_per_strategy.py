@@ -64,7 +64,7 @@ def test_reports_compare_methods_with_their_own_schedules_and_periods(cli, here)
     assert outcome.code == 0 and "are not compared" not in outcome.err
     groups = build_report(read_runs([here / "s"]), ReportOptions()).groups
     contest = split_comparison_keys([group.settings for group in groups])
-    assert {*contest.contenders} == {"strategy", "rate", "rate.factor", "H"}
+    assert {*contest.method_keys} == {"strategy", "rate", "rate.factor", "H"}
     assert contest.conditions == ["participation"]
 
 

@@ -155,7 +155,7 @@ def test_identical_clients_stay_identical(name):
     state = final(sim)
     for tensor in leaves(state.clients.everyone()):
         assert float((tensor - tensor[:1]).abs().max() if tensor.numel() else 0.0) < 1e-12
-    assert sim.population.models(sim, state).shape == (4, len(sim.start))
+    assert sim.population.collect_models(sim, state).shape == (4, len(sim.start))
 
 
 def test_result_is_what_the_api_promises(name):

@@ -20,7 +20,7 @@ UNAVAILABLE, REPLY_UNAVAILABLE, RAISED, CRASHED = 3, 4, 2, 8
 @pytest.fixture
 def grid():
     grid = InProcessGrid(app_of(counted), 3)
-    with grid.running():
+    with grid.use_run_identity():
         yield grid
 
 
@@ -33,7 +33,7 @@ def test_a_client_sees_its_partition_and_the_run_configuration():
 
     own = [{"file": "a"}, {"file": "b"}]
     grid = InProcessGrid(app_of(note), 2, {"lr": 0.5}, own)
-    with grid.running():
+    with grid.use_run_identity():
         grid.send_and_receive([query(grid, 0), query(grid, 1)])
     for partition, (node_id, node_config, run_config, run_id) in enumerate(seen):
         assert node_id == grid.get_node_ids()[partition]
@@ -53,7 +53,7 @@ def test_metadata_is_that_of_a_real_run():
         return Message(RecordDict(), reply_to=message)
 
     grid = InProcessGrid(app_of(echo), 2)
-    with grid.running():
+    with grid.use_run_identity():
         message = query(grid, 1, group_id="7", ttl=100.0)
         (reply,) = grid.send_and_receive([message])
     (there,), back = arrived, reply.metadata
@@ -70,7 +70,7 @@ def test_metadata_is_that_of_a_real_run():
 
 def test_the_default_ttl_is_flowers():
     grid = InProcessGrid(app_of(counted))
-    with grid.running():
+    with grid.use_run_identity():
         assert query(grid).metadata.ttl == DEFAULT_TTL
         assert grid.create_message(RecordDict(), "query", 5, "2").metadata.group_id == "2"
 
@@ -121,7 +121,7 @@ def test_neither_side_can_change_what_the_other_holds():
         return reply
 
     grid = InProcessGrid(app_of(hold), 2)
-    with grid.running():
+    with grid.use_run_identity():
         shared = records()
         messages = [query(grid, node, shared, group_id="1") for node in (0, 1)]
         ids = grid.push_messages(messages)
@@ -148,7 +148,7 @@ def test_a_state_that_was_kept_is_not_the_nodes():
         return Message(RecordDict(), reply_to=message)
 
     grid = InProcessGrid(app_of(hold))
-    with grid.running():
+    with grid.use_run_identity():
         # The second message, to another node, changes what the first one left behind.
         for reply in grid.send_and_receive([query(grid, node) for node in (0, 1, 0, 0)]):
             assert reply.has_content(), reply.error.reason
@@ -163,7 +163,7 @@ def test_an_exception_is_an_error_reply_and_the_run_goes_on():
         return reply
 
     grid = InProcessGrid(app_of(fail), 2)
-    with grid.running():
+    with grid.use_run_identity():
         failed, fine = grid.send_and_receive([query(grid, 0, group_id="3"), query(grid, 1)])
     assert counts([fine]) == [1]
     assert not failed.has_content()
@@ -184,7 +184,7 @@ def test_a_failing_client_keeps_its_state_and_a_crashing_one_loses_the_last():
         return reply
 
     grid = InProcessGrid(app_of(fail))
-    with grid.running():
+    with grid.use_run_identity():
         stop = RecordDict({"stop": MetricRecord({})})
         steps = [query(grid), query(grid), query(grid, 0, stop), query(grid)]
         first, failed, crashed, last = grid.send_and_receive(steps)
@@ -208,7 +208,7 @@ def test_a_failing_client_keeps_its_state_and_a_crashing_one_loses_the_last():
 )
 def test_an_answer_that_cannot_be_sent_is_an_error_reply(answer, reason):
     grid = InProcessGrid(app_of(lambda message, context: answer(message)))
-    with grid.running():
+    with grid.use_run_identity():
         (reply,) = grid.send_and_receive([query(grid)])
     assert reply.error.code == RAISED and reason in reply.error.reason
 
@@ -218,7 +218,7 @@ def test_what_is_no_reply_is_dropped():
     app.query()(lambda message, context: message)
     app.query("foreign")(lambda message, context: Message(RecordDict(), 1, "query"))
     grid = InProcessGrid(app)
-    with grid.running():
+    with grid.use_run_identity():
         sent = [query(grid), query(grid, kind="query.foreign")]
         assert grid.send_and_receive(sent) == []
 
@@ -228,7 +228,7 @@ def test_named_actions_and_an_unknown_one():
     for category in (app.train, app.evaluate, app.query):
         category("special")(counted)
     grid = InProcessGrid(app)
-    with grid.running():
+    with grid.use_run_identity():
         kinds = ("train.special", "evaluate.special", "query.special", "train")
         *fine, unknown = grid.send_and_receive([query(grid, kind=kind) for kind in kinds])
     assert counts(fine) == [1, 2, 3]
@@ -345,7 +345,7 @@ def test_messages_and_replies_expire(grid, monkeypatch):
         return Message(RecordDict(), reply_to=message, ttl=50.0)
 
     grid = InProcessGrid(app_of(hasty))
-    with grid.running():
+    with grid.use_run_identity():
         message = query(grid, ttl=100.0)
         for later, code in ((60, REPLY_UNAVAILABLE), (110, UNAVAILABLE)):
             ids = grid.push_messages([message])
@@ -382,7 +382,7 @@ def test_a_slow_client_misses_the_timeout():
         return Message(RecordDict(), reply_to=message)
 
     grid = InProcessGrid(app_of(one_is_slow), 3)
-    with grid.running():
+    with grid.use_run_identity():
         replies = grid.send_and_receive([query(grid, k) for k in range(3)], timeout=0.25)
         ids = grid.get_node_ids()
         assert [reply.metadata.src_node_id for reply in replies] == [ids[0], ids[2]]

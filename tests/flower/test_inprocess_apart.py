@@ -50,7 +50,7 @@ def test_runs_in_threads_take_turns():
 
 def test_a_server_may_push_from_threads():
     grid = InProcessGrid(app_of(counted), 3)
-    with grid.running(), ThreadPoolExecutor(4) as pool:
+    with grid.use_run_identity(), ThreadPoolExecutor(4) as pool:
         sent = [pool.submit(grid.send_and_receive, [query(grid, i % 3)]) for i in range(30)]
         answers = [reply for one in sent for reply in one.result()]
     assert sorted(counts(answers)) == sorted(list(range(1, 11)) * 3)

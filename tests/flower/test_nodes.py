@@ -32,7 +32,7 @@ def test_every_strategy(name, nodes):
     over, here = rig.run(), in_process(sim)
     assert_same(over, here)
     models = rig.models(*over[:2])
-    assert torch.equal(models, sim.population.models(sim, here[1]))
+    assert torch.equal(models, sim.population.collect_models(sim, here[1]))
 
 
 def test_each_client_its_own_row():
@@ -43,7 +43,7 @@ def test_each_client_its_own_row():
     assert len(over[1].server.anchor) == len(SIZES)
     assert len({int(up) for record in over[2].records for up in record.uplink_bytes}) == 2
     assert_same(over, here)
-    assert torch.equal(rig.models(*over[:2]), sim.population.models(sim, here[1]))
+    assert torch.equal(rig.models(*over[:2]), sim.population.collect_models(sim, here[1]))
 
 
 @pytest.mark.parametrize("method", [local_sgd(0.1, 3), squarm_sgd(0.1, 3, compressor=TopK(0.4))])
@@ -62,7 +62,7 @@ def test_averaged_iterates_come_from_the_clients():
     rig = Rig(sim, 3)
     over, here = rig.run(), in_process(sim)
     assert_same(over, here)
-    assert torch.equal(rig.models(*over[:2]), sim.population.models(sim, here[1]))
+    assert torch.equal(rig.models(*over[:2]), sim.population.collect_models(sim, here[1]))
 
 
 # By default one of each kind: plain, drift correction, residuals, own models, neighbours, surveys.

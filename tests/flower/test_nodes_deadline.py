@@ -19,7 +19,7 @@ def records(strategy, deadline, **options):
     sim = simulation(strategy, rounds=6, **options)
     sim = with_options(sim, clock=CLOCK, deadline=deadline, diagnostics=tuple(NAMES))
     rig = Rig(sim, 3)
-    with rig.grid.running():
+    with rig.grid.use_run_identity():
         remote = rig.over_nodes()
         _, over, records, *_ = run(remote, initial_progress(remote))
     _, here, *_ = run(sim, initial_progress(sim))

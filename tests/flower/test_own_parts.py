@@ -85,7 +85,7 @@ def simulation(
 
 
 def over_nodes(rig: Rig):
-    with rig.grid.running():
+    with rig.grid.use_run_identity():
         sim = rig.over_nodes()
         return run(sim, initial_progress(sim))
 
@@ -133,10 +133,10 @@ def assert_same_run(rig: Rig, over, here, tolerance: float = 0.0) -> None:
 def trained_and_moved(sim: Simulation, here) -> None:
     """Fail if a part that should change in the run has not."""
     assert not torch.equal(here.state.server.anchor[0], sim.start)
-    states = here.state.clients.everyone().own
+    states = here.state.clients.everyone().personal
     if sim.averaged_buffers != ():
         assert not torch.equal(here.state.server.buffers, sim.averaged_buffers)
-    for part, start in zip(states.parts, sim.own, strict=True):
+    for part, start in zip(states.parts, sim.initial_parts, strict=True):
         assert part == () or all(not torch.equal(row, start) for row in part)
 
 
@@ -283,7 +283,7 @@ def test_a_server_goes_on_from_its_checkpoint(tmp_path, kind):
         if progress.state.round_index == 4:
             raise InterruptedError
 
-    with rig.grid.running():
+    with rig.grid.use_run_identity():
         remote = rig.over_nodes()
         with pytest.raises(InterruptedError):
             run(remote, initial_progress(remote), stop)

@@ -48,14 +48,14 @@ def test_a_run_says_once_for_whom_it_waits(capsys):
     empty = SimpleNamespace(get_node_ids=list, push_messages=list)
     call = SiteRegistry(empty, RunSpec("", ""), patience_seconds=9, names=["north", "south"])
     with pytest.raises(TimeoutError, match="no usable answer from sites north, south for 9 s"):
-        call.meet(lambda count: count)
+        call.wait_for_quorum(lambda count: count)
     assert capsys.readouterr().out == "waiting for sites north, south\n"
 
 
 def met(monkeypatch, replies, expected):
     monkeypatch.setattr(site_registry, "exchange", lambda *_: replies)
     call = SiteRegistry(SimpleNamespace(get_node_ids=replies.keys), RunSpec("", ""), 1, 0)
-    call.meet(lambda count: count, expected)
+    call.wait_for_quorum(lambda count: count, expected)
     return call
 
 
@@ -79,7 +79,8 @@ def test_neither_a_crash_nor_a_spare_node_is_a_refusal_of_the_run(monkeypatch):
     with pytest.raises(NodesMissing, match="no usable answer"):
         met(monkeypatch, {1: write_refusal(BROKEN, "a")}, 1)
     assert (
-        met(monkeypatch, {1: write_refusal(DIFFERENT, "a"), 2: greeting(0, 1)}, 1).node_of(0) == 2
+        met(monkeypatch, {1: write_refusal(DIFFERENT, "a"), 2: greeting(0, 1)}, 1).get_node_id(0)
+        == 2
     )
 
 

@@ -188,7 +188,9 @@ def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via
     monkeypatch.setattr(dist, "all_gather_object", gather)
     rendezvous.connect()
     ranks, group = find_ranks(CUDA), "nccl" if via == CUDA else None
-    assert (ranks.via, ranks.group) == (torch.device(via), group) and find_ranks(CUDA) == ranks
+    assert (ranks.exchange_device, ranks.group) == (torch.device(via), group) and find_ranks(
+        CUDA
+    ) == ranks
     assert started == [*filter(None, ["gloo", group])]
     assert float(os.environ[MEMORY_SHARE]) == share
 
@@ -246,7 +248,7 @@ def test_the_engine_of_a_parallel_job_stays_within_its_share(monkeypatch):
     monkeypatch.setenv(ASSIGNED_GPU, "2 0.5")
     with fake_cuda.present(devices=4):
         engine = assign_gpus(Engine(9), "gpu", pick_device("gpu"), GpuNeeds(3 * GB, GB))
-        assert (engine.actors, engine.cards) == (3, 1)
+        assert (engine.actors, engine.num_gpus) == (3, 1)
         assert engine.environment.items() >= ALL_VISIBLE.items()
         for name, value in engine.environment.items():
             monkeypatch.setenv(name, value)
@@ -260,12 +262,12 @@ def test_the_estimate_has_the_data_and_covers_a_run(gpu, monkeypatch):
     gc.collect()
     before = gpu.used
     line = "dataset.flat=false model=cnn K=2 H=1 rounds=1 batch_size=256 evaluate.batch_size=256"
-    sim = build(compose(f"{line} runtime.executor=sequential device=gpu").cfg).slots
+    sim = build(compose(f"{line} runtime.executor=sequential device=gpu").cfg).strategy_simulation
     needs = gpu_needs.estimate_needs(sim, 1)
     gpu.reset()
     final(sim)
-    assert sim.objective.x.nbytes < gpu.peak - before <= needs.worker - before
-    assert needs.worker - before < 4 * (gpu.peak - before)
+    assert sim.objective.x.nbytes < gpu.peak - before <= needs.worker_bytes - before
+    assert needs.worker_bytes - before < 4 * (gpu.peak - before)
 
 
 def test_streamed_images_do_not_count(gpu, here):
@@ -274,7 +276,9 @@ def test_streamed_images_do_not_count(gpu, here):
 
     def estimate(more):
         gc.collect()
-        return gpu_needs.estimate_needs(build(compose(f"{line} {more}").cfg).slots, 1).others
+        return gpu_needs.estimate_needs(
+            build(compose(f"{line} {more}").cfg).strategy_simulation, 1
+        ).non_worker_bytes
 
     assert estimate("batch_size=2 dataset.stream=true") < estimate("batch_size=2")
 

@@ -124,7 +124,7 @@ def models_of_a_round(gpu, strategy, clients):
     method = Algorithm(strategy, 1000, 2, 10 / clients, 0)
     sim = prepare(problem, method, Environment(Vmapped(program="direct"), "gpu"), Observation())
     rig = Rig(replace(sim, train=None), 2)
-    with rig.grid.running():
+    with rig.grid.use_run_identity():
         sim = rig.over_nodes()
         state = init_run_state(sim)
         for _ in range(3):

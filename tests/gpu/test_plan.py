@@ -31,7 +31,9 @@ def only_counted(monkeypatch):
     gpu = fake_cuda.gpu
     monkeypatch.setattr(fake_cuda.Graph, "replay", lambda graph: gpu.count.update(graph.work))
     monkeypatch.setattr(cuda_graphs, "_is_near", lambda *_: True)
-    monkeypatch.setattr(Traced, "_check", lambda self, _, eager: self._build(eager.trees))
+    monkeypatch.setattr(
+        Traced, "_check_program", lambda self, _, eager: self._build_program(eager.trees)
+    )
     monkeypatch.setattr(construction, "is_rowwise", lambda *_: True)
     monkeypatch.setattr(construction, "check_gradient", lambda *_: None)
     for module in (batch_checks, trial_examples):

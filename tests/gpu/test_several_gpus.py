@@ -90,7 +90,7 @@ def test_a_job_takes_the_gpu_that_has_become_free():
 
 def test_an_idle_gpu_comes_before_a_second_job_on_another():
     pool = GpuPool([1.0] * 4, 6)
-    assert pool.choose(one for one in pool.shares[1:] if one.gpu != 2).gpu == 2
+    assert pool.choose_share(one for one in pool.shares[1:] if one.gpu != 2).gpu == 2
 
 
 def test_a_gpu_that_cannot_be_queried_gets_no_job(monkeypatch):

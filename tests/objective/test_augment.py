@@ -181,7 +181,9 @@ def test_full_gradients_and_evaluations_see_them_as_they_are():
     plain, changed = (simulation(scaffold(0.1, 2), augment=a) for a in (None, CropFlip(2)))
     clients = np.arange(len(SIZES))
     order = RoundPlan(0, 0, clients, clients, np.full(3, 2), clients > 5)
-    gradients = [s.population.gradients(s, init_run_state(s), order)[1] for s in (plain, changed)]
+    gradients = [
+        s.population.compute_gradients(s, init_run_state(s), order)[1] for s in (plain, changed)
+    ]
     assert torch.equal(*gradients)
     examples = Examples(plain.objective.x, plain.objective.y)
     losses = [score(s.objective, s.start, LocalParts(), examples, 4) for s in (plain, changed)]

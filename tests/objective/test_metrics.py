@@ -200,11 +200,13 @@ def test_an_undefined_value_has_its_reason(metric, given, reason):
 def test_states_that_sum_and_states_that_do_not(caplog):
     metrics = OwnMetrics({"f1": MulticlassF1Score(4), "auroc": MulticlassAUROC(4)})
     halves = [evaluated(SCORES[part], CLASSES[part]) for part in (slice(70), slice(70, None))]
-    states = [metrics.states(half) for half in halves]
+    states = [metrics.compute_states(half) for half in halves]
     assert [{*one} for one in states] == [{"f1"}, {"f1"}]
     assert "the metric auroc cannot be summed over clients" in caplog.text
     whole = metrics.compute(evaluated(SCORES, CLASSES), "")["f1"]
-    assert metrics.of_states("f1", [one["f1"] for one in states]) == pytest.approx(whole, abs=1e-6)
+    assert metrics.compute_from_states("f1", [one["f1"] for one in states]) == pytest.approx(
+        whole, abs=1e-6
+    )
 
 
 def test_a_larger_set_tells_whether_a_metric_sums():
@@ -215,5 +217,5 @@ def test_a_larger_set_tells_whether_a_metric_sums():
     metrics = OwnMetrics({"mean": Mean()})
     # Means of 0 look like sums.
     one, more = (Evaluated(x, x, None) for x in (torch.zeros(1), torch.arange(3.0)))
-    assert metrics.states(one).keys() == {"mean"}
-    assert metrics.states(more) == {} == metrics.states(one)
+    assert metrics.compute_states(one).keys() == {"mean"}
+    assert metrics.compute_states(more) == {} == metrics.compute_states(one)

@@ -105,7 +105,9 @@ def test_full_gradients_are_not_clipped():
     plain, short = (simulation(scaffold(0.1, 2), clip_norm=norm) for norm in (None, 1e-3))
     clients = np.arange(len(SIZES))
     order = RoundPlan(0, 0, clients, clients, np.full(3, 2), clients > 5)
-    gradients = [s.population.gradients(s, init_run_state(s), order)[1] for s in (plain, short)]
+    gradients = [
+        s.population.compute_gradients(s, init_run_state(s), order)[1] for s in (plain, short)
+    ]
     assert torch.equal(*gradients) and gradients[0].norm() > 0.1
 
 

@@ -33,7 +33,7 @@ def test_only_the_first_resume_of_a_custom_model_warns(name, folder, caplog):
 
 @pytest.mark.parametrize("name", ["logistic", "mlp", "mlp model.batch_norm=true"])
 def test_a_built_in_model_warns_only_with_16_bits(name):
-    sim = build(compose(f"model={name} K=2 rounds=1 runtime=loop").cfg).slots
+    sim = build(compose(f"model={name} K=2 rounds=1 runtime=loop").cfg).strategy_simulation
     assert correct_progress(sim, initial_progress(sim), "0.6.0")[1] == []
     sim.objective.model.bfloat16()
     (warning,) = correct_progress(sim, initial_progress(sim), "0.6.0")[1]

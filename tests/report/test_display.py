@@ -59,8 +59,10 @@ def test_a_users_method_has_the_name_of_its_class_or_function(tmp_path, methods,
     found = report(tmp_path, labels=labels.split())
     table = build_paper_tables(found, ["test_accuracy"]).results.texts
     assert [*table] == ["method", "test accuracy"] and [*table["method"]] == shown.split()
-    assert [line.name for line in build_line_styles(found.shown, found.design)] == shown.split()
-    assert found.heat is None
+    assert [
+        line.name for line in build_line_styles(found.displayed_groups, found.figure_options)
+    ] == shown.split()
+    assert found.heat_map_keys is None
 
 
 def test_a_name_for_the_users_method_alone_replaces_its_function(tmp_path):
@@ -83,14 +85,18 @@ def test_a_heat_map_has_a_row_for_each_of_the_users_methods(tmp_path):
         for clients in (2, 4):
             add_run(tmp_path, method, f"K={clients}")
     found = report(tmp_path, percent=True)
-    (one,) = heat_maps(found.heat_groups, found.heat, "test_accuracy", found.design.names)
+    (one,) = heat_maps(
+        found.heat_groups, found.heat_map_keys, "test_accuracy", found.figure_options.names
+    )
     assert (one.rows, one.columns, one.cells[2][1].text) == (
         ["FedAvg", "a", "b"],
         ["2", "4"],
         "90.0",
     )
     given = report(tmp_path, heat="K,_target_")
-    assert heat_maps(given.heat_groups, given.heat, "test_accuracy", given.design.names)
+    assert heat_maps(
+        given.heat_groups, given.heat_map_keys, "test_accuracy", given.figure_options.names
+    )
 
 
 @pytest.fixture
@@ -122,8 +128,10 @@ def test_percent_in_tables(sweep, capsys):
 def test_only_fractions_are_converted():
     names = Names(percent=True)
     converted = "best_test_accuracy client_accuracy_worst10 test_macro_f1 test_top_k sensitivity"
-    assert {*map(names.factor, converted.split())} == {100}
-    assert {*map(names.factor, "client_accuracy_n test_loss auc test_r2 top_k".split())} == {1}
+    assert {*map(names.get_display_factor, converted.split())} == {100}
+    assert {
+        *map(names.get_display_factor, "client_accuracy_n test_loss auc test_r2 top_k".split())
+    } == {1}
 
 
 def test_a_figure_for_a_paper_leaves_its_sentences_to_the_caption(sweep, monkeypatch, capsys):

@@ -29,7 +29,9 @@ def test_against_scikit_learn_on_the_saved_model(summary, here, last, strategy):
     positive = preparation.target.classes[1]
     model = build_model([2], 2, last)
     model.load_state_dict(load_file("run/model.safetensors"))
-    risk = compute_risk(model(torch.from_numpy(preparation.encoded(table))), last).detach().numpy()
+    risk = (
+        compute_risk(model(torch.from_numpy(preparation.encode_rows(table))), last).detach().numpy()
+    )
     truth = table.outcome == positive
     assert run["test_accuracy"] == pytest.approx(accuracy_score(truth, risk > 0.5))
     assert run["test_auroc"] == pytest.approx(roc_auc_score(truth, risk))

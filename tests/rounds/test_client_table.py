@@ -224,6 +224,6 @@ def test_it_goes_on_from_a_checkpoint(name, first, then, tmp_path):
 def test_stars_show_models_without_looking_at_states():
     sim = sampled(STRATEGIES["momentum"])
     state = advanced(sim, init_run_state(sim), 2)
-    models = sim.population.models(sim, state)
+    models = sim.population.collect_models(sim, state)
     # One row, seen K times: 10,000 models take no memory.
     assert models.stride(0) == 0 and torch.equal(models[3], state.server.anchor[0])

@@ -113,10 +113,14 @@ def test_a_report_ranks_only_the_runs_near_their_budget(cli, here):
     runs = [read_run(here / "sweep" / name) for name in "012"]
     assert [len(run.history) for run in runs] == [6, 5, 2]
     report = build_report(runs, ReportOptions())
-    assert [one.contends for one in Finals(report.groups).of("train_loss")] == [False, True, False]
-    assert "spent 69 to 181 % of it" in " ".join(report.below)
+    assert [one.is_rankable for one in Finals(report.groups).summarize_metric("train_loss")] == [
+        False,
+        True,
+        False,
+    ]
+    assert "spent 69 to 181 % of it" in " ".join(report.run_table_notes)
     assert "goal" not in report.target_reason
-    assert build_report(runs, ReportOptions(best=["H"], by="train_loss")).tuned.chosen == [
+    assert build_report(runs, ReportOptions(best=["H"], by="train_loss")).tuning.best_values == [
         {"H": "10"}
     ]
     with pytest.raises(ValueError, match="a budget of simulated seconds limited"):

@@ -285,9 +285,9 @@ def test_a_buffer_is_reused_only_when_no_view_of_it_is_left():
 def test_only_a_whole_buffer_of_the_pool_is_kept_without_a_copy():
     pool, foreign = BufferPool(), torch.rand(2, 1 << 16)
     own = pool.copy(foreign)
-    assert pool.keep(own) is own
+    assert pool.ensure_pooled(own) is own
     for other in (foreign, own[0], own.T):
-        kept = pool.keep(other)
+        kept = pool.ensure_pooled(other)
         assert kept.data_ptr() != other.data_ptr() and torch.equal(kept, other)
 
 

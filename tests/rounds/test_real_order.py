@@ -221,4 +221,4 @@ def test_a_result_from_python_has_measured_seconds(tmp_path):
     clock = write_events(tmp_path, draw_events(0))
     simulate(strategies.fedasync(0.1, H), clock, 1).save(tmp_path / "run")
     report = build_report([read_run(tmp_path / "run", "run")], ReportOptions())
-    assert report.design.names.metric("sim_seconds") == "measured seconds"
+    assert report.figure_options.names.format_metric("sim_seconds") == "measured seconds"

@@ -103,13 +103,13 @@ def test_a_large_result_has_zeros_in_their_place(caplog):
     with as_if_large():
         states = simulate(Momentum(0.1, "reset"), personal=["2"]).client_states
     assert torch.equal(states.inner.velocity, torch.zeros(5, 36))
-    assert torch.equal(states.own.inner.velocity, torch.zeros(5, 21))
+    assert torch.equal(states.personal.inner.velocity, torch.zeros(5, 21))
     assert "client_states.inner is zero" in caplog.text
 
 
 def test_a_state_that_lacks_them_gives_the_same_bits():
     sim = ragged.simulation(strategies.scaffold(0.1, 2, momentum=0.9))
-    table = ClientTable.of(sim.fresh_client(), len(sim.clients))
+    table = ClientTable.of(sim.init_client_state(), len(sim.clients))
     end = advanced(sim, init_run_state(sim)._replace(clients=table), sim.rounds)
     assert end.clients.everyone().inner == ()
     assert torch.equal(end.server.anchor, final(sim).server.anchor)

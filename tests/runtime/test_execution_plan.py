@@ -24,7 +24,7 @@ def counts(monkeypatch):
         function = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *given: counts.update([key]) or function(*given))
 
-    count(StepProbe, "gradient_flops", "counted gradient")
+    count(StepProbe, "count_gradient_flops", "counted gradient")
     count(execution_plan, "why_not_batched", "vmap trial")
     return counts
 

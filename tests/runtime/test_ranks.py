@@ -124,7 +124,9 @@ def run_cases(names):
     """Return for each case its result, and whether the ranks have added up any sum."""
     described = {}
     for name in names:
-        with patch.object(Ranks, "add_up", autospec=True, side_effect=Ranks.add_up) as add_up:
+        with patch.object(
+            Ranks, "all_reduce_sum", autospec=True, side_effect=Ranks.all_reduce_sum
+        ) as add_up:
             described[name] = describe(simulate((CASES | MORE)[name])), add_up.called
     return described
 

@@ -38,13 +38,15 @@ def test_a_name_is_fedopt_with_its_server_optimizer(name, optimiser):
 
 @pytest.mark.parametrize(("name", "optimiser"), OF_FEDOPT.items())
 def test_legends_have_the_name_of_the_variant(name, optimiser):
-    spelled = Names().value("strategy", name)
+    spelled = Names().format_value("strategy", name)
     row = {"strategy": "fedopt", "strategy.optimiser": optimiser}
     other = {"strategy": "flora", "strategy.optimiser": "sgd"}
     assert spelled.lower() == name != spelled
-    assert Names().labels([row, other]) == [spelled, "FLoRA, optimiser = sgd"]
-    assert Names().title(row, [*row]) == spelled
-    assert Names({"fedopt": "Ours"}).title(row, [*row]) == f"Ours, optimiser = {optimiser}"
+    assert Names().format_labels([row, other]) == [spelled, "FLoRA, optimiser = sgd"]
+    assert Names().format_settings(row, [*row]) == spelled
+    assert (
+        Names({"fedopt": "Ours"}).format_settings(row, [*row]) == f"Ours, optimiser = {optimiser}"
+    )
 
 
 def test_ri_sgd_is_local_sgd_on_the_redundant_partition():
@@ -57,7 +59,7 @@ def test_ri_sgd_is_local_sgd_on_the_redundant_partition():
             [*wrapped, "partition.mu=0.3", "partition.base.alpha=0.2"],
         )
     )
-    assert named.copies == plain.copies > 0
+    assert named.num_redundant_examples == plain.num_redundant_examples > 0
     assert final(named.simulation).server.anchor.equal(final(plain.simulation).server.anchor)
 
 

@@ -79,7 +79,7 @@ def test_decoupled_diloco_averages_embeddings_plainly():
     spec = ParamSpec(("table", "weight"), ((2, 2), (3,)), embeddings=("table",))
     mixing = decoupled_diloco(merge="length_direction").mixing.bind(spec)
     updates, weights = np.random.default_rng(0).normal(size=(3, 7)), np.array([0.2, 0.3, 0.5])
-    merged = mixing._merged(torch.tensor(updates), torch.tensor(weights))  # type: ignore[attr-defined]
+    merged = mixing._merge_updates(torch.tensor(updates), torch.tensor(weights))  # type: ignore[attr-defined]
     expected = [*weights @ updates[:, :4], *oracle.length_and_direction(updates[:, 4:], weights)]
     assert distance(merged, np.array(expected)) < 1e-15
 

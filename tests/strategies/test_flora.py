@@ -92,7 +92,7 @@ def test_the_stacks_are_what_travels_between_nodes():
     model = model_for(strategy := flora(0.1, 3, [1, 2]))
     # MKL 2024 rounds by the alignment of a client's row. With 776 values, all rows are aligned.
     sim = simulation(strategy, faults=DropOut(0.3), model=model.append(nn.PReLU()))
-    assert sim.messages.has_changes
+    assert sim.messages.can_send_deltas
     rig = Rig(sim, 5)
     _, state, _ = rig.run()
     sent = [0, 0]

@@ -198,7 +198,7 @@ def test_personal_buffers_are_each_clients_own():
     )
     for runtime in RUNTIMES.values():
         ours = trained(plain.seeded(make), clients(*shape), runtime, buffers="personal")
-        assert torch.allclose(ours.client_states.own.buffers, whole, rtol=0, atol=1e-12)
+        assert torch.allclose(ours.client_states.personal.buffers, whole, rtol=0, atol=1e-12)
     assert float((whole[0] - whole[1]).abs().max()) > 0.1
 
 

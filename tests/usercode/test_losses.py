@@ -273,7 +273,7 @@ def test_full_gradients_are_those_of_the_loss_of_all_examples(name, runtime):
     everyone = np.arange(len(pairs))
     steps = np.full(len(pairs), plain.STEPS)
     order = RoundPlan(0, 0, everyone, everyone, steps, everyone < 0)
-    ids, gradients = sim.population.gradients(sim, init_run_state(sim), order)
+    ids, gradients = sim.population.compute_gradients(sim, init_run_state(sim), order)
     assert ids.tolist() == everyone.tolist()
     model = network(*case.last)
     for (x, y), ours in zip(pairs, gradients, strict=True):

@@ -89,7 +89,7 @@ def test_a_personal_head_is_fedper(runtime, loss):
     result = with_personal_head(Headed, runtime, loss)
     shared = torch.cat([p.detach().ravel() for p in expected.model.body.parameters()])
     own = stacked(expected, ["head.weight", "head.bias"])
-    ours = result.client_states.own.personal
+    ours = result.client_states.personal.params
     assert ours.shape == (len(plain.SIZES), HEAD)
     assert float((result.params - shared).abs().max()) <= 1e-12
     assert float((ours - own).abs().max()) <= 1e-12
@@ -115,7 +115,7 @@ def test_a_personal_head_beside_averaged_buffers(runtime):
     expected = plain.local_sgd(plain.seeded(make), clients(), loss, personal=["head"])
     result = with_personal_head(make, runtime, loss)
     theirs = stacked(expected, ["head.weight", "head.bias"])
-    assert float((result.client_states.own.personal - theirs).abs().max()) <= 1e-12
+    assert float((result.client_states.personal.params - theirs).abs().max()) <= 1e-12
     assert plain.largest(dict(result.model.state_dict()), expected.tensors) <= 1e-12
 
 

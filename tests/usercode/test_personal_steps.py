@@ -136,7 +136,7 @@ def test_two_phases_are_fedrep(method, runtime):
     )
     assert "one client at a time" not in result.executor
     assert float((result.params - body).abs().max()) <= 1e-12
-    assert float((result.client_states.own.personal - heads).abs().max()) <= 1e-12
+    assert float((result.client_states.personal.params - heads).abs().max()) <= 1e-12
     assert [row["local_loss"] for row in result.history] == pytest.approx(losses, rel=1e-12)
     assert result.history[-1]["local_steps"] == ROUNDS * STEPS
 
@@ -220,7 +220,7 @@ def test_ragged_steps_agree_between_runtimes():
             runtime=runtime, device="cpu", personal=["head"], personal_steps=2,
         )  # fmt: skip
         assert "one client at a time" not in result.executor
-        ends.append(torch.cat([result.params, result.client_states.own.personal.ravel()]))
+        ends.append(torch.cat([result.params, result.client_states.personal.params.ravel()]))
     assert all(float((end - ends[0]).abs().max()) <= 1e-12 for end in ends)
 
 

@@ -36,7 +36,7 @@ def test_blocks_do_not_depend_on_the_order_of_arrival(seed, count, width):
     found = [
         (places.tolist(), rows.tolist())
         for part in random_parts(rng, count)
-        for places, rows in blocks.completed_by(part, torch.tensor(10 * part))
+        for places, rows in blocks.add_and_pop_blocks(part, torch.tensor(10 * part))
     ]
     expected = [order[first : first + width] for first in range(0, count, width)]
     assert found == [(places.tolist(), (10 * places).tolist()) for places in expected]

@@ -176,7 +176,7 @@ class Case(NamedTuple):
         return " ".join(f"{key}={value}" for key, value in pairs.items()) + small_model
 
     @property
-    def obstacle(self) -> str:
+    def skip_reason(self) -> str:
         """The reason why this installation cannot run the case; "" if it can."""
         if is_windows() and self.name.startswith(("runtime=flower", "spill=")):
             return "is not available on Windows"

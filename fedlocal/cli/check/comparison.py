@@ -81,8 +81,8 @@ def compute_tolerance(dtype: str) -> float:
 
 def compare(case: Case, device: torch.device) -> Outcome:
     """Compare a case on the device with a full-precision `runtime=loop` run on the CPU."""
-    if case.obstacle:
-        return Outcome(case, "skipped", case.obstacle)
+    if case.skip_reason:
+        return Outcome(case, "skipped", case.skip_reason)
     dtype = "float32" if "dtype=float32" in case.needs else choose_comparison_dtype(device)
     line = f"{case.overrides} dtype={dtype}"
     reference_line = " ".join(
@@ -149,11 +149,11 @@ def _run_on_flower(overrides: str) -> _Final:
     folder = Path(mkdtemp(dir="."))
     assert job.engine is not None
     history = job.engine.run_job(job, folder, describe_run(composed), None)
-    start = job.slots.start.cpu()
+    start = job.strategy_simulation.start.cpu()
     nodes = read_json(folder / SUMMARY)["node_devices"]
-    if not all(name.startswith(job.slots.start.device.type) for name in nodes):
+    if not all(name.startswith(job.strategy_simulation.start.device.type) for name in nodes):
         raise RuntimeError(f"the nodes trained on {', '.join(nodes)}")
-    params = job.slots.objective.spec.flat(load_file(folder / MODEL), start)
+    params = job.strategy_simulation.objective.spec.flat(load_file(folder / MODEL), start)
     return _Final([params], history[-1], "on Flower's engine")
 
 

@@ -129,7 +129,7 @@ class Clients:
         return np.array([sum(map(len, chunks)) for chunks in self.chunks])
 
     @cached_property
-    def _with_several_chunks(self) -> list[int]:
+    def _multi_chunk_clients(self) -> list[int]:
         """Ids of the clients that hold more than one chunk."""
         return [client for client, chunks in enumerate(self.chunks) if len(chunks) > 1]
 
@@ -143,7 +143,7 @@ class Clients:
         if batch_size is None:
             return self.sizes
         widths = np.minimum(self.sizes, batch_size)
-        for client in self._with_several_chunks:
+        for client in self._multi_chunk_clients:
             widths[client] = sum(self.batch_quotas(client, batch_size))
         return widths
 

@@ -49,5 +49,7 @@ def plan_epoch(clients: Clients, client: int, batch_size: int) -> Epoch:
     """Return the sampling plan for a client's epochs."""
     size = int(clients.sizes[client])
     if isinstance(clients, LoaderClients):
-        return Epoch(size, clients.count_draws(client), batch_size, clients.options[client])
+        return Epoch(
+            size, clients.count_epoch_examples(client), batch_size, clients.options[client]
+        )
     return Epoch(size, size, batch_size)

@@ -34,14 +34,14 @@ class LoaderClients(Clients):
     def batch_quotas(self, client: int, batch_size: BatchSize) -> list[int]:
         options = self.options[client]
         if options is not None and options.weights is not None:
-            return [min(options.batch_size, self.count_draws(client))]
-        return super().batch_quotas(client, self.select_size(client, batch_size))
+            return [min(options.batch_size, self.count_epoch_examples(client))]
+        return super().batch_quotas(client, self.select_batch_size(client, batch_size))
 
     def epochs(self, batch_size: BatchSize) -> FloatArray:
         return np.array([self.epoch(client, batch_size) for client in range(len(self))])
 
     def epoch(self, client: int, batch_size: BatchSize) -> float:
-        steps = self.count_draws(client) / sum(self.batch_quotas(client, batch_size))
+        steps = self.count_epoch_examples(client) / sum(self.batch_quotas(client, batch_size))
         options = self.options[client]
         return max(1.0, steps // 1) if options and options.drop_last else steps
 
@@ -54,37 +54,39 @@ class LoaderClients(Clients):
         round_index: int,
     ) -> list[IntArray]:
         return [
-            self.draw(k, count, batch_size, generator(seed, Purpose.BATCHES, k, round_index))
+            self.draw_round_batches(
+                k, count, batch_size, generator(seed, Purpose.BATCHES, k, round_index)
+            )
             for k, count in zip(members.tolist(), steps.tolist(), strict=True)
         ]
 
-    def draw(
+    def draw_round_batches(
         self, client: int, steps: int, batch_size: BatchSize, rng: np.random.Generator
     ) -> IntArray:
         """Draw the mini-batches of one client's round, [steps, b]."""
         options = self.options[client]
         if options is None or options.weights is None:
-            size = self.select_size(client, batch_size)
+            size = self.select_batch_size(client, batch_size)
             return draw_batches(self.chunks[client], steps, size, rng)
         rows = self.examples(client)
         probabilities = options.weights / options.weights.sum()
         (width,) = self.batch_quotas(client, batch_size)
         if options.replacement:
             return rng.choice(rows, (steps, width), p=probabilities)
-        batches_per_epoch = self.count_draws(client) // width
+        batches_per_epoch = self.count_epoch_examples(client) // width
         passes = [
             rng.choice(rows, (batches_per_epoch, width), False, probabilities)
             for _ in range(0, steps, batches_per_epoch)
         ]
         return np.concatenate(passes)[:steps]
 
-    def select_size(self, client: int, batch_size: BatchSize) -> int | None:
+    def select_batch_size(self, client: int, batch_size: BatchSize) -> int | None:
         """Return the batch size of a client's loader, or else that of the run."""
         if options := self.options[client]:
-            return min(options.batch_size, self.count_draws(client))
+            return min(options.batch_size, self.count_epoch_examples(client))
         return get_client_size(batch_size, client)
 
-    def count_draws(self, client: int) -> int:
+    def count_epoch_examples(self, client: int) -> int:
         """Return the number of examples that a client samples in one epoch."""
         options = self.options[client]
         size = int(self.sizes[client])
@@ -137,7 +139,7 @@ def draw_client_batches(
 ) -> IntArray:
     """Draw the mini-batches of one client's round, [steps, b]."""
     if isinstance(clients, LoaderClients):
-        return clients.draw(client, steps, batch_size, rng)
+        return clients.draw_round_batches(client, steps, batch_size, rng)
     return draw_batches(clients.chunks[client], steps, get_client_size(batch_size, client), rng)
 
 
@@ -146,7 +148,7 @@ def _select_options(clients: Clients, client: int) -> LoaderOptions | None:
     inputs = cast(StreamedInputs, clients.x)
     examples = inputs.stream.examples
     rows = inputs.rows[clients.examples(client)]
-    dataset_index = int(examples.find_sets(rows[:1])[0])
+    dataset_index = int(examples.find_dataset_indices(rows[:1])[0])
     options = examples.sets[dataset_index].options
     if options is None or options.weights is None:
         return options

@@ -95,7 +95,7 @@ class BatchSequences:
 
     def draw(self, client: int, position: int, steps: int) -> IntArray:
         """Return example indices [steps, b] for a client that has taken `position` batches."""
-        pools = self._find_pools(client)
+        pools = self._get_or_create_pools(client)
         if not pools:
             rows = np.repeat(self.clients.examples(client), 2 if self.smallest_half else 1)
             return np.broadcast_to(rows, (steps, len(rows)))
@@ -110,7 +110,7 @@ class BatchSequences:
     def _create_rng(self, client: int, pool: int, block: int) -> np.random.Generator:
         return generator(self.seed, Purpose.BATCH_SEQUENCE, client, block, pool * _POOL_STRIDE)
 
-    def _find_pools(self, client: int) -> list[_Pool]:
+    def _get_or_create_pools(self, client: int) -> list[_Pool]:
         """Return a client's sampling pools, from the cache if possible."""
         pools = self._pools.get(client)
         if pools is None:
@@ -133,7 +133,7 @@ class BatchSequences:
             epoch = plan_epoch(clients, client, sum(clients.batch_quotas(client, self.batch_size)))
             if epoch.is_weighted:
                 return [_create_weighted_pool(clients.examples(client), epoch)]
-            size = clients.select_size(client, self.batch_size)
+            size = clients.select_batch_size(client, self.batch_size)
         if size is None or size >= len(chunks[0]):
             return []
         return [create(rows, quota) for rows, quota in merge_into_pools(chunks, size)]

@@ -53,22 +53,22 @@ class _Reader:
 
     def __init__(self, key: str) -> None:
         self._key = key
-        self._known = dict[int, NDArray[np.object_]]()
+        self._cache = dict[int, NDArray[np.object_]]()
 
     def read(self, given: Any, name: str) -> NDArray[np.object_]:
         """Return a value for each example of a set, or of a loader's whole dataset."""
-        if id(given) not in self._known:
-            values = self._collect(given, name)
+        if id(given) not in self._cache:
+            values = self._collect_values(given, name)
             examples: Any = given.dataset if isinstance(given, DataLoader) else given
             if len(values) != len(examples):
                 raise ValueError(
                     f"{name}: a {type(examples).__name__} of {len(examples)} examples has"
                     f" {len(values)} {self._key}; give one per example"
                 )
-            self._known[id(given)] = values
-        return self._known[id(given)]
+            self._cache[id(given)] = values
+        return self._cache[id(given)]
 
-    def _collect(self, dataset: Any, name: str) -> NDArray[np.object_]:
+    def _collect_values(self, dataset: Any, name: str) -> NDArray[np.object_]:
         """Read the attribute from a dataset, or else assemble it from the datasets it wraps."""
         if (listed := _get_attribute(dataset, self._key)) is not None:
             if getattr_static(dataset, self._key, None) is None:

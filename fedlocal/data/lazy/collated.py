@@ -50,11 +50,11 @@ class CollatedStream(Stream):
         is_random: Whether those batches changed when read with other seeds.
         is_accumulating: Whether the change persisted under the original seeds, as it does when a
             transform modifies stored values in place.
-        refusal: Why examples that look like pairs (x, y) cannot be stacked, or None. If the model
+        stacking_error: Why examples that look like pairs (x, y) cannot be stacked, or None. If the model
             fails on a batch, this error explains the cause better than the model's error.
     """
 
-    refusal: ValueError | None = None
+    stacking_error: ValueError | None = None
 
     def __init__(
         self, prefetcher: Prefetcher, sample: Sequence[Example], is_single: bool, has_forward: bool
@@ -76,7 +76,7 @@ class CollatedStream(Stream):
         self._has_warned = False
         count = int(self.examples.starts[-1])
         self._check_shapes(select_sample(count), sample, {})
-        requests = [*map(self._request_pair, select_sample(count, _HASHED).tolist())]
+        requests = [*map(self._request_with_neighbor, select_sample(count, _HASHED).tolist())]
         digests = []
         shapes = set[tuple[int, ...]]()
         reseeded_requests = [Request(rows, seeds=rows) for rows, _ in requests]
@@ -95,26 +95,26 @@ class CollatedStream(Stream):
         labels = self._find_labels(sample, count, has_forward)
         self.has_labels = labels is not None
         self.targets = torch.zeros(count, dtype=torch.int64) if labels is None else labels
-        hashed = digest, self.examples.starts, self.examples.digest_listings()
+        hashed = digest, self.examples.starts, self.examples.digest_files_and_options()
         self.digest = digest_values((hashed, self.targets))
         self.sample_digest = digest
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request."""
-        return map(self._check, requests, self.prefetcher.iterate(requests))
+        return map(self._check_batch, requests, self.prefetcher.iterate(requests))
 
-    def take(self, request: Request) -> Any:
+    def take_batch(self, request: Request) -> Any:
         """Return one batch, which the workers may have read ahead."""
-        return self._check(request, self.prefetcher.take(*self.find_queue(request)))
+        return self._check_batch(request, self.prefetcher.take_batch(*self.find_queue(request)))
 
-    def _request_pair(self, row: int) -> Request:
+    def _request_with_neighbor(self, row: int) -> Request:
         """Request an example with its neighbor, since some `collate_fn`s mix examples."""
-        dataset_index = int(self.examples.find_sets(np.array([row]))[0])
+        dataset_index = int(self.examples.find_dataset_indices(np.array([row]))[0])
         start, end = self.examples.starts[dataset_index : dataset_index + 2]
-        size = 1 if self._has_single_batches(dataset_index) else min(2, end - start)
+        size = 1 if self._has_batch_size_one(dataset_index) else min(2, end - start)
         return Request(min(row, end - size) + np.arange(size))
 
-    def _has_single_batches(self, dataset_index: int) -> bool:
+    def _has_batch_size_one(self, dataset_index: int) -> bool:
         """Return whether the dataset at this index is read in batches of one example."""
         options = self.examples.sets[dataset_index].options
         return options.batch_size == 1 if options else self._is_single
@@ -151,22 +151,24 @@ class CollatedStream(Stream):
 
         `first_examples` maps each dataset's index to the first example seen; it is updated.
         """
-        for index, one in zip(self.examples.find_sets(rows).tolist(), examples, strict=True):
+        for index, one in zip(
+            self.examples.find_dataset_indices(rows).tolist(), examples, strict=True
+        ):
             first = first_examples.setdefault(index, one)
             is_stacked = self.examples.sets[index].collate is default_collate
-            if one.shapes != first.shapes and is_stacked and not self._has_single_batches(index):
+            if one.shapes != first.shapes and is_stacked and not self._has_batch_size_one(index):
                 raise ValueError(
                     f"{one.name} cannot be stacked with {first.name}: their arrays have the shapes"
                     f" {[*one.shapes]} and {[*first.shapes]}; give all examples one shape, or pass"
                     " a DataLoader whose collate_fn joins them"
                 )
 
-    def _check(self, request: Request, batch: Any) -> Any:
+    def _check_batch(self, request: Request, batch: Any) -> Any:
         """Return a batch, after naming it in `LAST_READ`.
 
         The first evaluation batch with NaN only causes a warning, since a model may handle NaN.
         """
-        name = self.examples.name_item(request.rows[0])
+        name = self.examples.describe_item(request.rows[0])
         LAST_READ.set(name)
         values = () if self._has_warned or request.seeds is not None else iterate_values(batch)
         dense = (one for one in values if isinstance(one, Tensor) and one.layout == torch.strided)
@@ -191,17 +193,17 @@ class CollatedInputs(StreamedInputs):
     seeds: IntArray | None = None
 
     @staticmethod
-    def of(stream: CollatedStream) -> "CollatedInputs":  # pyright: ignore[reportIncompatibleMethodOverride]
+    def from_stream(stream: CollatedStream) -> "CollatedInputs":  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return a CPU placeholder for all examples of a stream, without reading them."""
         return CollatedInputs.create(stream, np.arange(len(stream.targets)), torch.empty(0))
 
     def collate(self) -> Any:
         """Read these examples as one batch."""
-        return place_batch(self.stream.take(Request(self.rows, self.seeds)), self)
+        return place_batch(self.stream.take_batch(Request(self.rows, self.seeds)), self)
 
-    def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
+    def iterate_batches(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request."""
-        batches = self.stream.iterate([*map(self.translate, requests)])
+        batches = self.stream.iterate([*map(self.to_stream_request, requests)])
         return (place_batch(batch, self) for batch in batches)
 
     def read_batch(

@@ -40,8 +40,8 @@ def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> Stre
     sets = [_PairSet(s.name, s.items, collate, s.options, s.generators) for s in examples.sets]
     labels = join_labels([one.items for one in sets], {})
     kind = _StreamWithNan if allows_nan else ExampleStream
-    stream = kind(LazyExamples(sets), workers, labels, examples.digest_listings())
-    return StreamedInputs.of(stream)
+    stream = kind(LazyExamples(sets), workers, labels, examples.digest_files_and_options())
+    return StreamedInputs.from_stream(stream)
 
 
 class _StreamWithNan(ExampleStream):
@@ -49,14 +49,14 @@ class _StreamWithNan(ExampleStream):
 
     _has_warned = False
 
-    def _check(self, request: Request, batch: Pairs) -> Pairs:
+    def _check_batch(self, request: Request, batch: Pairs) -> Pairs:
         # A sum is quicker than a test of each value, but it may overflow.
         if not (self._has_warned or batch.x.sum().isfinite() or batch.x.isfinite().all()):
             self._has_warned = True
             first = next(at for at, x in enumerate(batch.x) if not x.isfinite().all())
-            name = self.examples.name_item(request.rows[first])
+            name = self.examples.describe_item(request.rows[first])
             log.warning("%s has values that are NaN or inf", name)
-        return super()._check(request, batch)
+        return super()._check_batch(request, batch)
 
 
 class _Item(NamedTuple):
@@ -64,13 +64,13 @@ class _Item(NamedTuple):
 
     Attributes:
         value: The item as the dataset returned it.
-        owner: Name of the dataset.
+        dataset_name: Name of the dataset.
         row: Index of the item in the dataset.
         name: Name of the item in messages.
     """
 
     value: Any
-    owner: str
+    dataset_name: str
     row: int
     name: str
 
@@ -79,7 +79,7 @@ class _PairSet(LazySet):
     """A user's dataset of (x, y) pairs, whose items carry their origin for error messages."""
 
     def read_item(self, index: int, seed: int) -> _Item:
-        name = self.name_item(index)
+        name = self.describe_item(index)
         if not is_hugging_face(self.items):
             return _Item(super().read_item(index, seed), self.name, index, name)
         set_global_seeds(seed)
@@ -90,7 +90,7 @@ class _PairSet(LazySet):
 def _collate(items: Sequence[_Item], allows_nan: bool) -> Pairs:
     """Validate items like in-memory examples and stack them; name the first invalid item."""
     try:
-        examples = [read_example(item.value, item.owner, item.row) for item in items]
+        examples = [read_example(item.value, item.dataset_name, item.row) for item in items]
         if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
             with suppress(ValueError):
                 # In a worker, this stacks directly into shared memory.

@@ -36,11 +36,13 @@ class Request(NamedTuple):
     rows: IntArray
     seeds: IntArray | None = None
 
-    def serve(self, examples: "LazyExamples") -> Any:
+    def read_from(self, examples: "LazyExamples") -> Any:
         """Read the batch, and collate it with the `collate` of the first example's dataset."""
-        with examples.locate(self) as places:
+        with examples.locate_examples(self) as places:
             source, row, _ = places[0]
-            return source.join(lambda: [one.read_item(*place) for one, *place in places], row)
+            return source.read_and_collate(
+                lambda: [one.read_item(*place) for one, *place in places], row
+            )
 
 
 def draw_transform_seeds(
@@ -76,9 +78,9 @@ class LazySet:
     collate: Callable[[list[Any]], Any] = default_collate
     options: LoaderOptions | None = None
     generators: OwnGenerators = field(default_factory=lambda: OwnGenerators([]))
-    _of_collate: OwnGenerators | None = None
+    _collate_generators: OwnGenerators | None = None
 
-    def name_item(self, index: int) -> str:
+    def describe_item(self, index: int) -> str:
         """Return the name of an example in messages."""
         return find_file(self.items, index) or f"example {index} of {self.name}"
 
@@ -89,25 +91,25 @@ class LazySet:
         try:
             return self.items[index]
         except OSError as error:
-            raise FileRefused(f"cannot read {self.name_item(index)}: {error}") from error
+            raise FileRefused(f"cannot read {self.describe_item(index)}: {error}") from error
         except Exception as error:
             if not isinstance(error, FileRefused):
-                error.add_note(f"{_READING} {self.name_item(index)}")
+                error.add_note(f"{_READING} {self.describe_item(index)}")
             raise
 
-    def join(self, read: Callable[[], list[Any]], first: int) -> Any:
+    def read_and_collate(self, read: Callable[[], list[Any]], first: int) -> Any:
         """Collate the examples that `read` returns; `first` is the row to name in errors."""
         if self.options is None or self.collate is default_collate:
             return self._collate(read(), first)
-        if self._of_collate is None:
+        if self._collate_generators is None:
             # The collate_fn may create a generator in its first call.
-            with self.find_collate_generators().restore_after():
+            with self.find_collate_generators().preserve_states():
                 self._collate(read(), first)
-            self._of_collate = self.find_collate_generators()
+            self._collate_generators = self.find_collate_generators()
         items = read()
-        with self._of_collate.restore_after():
+        with self._collate_generators.preserve_states():
             # The seed of the last example, with a bit that none of the set's generators gets.
-            self._of_collate.seed(torch.initial_seed() | 1 << 64)
+            self._collate_generators.seed(torch.initial_seed() | 1 << 64)
             return self._collate(items, first)
 
     def find_collate_generators(self) -> OwnGenerators:
@@ -122,7 +124,7 @@ class LazySet:
         except FileRefused:
             raise
         except Exception as error:
-            batch = f"the batch that begins with {self.name_item(first)}"
+            batch = f"the batch that begins with {self.describe_item(first)}"
             if self.collate is not default_collate:
                 error.add_note(f"{_COLLATING} {batch}")
                 raise
@@ -153,17 +155,17 @@ class LazyExamples:
         """The `DataLoader`s of the sets that have one."""
         return [one.options.loader for one in self.sets if one.options]
 
-    def find_sets(self, rows: IntArray) -> IntArray:
+    def find_dataset_indices(self, rows: IntArray) -> IntArray:
         """Return the index of the dataset that contains each of these examples."""
         return np.searchsorted(self.starts, rows, side="right") - 1
 
-    def name_item(self, row: int) -> str:
+    def describe_item(self, row: int) -> str:
         """Return the name of an example in messages."""
-        dataset_index = int(self.find_sets(np.array(row)))
-        return self.sets[dataset_index].name_item(int(row - self.starts[dataset_index]))
+        dataset_index = int(self.find_dataset_indices(np.array(row)))
+        return self.sets[dataset_index].describe_item(int(row - self.starts[dataset_index]))
 
     @contextmanager
-    def locate(self, request: Request) -> Iterator[list[tuple[LazySet, int, int]]]:
+    def locate_examples(self, request: Request) -> Iterator[list[tuple[LazySet, int, int]]]:
         """Provide (dataset, index in the dataset, transform seed) for each requested example.
 
         The global and the datasets' random generators are restored when the context exits.
@@ -171,11 +173,11 @@ class LazyExamples:
         rows, seeds = request
         if seeds is None:
             seeds = _as_seeds(derive_client_keys(0, Purpose.EVALUATION, rows, 0))
-        dataset_indices = self.find_sets(rows)
+        dataset_indices = self.find_dataset_indices(rows)
         sets = [self.sets[dataset_index] for dataset_index in dataset_indices.tolist()]
         with seed_globals(0), ExitStack() as restored:
             for one in dict.fromkeys(sets):
-                restored.enter_context(one.generators.restore_after())
+                restored.enter_context(one.generators.preserve_states())
             yield [
                 *zip(
                     sets,
@@ -185,7 +187,7 @@ class LazyExamples:
                 )
             ]
 
-    def digest_listings(self) -> bytes:
+    def digest_files_and_options(self) -> bytes:
         """Hash the names and sizes of the datasets' files, and the options of their loaders."""
         listing = (one.items for one in self.sets if find_file(one.items, 0))
         files = (find_file(items, row) for items in listing for row in range(len(items)))

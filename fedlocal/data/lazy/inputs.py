@@ -52,9 +52,9 @@ class StreamedInputs(TensorWithoutMemory):
     rows: IntArray
 
     @staticmethod
-    def of(stream: ExampleStream) -> "StreamedInputs":
+    def from_stream(stream: ExampleStream) -> "StreamedInputs":
         """Return a lazy CPU tensor of the inputs of all examples in a stream."""
-        return StreamedInputs.create(stream, np.arange(len(stream.targets)), stream.first.x)
+        return StreamedInputs.create(stream, np.arange(len(stream.targets)), stream.first_example.x)
 
     @classmethod
     def create(
@@ -62,7 +62,7 @@ class StreamedInputs(TensorWithoutMemory):
     ) -> Self:
         """Create a view of a stream's rows, with the example shape of `like`, [m, ...]."""
         layout = torch.empty(len(rows), *like.shape[1:], dtype=dtype or like.dtype, device="meta")
-        view = cls.laid_out_like(layout, torch.empty(0, device=device or like.device).device)
+        view = cls.from_layout(layout, torch.empty(0, device=device or like.device).device)
         view.stream = stream
         view.rows = rows
         return view
@@ -71,14 +71,18 @@ class StreamedInputs(TensorWithoutMemory):
         """Return a lazy view of the given rows, without reading them."""
         return self.create(self.stream, self.rows[rows], self)
 
-    def iterate(self, requests: Sequence[Request]) -> Iterator[tuple[Tensor, Tensor | None]]:
+    def iterate_batches(
+        self, requests: Sequence[Request]
+    ) -> Iterator[tuple[Tensor, Tensor | None]]:
         """Yield (inputs, targets) of each request; targets are None if the stream `has_labels`."""
-        for batch in self.stream.iterate([*map(self.translate, requests)]):
+        for batch in self.stream.iterate([*map(self.to_stream_request, requests)]):
             yield batch.x.to(self.device, self.dtype), None if self.stream.has_labels else batch.y
 
-    def expect(self, clients: Sequence[Sequence[Request]]) -> None:
+    def prefetch_batches(self, clients: Sequence[Sequence[Request]]) -> None:
         """Queue each client's upcoming batches for prefetching, replacing the earlier queues."""
-        self.stream.expect([[*map(self.translate, requests)] for requests in clients])
+        self.stream.prefetch_batches(
+            [[*map(self.to_stream_request, requests)] for requests in clients]
+        )
 
     def read_batch(
         self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None
@@ -111,7 +115,9 @@ class StreamedInputs(TensorWithoutMemory):
             FileRefused: They do not fit into memory.
         """
         chosen = np.asarray(self.rows[rows])
-        values = self._allocate(chosen.size, self.shape[1:], self.dtype, device or self.device)
+        values = self._allocate_examples(
+            chosen.size, self.shape[1:], self.dtype, device or self.device
+        )
         for place, batch in self.stream.iterate_blocks(chosen.reshape(-1)):
             values[place] = batch.x
         return values.view(*chosen.shape, *self.shape[1:])
@@ -123,11 +129,13 @@ class StreamedInputs(TensorWithoutMemory):
         _INPUTS[number] = self
         return number
 
-    def translate(self, request: Request) -> Request:
+    def to_stream_request(self, request: Request) -> Request:
         """Map a request's rows from this tensor's indices to the stream's indices."""
         return request._replace(rows=self.rows[request.rows])
 
-    def _read_step(self, rows: IntArray, draws: IntArray, targets: bool, values: Tensor) -> None:
+    def _read_step_into(
+        self, rows: IntArray, draws: IntArray, targets: bool, values: Tensor
+    ) -> None:
         """Read one step's batches of G clients into `values` [G, B, ...].
 
         `rows` and `draws` are [G, B]; see `read_batch`. `targets` selects targets over inputs.
@@ -144,12 +152,12 @@ class StreamedInputs(TensorWithoutMemory):
         for client, (client_values, size) in enumerate(zip(values, counts, strict=True)):
             for part, batch in (
                 (client_values[:size], batches.get(client)),
-                (client_values[size:], self.stream.first),
+                (client_values[size:], self.stream.first_example),
             ):
                 if batch is not None and len(part):
                     part.copy_((batch.y if targets else batch.x).reshape(-1, *part.shape[1:]))
 
-    def _allocate(
+    def _allocate_examples(
         self, count: int, shape: Sequence[int], dtype: torch.dtype, device: torch.device
     ) -> Tensor:
         """Allocate [count, *shape]; refuse a large CPU tensor above half of the free memory."""
@@ -238,8 +246,8 @@ def _read_examples(
     if len(ids) == 1 and not targets and seeds.all():
         taken = inputs.stream.take_inputs(Request(inputs.rows[ids[0]], seeds[0] - 1))
         return taken.to(rows.device, dtype).contiguous().view(*rows.shape, *shape)
-    values = inputs._allocate(ids.size, shape, dtype, rows.device)
-    inputs._read_step(ids, seeds, targets, values.view(*ids.shape, *shape))
+    values = inputs._allocate_examples(ids.size, shape, dtype, rows.device)
+    inputs._read_step_into(ids, seeds, targets, values.view(*ids.shape, *shape))
     return values.view(*rows.shape, *shape)
 
 

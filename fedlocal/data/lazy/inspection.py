@@ -61,20 +61,20 @@ class Example(NamedTuple):
 class Survey(Request):
     """A request that returns each example's metadata instead of a collated batch."""
 
-    def serve(self, examples: LazyExamples) -> list[Example]:
-        with examples.locate(self) as places:
-            return [self._read(*place) for place in places]
+    def read_from(self, examples: LazyExamples) -> list[Example]:
+        with examples.locate_examples(self) as places:
+            return [self._read_metadata(*place) for place in places]
 
-    def _read(self, source: LazySet, row: int, seed: int) -> Example:
-        return _describe(source.read_item(row, seed), source.name_item(row))
+    def _read_metadata(self, source: LazySet, row: int, seed: int) -> Example:
+        return _describe(source.read_item(row, seed), source.describe_item(row))
 
 
 class Inspection(Survey):
     """A metadata request that tests reproducibility by reading examples with seeds A, A, B, A."""
 
-    def _read(self, source: LazySet, row: int, seed: int) -> Example:
+    def _read_metadata(self, source: LazySet, row: int, seed: int) -> Example:
         item = source.read_item(row, seed)
-        example = _describe(item, source.name_item(row))
+        example = _describe(item, source.describe_item(row))
         first = digest_values(item)
         if digest_values(source.read_item(row, seed)) != first:
             fault = UNREPEATABLE if digest_values(item) == first else OVERWRITTEN

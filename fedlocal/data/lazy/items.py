@@ -73,7 +73,7 @@ class _StreamedPairs(ItemReader):
         self._scale = scale
 
     def read(self, request: Request) -> list[Any]:
-        batch = request._replace(rows=self._rows[request.rows]).serve(self._examples)
+        batch = request._replace(rows=self._rows[request.rows]).read_from(self._examples)
         y = self._y[request.rows]
         if not self._has_labels:
             y = batch.y.to(y).view(y.shape)
@@ -89,17 +89,22 @@ class _UserItems(ItemReader):
         self._like = torch.empty(0, dtype=x.dtype, device="cpu")
 
     def read(self, request: Request) -> list[Any]:
-        with self._examples.locate(request._replace(rows=self._rows[request.rows])) as locations:
+        with self._examples.locate_examples(
+            request._replace(rows=self._rows[request.rows])
+        ) as locations:
             return [dataset.read_item(row, seed) for dataset, row, seed in locations]
 
     def collate(self, items: list[Any], seed: int) -> Any:
-        with self._examples.locate(Request(self._rows[:1])) as locations, seed_globals(seed):
+        with (
+            self._examples.locate_examples(Request(self._rows[:1])) as locations,
+            seed_globals(seed),
+        ):
             dataset, row, _ = locations[0]
             # The function may be called twice, and may remove entries of its examples.
-            batch = dataset.join(lambda: [*map(copy, items)], row)
+            batch = dataset.read_and_collate(lambda: [*map(copy, items)], row)
         return place_batch(batch, self._like)
 
 
 def _split_pairs(x: Tensor, y: Tensor, scale: Scale | None) -> list[Any]:
     """Split a batch into (x, y) examples; `scale`, if given, normalizes uint8 images."""
-    return [*zip(x if scale is None else scale.numbers(x), y, strict=True)]
+    return [*zip(x if scale is None else scale.normalize(x), y, strict=True)]

@@ -61,7 +61,7 @@ def load_pairs(
         id(one): one for dataset in datasets.values() for one in find_generators(dataset)
     }
     generators = OwnGenerators([*generators_by_id.values()])
-    cleanup.enter_context(generators.restore_after())
+    cleanup.enter_context(generators.preserve_states())
     with nullcontext() if seed is None else seed_globals(seed % (1 << 32)):
         if generators.is_unseeded:
             note_draw()
@@ -98,7 +98,7 @@ def _inspect(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
     lazy = LazyExamples([open_set(one, name) for name, one in datasets.items()])
     count = lazy.starts[-1]
     rows = select_sample(count) if has_drawn else select_sample(count, _REREAD)
-    sample = Inspection(rows).serve(lazy)
+    sample = Inspection(rows).read_from(lazy)
     for example in [one for one in sample if one.fault][:1]:
         log.warning("%s", example.fault.format(example.name))
     return any(one.is_random for one in sample)

@@ -88,7 +88,7 @@ class SetOpener:
     cleanup: ExitStack = field(default_factory=ExitStack)
     has_drawn: bool = False
 
-    def open_sets(self, datasets: Mapping[str, Any], is_evaluated: bool = False) -> JoinedSets:
+    def open_datasets(self, datasets: Mapping[str, Any], is_evaluated: bool = False) -> JoinedSets:
         """Open and concatenate datasets, which `datasets` holds by their names in messages.
 
         `is_evaluated` marks test or validation data.
@@ -108,9 +108,11 @@ class SetOpener:
             # Under one seed, generated test examples would repeat the training examples.
             offset = crc32(next(iter(datasets)).encode()) if is_evaluated else 0
             seed = None if self.seed is None else self.seed + offset
-            joined = self._load(datasets, seed, may_collate=wants_stream and self.is_eager)
+            joined = self._load_into_memory(
+                datasets, seed, may_collate=wants_stream and self.is_eager
+            )
         if wants_stream and joined.lazy is None:
-            joined = joined._replace(lazy=self._open_examples(datasets))
+            joined = joined._replace(lazy=self._concatenate_lazily(datasets))
         _report(datasets, joined, is_evaluated)
         return joined
 
@@ -127,13 +129,15 @@ class SetOpener:
             isinstance(dataset, TensorDataset) and len(dataset.tensors) != 2
         )
 
-    def _load(self, datasets: Mapping[str, Any], seed: int | None, may_collate: bool) -> JoinedSets:
+    def _load_into_memory(
+        self, datasets: Mapping[str, Any], seed: int | None, may_collate: bool
+    ) -> JoinedSets:
         """Load datasets of (x, y) pairs into memory, or else open them lazily.
 
         With `may_collate`, pairs that fail validation are collated and reach the model unchanged.
         """
         try:
-            raw_pairs, is_random = load_pairs(datasets, seed, self.cleanup, self.note_draw)
+            raw_pairs, is_random = load_pairs(datasets, seed, self.cleanup, self.record_random_draw)
         except ValueError as error:
             is_ragged = isinstance(error, UnequalShapes) and not self.is_single
             if is_ragged or isinstance(error, DataTooLarge) or is_missing_value_error(error):
@@ -143,7 +147,7 @@ class SetOpener:
             return self._open_lazily(datasets)
         try:
             pairs = [
-                self.check_pair(one, name) for name, one in zip(datasets, raw_pairs, strict=True)
+                self.convert_pair(one, name) for name, one in zip(datasets, raw_pairs, strict=True)
             ]
         except ValueError as error:
             if not may_collate or is_missing_value_error(error, allows_nan=True):
@@ -161,11 +165,11 @@ class SetOpener:
         x, y = pairs[0] if len(pairs) == 1 else map(torch.cat, zip(*pairs, strict=True))
         return JoinedSets(x, y, sizes, is_random)
 
-    def note_draw(self) -> None:
+    def record_random_draw(self) -> None:
         """Record that loading draws random numbers which only the seed makes repeatable."""
         self.has_drawn = True
 
-    def check_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
+    def convert_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
         """Convert a dataset's loaded (inputs, targets) to validated tensors."""
         return examples(given, name, self.pixels)
 
@@ -183,7 +187,7 @@ class SetOpener:
             refusal: The error from loading the datasets, which is raised if this fails too.
         """
         try:
-            lazy = self._open_examples(datasets)
+            lazy = self._concatenate_lazily(datasets)
         except ValueError as error:
             raise refusal or error from None
         workers = max([self.workers, *(one.num_workers for one in lazy.loaders)])
@@ -193,7 +197,7 @@ class SetOpener:
         faulty = next((one for one in sample if one.fault in (OVERWRITTEN, UNREPEATABLE)), None)
         accumulating = [one.name for one in sample if one.fault == ACCUMULATING]
         if faulty is not None:
-            self._report_fault(faulty.fault, faulty.name)
+            self._report_irreproducibility(faulty.fault, faulty.name)
         has_pairs = all(one.is_pair for one in sample) or any(
             map(is_hugging_face, datasets.values())
         )
@@ -213,27 +217,29 @@ class SetOpener:
             except ValueError as error:
                 raise refusal or error from error.__cause__
             if not stream.is_repeatable and faulty is None:
-                self._report_fault(UNREPEATABLE, f"a batch of {lazy.name}")
+                self._report_irreproducibility(UNREPEATABLE, f"a batch of {lazy.name}")
             elif stream.is_accumulating:
                 accumulating.append(f"a batch of {lazy.name}")
-            x = CollatedInputs.of(stream)
-            stream.refusal = refusal
+            x = CollatedInputs.from_stream(stream)
+            stream.stacking_error = refusal
             is_random = is_random or stream.is_random
         if accumulating and faulty is None:
             log.warning("%s", ACCUMULATING.format(accumulating[0]))
         sizes = [len(one.items) for one in lazy.sets]
         return JoinedSets(x, x.stream.targets, sizes, is_random, lazy)
 
-    def _open_examples(self, datasets: Mapping[str, Any]) -> LazyExamples:
-        return LazyExamples([self._open_set(dataset, name) for name, dataset in datasets.items()])
+    def _concatenate_lazily(self, datasets: Mapping[str, Any]) -> LazyExamples:
+        return LazyExamples(
+            [self._wrap_dataset(dataset, name) for name, dataset in datasets.items()]
+        )
 
-    def _open_set(self, dataset: Any, name: str) -> LazySet:
+    def _wrap_dataset(self, dataset: Any, name: str) -> LazySet:
         """Wrap one dataset for lazy reading; a user's `forward` gets Hugging Face tensors."""
         if self.has_forward and is_hugging_face(dataset) and dataset.format["type"] is None:
             dataset = dataset.with_format("torch", columns=dataset.format["columns"])
         return open_set(dataset, name)
 
-    def _report_fault(self, fault: str, name: str) -> None:
+    def _report_irreproducibility(self, fault: str, name: str) -> None:
         """Raise ValueError with the message template `fault`, filled with an example's name.
 
         An eager run only warns, unless reading overwrites the stored values.

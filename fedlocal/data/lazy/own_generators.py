@@ -26,12 +26,14 @@ class OwnGenerators:
     def __init__(self, generators: Sequence[Any]) -> None:
         self.generators = generators
         firsts = dict[bytes, int]()
-        self._numbers = [firsts.setdefault(one, n) for n, one in enumerate(self.read_states(), 1)]
+        self._seed_indices = [
+            firsts.setdefault(one, n) for n, one in enumerate(self.read_states(), 1)
+        ]
 
     @property
-    def has_twins(self) -> bool:
+    def has_duplicate_states(self) -> bool:
         """True if two generators started in the same state."""
-        return len({*self._numbers}) < len(self._numbers)
+        return len({*self._seed_indices}) < len(self._seed_indices)
 
     @property
     def is_unseeded(self) -> bool:
@@ -47,7 +49,7 @@ class OwnGenerators:
 
     def seed(self, seed: int) -> None:
         """Reseed each generator with a seed derived from `seed`."""
-        for number, generator in zip(self._numbers, self.generators, strict=True):
+        for number, generator in zip(self._seed_indices, self.generators, strict=True):
             derived_seed = int(np.random.SeedSequence([seed, number]).generate_state(1)[0])
             if isinstance(generator, np.random.Generator):
                 _set_state(generator, type(generator.bit_generator)(derived_seed).state)
@@ -59,7 +61,7 @@ class OwnGenerators:
                 generator.seed(derived_seed)
 
     @contextmanager
-    def restore_after(self) -> Iterator[None]:
+    def preserve_states(self) -> Iterator[None]:
         """Restore the generators' states on exit, so that the next run finds them unchanged."""
         states = [*map(_get_state, self.generators)]
         try:

@@ -40,15 +40,15 @@ class BatchQueue:
     Attributes:
         requests: The batches to read.
         is_started: Whether the consumer has begun to take batches, which gives the queue priority.
-        taken: Number of requests whose batches are no longer needed.
-        submitted: Number of requests that were consumed or sent to the workers.
+        num_taken: Number of requests whose batches are no longer needed.
+        num_submitted: Number of requests that were consumed or sent to the workers.
         batches: The results that have arrived, by index; a `Failure` where a worker has failed.
     """
 
     requests: Sequence[Request]
     is_started: bool = False
-    taken: int = 0
-    submitted: int = 0
+    num_taken: int = 0
+    num_submitted: int = 0
     batches: dict[int, Any] = field(default_factory=dict)
 
 
@@ -73,7 +73,7 @@ class Prefetcher:
             self.workers = 0
             log.warning("a daemon process cannot start workers, nor call their worker_init_fn")
         self._queues: WeakValueDictionary[int, BatchQueue] = WeakValueDictionary()
-        self._numbers = count()
+        self._queue_ids = count()
         self._has_warned = False
         # The loader's iterator, if workers run. The finalizer keeps it out of garbage cycles, in
         # which its queues would close before it has stopped the workers.
@@ -86,51 +86,51 @@ class Prefetcher:
         queue = BatchQueue(requests)
         if self.workers:
             with _LOCK:
-                self._queues[next(self._numbers)] = queue
+                self._queues[next(self._queue_ids)] = queue
         return queue
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request."""
         queue = self.open_queue(requests)
-        return (self.take(queue, index) for index in range(len(requests)))
+        return (self.take_batch(queue, index) for index in range(len(requests)))
 
-    def take(self, queue: BatchQueue, index: int) -> Any:
+    def take_batch(self, queue: BatchQueue, index: int) -> Any:
         """Return the batch at `index` of a queue, discarding the queue's earlier requests."""
-        batch = self._fetch(queue, index)
+        batch = self._fetch_batch(queue, index)
         if self.was_taken is not None:
             self.was_taken[queue.requests[index].rows] = True
         return batch
 
-    def _fetch(self, queue: BatchQueue, index: int) -> Any:
+    def _fetch_batch(self, queue: BatchQueue, index: int) -> Any:
         """Wait for a queue's batch from the workers, or read it in this process without workers."""
         request = queue.requests[index]
         with _LOCK:
             if not self.workers:
-                return self._read_here(request)
-            if index < queue.taken:
+                return self._read_in_process(request)
+            if index < queue.num_taken:
                 return next(self.iterate([request]))
             queue.is_started = True
-            queue.taken = index
-            queue.submitted = max(queue.submitted, index)
+            queue.num_taken = index
+            queue.num_submitted = max(queue.num_submitted, index)
             while index not in queue.batches:
-                self._receive()
+                self._receive_batch()
             batch = queue.batches[index]
-            queue.taken = index + 1
+            queue.num_taken = index + 1
             queue.batches = {at: one for at, one in queue.batches.items() if at > index}
-            return self._repeat_failed(request, batch) if isinstance(batch, Failure) else batch
+            return self._retry_failed_read(request, batch) if isinstance(batch, Failure) else batch
 
     def stop(self) -> None:
         """End the workers; the next read starts new ones."""
         with _LOCK:
             self._running.clear()
             for queue in self._queues.values():
-                queue.submitted = queue.taken
+                queue.num_submitted = queue.num_taken
                 queue.batches = {}
 
-    def _repeat_failed(self, request: Request, failure: Failure) -> Any:
+    def _retry_failed_read(self, request: Request, failure: Failure) -> Any:
         """Retry a failed read in this process, so that a user's error has its full traceback."""
         try:
-            batch = self._read_here(request)
+            batch = self._read_in_process(request)
         except Exception as error:
             # It may fail here only because `worker_init_fn` has not run.
             if repr(error) != failure:
@@ -146,18 +146,18 @@ class Prefetcher:
             )
         return batch
 
-    def _read_here(self, request: Request) -> Any:
+    def _read_in_process(self, request: Request) -> Any:
         """Read a batch in this process, on one thread so that sums round as in a worker."""
         threads = torch.get_num_threads()
         if threads == 1:
-            return request.serve(self.examples)
+            return request.read_from(self.examples)
         torch.set_num_threads(1)
         try:
-            return request.serve(self.examples)
+            return request.read_from(self.examples)
         finally:
             torch.set_num_threads(threads)
 
-    def _receive(self) -> None:
+    def _receive_batch(self) -> None:
         """Wait for the workers' oldest task, and store its batch in its queue.
 
         The `DataLoader` then submits the next task.
@@ -218,19 +218,19 @@ def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Re
     The started queue with the fewest prefetched batches comes first, then the queue that starts
     next. No queue gets more than `ahead` batches in advance.
     """
-    unfinished = {n: one for n, one in queues.items() if one.submitted < len(one.requests)}
+    unfinished = {n: one for n, one in queues.items() if one.num_submitted < len(one.requests)}
     next_to_start = next((n for n, one in queues.items() if not one.is_started), None)
     candidates = [
-        (not one.is_started, one.submitted - one.taken, n)
+        (not one.is_started, one.num_submitted - one.num_taken, n)
         for n, one in unfinished.items()
-        if (one.is_started or n == next_to_start) and one.submitted - one.taken < ahead
+        if (one.is_started or n == next_to_start) and one.num_submitted - one.num_taken < ahead
     ]
     if not candidates:
         return None
     _, _, queue_id = min(candidates)
     queue = unfinished[queue_id]
-    queue.submitted += 1
-    return queue_id, queue.submitted - 1, queue.requests[queue.submitted - 1]
+    queue.num_submitted += 1
+    return queue_id, queue.num_submitted - 1, queue.requests[queue.num_submitted - 1]
 
 
 def _choose_start_method() -> str:

@@ -52,15 +52,15 @@ class Source:
     def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request, which is (x, y) unless the examples are collated."""
         if isinstance(self.x, CollatedInputs):
-            yield from self.x.iterate(requests)
+            yield from self.x.iterate_batches(requests)
             return
-        streamed = self.x.iterate(requests) if isinstance(self.x, StreamedInputs) else None
+        streamed = self.x.iterate_batches(requests) if isinstance(self.x, StreamedInputs) else None
         for request in requests:
             ids = torch.tensor(request.rows, device=self.x.device)
             x, streamed_y = (self.x[ids], None) if streamed is None else next(streamed)
             y = self.y[ids]
             y = y if streamed_y is None else streamed_y.to(y).view(y.shape)
-            yield x if self.scale is None else self.scale.numbers(x), y
+            yield x if self.scale is None else self.scale.normalize(x), y
 
     def read(self, rows: IntArray) -> Any:
         """Read the examples at `rows` as one batch, with fixed seeds for random transforms."""
@@ -91,7 +91,7 @@ class ExampleDataset(Dataset[Any]):
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         positions = np.array([*map(operator.index, indices)], np.int64)
-        return self._read(positions) if len(positions) else []
+        return self._read_items(positions) if len(positions) else []
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_examples": None, "_reader": self.open_reader()}
@@ -107,7 +107,7 @@ class ExampleDataset(Dataset[Any]):
             self._reader = create_reader(source.x, source.y, source.scale, self._examples.rows)
         return self._reader
 
-    def _read(self, positions: IntArray) -> list[Any]:
+    def _read_items(self, positions: IntArray) -> list[Any]:
         return self.open_reader().read(Request(positions))
 
 
@@ -143,7 +143,7 @@ def split_rows(x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True) ->
     if not isinstance(x, StreamedInputs) or not len(rows) or not has_own_batches(x):
         return _cut(rows, size)
     examples = x.stream.examples
-    dataset_indices = examples.find_sets(x.rows[rows])
+    dataset_indices = examples.find_dataset_indices(x.rows[rows])
     starts = [0, *np.flatnonzero(np.diff(dataset_indices)) + 1]
     loaders = (examples.sets[index].options for index in dataset_indices[starts])
     return [

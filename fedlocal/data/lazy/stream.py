@@ -74,7 +74,7 @@ class Stream:
         self.name = self.examples.name
         self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
 
-    def expect(self, clients: Sequence[Sequence[Request]]) -> None:
+    def prefetch_batches(self, clients: Sequence[Sequence[Request]]) -> None:
         """Queue each client's batches for prefetching, replacing the earlier queues."""
         queues = map(self.prefetcher.open_queue, clients if self.prefetcher.workers else ())
         self._expected = {
@@ -93,7 +93,7 @@ class ExampleStream(Stream):
     """A stream of (x, y) examples that all have the same shape and dtype.
 
     Attributes:
-        first: The first example, as a batch of one.
+        first_example: The first example, as a batch of one.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class ExampleStream(Stream):
         count = int(examples.starts[-1])
         rows = select_sample(count)
         inputs, targets, name = next(self.prefetcher.iterate([Request(rows)]))
-        self.first = Pairs(inputs[:1].clone(), targets[:1].clone(), name)
+        self.first_example = Pairs(inputs[:1].clone(), targets[:1].clone(), name)
         self.has_labels = labels is not None and _are_equal(labels[rows], targets)
         if labels is not None and self.has_labels:
             self.targets = labels
@@ -125,13 +125,13 @@ class ExampleStream(Stream):
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Pairs]:
         """Yield the checked batch of each request."""
-        return map(self._check, requests, self.prefetcher.iterate(requests))
+        return map(self._check_batch, requests, self.prefetcher.iterate(requests))
 
     def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
         """Read examples in blocks with fixed transform seeds; yield (slice of `rows`, batch)."""
-        blocks = self._read_blocks(rows)
+        blocks = self._read_unchecked_blocks(rows)
         return (
-            (block_slice, self._check(Request(rows[block_slice]), batch))
+            (block_slice, self._check_batch(Request(rows[block_slice]), batch))
             for block_slice, batch in blocks
         )
 
@@ -148,7 +148,7 @@ class ExampleStream(Stream):
         step.is_repeat = is_repeat
         if is_repeat or was_repeat:
             return batch.x.clone()
-        step.batches[key] = batch._replace(x=self.first.x[:0])
+        step.batches[key] = batch._replace(x=self.first_example.x[:0])
         return batch.x
 
     def read_step(self, requests: Sequence[Request], needs_inputs: bool = True) -> list[Pairs]:
@@ -168,10 +168,12 @@ class ExampleStream(Stream):
         for queue, _ in pending.values():
             queue.is_started = True
         for key, (queue, index) in pending.items():
-            recent[key] = self._check(queue.requests[index], self.prefetcher.take(queue, index))
+            recent[key] = self._check_batch(
+                queue.requests[index], self.prefetcher.take_batch(queue, index)
+            )
         return [recent[key] for key in keys]
 
-    def _read_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
+    def _read_unchecked_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
         """Read examples in blocks without validating them; yield (slice of `rows`, batch)."""
         size = min(_BLOCK, max(1, -(-len(rows) // max(1, self.prefetcher.workers))))
         places = [slice(start, start + size) for start in range(0, len(rows), size)]
@@ -181,15 +183,15 @@ class ExampleStream(Stream):
     def _read_targets(self, count: int) -> Tensor:
         """Read all examples for their targets."""
         warn_of_full_pass(self.name, count)
-        targets = self.first.y.new_empty(count, *self.first.y.shape[1:])
-        for block_slice, batch in self._read_blocks(np.arange(count)):
-            _check_same_form(self.first, batch)
+        targets = self.first_example.y.new_empty(count, *self.first_example.y.shape[1:])
+        for block_slice, batch in self._read_unchecked_blocks(np.arange(count)):
+            _check_same_form(self.first_example, batch)
             targets[block_slice] = batch.y
         return targets
 
-    def _check(self, request: Request, batch: Pairs) -> Pairs:
+    def _check_batch(self, request: Request, batch: Pairs) -> Pairs:
         """Validate and return a batch; fixed targets must equal the cached targets."""
-        _check_same_form(self.first, batch)
+        _check_same_form(self.first_example, batch)
         is_fixed = request.seeds is None or self.has_labels
         if is_fixed and not batch.y.equal(self.targets[torch.tensor(request.rows)]):
             known = "the dataset's list of labels" if self.has_labels else "when it was first read"

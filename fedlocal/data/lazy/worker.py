@@ -36,7 +36,9 @@ class Reader(Dataset[Any]):
             return bytes(ForkingPickler.dumps(None))
         queue_id, position, request = index
         try:
-            return bytes(ForkingPickler.dumps((queue_id, position, request.serve(self.examples))))
+            return bytes(
+                ForkingPickler.dumps((queue_id, position, request.read_from(self.examples)))
+            )
         except Exception as error:
             return bytes(ForkingPickler.dumps((queue_id, position, Failure(repr(error)))))
 

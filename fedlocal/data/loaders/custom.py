@@ -97,7 +97,7 @@ class _Opener(SetOpener):
         """True if a custom model and an explicit loss decide which targets are valid."""
         return self.has_loss and self.has_own_model
 
-    def expects_floats(self, y: Tensor) -> bool:
+    def expects_float_labels(self, y: Tensor) -> bool:
         """Return whether the run's loss may need the whole-number targets `y` as floats."""
         if self.has_own_loss and not self.has_own_model:
             # The model gets one output, on which torch's cross-entropy is always 0. The scoring
@@ -105,7 +105,7 @@ class _Opener(SetOpener):
             return set(y.unique().tolist()) <= {0, 1} or bool((y.abs() == 1).all())
         return self.has_loss
 
-    def is_unusual(self, x: Tensor, y: Tensor) -> bool:
+    def needs_collation(self, x: Tensor, y: Tensor) -> bool:
         """Return whether (x, y) must be collated, as the run accepts them but `Dataset` does not.
 
         Examples are scalar inputs, and negative or multidimensional integer targets.
@@ -115,13 +115,13 @@ class _Opener(SetOpener):
             return x.dim() == 1
         return x.dim() == 1 or y.dim() > 1 or bool((y.long() < 0).any())
 
-    def check_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
+    def convert_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
         return as_tensor(given[0], f"{name}: x"), as_tensor(given[1], f"{name}: y")
 
-    def note_draw(self) -> None:
+    def record_random_draw(self) -> None:
         if not self.is_seeded:
             raise UnseededDraw
-        super().note_draw()
+        super().record_random_draw()
 
 
 def get_origin(dataset: Dataset) -> DataOrigin:
@@ -168,7 +168,9 @@ def as_dataset(
     if sets := _list_sets(made, opener.has_forward or _are_unusual_arrays(made, opener)):
         dataset = _open_sets(sets, short_name, opener, needs_ids)
     elif isinstance(made, tuple | list):
-        dataset = convert_arrays(made, short_name, opener.least_classes, opener.expects_floats)
+        dataset = convert_arrays(
+            made, short_name, opener.least_classes, opener.expects_float_labels
+        )
     else:
         dataset = dataset_from_fields(made, name)
     _warn_of_unseen_classes(dataset)
@@ -202,7 +204,7 @@ def _check_client_lists(result: Any, name: str, is_site: bool) -> None:
 def _are_unusual_arrays(result: Any, opener: _Opener) -> bool:
     """Return whether a data function has returned (x, y) arrays that need collation."""
     is_pair = opener.takes_any_targets and isinstance(result, tuple) and _is_set(result[:2])
-    return is_pair and opener.is_unusual(*opener.check_pair(result[:2], "dataset"))
+    return is_pair and opener.needs_collation(*opener.convert_pair(result[:2], "dataset"))
 
 
 def _warn_of_unseen_classes(dataset: Dataset) -> None:
@@ -261,12 +263,12 @@ def _open_sets(
     ]
     compare_dataset_classes(named_sets[0] | named_sets[-1])
     with opener.cleanup:
-        opened = [opener.open_sets(one, bool(index)) for index, one in enumerate(named_sets)]
+        opened = [opener.open_datasets(one, bool(index)) for index, one in enumerate(named_sets)]
     roles = zip(("clients", "test"), opened, strict=False)
     lazy = {role: one.lazy for role, one in roles if one.lazy}
     origin = DataOrigin(lazy, opened[0].is_random, opener.has_drawn)
     are_plain = not any(isinstance(one.x, CollatedInputs) for one in opened)
-    are_plain = are_plain and not opener.is_unusual(*opened[0][:2])
+    are_plain = are_plain and not opener.needs_collation(*opened[0][:2])
     if not are_plain:
         opened = [_collate_sets(*each, opener) for each in zip(named_sets, opened, strict=True)]
     parts = [
@@ -281,7 +283,7 @@ def _open_sets(
         )
     warn_of_identifiers(*([*one.values()] for one in named_sets))
     arrays = [part for one in opened for part in one[:2]]
-    plain = convert_arrays(arrays, name, opener.least_classes, opener.expects_floats)
+    plain = convert_arrays(arrays, name, opener.least_classes, opener.expects_float_labels)
     field_values = {one.name: getattr(plain, one.name) for one in fields(plain)}
     return OpenedDataset(**field_values | client_fields, origin=origin)
 
@@ -293,7 +295,7 @@ def _collate_sets(
     if isinstance(opened.x, CollatedInputs):
         return opened
     wrapped = {key: _wrap_arrays(one) for key, one in sets_by_name.items()}
-    return replace(opener, has_forward=True).open_sets(wrapped)
+    return replace(opener, has_forward=True).open_datasets(wrapped)
 
 
 def _find_categories(sets_by_name: Mapping[str, Any], dataset: Dataset) -> IntArray | None:

@@ -24,24 +24,24 @@ class Part:
     """The training split or the test split that a user's data function has returned.
 
     Attributes:
-        named: The user's datasets, keyed by their names in messages.
-        opened: The concatenated examples of these datasets.
-        is_list: Whether each dataset belongs to one client.
+        sets_by_name: The user's datasets, keyed by their names in messages.
+        examples: The concatenated examples of these datasets.
+        is_per_client: Whether each dataset belongs to one client.
     """
 
-    named: Mapping[str, Any]
-    opened: JoinedSets
-    is_list: bool
+    sets_by_name: Mapping[str, Any]
+    examples: JoinedSets
+    is_per_client: bool
 
     @property
-    def has_ids(self) -> bool:
+    def has_client_ids(self) -> bool:
         """True if any set has `client_ids`."""
-        return has_attribute(self.named.values(), _IDS)
+        return has_attribute(self.sets_by_name.values(), _IDS)
 
     @property
-    def positions(self) -> IntArray:
+    def set_indices(self) -> IntArray:
         """For each example, the index of the dataset that it comes from, [n]."""
-        return np.repeat(np.arange(len(self.named)), self.opened.sizes)
+        return np.repeat(np.arange(len(self.sets_by_name)), self.examples.sizes)
 
 
 def is_dataset(value: Any) -> bool:
@@ -94,15 +94,15 @@ def find_clients(
         ValueError: The run reads ids that are invalid.
     """
     train, *tests = splits
-    if train.is_list:
-        if len(train.named) == 2 and not tests and not needs_ids():
+    if train.is_per_client:
+        if len(train.sets_by_name) == 2 and not tests and not needs_ids():
             log.warning(
                 "dataset %s: a list of two sets is two clients, which partition=natural confirms;"
                 " for a training set and a test set, return a tuple",
                 name,
             )
         return _describe_listed_clients(splits, name)
-    if not train.has_ids:
+    if not train.has_client_ids:
         return {}
     if not needs_ids():
         log.warning(
@@ -116,7 +116,11 @@ def find_clients(
 
 def _number_ids(splits: Sequence[Part], name: str) -> tuple[list[str], list[IntArray]]:
     """Return the sorted client names, and the examples' client indices for each split with ids."""
-    ids = [read_attribute(split.named, split.opened.x, _IDS) for split in splits if split.has_ids]
+    ids = [
+        read_attribute(split.sets_by_name, split.examples.x, _IDS)
+        for split in splits
+        if split.has_client_ids
+    ]
     if len({one.dtype.kind for one in ids}) > 1:
         raise ValueError(
             f"dataset {name}: the training set has client_ids such as {ids[0][0].item()!r}, and the"
@@ -132,16 +136,16 @@ def _describe_listed_clients(splits: Sequence[Part], name: str) -> dict[str, Any
     Clients are numbered by list position. If each training set has a single, distinct value of
     `client_ids`, these values become the client names.
     """
-    positions = [split.positions for split in splits if split.is_list]
-    if splits[0].has_ids:
+    positions = [split.set_indices for split in splits if split.is_per_client]
+    if splits[0].has_client_ids:
         names, ids = _number_ids(splits, name)
-        first_ids = ids[0][np.cumsum([0, *splits[0].opened.sizes[:-1]])]
+        first_ids = ids[0][np.cumsum([0, *splits[0].examples.sizes[:-1]])]
         position_of = np.full(len(names), -1)
         position_of[first_ids] = np.arange(len(first_ids))
         if np.array_equal(position_of[ids[0]], positions[0]):
             client_ids = [*(position_of[one] for one in ids), *positions[len(ids) :]]
             return _describe_clients([names[first] for first in first_ids], client_ids, name)
-    if any(split.has_ids for split in splits):
+    if any(split.has_client_ids for split in splits):
         log.warning(
             "the run ignores the client_ids of dataset %s, because its list defines the clients;"
             " the ids count only if each training set in the list has one id of its own",

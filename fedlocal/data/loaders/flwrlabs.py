@@ -25,7 +25,7 @@ class SingleSplit(NamedTuple):
     source: str
     table: Any
 
-    def owners(self, column: str) -> tuple[list[str], NDArray[np.int64]]:
+    def read_client_ids(self, column: str) -> tuple[list[str], NDArray[np.int64]]:
         """Return the sorted client names in a column, and each row's index into them, [n]."""
         # An array of all rows' names would take more memory than the examples.
         encoded = self.table[column].dictionary_encode().combine_chunks()

@@ -152,7 +152,7 @@ def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
             " provides; set only one of the two"
         )
     public = replace(read_public_file(preparation), target=Target("disease", ("0", "1")))
-    preprocessing = public.prepares(path, COLUMNS, COLUMNS)
+    preprocessing = public.build_preparation(path, COLUMNS, COLUMNS)
     for line in preprocessing.lines():
         log.warning("%s", line)
     return preprocessing
@@ -169,9 +169,9 @@ def _encode_with_public(
 
     table = np.concatenate(tables)
     frame = pd.DataFrame(table, columns=[*COLUMNS])
-    for line in find_schema_warnings(preprocessing.sheet_of(frame), preprocessing):
+    for line in find_schema_warnings(preprocessing.wrap_frame(frame), preprocessing):
         log.warning("heart_disease: %s", line)
-    parts = [preprocessing.encoded(frame)]
+    parts = [preprocessing.encode_rows(frame)]
     if indicators:
         parts.append(_mark_missing_values(table))
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))

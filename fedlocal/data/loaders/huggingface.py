@@ -164,12 +164,12 @@ def huggingface(
         texts = Texts(
             contents, reading, split=splits_scripts and needs_splitting(contents, public_words)
         )
-        words = public_words or texts.most_frequent(rows[0], min_count, max_words, path)
-        x = texts.tokens(np.arange(len(all_examples)), words, length)
+        words = public_words or texts.build_vocabulary(rows[0], min_count, max_words, path)
+        x = texts.encode(np.arange(len(all_examples)), words, length)
         warn_of_unknown_words(
             path, x[rows[0]], x[rows[1]], OTHER_VOCABULARY if public_words else ""
         )
-        texts.warn_of_cut_words(path, length)
+        texts.warn_of_truncation(path, length)
         num_tokens = UNKNOWN + 1 + len(words)
     else:
         x = read_input_columns(all_examples, columns, str(path), size)

@@ -73,7 +73,7 @@ def _read_csv(files: Sequence[Path], client: str | None) -> list[_Columns]:
 
     sheets = read_sheets(set())
     for sheet in sheets:
-        warn_of_non_numeric(sheet.path, sheet.odd)
+        warn_of_non_numeric(sheet.path, sheet.non_numeric)
         if sheet.notes:
             log.warning("%s: read as %s", sheet.path, sheet.notes)
     texts = set[str]().union(*map(find_text_columns, sheets))

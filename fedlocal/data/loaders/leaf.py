@@ -282,9 +282,9 @@ def _encode_inputs(
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.
     texts = Texts(tweets, reading=2, split=splits_scripts and needs_splitting(tweets, public_words))
     train, test = np.split(np.arange(len(tweets)), [len(parts[0])])
-    words = public_words or texts.most_frequent(
+    words = public_words or texts.build_vocabulary(
         train, min_count=2, max_words=_MOST_WORDS, path=path
     )
-    x, x_test = (texts.tokens(rows, words, _WORDS) for rows in (train, test))
+    x, x_test = (texts.encode(rows, words, _WORDS) for rows in (train, test))
     warn_of_unknown_words(path, x, x_test, "dataset.preparation gives another vocabulary")
     return [x, x_test][: len(parts)], words

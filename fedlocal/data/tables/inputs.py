@@ -89,7 +89,7 @@ class Range:
         clipped = np.clip(np.where(np.isnan(values), self.fill, values), self.low, self.high)
         return ((2 * clipped - self.low - self.high) / (self.high - self.low))[:, None]
 
-    def outside(self, column: Column) -> int:
+    def count_out_of_bounds(self, column: Column) -> int:
         """Count the values beyond the bounds."""
         values = numbers_of(column)
         return int(((values < self.low) | (values > self.high)).sum())
@@ -122,18 +122,18 @@ class Category:
         return [Term(self.name, MISSING if one is None else one) for one in self.values]
 
     @property
-    def known(self) -> list[str]:
+    def named_values(self) -> list[str]:
         """The categories, except the one for missing values."""
         return [value for value in self.values if value is not None]
 
-    def unknown(self, column: Column) -> list[str]:
+    def find_unknown_values(self, column: Column) -> list[str]:
         """Return the non-missing cells of unknown categories, as sorted text."""
         present = column.dropna()
-        return sorted(texts_of(present[encode_categories(present, self.known) < 0]))
+        return sorted(texts_of(present[encode_categories(present, self.named_values) < 0]))
 
     def encode(self, column: Column) -> NDArray[np.bool_]:
         """Return the one-hot encoding of a column, [n, values]."""
-        codes = encode_categories(column, self.known)
+        codes = encode_categories(column, self.named_values)
         if None in self.values:
             codes[column.isna().to_numpy()] = len(self.values) - 1
         return codes[:, None] == np.arange(len(self.values))

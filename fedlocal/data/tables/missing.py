@@ -75,9 +75,11 @@ def mask_missing_codes(
                     units[name] = unit
     frame = with_columns(sheet.frame, changed)
     non_numeric = {
-        name: cells for name, cells in sheet.odd.items() if frame[name].dtype.kind not in "bif"
+        name: cells
+        for name, cells in sheet.non_numeric.items()
+        if frame[name].dtype.kind not in "bif"
     }
-    return sheet._replace(frame=frame, units=units, odd=non_numeric)
+    return sheet._replace(frame=frame, units=units, non_numeric=non_numeric)
 
 
 def _match_codes(column: Column, values: Collection[Any]) -> Column:

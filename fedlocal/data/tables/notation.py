@@ -28,7 +28,7 @@ class Notation:
     units: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, missing: Any = (), conversions: Any = (), units: Any = ()) -> "Notation":
+    def from_settings(cls, missing: Any = (), conversions: Any = (), units: Any = ()) -> "Notation":
         """Build a notation from the user's settings or from stored fields.
 
         Raises:
@@ -47,7 +47,7 @@ class Notation:
         conversions = tuple(dict.fromkeys(self.conversions + other.conversions))
         return Notation(missing, conversions, {**self.units, **other.units})
 
-    def for_columns(self, columns: list[str]) -> "Notation":
+    def resolve_column_names(self, columns: list[str]) -> "Notation":
         """Return a copy whose column names are spelled as in the table's `columns`.
 
         Raises:
@@ -64,7 +64,7 @@ class Notation:
         )
         return replace(self, missing=missing, conversions=conversions)
 
-    def applied(
+    def apply_to_sheet(
         self,
         sheet: Sheet,
         columns: Collection[str],
@@ -91,7 +91,9 @@ class Notation:
             sheet = converted(sheet, self.conversions, numbers)
         return sheet
 
-    def unused(self, sheets: Sequence[Sheet], columns: Collection[str]) -> list[str]:
+    def describe_unused_settings(
+        self, sheets: Sequence[Sheet], columns: Collection[str]
+    ) -> list[str]:
         """Return a warning about the codes and conversions that match no cell, if any."""
         parts = {code.removeprefix("*:"): Notation((code,)) for code in self.missing}
         parts |= {text: Notation((), (text,)) for text in self.conversions}
@@ -105,19 +107,19 @@ class Notation:
                 for text in part.conversions
                 for u in target_units
             )
-            and not any(part._finds(sheet, columns) for sheet in sheets)
+            and not any(part._has_matching_cell(sheet, columns) for sheet in sheets)
         ]
         if not unmatched:
             return []
         return [f"these settings match no cell, so they have no effect: {listed(unmatched)}"]
 
-    def _finds(self, sheet: Sheet, columns: Collection[str]) -> bool:
+    def _has_matching_cell(self, sheet: Sheet, columns: Collection[str]) -> bool:
         """Return whether this notation's single code or conversion matches any cell."""
         if self.missing:
-            return self.applied(sheet, columns).frame is not sheet.frame
+            return self.apply_to_sheet(sheet, columns).frame is not sheet.frame
         return has_unit(sheet, parse_conversion(self.conversions[0]), columns)
 
-    def lines(self) -> dict[str, list[str]]:
+    def summarize_settings(self) -> dict[str, list[str]]:
         """Return the codes and conversions for the log, under a heading for each kind."""
         codes = [code.removeprefix("*:").replace(":", " ", 1) for code in self.missing]
         return {"counted as missing": codes, "converted": [*self.conversions]}
@@ -137,5 +139,5 @@ def match_column_case(sheet: Sheet, wanted: Collection[str]) -> Sheet:
     return sheet._replace(
         frame=sheet.frame.rename(columns=names),
         units={names.get(name, name): unit for name, unit in sheet.units.items()},
-        odd={names.get(name, name): cells for name, cells in sheet.odd.items()},
+        non_numeric={names.get(name, name): cells for name, cells in sheet.non_numeric.items()},
     )

@@ -44,20 +44,20 @@ class Overview(NamedTuple):
     natural: bool = True
 
     @property
-    def _rows(self) -> FloatArray:
+    def _row_counts(self) -> FloatArray:
         """Row counts, with NaN for zero so that shares of no rows are undefined."""
         return np.where(self.counts[ROWS], self.counts[ROWS], np.nan)
 
-    def _values(self) -> dict[tuple[str, str], FloatArray]:
+    def _compute_display_values(self) -> dict[tuple[str, str], FloatArray]:
         """Return the statistics in display order; sums become means, and missing counts shares."""
-        rows = self._rows
+        rows = self._row_counts
         order = (COUNT, CLASS, SUM, MISSING)
         keys = sorted(self.counts, key=lambda key: (order.index(key[0]), key[1].startswith(GROUPS)))
         return {key: self.counts[key] / (rows if key[0] in (SUM, MISSING) else 1) for key in keys}
 
     def to_csv(self) -> str:
         """Return the statistics as CSV, with a line for the whole table and one per client."""
-        values = self._values()
+        values = self._compute_display_values()
         text = io.StringIO()
         lines = zip(["all", *self.names], np.transpose([*values.values()]).tolist(), strict=True)
         writer = csv.writer(text, lineterminator="\n")
@@ -68,13 +68,13 @@ class Overview(NamedTuple):
         )
         return text.getvalue()
 
-    def lines(self, each: bool = True) -> list[str]:
+    def format_table(self, each: bool = True) -> list[str]:
         """Format the statistics as the lines of an aligned text table.
 
         If `each` is true, every client has a column; for many clients only the minimum and
         maximum are shown. Otherwise there is only the column for all rows.
         """
-        values = self._values()
+        values = self._compute_display_values()
         names = self.names if each else ()
         heads = ["all", *names] if len(names) <= EACH else ["all", "least", "most"]
         table = [[f"{len(names)} clients" if len(names) > EACH else "", *heads]]
@@ -82,7 +82,9 @@ class Overview(NamedTuple):
             keys = [key for key in values if key[0] == kind]
             if kind == MISSING and len(keys) > LINES:
                 keys.sort(key=lambda key: -values[key][0])
-            table += [[key[1], *self._cells(kind, values[key], len(names))] for key in keys[:LINES]]
+            table += [
+                [key[1], *self._format_cells(kind, values[key], len(names))] for key in keys[:LINES]
+            ]
             if len(keys) > LINES:
                 table.append([f"and {len(keys) - LINES} more", *[""] * len(heads)])
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
@@ -97,9 +99,9 @@ class Overview(NamedTuple):
             )
         return shown
 
-    def _cells(self, kind: str, values: FloatArray, num_clients: int) -> list[str]:
+    def _format_cells(self, kind: str, values: FloatArray, num_clients: int) -> list[str]:
         """Format a statistic for all rows, and for each client or the two extreme clients."""
-        shares = values / self._rows if kind == CLASS else values
+        shares = values / self._row_counts if kind == CLASS else values
         indices: Iterable[int] = range(1 + num_clients)
         if num_clients > EACH:
             indices = [0, 1 + int(np.argsort(shares[1:])[0]), 1 + int(np.argsort(-shares[1:])[0])]

@@ -74,7 +74,7 @@ class Preparation:
         return terms + [Term(f"{name} missing") for name in self.marked]
 
     @property
-    def texts(self) -> list[str]:
+    def text_columns(self) -> list[str]:
         """Names of the categorical columns, whose cells are read as text."""
         return [column.name for column in self.columns if isinstance(column, Category)]
 
@@ -88,13 +88,15 @@ class Preparation:
         Raises:
             ValueError: A column is missing, has another unit, or text in place of numbers.
         """
-        return self.encoded(self.adopted(self.sheet_of(frame)).frame)
+        return self.encode_rows(self.adapt_sheet(self.wrap_frame(frame)).frame)
 
-    def sheet_of(self, frame: Frame) -> Sheet:
+    def wrap_frame(self, frame: Frame) -> Sheet:
         """Wrap a user's data frame as a `Sheet`."""
-        return frame_to_sheet(frame, {column.name for column in self.columns} - {*self.texts})
+        return frame_to_sheet(
+            frame, {column.name for column in self.columns} - {*self.text_columns}
+        )
 
-    def adopted(self, sheet: Sheet, *extra_columns: str) -> Sheet:
+    def adapt_sheet(self, sheet: Sheet, *extra_columns: str) -> Sheet:
         """Adapt a table to this preprocessing: column names, missing-value codes and units.
 
         Args:
@@ -107,14 +109,14 @@ class Preparation:
         names = [*(column.name for column in self.columns), *extra_columns]
         sheet = match_column_case(sheet, names)
         check_columns([sheet], names, f"{TRAINED} have")
-        sheet = self.notation.applied(sheet, names, self.texts, [self.group])
+        sheet = self.notation.apply_to_sheet(sheet, names, self.text_columns, [self.group])
         units = {name: sheet.units[name] for name in names if name in sheet.units}
         for name, unit in units.items():
             resolve_unit(name, {TRAINED: self.notation.units.get(name, ""), str(sheet.path): unit})
         return sheet._replace(units=units)
 
-    def encoded(self, frame: Frame) -> NDArray[np.float32]:
-        """Encode rows as model inputs, [n, d]; `adopted` must have been applied to them."""
+    def encode_rows(self, frame: Frame) -> NDArray[np.float32]:
+        """Encode rows as model inputs, [n, d]; `adapt_sheet` must have been applied to them."""
         return encoded(frame, self.columns, self.marked)
 
     def answers(self, outputs: FloatArray, index: Any = None) -> Frame:
@@ -155,7 +157,9 @@ class Preparation:
             stored["left_out"],
             stored["source"],
             tuple(stored.get("learnt", list_fitted_statistics(target, columns))),
-            Notation.of(**stored.get("notation") or {"units": _parse_legacy_units(stored)}),
+            Notation.from_settings(
+                **stored.get("notation") or {"units": _parse_legacy_units(stored)}
+            ),
             tuple(stored.get("marked", ())),
             stored.get("group"),
             stored.get("layouts", {}),
@@ -179,7 +183,7 @@ class Preparation:
         inputs = f"{size} input{'s' if size > 1 else ''}"
         if size != count:
             inputs += f" from {count} column{'s' if count > 1 else ''}"
-        parts = self.notation.lines() | {
+        parts = self.notation.summarize_settings() | {
             "missing values filled by the median": [
                 f"{each.name} ({each.missing})" for each in numbers if each.missing
             ],

@@ -50,11 +50,11 @@ class Public:
     group: str | None = None
 
     @property
-    def texts(self) -> list[str]:
+    def text_columns(self) -> list[str]:
         """Names of the columns with categories."""
         return [column.name for column in self.columns if isinstance(column, Category)]
 
-    def target_for(self, requested: str | int | None = None) -> Target:
+    def require_target(self, requested: str | int | None = None) -> Target:
         """Return the file's target, checking it against the user's `target` setting, if any.
 
         Raises:
@@ -67,12 +67,12 @@ class Public:
             raise ValueError(f"{self.name}: the target is {name}, but you set target={requested}")
         return self.target
 
-    def alone(self) -> Preparation:
+    def to_preparation(self) -> Preparation:
         """Build the preprocessing from this file alone, for a table that is on another machine."""
-        preparation = Preparation(self.target_for(), self.columns, {}, self.name)
+        preparation = Preparation(self.require_target(), self.columns, {}, self.name)
         return replace(preparation, notation=self.notation, marked=self.marked, group=self.group)
 
-    def prepares(
+    def build_preparation(
         self, path: Path, names: Sequence[str], candidates: Sequence[str], indicators: bool = False
     ) -> Preparation:
         """Build a table's preprocessing from public knowledge, without reading its rows.
@@ -92,7 +92,7 @@ class Public:
         named = {column.name for column in self.columns}
         unstated = [name for name in present if name not in named]
         for column in self.columns:
-            for name in self._meant(path, column.name, present, unstated):
+            for name in self._match_columns(path, column.name, present, unstated):
                 rules.setdefault(name, replace(column, name=name))
         inputs = {name: column for name, column in rules.items() if name in may_be_input}
         if not inputs:
@@ -113,17 +113,17 @@ class Public:
             if name in indicator_names or any(fnmatchcase(name, each) for each in patterns)
         ]
         return Preparation(
-            self.target_for(),
+            self.require_target(),
             tuple(inputs.values()),
             left_out,
             path.name,
-            self._learnt_from(path),
+            self._find_leaked_statistics(path),
             self.notation,
             tuple(marked),
             self.group,
         )
 
-    def check(self, path: Path, rows: Rows, made: Preparation) -> None:
+    def check_rows(self, path: Path, rows: Rows, made: Preparation) -> None:
         """Validate rows against the preprocessing; warn of clipped, unknown or imputed values.
 
         Raises:
@@ -154,7 +154,7 @@ class Public:
                 self.name,
             )
 
-    def _meant(
+    def _match_columns(
         self, path: Path, pattern: str, names: Collection[str], unstated: Sequence[str]
     ) -> list[str]:
         """Return the column with this name, or the `unstated` columns that match this pattern."""
@@ -167,7 +167,7 @@ class Public:
             f" has; use the same name in both, or delete the column from {self.name}"
         )
 
-    def _learnt_from(self, path: Path) -> tuple[str, ...]:
+    def _find_leaked_statistics(self, path: Path) -> tuple[str, ...]:
         """Return, with a warning, the statistics that this file took from the table at `path`."""
         if not self.learnt or path.name not in re.split(r", | \(", self.source):
             return ()

@@ -89,9 +89,9 @@ class Rows:
         roles: The roles, with column names spelled as in the table.
         inputs: Columns that may be inputs.
         left_out: Reason for each column that is left out.
-        owners: Client of each example, an index of `names`; None without clients.
-        names: Names of the clients.
-        lost: Reason for dropped rows, keyed by a phrase such as "3 rows".
+        client_ids: Client of each example, an index of `client_names`; None without clients.
+        client_names: Names of the clients.
+        dropped_rows: Reason for dropped rows, keyed by a phrase such as "3 rows".
     """
 
     sheets: Sequence[Sheet]
@@ -99,23 +99,26 @@ class Rows:
     roles: Roles
     inputs: list[str]
     left_out: dict[str, str]
-    owners: IntArray | None
-    names: tuple[str, ...]
-    lost: Mapping[str, str] = field(default_factory=dict)
+    client_ids: IntArray | None
+    client_names: tuple[str, ...]
+    dropped_rows: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def target(self) -> str:
         """Name of the column to predict."""
         return str(self.roles.target)
 
-    def only(self, kept: NDArray[np.bool_], why: str) -> "Rows":
+    def filter_rows(self, kept: NDArray[np.bool_], why: str) -> "Rows":
         """Return a copy with the rows in a mask, and record why the other rows were dropped."""
         if kept.all():
             return self
-        count = f"{(~kept).sum()} {'more ' * len(self.lost)}rows"
-        client_ids = None if self.owners is None else self.owners[kept]
+        count = f"{(~kept).sum()} {'more ' * len(self.dropped_rows)}rows"
+        client_ids = None if self.client_ids is None else self.client_ids[kept]
         return replace(
-            self, frame=self.frame[kept], owners=client_ids, lost={**self.lost, count: why}
+            self,
+            frame=self.frame[kept],
+            client_ids=client_ids,
+            dropped_rows={**self.dropped_rows, count: why},
         )
 
 
@@ -158,10 +161,15 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
         *inputs,
         *(str(name) for name in (resolved.target, resolved.split_by) if name is not None),
     ]
-    for line in (*resolved.notation.unused(sheets, present), *describe_duplicate_files(sheets)):
+    for line in (
+        *resolved.notation.describe_unused_settings(sheets, present),
+        *describe_duplicate_files(sheets),
+    ):
         log.warning("%s: %s", path, line)
     name_columns = resolved.client, resolved.group
-    sheets = [resolved.notation.applied(sheet, used, roles.texts, name_columns) for sheet in sheets]
+    sheets = [
+        resolved.notation.apply_to_sheet(sheet, used, roles.texts, name_columns) for sheet in sheets
+    ]
     if roles.inputs is None:
         candidates = [name for name in inputs if name not in kept]
         left_out |= record_names([sheet.frame for sheet in sheets], candidates)
@@ -172,7 +180,7 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
         sheets, frame, replace(resolved, keep=[*kept]), inputs, left_out, client_ids, client_names
     )
     for name in filter(None, (resolved.target, resolved.split_by)):
-        rows = rows.only(rows.frame[name].notna().to_numpy(), f"no {name}")
+        rows = rows.filter_rows(rows.frame[name].notna().to_numpy(), f"no {name}")
     return rows
 
 
@@ -207,7 +215,7 @@ def _named(path: Path, sheets: Sequence[Sheet], columns: list[str], roles: Roles
                 "COLUMN says which one to predict"
             )
         resolved["target"] = targets.pop()
-    return replace(roles, **resolved, notation=roles.notation.for_columns(columns))
+    return replace(roles, **resolved, notation=roles.notation.resolve_column_names(columns))
 
 
 def _assign_clients(
@@ -233,7 +241,7 @@ def _describe_unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
     lines = [
         f"the column {name} seems to name the clients, but is not used to assign rows to clients;"
         f" give dataset.client={name}"
-        for name in (rows.frame if rows.owners is None else ())
+        for name in (rows.frame if rows.client_ids is None else ())
         if _CLIENT.fullmatch(name) and name not in (rows.target, rows.roles.group)
     ]
     for name in filter_by_dtype(rows.frame, inputs, "O"):
@@ -262,7 +270,7 @@ def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
     units = resolve_column_units(rows.sheets, used)
     for sheet in rows.sheets:
         warn_of_non_numeric(
-            sheet.path, {name: cells for name, cells in sheet.odd.items() if name in used}
+            sheet.path, {name: cells for name, cells in sheet.non_numeric.items() if name in used}
         )
         texts = [
             name for name in filter_by_dtype(sheet.frame, used, "O") if name not in roles.texts
@@ -270,17 +278,19 @@ def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
         for line in describe_mixed_units(sheet, texts):
             log.warning("%s: %s", sheet.path, line)
     lines = suggest_missing_codes(rows.frame, used)
-    if rows.owners is not None:
-        name_counts = Counter(name.casefold() for name in rows.names)
-        if similar_names := [name for name in rows.names if name_counts[name.casefold()] > 1]:
+    if rows.client_ids is not None:
+        name_counts = Counter(name.casefold() for name in rows.client_names)
+        if similar_names := [
+            name for name in rows.client_names if name_counts[name.casefold()] > 1
+        ]:
             lines.append(
                 f"different clients, whose names seem to be the same: {listed(similar_names)}"
             )
-        lines += between(rows.frame, [rows.target, *inputs], rows.owners, rows.names)
+        lines += between(rows.frame, [rows.target, *inputs], rows.client_ids, rows.client_names)
     lines += _describe_unused_roles(rows, inputs)
     if roles.group is None:
         others = [name for name in rows.frame if name not in (rows.target, roles.client)]
-        lines += suggest_group_column(rows.frame, others, rows.owners)
+        lines += suggest_group_column(rows.frame, others, rows.client_ids)
     for line in lines:
         log.warning("%s: %s", path, line)
     return replace(roles.notation, units=units)

@@ -35,12 +35,12 @@ def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
     frame = sheet.frame
     for place, column in enumerate(preparation.columns):
         name = column.name
-        if isinstance(column, Category) and (cells := column.unknown(frame[name])):
+        if isinstance(column, Category) and (cells := column.find_unknown_values(frame[name])):
             values = listed(dict.fromkeys(cells))
             lines.append(
                 f"the column {name} has the unknown categories {values} in {len(cells)} rows"
             )
-        if isinstance(column, Range) and (count := column.outside(frame[name])):
+        if isinstance(column, Range) and (count := column.count_out_of_bounds(frame[name])):
             bounds = f"{column.low:g} to {column.high:g}"
             lines.append(f"{name} is outside {bounds} in {count} rows, and is clipped")
         if isinstance(column, Number) and place < COLUMNS:

@@ -170,7 +170,7 @@ def locate_cell_errors(sheets: Sequence[Sheet]) -> Iterator[None]:
         row = error.row
         for sheet in sheets:
             if row < len(sheet.frame):
-                raise ValueError(f"{sheet.path}, line {sheet.line(row)}: {error}") from error
+                raise ValueError(f"{sheet.path}, line {sheet.find_line(row)}: {error}") from error
             row -= len(sheet.frame)
         raise
 

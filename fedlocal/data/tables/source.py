@@ -42,7 +42,7 @@ class Source:
     Attributes:
         path: The training file, or a folder with one file per client.
         roles: The user's settings for the columns.
-        reading: The arguments `header`, `encoding` and `decimal` of `read_sheet`.
+        read_options: The arguments `header`, `encoding` and `decimal` of `read_sheet`.
         task: "classes", "numbers" or "auto".
         positive: The positive class in binary classification; None for the default.
         indicators: Whether to add missing-value indicators for numeric columns.
@@ -53,7 +53,7 @@ class Source:
 
     path: Path
     roles: Roles
-    reading: Mapping[str, Any]
+    read_options: Mapping[str, Any]
     task: str = "auto"
     positive: object = None
     indicators: bool = False
@@ -61,7 +61,7 @@ class Source:
     stored: Preparation | None = None
     joins_files: bool = True
 
-    def rows(self) -> Rows:
+    def load_rows(self) -> Rows:
         """Read the rows at `path`; public or stored preprocessing, if any, selects the columns."""
         roles = self.roles
         preprocessing = self.public or self.stored
@@ -69,7 +69,7 @@ class Source:
             fixed_target = (
                 preprocessing.target
                 if self.public is None
-                else self.public.target_for(roles.target)
+                else self.public.require_target(roles.target)
             )
             assert fixed_target is not None
             names = [fixed_target.name, *(column.name for column in preprocessing.columns)]
@@ -82,20 +82,20 @@ class Source:
                 inputs=names,
                 chosen_by=PREPARATION if self.public is None else self.public.name,
                 # A resumed run gives its cells the same types as before.
-                texts=() if self.public is None else self.public.texts,
+                texts=() if self.public is None else self.public.text_columns,
             )
-        return read_rows(self.path, roles, self._owned_sheets)
+        return read_rows(self.path, roles, self._read_client_sheets)
 
-    def _owned_sheets(self, roles: Roles) -> list[Sheet]:
+    def _read_client_sheets(self, roles: Roles) -> list[Sheet]:
         """Read the training files; a run that resumes keeps the clients that it began with."""
-        sheets = self._sheets(self.path, roles)
+        sheets = self._read_sheets(self.path, roles)
         has_column = roles.client is not None
         if self.stored is None:
             return group_files_by_client(sheets) if self.joins_files and not has_column else sheets
         layouts = self.stored.layouts
         return [assign_client(one, layouts.get(one.path.name, {}).get("owner")) for one in sheets]
 
-    def _sheets(self, path: Path, roles: Roles, key_prefix: str = "") -> list[Sheet]:
+    def _read_sheets(self, path: Path, roles: Roles, key_prefix: str = "") -> list[Sheet]:
         """Read each file at `path`; `key_prefix` prefixes the keys of their stored layouts."""
         role_options: dict[str, Any] = {
             "target": roles.target,
@@ -108,7 +108,7 @@ class Source:
         return [
             read_sheet(
                 file,
-                **self.reading,
+                **self.read_options,
                 **role_options,
                 texts=roles.texts,
                 layout=layouts.get(key_prefix + file.name),
@@ -116,15 +116,17 @@ class Source:
             for file in files
         ]
 
-    def draft(self, rows: Rows) -> Draft:
+    def build_draft(self, rows: Rows) -> Draft:
         """Validate the rows, and collect the preprocessing that is known before they are split.
 
         `with_target` completes the draft's target.
         """
         if self.public is not None:
-            self.public.target_for(rows.target)
+            self.public.require_target(rows.target)
             names = rows.frame.columns.tolist()
-            preparation = self.public.prepares(self.path, names, rows.inputs, self.indicators)
+            preparation = self.public.build_preparation(
+                self.path, names, rows.inputs, self.indicators
+            )
             preparation = replace(preparation, left_out={**preparation.left_out, **rows.left_out})
         else:
             notes = "; ".join(dict.fromkeys(filter(None, (sheet.notes for sheet in rows.sheets))))
@@ -144,44 +146,48 @@ class Source:
             preparation, notation=preparation.notation | notation, group=group, layouts=layouts
         )
         if self.public is not None:
-            self.public.check(self.path, rows, preparation)
+            self.public.check_rows(self.path, rows, preparation)
         return Draft(rows, preparation, self.indicators, self.public is not None)
 
     def with_target(self, draft: Draft, column: Column) -> Draft:
         """Return a draft with the classes of this target column, or marked as a regression."""
-        known = draft.known
+        known = draft.preparation
         with locate_cell_errors(draft.rows.sheets):
             target = known.target if known.columns else fit_target(column, self.task)
-        return replace(draft, known=replace(known, target=target.with_positive(self.positive)))
+        return replace(
+            draft, preparation=replace(known, target=target.with_positive(self.positive))
+        )
 
-    def tests(self, path: Path, draft: Draft) -> tuple[Draft, Rows]:
+    def load_test_rows(self, path: Path, draft: Draft) -> tuple[Draft, Rows]:
         """Read separate test files, which must have the training table's columns.
 
         Returns:
             The draft, updated with the test files' layouts and dropped rows; and the test rows.
         """
         rows = draft.rows
-        preparation = draft.known
+        preparation = draft.preparation
         roles = rows.roles
         needed = [each.name for each in preparation.columns] or rows.inputs
         needed = [*needed, rows.target]
         name_columns = [str(name) for name in (roles.client, roles.group) if name is not None]
-        sheets = self._sheets(path, replace(roles, texts=[*roles.texts, *name_columns[:1]]), TEST)
+        sheets = self._read_sheets(
+            path, replace(roles, texts=[*roles.texts, *name_columns[:1]]), TEST
+        )
         sheets = [match_column_case(sheet, [*needed, *name_columns]) for sheet in sheets]
         check_columns(sheets, needed, "the training examples have")
         without_inputs = replace(preparation, columns=())
-        sheets = [without_inputs.adopted(sheet, *needed) for sheet in sheets]
+        sheets = [without_inputs.adapt_sheet(sheet, *needed) for sheet in sheets]
         resolve_column_units(sheets, needed)
         duplicates = describe_duplicate_files([*rows.sheets, *sheets])
         num_already_logged = len(describe_duplicate_files(rows.sheets))
         for line in duplicates[num_already_logged:]:
             log.warning("%s", line)
-        test_rows = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.names)
-        test_rows = test_rows.only(
+        test_rows = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.client_names)
+        test_rows = test_rows.filter_rows(
             test_rows.frame[rows.target].notna().to_numpy(), f"no {rows.target}"
         )
         test_rows = replace(
-            test_rows, owners=find_test_client_ids(path, sheets, test_rows.frame, rows)
+            test_rows, client_ids=find_test_client_ids(path, sheets, test_rows.frame, rows)
         )
         if roles.group in test_rows.frame:
             check_groups_disjoint(path, test_rows.frame[roles.group], rows.frame[roles.group])
@@ -191,17 +197,19 @@ class Source:
                 path,
                 roles.group,
             )
-        dropped = {f"{count} of {path.name}": why for count, why in test_rows.lost.items()}
+        dropped = {f"{count} of {path.name}": why for count, why in test_rows.dropped_rows.items()}
         layouts = {
             **preparation.layouts,
             **{TEST + sheet.path.name: sheet.layout for sheet in sheets},
         }
-        rows = replace(rows, lost={**rows.lost, **dropped})
-        return replace(draft, rows=rows, known=replace(preparation, layouts=layouts)), test_rows
+        rows = replace(rows, dropped_rows={**rows.dropped_rows, **dropped})
+        return replace(
+            draft, rows=rows, preparation=replace(preparation, layouts=layouts)
+        ), test_rows
 
-    def say_lost(self, rows: Rows) -> None:
+    def log_dropped_rows(self, rows: Rows) -> None:
         """With public preprocessing, which does not record dropped rows, log their number."""
         if self.public is None:
             return
-        for line in describe_left_out(rows.lost):
+        for line in describe_left_out(rows.dropped_rows):
             log.warning("%s: %s", self.path, line)

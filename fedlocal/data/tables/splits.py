@@ -51,9 +51,9 @@ def build_split_constraints(rows: Rows) -> Ties | None:
     if group is None and date is None:
         return None
     groups = np.arange(len(frame)) if group is None else encode_group_column(frame[group])
-    if group is not None and rows.owners is not None:
-        pairs = np.unique(groups * len(rows.names) + rows.owners)
-        if shared := int((np.bincount(pairs // len(rows.names)) > 1).sum()):
+    if group is not None and rows.client_ids is not None:
+        pairs = np.unique(groups * len(rows.client_names) + rows.client_ids)
+        if shared := int((np.bincount(pairs // len(rows.client_names)) > 1).sum()):
             log.warning(
                 "%d values of %s occur at several clients; each is one group", shared, group
             )
@@ -151,12 +151,12 @@ def find_test_client_ids(
 
     if rows.roles.client in frame:
         column = frame[rows.roles.client]
-    elif path.is_dir() and rows.roles.client is None and rows.owners is not None:
+    elif path.is_dir() and rows.roles.client is None and rows.client_ids is not None:
         names = np.repeat([name_of(each.path) for each in sheets], [len(s.frame) for s in sheets])
         column = pd.Series(names[frame.index])
     else:
         return None
-    codes = encode_categories(column, rows.names)
+    codes = encode_categories(column, rows.client_names)
     unknown: Column = column[codes < 0]
     if len(unknown_names := texts_of(unknown.drop_duplicates().dropna())):
         log.warning(
@@ -166,7 +166,7 @@ def find_test_client_ids(
             (codes < 0).sum(),
             listed(unknown_names),
         )
-    return np.where(codes < 0, len(rows.names), codes) if (codes >= 0).any() else None
+    return np.where(codes < 0, len(rows.client_names), codes) if (codes >= 0).any() else None
 
 
 def check_groups_disjoint(path: Path, test_groups: Column, train_groups: Column) -> None:

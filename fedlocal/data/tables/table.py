@@ -113,17 +113,19 @@ def read_table(
         ValueError: See `csv`.
     """
     public = None if preparation is None else read_public_file(preparation, task)
-    roles = Roles(target, client, drop, keep, group, None, Notation.of(missing, units))
+    roles = Roles(target, client, drop, keep, group, None, Notation.from_settings(missing, units))
     source = Source(Path(path).expanduser(), roles, reading, task, positive, indicators, public)
-    rows = source.rows()
-    draft = source.with_target(source.draft(rows), rows.frame[rows.target])
-    source.say_lost(rows)
-    fitted = draft.fitted(rows.frame, scaled=False)
+    rows = source.load_rows()
+    draft = source.with_target(source.build_draft(rows), rows.frame[rows.target])
+    source.log_dropped_rows(rows)
+    fitted = draft.fit_preparation(rows.frame, scaled=False)
     ties = build_split_constraints(rows)
     with locate_cell_errors(rows.sheets):
-        x = fitted.encoded(rows.frame)
+        x = fitted.encode_rows(rows.frame)
         y = fitted.target.encode(rows.frame[rows.target])
-    return Table(x, y, fitted, rows.owners, rows.names, None if ties is None else ties.groups)
+    return Table(
+        x, y, fitted, rows.client_ids, rows.client_names, None if ties is None else ties.groups
+    )
 
 
 def csv(
@@ -205,7 +207,7 @@ def csv(
     _check_split(test, split_by, test_from, preparation)
     source = Source(
         Path(path).expanduser(),
-        Roles(target, client, drop, keep, group, split_by, Notation.of(missing, units)),
+        Roles(target, client, drop, keep, group, split_by, Notation.from_settings(missing, units)),
         {"header": header, "encoding": encoding, "decimal": decimal},
         task,
         positive,
@@ -214,14 +216,14 @@ def csv(
         None if stored is None else read_preparation(Path(stored)),
         joins_files=reading > 1,
     )
-    draft = source.draft(source.rows())
+    draft = source.build_draft(source.load_rows())
     tests = None
     if test is not None:
-        draft, tests = source.tests(Path(test).expanduser(), draft)
+        draft, tests = source.load_test_rows(Path(test).expanduser(), draft)
     rows = draft.rows
     columns = [each.frame[rows.target] for each in (rows, tests) if each is not None]
     draft = source.with_target(draft, pd.concat(columns))
-    fitted_target = draft.known.target
+    fitted_target = draft.preparation.target
     y = _targets(fitted_target, rows)
     ties = build_split_constraints(rows)
     if tests is not None:
@@ -230,27 +232,29 @@ def csv(
     elif ties is not None and ties.times is not None:
         train, test_indices = split_by_date(rows, ties, test_fraction, test_from)
         is_used = np.isin(np.arange(len(y)), np.r_[train, test_indices])
-        dropped = rows.only(is_used, f"later rows of a {rows.roles.group} in the training set").lost
-        draft = replace(draft, rows=replace(rows, lost=dropped))
+        dropped = rows.filter_rows(
+            is_used, f"later rows of a {rows.roles.group} in the training set"
+        ).dropped_rows
+        draft = replace(draft, rows=replace(rows, dropped_rows=dropped))
     else:
-        if draft.public:
+        if draft.is_public:
             labels = None
         elif fitted_target.classes:
             labels = y
         else:
             labels = np.zeros(len(y), np.int64)
-        client_ids = np.zeros(len(y), np.int64) if rows.owners is None else rows.owners
+        client_ids = np.zeros(len(y), np.int64) if rows.client_ids is None else rows.client_ids
         train, test_indices = split_at_random(labels, client_ids, ties, test_fraction, seed)
         if ties is not None and test_fraction and not len(test_indices):
             raise ValueError(
                 f"group={group} leaves no group to test on: each client needs its only group for"
                 " training"
             )
-    source.say_lost(draft.rows)
+    source.log_dropped_rows(draft.rows)
     _warn_of_untrained("classes", fitted_target.classes or (), y[train])
     test_table = tests or rows
-    if rows.owners is not None:
-        _warn_of_untrained("clients", rows.names, rows.owners[train])
+    if rows.client_ids is not None:
+        _warn_of_untrained("clients", rows.client_names, rows.client_ids[train])
     data = Unprepared(
         "csv",
         encode_row_numbers(train),
@@ -258,16 +262,18 @@ def csv(
         encode_row_numbers(test_indices),
         torch.from_numpy(_targets(fitted_target, test_table)[test_indices]),
         num_classes=None if fitted_target.classes is None else len(fitted_target.classes),
-        client_ids=None if rows.owners is None else rows.owners[train],
-        test_client_ids=None if test_table.owners is None else test_table.owners[test_indices],
-        client_names=None if rows.owners is None else rows.names,
+        client_ids=None if rows.client_ids is None else rows.client_ids[train],
+        test_client_ids=None
+        if test_table.client_ids is None
+        else test_table.client_ids[test_indices],
+        client_names=None if rows.client_ids is None else rows.client_names,
         # `prepared` adds the statistics.
         learnt=(),
         set_aside=("test",) if test is None else (),
         ties=None if ties is None else ties.take(train),
         draft=draft,
         tests=tests,
-    ).prepared(np.arange(len(train)))
+    ).preprocess_splits(np.arange(len(train)))
     assert data.preparation is not None
     for sheet in () if tests is None else tests.sheets:
         log_schema_warnings(sheet, data.preparation, rows.frame)

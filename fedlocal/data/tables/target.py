@@ -54,7 +54,7 @@ class Target:
             )
         return codes
 
-    def scaled_by(self, column: Column) -> "Target":
+    def fit_scale(self, column: Column) -> "Target":
         """Return a regression target with the mean and std of `column`; classes are unchanged."""
         if self.classes is not None:
             return self

@@ -103,9 +103,11 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
         if final_units and all(same(unit, final_units[0]) for unit in final_units):
             changed[name] = values
             units[name] = final_units[0]
-    non_numeric = {name: cells for name, cells in sheet.odd.items() if name not in changed}
+    non_numeric = {name: cells for name, cells in sheet.non_numeric.items() if name not in changed}
     units = {name: unit for name, unit in units.items() if unit}
-    return sheet._replace(frame=with_columns(sheet.frame, changed), units=units, odd=non_numeric)
+    return sheet._replace(
+        frame=with_columns(sheet.frame, changed), units=units, non_numeric=non_numeric
+    )
 
 
 def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:

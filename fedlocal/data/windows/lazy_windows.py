@@ -51,15 +51,15 @@ class LazyWindows(TensorWithoutMemory):
     _table: WindowTable
 
     @staticmethod
-    def _of(table: WindowTable, layout: Tensor | None = None) -> "LazyWindows":
+    def _from_table(table: WindowTable, layout: Tensor | None = None) -> "LazyWindows":
         """Return a whole table, or its view with the shape, strides and offset of `layout`."""
-        view = LazyWindows.laid_out_like(_empty(table) if layout is None else layout, table.device)
+        view = LazyWindows.from_layout(_empty(table) if layout is None else layout, table.device)
         view._table = table
         return view
 
     def __getitem__(self, index: Any) -> Tensor:
         # Before torch's dispatch, where a trace would record this tensor as a constant.
-        if _is_row_index(index) and (columns := self._columns()) is not None:
+        if _is_row_index(index) and (columns := self._find_source_columns()) is not None:
             return self._table.gather(index, columns)
         return super().__getitem__(index)
 
@@ -74,7 +74,7 @@ class LazyWindows(TensorWithoutMemory):
         if isinstance(first, cls) and torch.Tag.inplace_view in func.tags:
             return change_layout(func, args, kwargs)
         if isinstance(first, cls) and first._table.loaded is None:
-            result = first._without_loading(func, args[1:], kwargs)
+            result = first._dispatch_lazily(func, args[1:], kwargs)
             if result is not NotImplemented:
                 return result
         shares_memory = writes(func) or not returns_new(func)
@@ -82,20 +82,20 @@ class LazyWindows(TensorWithoutMemory):
         def materialize(value: Any) -> Any:
             if not isinstance(value, cls):
                 return value
-            return value._shared() if shares_memory else value._values()
+            return value._load_shared_view() if shares_memory else value._values()
 
         args, kwargs = map_aggregate((args, kwargs), materialize)
         return func(*args, **kwargs)
 
-    def _without_loading(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _dispatch_lazily(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run an operation without loading all windows; return NotImplemented if impossible."""
         table = self._table
-        columns = self._columns()
+        columns = self._find_source_columns()
         if is_view_operation(func) and func is not aten.view.dtype:
-            views = func(self._laid_over(_empty(table)), *args, **kwargs)
+            views = func(self._apply_layout(_empty(table)), *args, **kwargs)
             if isinstance(views, Tensor):
-                return self._of(table, views)
-            return [self._of(table, view) for view in views]
+                return self._from_table(table, views)
+            return [self._from_table(table, view) for view in views]
         if columns is None:
             return NotImplemented
         if func is aten.index.Tensor and len(args[0]) == 1 and _is_row_index(args[0][0]):
@@ -103,23 +103,25 @@ class LazyWindows(TensorWithoutMemory):
         if func is aten.index_select.default and args[0] == 0 and args[1].dim() == 1:
             return table.gather(args[1], columns)
         if func in _EXTREMES and columns and not any((*args, *kwargs.values())):
-            return torch.tensor(table.source.extremes(columns)[_EXTREMES[func]]).to(self.device)
+            return torch.tensor(table.source.find_token_range(columns)[_EXTREMES[func]]).to(
+                self.device
+            )
         if func is aten.equal.default:
             return self._equals(*args, columns=columns)
         device = kwargs.get("device") or self.device
         if func is TO_COPY and kwargs.get("dtype") in (None, self.dtype) and device != self.device:
             moved = WindowTable(table.source, columns, torch.empty(0, device=device).device)
-            return moved.load() if self.nbytes <= COPIED_TO_DEVICE else self._of(moved)
+            return moved.load() if self.nbytes <= COPIED_TO_DEVICE else self._from_table(moved)
         return NotImplemented
 
     def _equals(self, other: Tensor, columns: range) -> bool:
         """Compare with another tensor by fingerprint, or else block by block to save memory."""
         if self.shape != other.shape or fingerprint_windows(self) == fingerprint_windows(other):
             return self.shape == other.shape
-        blocks = self._table.source.blocks(range(len(self)), columns)
+        blocks = self._table.source.iterate_blocks(range(len(self)), columns)
         return all(torch.from_numpy(block).equal(other[place].cpu()) for place, block in blocks)
 
-    def _columns(self) -> range | None:
+    def _find_source_columns(self) -> range | None:
         """Return the source's columns if this view has all rows of a table that is not loaded."""
         table = self._table
         first = int(self.storage_offset())
@@ -128,38 +130,40 @@ class LazyWindows(TensorWithoutMemory):
             return None
         return table.columns[first : first + self.shape[1]]
 
-    def _rows(self) -> range:
+    def _find_spanned_rows(self) -> range:
         """Return the rows of the table that this view spans."""
         first = int(self.storage_offset())
         width = self._table.width
         extent = sum((n - 1) * step for n, step in zip(self.shape, self.stride(), strict=True))
         return range(first // width, (first + extent) // width + 1) if self.numel() else range(0)
 
-    def _laid_over(self, rows: Tensor, first: int = 0) -> Tensor:
+    def _apply_layout(self, rows: Tensor, first: int = 0) -> Tensor:
         """Apply this view's layout to `rows`, which holds the table's rows from `first` on."""
         offset = self.storage_offset() - first * self._table.width
         return rows.as_strided(self.shape, self.stride(), offset)
 
-    def _shared(self) -> Tensor:
+    def _load_shared_view(self) -> Tensor:
         """Load the table, and return this view as an ordinary tensor that shares its memory."""
-        return self._laid_over(self._table.load())
+        return self._apply_layout(self._table.load())
 
-    def _is_copied(self) -> bool:
+    def _needs_copy(self) -> bool:
         """Return whether reading this view copies its rows instead of sharing the loaded table."""
-        return self._table.loaded is None and len(self._rows()) < len(self._table.source)
+        return self._table.loaded is None and len(self._find_spanned_rows()) < len(
+            self._table.source
+        )
 
     def _values(self) -> Tensor:
         """Return the values as an ordinary tensor with the same strides, for reading only."""
-        if not self._is_copied():
-            return self._shared()
-        rows = self._rows()
-        return self._laid_over(self._table.read(rows), rows.start)
+        if not self._needs_copy():
+            return self._load_shared_view()
+        rows = self._find_spanned_rows()
+        return self._apply_layout(self._table.read(rows), rows.start)
 
     # Torch does not dispatch the following methods, which access a tensor's memory.
 
     def numpy(self, *, force: bool = False) -> NDArray[Any]:
         """Return the values; those of a part of the rows are a copy, and so are read-only."""
-        is_copied = self._is_copied()
+        is_copied = self._needs_copy()
         array = self._values().numpy(force=force)
         if is_copied:
             array.flags.writeable = False
@@ -169,13 +173,13 @@ class LazyWindows(TensorWithoutMemory):
         return self._values().tolist()
 
     def data_ptr(self) -> int:
-        return self._shared().data_ptr()
+        return self._load_shared_view().data_ptr()
 
     def untyped_storage(self) -> Any:
-        return self._shared().untyped_storage()
+        return self._load_shared_view().untyped_storage()
 
     def __dlpack__(self, **options: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._shared().__dlpack__(**options)
+        return self._load_shared_view().__dlpack__(**options)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
         return self.clone()
@@ -187,7 +191,7 @@ class LazyWindows(TensorWithoutMemory):
         return format(self.item() if self.dim() == 0 else repr(self), format_spec)
 
     def __repr__(self, *, tensor_contents: Any = None) -> str:
-        if self._table.loaded is None and len(self._rows()) > _SHOWN_ROWS:
+        if self._table.loaded is None and len(self._find_spanned_rows()) > _SHOWN_ROWS:
             return f"LazyWindows(size={tuple(self.shape)}, device='{self.device}')"
         return repr(self._values())
 
@@ -203,7 +207,9 @@ def _empty(table: WindowTable) -> Tensor:
 
 def lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
     """Return lazy inputs and next-token targets, int64 [n, context], as views of one table."""
-    windows = LazyWindows._of(WindowTable(source, range(source.context + 1), torch.device("cpu")))
+    windows = LazyWindows._from_table(
+        WindowTable(source, range(source.context + 1), torch.device("cpu"))
+    )
     return windows[:, :-1], windows[:, 1:]
 
 
@@ -211,9 +217,15 @@ def subset_of(values: Tensor, rows: Rows) -> Tensor:
     """Return `values[rows]` for rows in 0..n-1; it is lazy if `values` is lazy."""
     if isinstance(values, StreamedInputs):
         return values.select_rows(rows)
-    if not isinstance(values, LazyWindows) or not len(rows) or not (columns := values._columns()):
+    if (
+        not isinstance(values, LazyWindows)
+        or not len(rows)
+        or not (columns := values._find_source_columns())
+    ):
         return values[rows]
-    return LazyWindows._of(WindowTable(values._table.source.subset(rows), columns, values.device))
+    return LazyWindows._from_table(
+        WindowTable(values._table.source.subset(rows), columns, values.device)
+    )
 
 
 def append_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> Tensor:
@@ -224,12 +236,12 @@ def append_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> T
         rows: The rows to copy, in 0..n-1, [m].
         labels: The token that replaces each token in a copy, [vocabulary]; None keeps the tokens.
     """
-    if not isinstance(values, LazyWindows) or not (columns := values._columns()):
+    if not isinstance(values, LazyWindows) or not (columns := values._find_source_columns()):
         return torch.cat([values, values[rows] if labels is None else labels[values[rows]]])
     source = values._table.source
     table = None if labels is None else labels.numpy(force=True)
     both = WithCopies(source.spans, source.context, original=source, copied=rows, labels=table)
-    return LazyWindows._of(WindowTable(both, columns, values.device))
+    return LazyWindows._from_table(WindowTable(both, columns, values.device))
 
 
 def append_changed_rows(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
@@ -241,14 +253,18 @@ def append_changed_rows(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
         changed: The copies, [m, ...].
     """
     is_alike = changed.dtype == values.dtype and changed.shape == (len(rows), *values.shape[1:])
-    if not is_alike or not isinstance(values, LazyWindows) or not (columns := values._columns()):
+    if (
+        not is_alike
+        or not isinstance(values, LazyWindows)
+        or not (columns := values._find_source_columns())
+    ):
         return torch.cat([values, changed])
     source = values._table.source
     stored = changed.numpy(force=True)
     both = WithCopies(
         source.spans, source.context, original=source, copied=rows, stored=stored, first=columns[0]
     )
-    return LazyWindows._of(WindowTable(both, columns, values.device))
+    return LazyWindows._from_table(WindowTable(both, columns, values.device))
 
 
 def fingerprint_windows(values: Tensor | NDArray[Any]) -> str | None:
@@ -256,7 +272,7 @@ def fingerprint_windows(values: Tensor | NDArray[Any]) -> str | None:
 
     Equal fingerprints mean equal values. Equal values may have different fingerprints.
     """
-    if not isinstance(values, LazyWindows) or not (table := values._table).equals_source():
+    if not isinstance(values, LazyWindows) or not (table := values._table).is_unmodified():
         return None
     layout = [*values.shape], [*values.stride()], values.storage_offset()
     return f"{table.source.fingerprint} {table.columns} {layout}"

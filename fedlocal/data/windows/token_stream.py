@@ -40,7 +40,7 @@ class Stamp(NamedTuple):
     changed: int
 
     @classmethod
-    def of(cls, path: Path) -> "Stamp":
+    def from_path(cls, path: Path) -> "Stamp":
         """Read a file's current inode, size and timestamps."""
         stat = path.stat()
         return cls(stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
@@ -73,9 +73,9 @@ class TokenStream:
     @cached_property
     def scan(self) -> Scan:
         """The digest of the tokens and each block's token range, computed on first use."""
-        return self._scanned()
+        return self._scan_tokens()
 
-    def _scanned(self) -> Scan:
+    def _scan_tokens(self) -> Scan:
         """Compute the digest and each block's token range in one pass."""
         digest = hashlib.sha256(self.tokens.dtype.str.encode())
         lows = []
@@ -90,7 +90,7 @@ class TokenStream:
         self.check_unchanged()
         return Scan(digest.hexdigest(), lows, highs)
 
-    def extremes(self, start: int, stop: int) -> tuple[int, int]:
+    def find_token_range(self, start: int, stop: int) -> tuple[int, int]:
         """Return the smallest and the largest of tokens[start:stop], reading two blocks at most."""
         first = -(-start // BLOCK)
         last = stop // BLOCK
@@ -121,15 +121,15 @@ class MappedStream(TokenStream):
         self._stamp = stamp
         self._layout = f"{mapped.dtype.str} from byte {mapped.offset}"
 
-    def _scanned(self) -> Scan:
+    def _scan_tokens(self) -> Scan:
         tokens = f"{len(self.tokens)} tokens of {self._layout}"
         key = f"scan of {tokens} by {BLOCK} in {self._path}, {self._stamp}"
-        return Scan(*cached(key, len(self.tokens), super()._scanned))
+        return Scan(*cached(key, len(self.tokens), super()._scan_tokens))
 
     def check_unchanged(self) -> None:
         """Raise FileRefused if the file was written to; a map outlives deletion and renaming."""
         try:
-            now = Stamp.of(self._path)
+            now = Stamp.from_path(self._path)
             before = self._stamp
         except FileNotFoundError:
             return
@@ -157,7 +157,7 @@ def open_mapped_stream(
     `layout` names how `map_file` interprets the bytes; only maps of the same layout are shared.
     """
     path = path.resolve()
-    stamp = Stamp.of(path)
+    stamp = Stamp.from_path(path)
     stream = _MAPPED.get((path, stamp, limit, layout))
     if stream is None:
         _wait_for_next_tick(stamp)

@@ -33,7 +33,7 @@ class WithCopies(WindowSource):
         return len(self.original) + len(self.copied) if self.chosen is None else len(self.chosen)
 
     def read(self, rows: IntArray, columns: range) -> IntArray:
-        originals = self.windows_of(rows).astype("i8")
+        originals = self.find_window_indices(rows).astype("i8")
         count = len(self.original)
         is_copy = originals >= count
         copies = originals[is_copy] - count
@@ -46,8 +46,8 @@ class WithCopies(WindowSource):
             tokens[is_copy] = self.stored[copies, start : start + len(columns)]
         return tokens
 
-    def extremes(self, columns: range) -> tuple[int, int]:
-        return self.extremes_by_reading(columns)
+    def find_token_range(self, columns: range) -> tuple[int, int]:
+        return self.scan_token_range(columns)
 
     @cached_property
     def fingerprint(self) -> str:

@@ -76,11 +76,11 @@ class WindowSource:
         vars(subset).update(_views=self._views, counts=self.counts, _starts=self._starts)
         return subset
 
-    def spans_of(self, rows: IntArray) -> IntArray:
+    def find_span_indices(self, rows: IntArray) -> IntArray:
         """Return the index in `spans` of the token range that contains each row, [m]."""
-        return self._starts.searchsorted(self.windows_of(rows), "right") - 1
+        return self._starts.searchsorted(self.find_window_indices(rows), "right") - 1
 
-    def windows_of(self, rows: IntArray) -> Rows:
+    def find_window_indices(self, rows: IntArray) -> Rows:
         """Map row indices of this table, which may be a subset, to indices among all windows."""
         return rows if self.chosen is None else self.chosen[rows]
 
@@ -90,7 +90,7 @@ class WindowSource:
         Raises:
             FileRefused: A file has changed.
         """
-        windows = self.windows_of(rows)
+        windows = self.find_window_indices(rows)
         result = np.empty((len(rows), len(columns)), np.int64)
         for index, in_span in self._group_by_span(rows):
             stream = self.spans[index].stream
@@ -105,38 +105,41 @@ class WindowSource:
 
     def _group_by_span(self, rows: IntArray) -> Iterator[tuple[int, slice | np.ndarray]]:
         """Yield (span index, mask or slice of `rows`) for each span that contains any of them."""
-        spans = self.spans_of(rows)
+        spans = self.find_span_indices(rows)
         if len(rows) and spans.min() == spans.max():
             # A slice is written much faster than a mask.
             yield int(spans[0]), slice(None)
         else:
             yield from ((index, spans == index) for index in set(spans.tolist()))
 
-    def blocks(self, rows: range, columns: range) -> Iterator[tuple[slice, IntArray]]:
+    def iterate_blocks(self, rows: range, columns: range) -> Iterator[tuple[slice, IntArray]]:
         """Read rows in consecutive blocks; yield (slice of `rows`, tokens [m, columns])."""
         step = max(1, BLOCK // self.context)
         for first in range(0, len(rows), step):
             part = rows[first : first + step]
             yield slice(first, first + step), self.read(np.arange(part.start, part.stop), columns)
 
-    def extremes(self, columns: range) -> tuple[int, int]:
+    def find_token_range(self, columns: range) -> tuple[int, int]:
         """Return the smallest and the largest token in some columns of all rows."""
         # Then these columns cover each span without gaps.
         if self.chosen is None and len(columns) >= self.context:
             ranges = [
-                stream.extremes(
+                stream.find_token_range(
                     start + columns.start, start + (n - 1) * self.context + columns.stop
                 )
                 for (_, stream, start, _), n in zip(self.spans, self.counts, strict=True)
             ]
             return min(low for low, _ in ranges), max(high for _, high in ranges)
-        return self.extremes_by_reading(columns)
+        return self.scan_token_range(columns)
 
-    def extremes_by_reading(self, columns: range) -> tuple[int, int]:
+    def scan_token_range(self, columns: range) -> tuple[int, int]:
         """Return the smallest and largest token in `columns`, by a cached pass over all rows."""
 
         def compute() -> list[int]:
-            each = [(part.min(), part.max()) for _, part in self.blocks(range(len(self)), columns)]
+            each = [
+                (part.min(), part.max())
+                for _, part in self.iterate_blocks(range(len(self)), columns)
+            ]
             return [int(np.min(each)), int(np.max(each))]
 
         key = f"extremes of columns {columns} in {self.fingerprint}"

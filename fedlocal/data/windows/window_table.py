@@ -47,7 +47,7 @@ class WindowTable:
         rows = rows.to(self.device, torch.int64)
         return READ_WINDOWS(self._handle, rows, columns.start, columns.stop)
 
-    def _gathered(self, rows: Tensor, columns: range) -> Tensor:
+    def _gather_eagerly(self, rows: Tensor, columns: range) -> Tensor:
         """Read the indexed rows eagerly, from the loaded table or else from the source."""
         if self.loaded is not None:
             first = columns.start - self.columns.start
@@ -67,7 +67,7 @@ class WindowTable:
         if self.device.type == "cpu":
             self._check_memory(len(rows))
         values = torch.empty((len(rows), self.width), dtype=torch.int64, device=self.device)
-        for place, block in self.source.blocks(rows, self.columns):
+        for place, block in self.source.iterate_blocks(rows, self.columns):
             values[place] = torch.from_numpy(block)
         return values
 
@@ -78,11 +78,11 @@ class WindowTable:
                 self.loaded = self.read(range(len(self.source)))
         return self.loaded
 
-    def equals_source(self) -> bool:
+    def is_unmodified(self) -> bool:
         """Return whether the table still equals its source, with no loaded token overwritten."""
         if (loaded := self.loaded) is None:
             return True
-        blocks = self.source.blocks(range(len(loaded)), self.columns)
+        blocks = self.source.iterate_blocks(range(len(loaded)), self.columns)
         return all(np.array_equal(loaded[place].cpu().numpy(), block) for place, block in blocks)
 
     def _check_memory(self, rows: int) -> None:
@@ -114,7 +114,7 @@ _TABLES: WeakValueDictionary[int, WindowTable] = WeakValueDictionary()
 
 def _read_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
     """Read columns first..stop-1 of `rows` in the table `handle`, as the op `READ_WINDOWS`."""
-    return _TABLES[int(handle)]._gathered(rows, range(first, stop))
+    return _TABLES[int(handle)]._gather_eagerly(rows, range(first, stop))
 
 
 def _shape_of_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:

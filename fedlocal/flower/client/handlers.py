@@ -211,11 +211,13 @@ def _reply(
         history = _load_history(node, node_request)
         num_rows = _held(node.sim, node_request.partition)
         if split is not None and node_request.kind == "query":
-            status = split.greet(node_request, node.data_digest, not history.is_empty, report)
+            status = split.handle_handshake(
+                node_request, node.data_digest, not history.is_empty, report
+            )
             outline = add_split_status(outline, status)
         # A history started here would later be mistaken for proof that the data are unchanged.
         if split is None or split.status == RECORDED or not history.is_empty:
-            data_version = history.find_version(node.data_digest, num_rows, report)
+            data_version = history.register_version(node.data_digest, num_rows, report)
     if node_request.kind == "query":
         if read_code_digest(content) != digest_code():
             report(f"warning: this site {OTHER_CODE}")
@@ -236,18 +238,18 @@ def _reply(
             return write_refusal(OTHER_DATA, "it cannot tell which of its rows are held out")
         split.save(node_request, report)
         if history is not None and history.is_empty:
-            history.find_version(node.data_digest, num_rows, report)
+            history.register_version(node.data_digest, num_rows, report)
     request = read_train_request(content)
     file = Path(node_request.state) / f"{request.run}.npz" if node_request.state else None
     old_records = load_records(file) if file else stored_records
     task = SiteTask(node_request, request, old_records, masker, site, limits)
     responder = SlotResponder(node) if isinstance(node, Node) else node
     if is_closing and site.folder:
-        responder.keep_models(task)
+        responder.save_models(task)
         return write_answer([b"\1"] * len(request.delivery.plan.members))
     reply, new_records, losses, scores = responder.respond(task)
     if history is not None:
-        history.record_reply(data_version)
+        history.record_used_files(data_version)
     if new_records is not None and file is not None:
         save_records(new_records, file)
     elif new_records is not None:

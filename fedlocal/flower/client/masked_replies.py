@@ -73,7 +73,7 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
 
 def new_offer(masker: Masker, stored_records: RecordDict) -> bytes:
     """Generate a one-time key pair; store the private key and return the signed public key."""
-    secret, offer = masker.new_offer()
+    secret, offer = masker.generate_key_offer()
     stored_records[SECRET] = ConfigRecord({"secret": secret, "offer": offer})
     return offer
 
@@ -85,40 +85,42 @@ class AgreedSum:
     Attributes:
         masker: The site's key exchange and masking.
         terms: The key offers of all sites, and the aggregation weights of all clients.
-        own_weights: The columns of `terms.weights` for this site's n clients, [2, n].
+        site_weights: The columns of `terms.weights` for this site's n clients, [2, n].
         pair_keys: The mask key shared with each other site, by partition id. The one-time private
             key from which these were derived is already deleted.
         node: The site's node.
-        kept: The node's stored records, which receive the private key for the next sum.
+        stored_records: The node's stored records, which receive the private key for the next sum.
     """
 
     masker: Masker
     terms: Terms
-    own_weights: FloatArray
+    site_weights: FloatArray
     pair_keys: dict[int, bytes]
     node: Node
-    kept: RecordDict
+    stored_records: RecordDict
 
     def mask_uploads(self, uploads: Upload | None) -> RecordDict:
         """Return the reply with the masked sum of the uploads of the site's clients."""
         assert uploads is not None
         sim = self.node.sim
-        return self._reply(
+        return self._build_masked_reply(
             build_upload_summands(sim), select_summed_tensors(sim, uploads), uploads.targets
         )
 
     def mask_gradients(self, gradients: Tensor) -> RecordDict:
         """Return the reply with the masked sum of the clients' gradients [n, P]."""
-        return self._reply(build_gradient_summands(self.node.sim), gradients)
+        return self._build_masked_reply(build_gradient_summands(self.node.sim), gradients)
 
-    def _reply(self, summands: Summands, rows: Tree, targets: Tree = ()) -> RecordDict:
+    def _build_masked_reply(self, summands: Summands, rows: Tree, targets: Tree = ()) -> RecordDict:
         """Return a reply with the masked weighted sum of `rows`, or a refusal on overflow."""
         try:
-            parts = summands.encode(rows, self.own_weights, targets)
+            parts = summands.encode(rows, self.site_weights, targets)
         except OverflowError as error:
             return write_refusal(OUT_OF_RANGE, str(error))
         self.masker.mask(parts, self.pair_keys)
-        return write_masked(parts, new_offer(self.masker, self.kept), self.terms.to_bytes())
+        return write_masked(
+            parts, new_offer(self.masker, self.stored_records), self.terms.to_bytes()
+        )
 
 
 def accept_sum_request(
@@ -148,7 +150,7 @@ def accept_sum_request(
         (settings, plan.round_index, plan.first_step, plan.gradients_only)
     ).encode()
     context = b"".join([round_description, terms.to_bytes(), *request.delivery.payloads])
-    pair_keys = masker.pair_keys(secret_record["secret"], terms.offers, context)
+    pair_keys = masker.derive_pair_keys(secret_record["secret"], terms.offers, context)
     weights = terms.weights[:, clients.searchsorted(node.clients)]
     return AgreedSum(masker, terms, weights, pair_keys, node, stored_records)
 
@@ -158,7 +160,7 @@ def check_weights(session: AgreedSum, request: TrainRequest, limits: Limits) -> 
     sim = session.node.sim
     delivery = request.delivery
     weights = session.terms.weights
-    is_reset = is_optimizer_state_reset(sim.strategy) or (delivery.counted == FRESH).any()
+    is_reset = is_optimizer_state_reset(sim.strategy) or (delivery.counted_rounds == FRESH).any()
     is_unequal = np.ptp(weights[OF_METHOD]) > 0
     if (
         is_unequal
@@ -196,5 +198,5 @@ def begin_masked_round(
         node_folder, node, request, roster, original_sites or roster.keys, int(state.rounds.max())
     )
     # Control variates that were computed with other sites do not add up to the server's.
-    is_outdated = lost and request.delivery.counted.max() <= last_round_with_others
+    is_outdated = lost and request.delivery.counted_rounds.max() <= last_round_with_others
     return node.reset_corrections(state) if is_outdated else state

@@ -57,9 +57,9 @@ class MethodNode(Responder):
     clients: IntArray
     outline: str = ""
     data_digest: str = ""
-    preparation: Preparation | None = None
+    preprocessing: Preparation | None = None
     is_masked: bool = False
-    images: ImageFormat | None = None
+    image_format: ImageFormat | None = None
 
     @cached_property
     def _runner(self) -> ClientRunner:
@@ -67,12 +67,12 @@ class MethodNode(Responder):
 
     def respond(self, task: SiteTask) -> Response:
         if task.request.delivery.plan.scores:
-            return self._score(task.request, task.records)
+            return self._score_clients(task.request, task.records)
         check_requested_values(self.sim, task.request.delivery.plan, task.limits)
         positions = read_request_positions(task.message.content, self.sim.batch_order)
-        return self._train(task.request, task.records, positions)
+        return self._train_clients(task.request, task.records, positions)
 
-    def _train(
+    def _train_clients(
         self, request: TrainRequest, records: RecordDict, positions: IntArray | None
     ) -> Response:
         """Train the requested clients; return their updates, new states and losses.
@@ -88,9 +88,11 @@ class MethodNode(Responder):
         steps = RoundSteps(index, plan.first_step, int(plan.steps.max(initial=1)))
         states = _read_states(records, request.run)
         losses = []
-        for row, (client, counted, message, stored) in enumerate(self._open(request, states)):
+        for row, (client, counted, message, stored) in enumerate(
+            self._decode_client_inputs(request, states)
+        ):
             position = 0 if positions is None else int(positions[row])
-            with self._report_errors():
+            with self._wrap_hook_errors():
                 update = self._runner.train(client, steps, message, stored, position)
             payloads.append(write_update(update, index + 1))
             if LOCAL_LOSS in update.logs:
@@ -109,13 +111,15 @@ class MethodNode(Responder):
         )
         return Response(write_answer(payloads), new_records, losses)
 
-    def _score(self, request: TrainRequest, records: RecordDict) -> Response:
+    def _score_clients(self, request: TrainRequest, records: RecordDict) -> Response:
         """Score each requested client with the received model, or else with its personal model."""
         round_number = request.delivery.plan.round_index
         payloads = []
         client_scores = []
-        for client, _, model, stored in self._open(request, _read_states(records, request.run)):
-            with self._report_errors():
+        for client, _, model, stored in self._decode_client_inputs(
+            request, _read_states(records, request.run)
+        ):
+            with self._wrap_hook_errors():
                 scores = self._runner.score(
                     client, round_number, None if model == NOTHING else model, stored
                 )
@@ -124,25 +128,25 @@ class MethodNode(Responder):
                 client_scores.append(scores["client"])
         return Response(write_answer(payloads), scores=client_scores)
 
-    def keep_models(self, task: SiteTask) -> None:
+    def save_models(self, task: SiteTask) -> None:
         request = task.request
         records = task.records
         content = task.message.content
         site = task.site.name
         home = Path(task.site.folder)
-        members = self._open(request, _read_states(records, request.run))
+        members = self._decode_client_inputs(request, _read_states(records, request.run))
         models = (self._load_model(client, model, stored) for client, _, model, stored in members)
         parts = ((model, list_trained_names(model), {}) for model in models)
         write_models(parts, self.sim.keeps_models, self, request, content, site, home)
 
     def _load_model(self, client: int, model: Packed, stored: Packed | None) -> nn.Module:
         """Return the global model, or the client's personal model if the message has none."""
-        with self._report_errors():
+        with self._wrap_hook_errors():
             if model == NOTHING:
                 return self._runner.load(client, stored)[0]
-            return self._runner.load_global(model)
+            return self._runner.load_global_model(model)
 
-    def _open(
+    def _decode_client_inputs(
         self, request: TrainRequest, states: dict[int, dict[int, Array]]
     ) -> Iterator[tuple[int, int, Packed, Packed | None]]:
         """Decode the inputs of each requested client.
@@ -152,8 +156,8 @@ class MethodNode(Responder):
             the client, and the client's state after that round (None before its first round).
         """
         delivery = request.delivery
-        members = zip(delivery.plan.members.tolist(), delivery.counted.tolist(), strict=True)
-        for (client, counted), row in zip(members, delivery.rows.tolist(), strict=True):
+        members = zip(delivery.plan.members.tolist(), delivery.counted_rounds.tolist(), strict=True)
+        for (client, counted), row in zip(members, delivery.model_indices.tolist(), strict=True):
             if client not in self.clients or row not in range(len(delivery.payloads)):
                 raise ValueError(f"it asks for client {client}, which is not on this node")
             if counted != FRESH and counted not in states.get(client, ()):
@@ -163,7 +167,7 @@ class MethodNode(Responder):
             yield client, counted, read_payload(delivery.payloads[row])[0], state
 
     @contextmanager
-    def _report_errors(self) -> Iterator[None]:
+    def _wrap_hook_errors(self) -> Iterator[None]:
         """Turn an error into HookFailed, without text that may quote the site's own data."""
         try:
             yield
@@ -180,7 +184,7 @@ class MethodNode(Responder):
 
 
 def _split_error_location(error: Exception) -> tuple[str, str]:
-    """Split an error into the location from `HookRunner.locate` ("" if none) and its message."""
+    """Split an error into the location from `HookRunner.locate_errors` ("" if none) and its message."""
     if not getattr(error, "is_located", False):
         return "", str(error)
     if isinstance(error, MethodError):

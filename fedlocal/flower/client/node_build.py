@@ -115,7 +115,7 @@ def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
     if reads_data:
         job, _, _ = _job(overrides, request.partition, data, classes, columns, limits, split_file)
         if overview := job.overview:
-            for line in overview.lines():
+            for line in overview.format_table():
                 print(visible(line), flush=True)
     return built
 
@@ -236,10 +236,14 @@ def _node(
     clients = list_partition_clients(len(sim.clients), partition, num_partitions)
     check_batch_sizes(sim, clients, limits)
     if isinstance(sim, MethodSimulation):
-        node = MethodNode(sim, clients, preparation=job.preparation, images=job.images)
+        node = MethodNode(sim, clients, preprocessing=job.preparation, image_format=job.images)
     else:
         node = Node(
-            sim, clients, preparation=job.preparation, images=job.images, is_masked=is_masked(job)
+            sim,
+            clients,
+            preprocessing=job.preparation,
+            image_format=job.images,
+            is_masked=is_masked(job),
         )
     if data:
         tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
@@ -293,7 +297,7 @@ def _explain_without_data(error: Exception, request: NodeRequest, columns: str) 
         cfg = compose(read_run_spec(request.content).overrides).cfg
         if cause is not None and not cfg.runtime.get("secure_aggregation"):
             print(visible(str(cause)), flush=True)
-            location = f"{data}{cause.where}"
+            location = f"{data}{cause.location}"
             return (
                 f"{CANNOT_READ}{location} cannot be used; this machine's own log gives the reason"
             )

@@ -172,6 +172,6 @@ def charge_steps(
     if steps[0] < 1:
         raise Declined("the request has no steps")
     # A damaged or stale request fails here, at no cost.
-    _ = node.receivers(state, request.delivery).states
+    _ = node.receive_broadcast(state, request.delivery).states
     charge_budget(limits, request.run, private.noise, private.rate, int(steps[0]))
     return private.allowance.grant(int(steps[0]))

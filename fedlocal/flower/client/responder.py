@@ -55,6 +55,6 @@ class Responder(Protocol):
         """Train or evaluate the requested clients."""
         ...
 
-    def keep_models(self, task: SiteTask) -> None:
+    def save_models(self, task: SiteTask) -> None:
         """Save the final global model, or the clients' personal models, in the site's folder."""
         ...

@@ -44,13 +44,13 @@ class SiteSplit:
         file: The file that stores the run's split at this site.
         record: Each row's assignment, which must be saved before the node uses the rows.
         status: `RECORDED`, `UNRECORDED`, or why the stored split cannot be applied to the rows.
-        news: A line for the site's log, if the split was adapted to changed data.
+        change_notice: A line for the site's log, if the split was adapted to changed data.
     """
 
     file: Path
     record: NDArray[Any]
     status: str
-    news: str = ""
+    change_notice: str = ""
     _is_saved: bool = False
 
     @property
@@ -58,7 +58,7 @@ class SiteSplit:
         """True if the recorded split cannot be applied to the current rows."""
         return self.status not in (RECORDED, UNRECORDED)
 
-    def greet(
+    def handle_handshake(
         self, request: NodeRequest, digest: str, has_history: bool, report: Callable[[str], None]
     ) -> str:
         """Return the split's status for a handshake; save the split if the site is new to the run.
@@ -77,13 +77,13 @@ class SiteSplit:
             self.save(request, report)
             return RECORDED
         request.kept[SPLIT] = ConfigRecord({self.file.name: digest})
-        if has_history or self._confirmation.exists():
+        if has_history or self._confirmation_file.exists():
             return UNRECORDED
         self._create_folders()
         report(
             f"{self.file}, the record of the held-out rows, is missing or damaged. If the run"
             " stops, restore that file. Or, if the rows and their order have never changed during"
-            f" the run, confirm that by creating the empty file {self._confirmation}"
+            f" the run, confirm that by creating the empty file {self._confirmation_file}"
         )
         return UNPROVEN
 
@@ -98,19 +98,19 @@ class SiteSplit:
             return
         self._create_folders()
         write_atomically(self.file, lambda path: np.savez(path, format=FORMAT, rows=self.record))
-        self._confirmation.unlink(missing_ok=True)
+        self._confirmation_file.unlink(missing_ok=True)
         request.kept.pop(SPLIT, None)
         self._is_saved = True
         self.status = RECORDED
-        if self.news:
-            report(self.news)
+        if self.change_notice:
+            report(self.change_notice)
 
     def _create_folders(self) -> None:
         for folder in reversed(self.file.parents[:2]):
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     @property
-    def _confirmation(self) -> Path:
+    def _confirmation_file(self) -> Path:
         """Path of the file by which the operator confirms that the data are unchanged."""
         return self.file.with_suffix(".unchanged")
 

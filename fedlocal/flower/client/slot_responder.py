@@ -64,7 +64,7 @@ class SlotResponder(Responder):
         report_trace_status(node, content, response.reply)
         return response
 
-    def keep_models(self, task: SiteTask) -> None:
+    def save_models(self, task: SiteTask) -> None:
         content = task.message.content
         site = task.site
         node = self._apply_restart(content)
@@ -85,11 +85,13 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     node = increase_site_noise(node, node_request.content, limits)
     check_private_request(node, request, node_request.content)
     if delivery.plan.scores:
-        scores = [*node.scores(state, delivery)]
+        scores = [*node.score_clients(state, delivery)]
         return Response(write_answer([*map(write_score, scores)]), scores=scores)
     masked_sum = masker and accept_sum_request(masker, node, node_request, request)
     if node_request.kind == "evaluate":
-        return Response(_write_vector_reply(node, request, node.models(state, delivery)))
+        return Response(
+            _write_vector_reply(node, request, node.compute_start_models(state, delivery))
+        )
     positions = read_request_positions(node_request.content, node.sim.batch_order)
     if limits.least_rows and get_site_gradients(node) is None:
         check_trained_rows(node.sim, delivery.plan, positions, limits.least_rows)
@@ -98,7 +100,7 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     if masked_sum and site.folder:
         state = begin_masked_round(masked_sum, state, request, node_request.content, site.folder)
     if delivery.plan.gradients_only:
-        gradients = node.gradients(state, delivery)
+        gradients = node.compute_gradients(state, delivery)
         if masked_sum:
             return Response(masked_sum.mask_gradients(gradients))
         return Response(_write_vector_reply(node, request, gradients))

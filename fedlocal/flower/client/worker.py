@@ -43,7 +43,7 @@ class Process(NamedTuple):
     """A process, identified by its id and its start time in clock ticks, since ids are reused."""
 
     pid: int
-    started: int
+    start_ticks: int
 
 
 def process(pid: int) -> Process | None:

@@ -42,15 +42,15 @@ class ControlApi:
         """Create a client of the SuperLink that was last started with this folder."""
         self._superlink = superlink
 
-    def online_keys(self) -> list[bytes]:
+    def list_online_keys(self) -> list[bytes]:
         """Return the public keys of the connected nodes, in PEM format."""
-        with self._client() as client:
+        with self._open_client() as client:
             nodes = client.ListNodes(control_pb2.ListNodesRequest()).nodes_info
         return [node.public_key for node in nodes if node.status == "online"]
 
     def update_nodes(self, admitted: Collection[bytes], revoked: Collection[bytes]) -> None:
         """Register the admitted and unregister the revoked PEM public keys, where necessary."""
-        with self._client() as client:
+        with self._open_client() as client:
             nodes = client.ListNodes(control_pb2.ListNodesRequest()).nodes_info
             for key in {*admitted} - {node.public_key for node in nodes}:
                 client.RegisterNode(control_pb2.RegisterNodeRequest(public_key=key))
@@ -58,9 +58,9 @@ class ControlApi:
                 if node.public_key in revoked and node.status != "unregistered":
                     client.UnregisterNode(control_pb2.UnregisterNodeRequest(node_id=node.node_id))
 
-    def runs(self, run_id: int | None = None) -> list[FlowerRun]:
+    def list_runs(self, run_id: int | None = None) -> list[FlowerRun]:
         """Return all runs, or the one with this id; none if the SuperLink does not know it."""
-        with self._client() as client:
+        with self._open_client() as client:
             try:
                 runs = client.ListRuns(control_pb2.ListRunsRequest(run_id=run_id)).run_dict
             except httpx.HTTPStatusError as error:
@@ -79,24 +79,24 @@ class ControlApi:
 
     def is_starting(self, run_id: int) -> bool:
         """Return whether Flower still waits for the ServerApp of a run to start."""
-        with self._client() as client:
+        with self._open_client() as client:
             runs = client.ListRuns(control_pb2.ListRunsRequest(run_id=run_id)).run_dict
         return any(run.status.status in ("pending", "starting") for run in runs.values())
 
     def stop(self, run_id: int) -> None:
         """End a run at once."""
-        with self._client() as client:
+        with self._open_client() as client:
             client.StopRun(control_pb2.StopRunRequest(run_id=run_id))
 
-    def log(self, run_id: int, after: float) -> Iterator[tuple[str, float]]:
+    def stream_log(self, run_id: int, after: float) -> Iterator[tuple[str, float]]:
         """Yield (text, timestamp) chunks of a run's log after `after`, until the run ends."""
-        with self._client() as client:
+        with self._open_client() as client:
             request = control_pb2.StreamLogsRequest(run_id=run_id, after_timestamp=after)
             for part in client.StreamLogs(request):
                 yield part.log_output, part.latest_timestamp
 
     @contextmanager
-    def _client(self) -> Iterator[ControlHttpClient]:
+    def _open_client(self) -> Iterator[ControlHttpClient]:
         """Yield an HTTP client of the SuperLink, converting HTTP errors to ConnectionError."""
         file = home_of(self._superlink) / "config.toml"
         connection = read_toml(file).get("superlink", {}).get(CONNECTION) if file.exists() else None

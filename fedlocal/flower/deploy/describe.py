@@ -120,14 +120,14 @@ def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
         merged = joining.join(descriptions, **flags)
         return merged.to_json(), [
             *merged.lines(),
-            *comparison.overview_of_all(descriptions, merged).lines(),
+            *comparison.overview_of_all(descriptions, merged).format_table(),
         ]
     if len(files) > 1:
         raise ValueError("give one table to describe, or several .json descriptions to merge")
     _check_no_budget(files[0], options.node)
     table_description, overview = description.described(files[0], **flags)
     text = json.dumps(table_description, indent=1, ensure_ascii=False) + "\n"
-    return text, [*description.lines(table_description), *overview.lines()]
+    return text, [*description.lines(table_description), *overview.format_table()]
 
 
 def _check_no_budget(table: Path, node: Path | None) -> None:

@@ -151,7 +151,7 @@ def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
         results.append(Caution("privacy", True, f"only tables can have a budget, so {risk}"))
     if rules.secure_aggregation:
         risks["fixed_weights"] = "two runs with different weights can reveal this site's update"
-    unset = (key for key in risks if key not in limits.list_keys())
+    unset = (key for key in risks if key not in limits.list_active_keys())
     return results + [Caution(f"allow.{key}", True, f"not set, so {risks[key]}") for key in unset]
 
 
@@ -168,7 +168,7 @@ def _describe_pinned_file(limits: Limits) -> str:
     # This imports torch.
     from fedlocal.flower.limits.required_settings import read_pinned_preprocessing
 
-    target = read_pinned_preprocessing(limits).target_for()
+    target = read_pinned_preprocessing(limits).require_target()
     return f"{limits.preparation}, with the target {target.name}"
 
 

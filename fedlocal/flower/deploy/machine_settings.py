@@ -84,7 +84,7 @@ def _locate_in_roster(roster: Roster, node: Path) -> dict[str, Value]:
 
     The partition applies to runs for which the server assigns none.
     """
-    name = roster.name_of(load_private_key(node))
+    name = roster.find_site_name(load_private_key(node))
     names = [*roster.keys]
     partition = {"partition-id": names.index(name), "num-partitions": len(names)}
     return {"site-name": name, "server-assigns": True, **partition}

@@ -82,33 +82,33 @@ class Manager:
                     while not ended.wait(PAUSE_SECONDS):
                         # The SuperLink is starting, busy or ending.
                         with suppress(ConnectionError):
-                            self.look()
+                            self.poll_submissions()
             except Exception as error:
                 # For example a full disk; runs must resume once that is repaired.
                 warn_once(f"submitted runs cannot be managed: {error}")
                 ended.wait(PAUSE_SECONDS)
 
-    def look(self) -> None:
+    def poll_submissions(self) -> None:
         """Record the runs that have ended, and start those that are queued."""
         if not self._has_recovered:
             if revoked := revoked_keys(self._superlink):
                 self._api.update_nodes([], revoked)
-            self._recover()
+            self._requeue_interrupted_runs()
             self._has_recovered = True
         for submission in load_submissions(self._superlink):
             if submission.state == "running":
-                self._watch(submission)
+                self._poll_attempt(submission)
             if submission.state == "queued":
-                self._start(submission)
+                self._start_attempt(submission)
 
-    def _watch(self, submission: Submission) -> None:
+    def _poll_attempt(self, submission: Submission) -> None:
         """Record that a run's attempt has started or ended; requeue it if its start times out."""
         folder = Path(submission.folder)
         run_id = submission.run_id
         # A run that holds its folder is alive, and each request to Flower leaks some memory.
         is_alive = is_in_use(folder)
-        if not is_alive and (run := self._run_of(submission)).end:
-            return self._end(submission, run)
+        if not is_alive and (run := self._fetch_flower_run(submission)).end:
+            return self._record_outcome(submission, run)
         if run_id not in self._deadlines:
             return
         if is_alive or not self._api.is_starting(run_id):
@@ -121,40 +121,42 @@ class Manager:
                 f" {submission.starts} of {MOST_STARTS}); check the machine's load and the"
                 " SuperLink's output"
             )
-            self._set(submission, "queued", reason)
+            self._set_state(submission, "queued", reason)
 
-    def _recover(self) -> None:
+    def _requeue_interrupted_runs(self) -> None:
         """Queue the runs that the previous SuperLink process left unfinished."""
         for submission in load_submissions(self._superlink):
-            was_interrupted = submission.state == "running" and not self._run_of(submission).end
+            was_interrupted = (
+                submission.state == "running" and not self._fetch_flower_run(submission).end
+            )
             if was_interrupted or (submission.state == "failed" and submission.resumes):
-                self._set(submission, "queued", "the SuperLink was restarted")
+                self._set_state(submission, "queued", "the SuperLink was restarted")
 
-    def _run_of(self, submission: Submission) -> FlowerRun:
+    def _fetch_flower_run(self, submission: Submission) -> FlowerRun:
         """Return Flower's record of the latest attempt; an unknown one counts as failed."""
         unknown = FlowerRun(submission.run_id, "", "failed", "the SuperLink has lost the run")
-        return next(iter(self._api.runs(submission.run_id)), unknown)
+        return next(iter(self._api.list_runs(submission.run_id)), unknown)
 
-    def _end(self, submission: Submission, run: FlowerRun) -> None:
+    def _record_outcome(self, submission: Submission, run: FlowerRun) -> None:
         """Set a submission's state from the outcome of its attempt."""
         summary = Path(submission.folder, SUMMARY)
         stop = Path(submission.folder, STOP)
         reason = run.details.removeprefix(RAISED)
         if run.end == "completed" and summary.exists() and not stop.exists():
             divergence = read_json(summary).get("divergence", "")
-            self._set(submission, "failed" if divergence else "finished", divergence)
+            self._set_state(submission, "failed" if divergence else "finished", divergence)
         elif run.end != "failed":
-            self._set(submission, "stopped")
+            self._set_state(submission, "stopped")
         elif run.details.startswith(RAISED) and SUPERLINK_FAILED not in reason:
             resumes = RESUMABLE in reason and not stop.exists()
-            self._set(submission, "failed", reason, resumes)
+            self._set_state(submission, "failed", reason, resumes)
         else:
-            self._set(submission, "queued", reason)
+            self._set_state(submission, "queued", reason)
 
-    def _start(self, submission: Submission) -> None:
+    def _start_attempt(self, submission: Submission) -> None:
         """Start a queued run, or fail it after too many attempts without a completed round."""
         # Flower takes a minute to notice that an earlier attempt is gone, or would still start it.
-        for run in self._api.runs():
+        for run in self._api.list_runs():
             if run.folder == submission.folder and not run.end:
                 self._api.stop(run.run_id)
         if is_in_use(Path(submission.folder)):
@@ -165,17 +167,17 @@ class Manager:
             reason = (
                 f"{starts} attempts completed no round; the last ended with: {submission.message}"
             )
-            return self._set(submission, "failed", reason)
+            return self._set_state(submission, "failed", reason)
         submission.starts = starts + 1
         submission.rounds = rounds
         save_submission(self._superlink, submission)
         try:
             submission.run_id = self._submit(submission)
         except (RuntimeError, subprocess.TimeoutExpired) as error:
-            return self._set(submission, "queued", str(error))
+            return self._set_state(submission, "queued", str(error))
         self._deadlines[submission.run_id] = monotonic() + LAUNCH_SECONDS
         # Until this attempt has started, `run` and `status` show why the last one ended.
-        self._set(submission, "running", submission.message)
+        self._set_state(submission, "running", submission.message)
 
     def _submit(self, submission: Submission) -> int:
         """Start an attempt with `flwr run`; return its id, or raise RuntimeError."""
@@ -206,7 +208,7 @@ class Manager:
             reason = json.loads(result.stdout)["error-message"]
         raise RuntimeError(f"flwr run failed: {' '.join(reason.split())[-500:]}")
 
-    def _set(
+    def _set_state(
         self, submission: Submission, state: State, message: str = "", resumes: bool = False
     ) -> None:
         """Save and log a submission's new state; see `Submission` for the arguments."""

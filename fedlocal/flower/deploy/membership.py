@@ -114,7 +114,7 @@ def pin_roster(site: Path, path: Path) -> Roster:
     if not (site / NODE_KEY).is_file():
         raise ValueError(f"{site} is not a site's folder; `fedlocal-deploy request` makes one")
     roster = load_roster(path)
-    name = roster.name_of(load_private_key(site))
+    name = roster.find_site_name(load_private_key(site))
     if (site / REQUEST).exists() and name != (requested := _read_request(site / REQUEST)[0]):
         raise ValueError(f"{path} has this site's key under the name {name}, and not {requested}")
     with explain_parse_errors(path, "a roster"):

@@ -203,12 +203,12 @@ class _RunLog:
 
     def show(self, run_id: int) -> None:
         """Print the rest of an attempt's log, until the attempt ends."""
-        for text, time in self._api.log(run_id, self._times.get(run_id, 0.0)):
+        for text, time in self._api.stream_log(run_id, self._times.get(run_id, 0.0)):
             self._times[run_id] = max(time, self._times.get(run_id, 0.0))
             for line in _COLOR.sub("", text).splitlines():
-                self._print(line)
+                self._print_line(line)
 
-    def _print(self, line: str) -> None:
+    def _print_line(self, line: str) -> None:
         """Print a log line, unless it is Flower's boilerplate or repeats a round's progress."""
         if progress := _PROGRESS.match(line):
             if progress[2] is None or progress[2] != self._round:

@@ -25,7 +25,7 @@ def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
     submissions = load_submissions(superlink)
     shown = [one for one in submissions if one.is_active] or submissions[-1:]
     try:
-        online = [key.strip() for key in api.online_keys()]
+        online = [key.strip() for key in api.list_online_keys()]
     except ConnectionError:
         online = None
     sites = [site for one in submissions for site in load_sites(Path(one.folder))]

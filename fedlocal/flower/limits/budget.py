@@ -51,7 +51,7 @@ class RemainingBudget(NamedTuple):
         cost = _compute_divergence(self.order, noise, rate)
         return int(min(max(self.divergence, 0) / cost, _MOST_STEPS))
 
-    def find_least_noise(self, sampling_rate: float, steps: int) -> float:
+    def find_min_noise(self, sampling_rate: float, steps: int) -> float:
         """Return the smallest noise multiplier (to 0.01) at which the steps fit; inf if none."""
         index = bisect_left(
             _HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, sampling_rate)

@@ -54,7 +54,7 @@ def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) 
     if plan.round_index >= sim.rounds:
         check_value("rounds", plan.round_index + 1, limits)
     if isinstance(sim, Simulation):
-        requested = {"H": plan.steps, "lr": sim.step_sizes(plan)}
+        requested = {"H": plan.steps, "lr": sim.compute_learning_rates(plan)}
     elif (lr_schedule := sim.protocol.rate) is not None:
         max_steps = int(plan.steps.max(initial=1))
         requested = {"lr": lr_schedule.at(plan.round_index, plan.first_step, max_steps)}
@@ -120,7 +120,7 @@ def check_preparation(dataset: DictConfig, limits: Limits) -> None:
 def read_pinned_preprocessing(limits: Limits) -> Public:
     """Read the site's preprocessing file; raise ValueError or OSError if it cannot be used."""
     pinned = read_public_file(limits.preparation)
-    pinned.target_for()
+    pinned.require_target()
     if limits.epsilon and pinned.learnt:
         raise ValueError(
             f"{limits.preparation} holds statistics of rows, and a budget needs public knowledge;"

@@ -37,7 +37,7 @@ class Limits:
     preparation: str = ""
     fixed_weights: bool = False
 
-    def list_keys(self) -> list[str]:
+    def list_active_keys(self) -> list[str]:
         """Return the keys that set a limit."""
         return [key for key in KEYS if getattr(self, key)]
 

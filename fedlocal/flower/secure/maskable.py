@@ -64,7 +64,7 @@ def _list_obstacles(sim: Simulation) -> Iterator[str]:
         yield "a site with a small batch_size can stand out in a sum; give one batch_size for all"
     if sim.batch_order != "round":
         yield explain_repeated_batches(sim.batch_order)
-    if sim.messages.shared != 1:
+    if sim.messages.num_shared_models != 1:
         yield f"{mixing} keeps a model for each client, cluster or region, and not one for all"
     if isinstance(strategy.mixing, ReadsClippedSum):
         yield "the server clips each client's update; for differential privacy use privacy=example"
@@ -103,7 +103,11 @@ def _try_server_step(sim: Simulation) -> None:
         strategy.correction.combine_gradients(server.correction, gradients, weights[OF_ROUND])  # type: ignore[arg-type]
     no_failures = np.zeros(len(sim.clients), np.bool_)
     answers = build_summed_answers(
-        sim, plan.members, build_upload_summands(sim).filled(0.0, start), weights, no_failures
+        sim,
+        plan.members,
+        build_upload_summands(sim).build_constant_tree(0.0, start),
+        weights,
+        no_failures,
     )
     received = build_received_updates(sim, state, plan, answers)
     assert received is not None

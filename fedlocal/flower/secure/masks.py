@@ -49,7 +49,7 @@ class Masker:
     partition: int
     run: str
 
-    def new_offer(self) -> tuple[bytes, bytes]:
+    def generate_key_offer(self) -> tuple[bytes, bytes]:
         """Generate a one-time X25519 key pair from the operating system's randomness.
 
         Returns:
@@ -57,11 +57,13 @@ class Masker:
         """
         secret = X25519PrivateKey.generate()
         public = secret.public_key().public_bytes_raw()
-        signature = self.key.sign(self._statement(self.partition, public), _ECDSA)
+        signature = self.key.sign(self._build_bytes_to_sign(self.partition, public), _ECDSA)
         numbers = (one.to_bytes(NUMBER_BYTES) for one in utils.decode_dss_signature(signature))
         return secret.private_bytes_raw(), public + b"".join(numbers)
 
-    def pair_keys(self, secret: bytes, offers: Sequence[bytes], context: bytes) -> dict[int, bytes]:
+    def derive_pair_keys(
+        self, secret: bytes, offers: Sequence[bytes], context: bytes
+    ) -> dict[int, bytes]:
         """Derive the mask key that this site shares with each other site, by partition id.
 
         Args:
@@ -77,7 +79,7 @@ class Masker:
         info = b"fedlocal mask stream " + sha256(context).digest()
         for partition, (name, offer) in enumerate(zip(self.roster.keys, offers, strict=True)):
             if partition != self.partition:
-                shared = private_key.exchange(self._verified(partition, name, offer))
+                shared = private_key.exchange(self._verify_offer(partition, name, offer))
                 keys[partition] = HKDF(hashes.SHA256(), KEY_BYTES, None, info).derive(shared)
         return keys
 
@@ -93,7 +95,7 @@ class Masker:
                     mask = np.frombuffer(stream.update(bytes(block.nbytes)), WORD)
                     apply(block, mask.reshape(block.shape))
 
-    def _verified(self, partition: int, name: str, offer: bytes) -> X25519PublicKey:
+    def _verify_offer(self, partition: int, name: str, offer: bytes) -> X25519PublicKey:
         """Verify an offer's signature with its site's pinned key; return the offered key."""
         public = offer[:KEY_BYTES]
         r = offer[KEY_BYTES:-NUMBER_BYTES]
@@ -101,7 +103,7 @@ class Masker:
         signature = utils.encode_dss_signature(int.from_bytes(r), int.from_bytes(s))
         try:
             pinned = public_key(self.roster.keys[name])
-            pinned.verify(signature, self._statement(partition, public), _ECDSA)
+            pinned.verify(signature, self._build_bytes_to_sign(partition, public), _ECDSA)
         except InvalidSignature:
             raise Refused(
                 f"the mask key of site {name} is not signed for the roster that this site has"
@@ -109,7 +111,7 @@ class Masker:
             ) from None
         return X25519PublicKey.from_public_bytes(public)
 
-    def _statement(self, partition: int, public: bytes) -> bytes:
+    def _build_bytes_to_sign(self, partition: int, public: bytes) -> bytes:
         """Return the bytes to sign, which bind a mask key to the roster, run and partition."""
         prefix = f"fedlocal mask key {self.roster.fingerprint} {self.run} {partition} "
         return prefix.encode() + public

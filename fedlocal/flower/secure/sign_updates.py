@@ -17,7 +17,7 @@ def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
 
     An example is one step of Adam. The test assumes that the optimizer state has been reset.
     """
-    lrs = sim.step_sizes(plan)[sim.personal_steps : plan.steps.min()]
+    lrs = sim.compute_learning_rates(plan)[sim.personal_steps : plan.steps.min()]
     if sim.strategy.sends_gradients or not lrs.any():
         return False
     probed = lrs[lrs != 0][:_PROBED_STEPS].tolist()

@@ -40,7 +40,7 @@ def load_masker(
             f"secure aggregation needs at least {FEWEST_SITES} sites, and it has pinned only"
             f" {', '.join(names)}"
         )
-    roster_index = names.index(roster.name_of(key))
+    roster_index = names.index(roster.find_site_name(key))
     if remaining and names != [*remaining]:
         raise ValueError(
             f"it has pinned the sites {', '.join(names)}; the run continues once it has pinned the"

@@ -84,7 +84,7 @@ class Summands:
             numbers.append(encode(total, part.words))
         return [*numbers, encode(weights @ counts, 2), encode(np.zeros(1), 2)]
 
-    def means(self, sums: Sequence[Words], start: Tensor) -> Tree:
+    def decode_means(self, sums: Sequence[Words], start: Tensor) -> Tree:
         """Decode the sums over all sites to weighted means, in the dtype and device of `start`."""
         totals = decode(sums[-2])
         means = (
@@ -93,7 +93,7 @@ class Summands:
         )
         return like(self.sample, (mean.to(start.dtype).to(start.device) for mean in means))
 
-    def filled(self, value: float, start: Tensor) -> Tree:
+    def build_constant_tree(self, value: float, start: Tensor) -> Tree:
         """Return a tree shaped like `sample`, full of `value`, in `start`'s dtype and device."""
         return tree_map(lambda one: start.new_full((), value).expand(one.shape), self.sample)
 

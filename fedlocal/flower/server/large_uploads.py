@@ -71,4 +71,4 @@ def sum_uploads(
             sim.strategy.uplink, Purpose.UPLINK, ids, plan.round_index, sim.seed, like
         )
         sums.put(positions, (upload, noise))
-    return Answers(members, reached, *sums.result())
+    return Answers(members, reached, *sums.build_summed_upload())

@@ -36,7 +36,7 @@ class LeftOut:
             # The server objects to the greeting, for example to the partition of another site.
             return bool(self.objection.site)
         may_pass = is_transient(self.refusal) and self.objection.version == __version__
-        return self.objection.is_lasting and not may_pass
+        return self.objection.is_permanent and not may_pass
 
 
 def match_to_sites(
@@ -62,7 +62,7 @@ def match_to_sites(
         name = node.objection.site
         if partitions.get(name) in missing and not node.is_duplicate:
             matched[partitions[name]] = node
-        elif name not in partitions and not name.isdecimal() and node.objection.is_lasting:
+        elif name not in partitions and not name.isdecimal() and node.objection.is_permanent:
             unknown.append(node)
     for node in unknown:
         free = [p for p in sorted(missing) if p not in matched]
@@ -86,7 +86,7 @@ def describe_refusals(nodes: Mapping[int, LeftOut]) -> str:
     """
     names: dict[str, list[str]] = {}
     for node, excluded in nodes.items():
-        if excluded.objection.is_lasting:
+        if excluded.objection.is_permanent:
             names.setdefault(excluded.objection.reason, []).append(
                 describe_node(node, excluded.objection)
             )

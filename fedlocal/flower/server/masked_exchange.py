@@ -64,11 +64,11 @@ class MaskedExchange:
         wait = Wait(registry, len(requests))
         attempts = count(1)
         while True:
-            missing = requests.keys() - registry.present() or self._collect_offers(requests)
+            missing = requests.keys() - registry.poll_connected() or self._collect_offers(requests)
             registry.check_data_faults(requests, {})
             max_pause = LONGEST_PAUSE
             if not missing:
-                sums = self._attempt(requests, write, weights, shapes)
+                sums = self._attempt_sum(requests, write, weights, shapes)
                 if not (missing := requests.keys() - self._offers.keys()):
                     registry.mark_awaited(())
                     return sums
@@ -83,10 +83,10 @@ class MaskedExchange:
         content = write_offer_request(self.registry.run_spec, self.registry.token)
         replies = ask_sites(self.registry, "train", asked, dict.fromkeys(asked, content))
         for partition, reply in replies.items():
-            self._read(partition, reply)
+            self._read_masked_reply(partition, reply)
         return requests.keys() - self._offers.keys()
 
-    def _attempt(
+    def _attempt_sum(
         self, requests: dict[int, Request], write: Write, weights: FloatArray, shapes: Shapes
     ) -> list[Words]:
         """Attempt one secure sum with the arguments of `sum`, consuming the sites' key offers.
@@ -99,7 +99,9 @@ class MaskedExchange:
         self.registry.check_data_faults(requests, replies)
         sums = [np.zeros(shape, np.uint64) for shape in shapes]
         for partition, reply in replies.items():
-            if (parts := self._read(partition, reply, shapes, terms.to_bytes())) is not None:
+            if (
+                parts := self._read_masked_reply(partition, reply, shapes, terms.to_bytes())
+            ) is not None:
                 for total, part in zip(sums, parts, strict=True):
                     add(total, part)
         if len(self._offers) == len(requests) and sums[-1].any():
@@ -110,7 +112,7 @@ class MaskedExchange:
             raise OutOfRange(sorted(failed))
         return sums
 
-    def _read(
+    def _read_masked_reply(
         self, partition: int, reply: RecordDict, shapes: Shapes = (), terms: bytes = b""
     ) -> list[Words] | None:
         """Return a reply's masked arrays, and store its next key offer; None if it is unusable.
@@ -133,5 +135,5 @@ class MaskedExchange:
         except ValueError as error:
             log.warning("the answer of site %s is refused: %s", site.name, error)
             return None
-        site.note_answer()
+        site.record_reply_time()
         return parts

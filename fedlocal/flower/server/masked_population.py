@@ -45,25 +45,29 @@ class MaskedNodes(FlowerNodes):
             # The round that is skipped after the loss of a site.
             return commit_uploads(sim, state.clients, plan, {}, plan.members)
         weights = compute_round_weights(sim, state, plan)
-        means, failed = self._means(sim, state, plan, build_upload_summands(sim), weights)
+        means, failed = self._compute_secure_means(
+            sim, state, plan, build_upload_summands(sim), weights
+        )
         counted = np.full(len(sim.clients), plan.round_index)
-        remote = state.clients._replace(machines=self.registry.machines(), counted=counted)
+        remote = state.clients._replace(machines=self.registry.list_machines(), counted=counted)
         return remote, build_summed_answers(sim, plan.members, means, weights, failed)
 
-    def gradients(
+    def compute_gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[IntArray, Tensor]:
         """Return (member ids [S], their weighted mean gradient repeated for each member [S, P])."""
         weights = compute_round_weights(sim, state, plan)
         plan = plan._replace(gradients_only=True)
-        (mean,), failed = self._means(sim, state, plan, build_gradient_summands(sim), weights)
+        (mean,), failed = self._compute_secure_means(
+            sim, state, plan, build_gradient_summands(sim), weights
+        )
         if failed.any():
             # The run ends, and names the clients whose rows are not finite.
             mean = torch.where(torch.from_numpy(failed), nan, 0.0).to(mean)[:, None]
         return plan.members, mean.expand(len(plan.members), len(sim.start))
 
-    def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
-        entries = super()._summary(sim, ledger) | {"secure_aggregation": True}
+    def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+        entries = super()._summarize_sites(sim, ledger) | {"secure_aggregation": True}
         lost = [self.registry.sites[partition].name for partition in sorted(self.registry.lost)]
         return entries | {"lost_sites": lost} if lost else entries
 
@@ -71,7 +75,7 @@ class MaskedNodes(FlowerNodes):
     def _exchange(self) -> MaskedExchange:
         return MaskedExchange(self.registry)
 
-    def _means(
+    def _compute_secure_means(
         self, sim: Simulation, state: RunState, plan: RoundPlan, summands: Summands, weights: Tensor
     ) -> tuple[Tree, NDArray[np.bool_]]:
         """Compute the weighted means of the clients' `summands` by secure aggregation.
@@ -86,12 +90,12 @@ class MaskedNodes(FlowerNodes):
         shares = weights.cpu().double().numpy()
         shares = shares / shares.sum(1, keepdims=True)
         try:
-            with self.count_training(sim.evaluate.every):
+            with self.count_training_bytes(sim.evaluate.every):
                 sums = self._exchange.sum(requests, write, shares, summands.shapes)
-            means = summands.means(sums, sim.start)
+            means = summands.decode_means(sums, sim.start)
             failed = []
         except OutOfRange as error:
-            means = summands.filled(nan, sim.start)
+            means = summands.build_constant_tree(nan, sim.start)
             failed = error.partitions
         partitions = map_clients_to_partitions(len(sim.clients), len(self.registry.sites))
         return means, np.isin(partitions[plan.members], failed)

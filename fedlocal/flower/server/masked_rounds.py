@@ -51,7 +51,7 @@ class MaskedRounds(Guarded):
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         if now.received is None:
-            return now._replace(after=self._record_loss(sim, now.after))
+            return now._replace(after=self._record_lost_sites(sim, now.after))
         if self.lost:
             # Means over all clients are means over the remaining ones.
             info = now.received.info._replace(fraction=1.0)
@@ -61,19 +61,23 @@ class MaskedRounds(Guarded):
         sums = [build_upload_summands(sim)]
         if sim.strategy.correction.needs_gradient_exchange:
             sums.append(build_gradient_summands(sim))
-        up = self._shares(sim, sum(count_reply_bytes(one.shapes) for one in sums))[members]
-        terms = self._shares(sim, len(sums) * count_terms_bytes(num_sites, len(members)))[members]
+        up = self._split_site_bytes(sim, sum(count_reply_bytes(one.shapes) for one in sums))[
+            members
+        ]
+        terms = self._split_site_bytes(sim, len(sums) * count_terms_bytes(num_sites, len(members)))[
+            members
+        ]
         down = now.record.downlink_bytes + terms
         return now._replace(record=now.record._replace(uplink_bytes=up, downlink_bytes=down))
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
-        divergence = now.after.divergence or self._divergence(sim, now)
+        divergence = now.after.divergence or self._explain_divergence(sim, now)
         return now._replace(after=now.after._replace(divergence=divergence))
 
-    def _record_loss(self, sim: Simulation, state: RunState) -> RunState:
+    def _record_lost_sites(self, sim: Simulation, state: RunState) -> RunState:
         """Return the state with the lost sites recorded and the server's control variates reset."""
         server = state.server
-        if any(True for _ in leaves(sim.fresh_client().correction)):
+        if any(True for _ in leaves(sim.init_client_state().correction)):
             # FedDyn keeps the mean of the clients' variables in its outer optimizer.
             fresh = init_compact_server(
                 sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers
@@ -83,7 +87,7 @@ class MaskedRounds(Guarded):
         extensions = {**dict(state.extensions), _LOST: tuple(sorted(self.lost))}
         return state._replace(server=server, extensions=extensions)
 
-    def _divergence(self, sim: Simulation, outcome: Outcome) -> str:
+    def _explain_divergence(self, sim: Simulation, outcome: Outcome) -> str:
         """Return the reason why the round has diverged; "" if it has not."""
         if outcome.answers.uploads is None:
             return ""
@@ -100,7 +104,7 @@ class MaskedRounds(Guarded):
         is_good = self.options.mode == "off" or is_finite(outcome.after.server)
         return "" if is_good else reason(sim, outcome.answers.members, failed)
 
-    def _shares(self, sim: Simulation, nbytes: int) -> IntArray:
+    def _split_site_bytes(self, sim: Simulation, nbytes: int) -> IntArray:
         """Divide the bytes of each site's one message among its clients, [K]."""
         counts = np.bincount(map_clients_to_partitions(len(sim.clients), len(self.sites)))
         return np.concatenate([(nbytes + np.arange(n)) // n for n in counts])

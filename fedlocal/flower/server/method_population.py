@@ -48,15 +48,15 @@ class MethodNodes(RemoteSites, MethodPopulation):
     ) -> tuple[list[int], Iterable[Update]]:
         def read(client: int, data: bytes) -> Update:
             update = read_update(data, client, state.round_index + 1, sim.constants)
-            if sim.link is not None and sim.link.compresses:
+            if sim.link is not None and sim.link.is_compressed:
                 sim.link.read_message(view(update.reply, sim.constants), client, state.round_index)
             return update._replace(stored=state.round_index if update.stored else FRESH)
 
         self.registry.check_stop()
         requests = self.create_requests(sim, state, [*messages], steps)
         positions = read_positions(sim, state)
-        write = partial(self._write_with_data, state, messages, positions=positions)
-        with self.count_training(sim.evaluate.every):
+        write = partial(self._write_checked_requests, state, messages, positions=positions)
+        with self.count_training_bytes(sim.evaluate.every):
             updates, _ = gather(sim, self.registry, "train", requests, write, read, self.min_nodes)
         ids = sorted(updates)
         return ids, map(updates.pop, ids)
@@ -64,7 +64,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
     def commit(self, clients: RemoteClients, stored: Mapping[int, Any]) -> RemoteClients:
         counted = clients.counted.copy()
         counted[[*stored]] = [*stored.values()]
-        return clients._replace(machines=self.registry.machines(), counted=counted)
+        return clients._replace(machines=self.registry.list_machines(), counted=counted)
 
     def score(
         self, sim: MethodSimulation, state: MethodState, ids: Sequence[int], model: Packed | None
@@ -73,8 +73,8 @@ class MethodNodes(RemoteSites, MethodPopulation):
             return read_set_scores(data)
 
         requests = self.create_requests(sim, state, ids)
-        write = partial(self._write_with_data, state, dict.fromkeys(ids, model or NOTHING))
-        with self.count_evaluation(state.round_index, sim.evaluate.every):
+        write = partial(self._write_checked_requests, state, dict.fromkeys(ids, model or NOTHING))
+        with self.count_evaluation_bytes(state.round_index, sim.evaluate.every):
             scores, _ = gather(
                 sim, self.registry, "evaluate", requests, write, read, self.min_nodes
             )
@@ -112,7 +112,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
     ) -> dict[int, RecordDict]:
         """Serialize the requests and the clients' `messages` into Flower records, by partition.
 
-        `Delivery.rows` holds the index of each member's payload. `positions` holds every client's
+        `Delivery.model_indices` holds the index of each member's payload. `positions` holds every client's
         position in its sequence of batches, if the run tracks these.
         """
         remote = state.clients
@@ -133,7 +133,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
                 request.plan,
                 remote.counted[members],
                 np.array([rows[key] for key in keys]),
-                whole=True,
+                has_full_models=True,
                 payloads=tuple(payloads[key] for key in rows),
             )
             content = write_train_request(
@@ -143,7 +143,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
             contents[partition] = add_expected_data(content, self.registry.sites[partition])
         return contents
 
-    def _write_with_data(
+    def _write_checked_requests(
         self,
         state: MethodState,
         messages: Mapping[int, Packed],

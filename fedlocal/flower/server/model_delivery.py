@@ -106,7 +106,9 @@ def _write_without_broadcast(
     contents = {}
     for partition, request in requests.items():
         counted = state.clients.counted[request.plan.members]
-        delivery = Delivery(request.plan, counted, rows=np.arange(0), whole=True, payloads=())
+        delivery = Delivery(
+            request.plan, counted, model_indices=np.arange(0), has_full_models=True, payloads=()
+        )
         train_request = TrainRequest(state.clients.run, run_spec, delivery)
         contents[partition] = write_train_request(train_request)
     return contents

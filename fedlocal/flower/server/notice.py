@@ -37,7 +37,7 @@ def _list_traffic_savings(sim: Simulation) -> Iterator[str]:
         yield "regions (every update travels to the one server)"
     elif has_neighbors(sim):
         yield "sending only to neighbors (the server relays all updates)"
-        if type(sim.strategy.uplink) is not Identity and not sim.messages.has_changes:
+        if type(sim.strategy.uplink) is not Identity and not sim.messages.can_send_deltas:
             yield "receiving compressed messages (the server sends dense vectors)"
     elif links is not None:
         yield "rounds without messages (models pass the server in every round)"

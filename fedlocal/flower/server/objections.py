@@ -28,7 +28,7 @@ def find_objection(
     machine = greeting.machine
     if machine.num_partitions != len(sites):
         counts = f"{machine.num_partitions}, and the run has {len(sites)} sites"
-        return Objection(f"it was started with num-partitions = {counts}", is_lasting=True)
+        return Objection(f"it was started with num-partitions = {counts}", is_permanent=True)
     if (holder := greetings.get(machine.partition)) is not None:
         return Objection(
             f"partition {machine.partition} already belongs to site {holder.name} on node"
@@ -54,7 +54,7 @@ def find_objection(
         read_decision(machine.outline)
         check_machines_agree({"the server": outline} | outlines | {label: machine.outline})
     except ValueError as error:
-        return Objection(str(error), is_lasting=True)
+        return Objection(str(error), is_permanent=True)
     return None
 
 

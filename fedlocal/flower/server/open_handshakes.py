@@ -43,6 +43,6 @@ class OpenHandshakes:
             return {}
         return {node: self._pending.pop(node).content for node in ended}
 
-    def keep_only(self, online: set[int]) -> None:
+    def drop_disconnected(self, online: set[int]) -> None:
         """Forget the handshakes of nodes that have disconnected, and may never answer them."""
         self._pending = {node: one for node, one in self._pending.items() if node in online}

@@ -51,12 +51,12 @@ class _ReplyReader(NamedTuple):
 
     Attributes:
         read: Decodes one client's payload.
-        at_once: Maximum number of replies that are downloaded together; None for no limit.
+        max_downloads: Maximum number of replies that are downloaded together; None for no limit.
         values: The decoded payloads, by partition id and then by client.
     """
 
     read: Read
-    at_once: int | None
+    max_downloads: int | None
     values: dict[int, dict[int, Any]]
 
 
@@ -102,7 +102,7 @@ def gather(
     watched = quorum_sites if needed else ()
     refusals = dict[int, RecordDict]()
     while pending:
-        present = registry.present()
+        present = registry.poll_connected()
         registry.check_data_faults(watched, {}, len(quorum_sites) - needed)
         asked = {p: request for p, request in pending.items() if p in present}
         reader = _ReplyReader(read, _count_parallel_downloads(sim), {})
@@ -114,16 +114,16 @@ def gather(
         refusals |= replies
         values |= processed.values
         reached = np.union1d(reached, processed.reached)
-        for partition in asked.keys() - processed.again.keys():
+        for partition in asked.keys() - processed.retries.keys():
             answered.add(partition)
-            registry.sites[partition].note_answer()
+            registry.sites[partition].record_reply_time()
         # These sites gave a fixable cause, so they are retried even if enough others answered.
         retryable = {
             p
-            for p, retry in processed.again.items()
+            for p, retry in processed.retries.items()
             if _can_retry_succeed(asked[p], retry, replies.get(p))
         }
-        pending = {p: one for p, one in (pending | processed.again).items() if p not in answered}
+        pending = {p: one for p, one in (pending | processed.retries).items() if p not in answered}
         if len(answered & quorum_sites) >= needed:
             pending = {p: one for p, one in pending.items() if p in retryable}
         elif not retryable:
@@ -161,7 +161,7 @@ class Wait:
         if self._since is None:
             self._since = monotonic()
         if monotonic() - self._since >= registry.patience_seconds:
-            raise registry.missing_error(sites, self._needed)
+            raise registry.build_timeout_error(sites, self._needed)
         if missing != self._awaited:
             self._awaited = missing
             registry.mark_awaited(missing)
@@ -201,7 +201,7 @@ def ask_sites(
     if (
         record is not None
         and len(requests) > 1
-        and (exhausted := record.find_exhausted(plans)) is not None
+        and (exhausted := record.find_exhausted_site(plans)) is not None
     ):
         # If this site refuses, the others do not pay for a round that cannot count.
         others = {p: one for p, one in requests.items() if p != exhausted}
@@ -213,12 +213,12 @@ def ask_sites(
         return replies | ask_sites(registry, kind, others, contents, reader, tracing)
     if record is not None:
         record.charge(plans)
-    partitions = {registry.node_of(p): p for p in requests}
+    partitions = {registry.get_node_id(p): p for p in requests}
     by_node = {node: prepare_content(registry, p, contents[p]) for node, p in partitions.items()}
     names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
     group = str(next(iter(requests.values())).plan.round_index)
     replies = dict[int, RecordDict]()
-    at_once = None if reader is None else reader.at_once
+    at_once = None if reader is None else reader.max_downloads
     for node, content in stream_replies(
         registry.grid,
         kind,
@@ -244,7 +244,7 @@ def ask_sites(
                 arrays.clear()
     for partition, content in replies.items():
         if read_refusal_cause(content) in CHANGES:
-            registry.dismiss(partition)
+            registry.require_handshake(partition)
     if record is not None:
         record.refund(
             {p: plans[p] for p, one in replies.items() if read_refusal_cause(one) in NOT_COMPUTED}
@@ -275,6 +275,6 @@ def check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> No
 
 def _can_retry_succeed(previous: Request, retry: Request, reply: RecordDict | None) -> bool:
     """Return whether the next request to a site can succeed where the last one failed."""
-    is_different = (previous.whole, previous.afresh) != (retry.whole, retry.afresh)
+    is_different = (previous.whole, previous.resets_state) != (retry.whole, retry.resets_state)
     has_changed = reply is not None and read_refusal_cause(reply) in CHANGES
     return is_different or (has_changed and retry.attempts < ATTEMPTS)

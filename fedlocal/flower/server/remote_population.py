@@ -75,16 +75,18 @@ class RemoteSites(OnSites, CountsEvaluations):
 
     def create_clients(self, count: int) -> RemoteClients:
         """Return the server's state of this many clients before the first round."""
-        return RemoteClients(self.registry.token, self.registry.machines(), np.full(count, FRESH))
+        return RemoteClients(
+            self.registry.token, self.registry.list_machines(), np.full(count, FRESH)
+        )
 
     @contextmanager
-    def count_training(self, every: int) -> Iterator[None]:
+    def count_training_bytes(self, every: int) -> Iterator[None]:
         """Count the bytes exchanged in this context as training traffic, and save the registry.
 
         `every` is the setting `evaluate.every`, which a notice on evaluation traffic quotes.
         """
         # The next evaluation of a resumed run may be many rounds away.
-        self._report_evaluations(every)
+        self._report_evaluation_traffic(every)
         count = self.registry.exchanged
         before = count.total
         try:
@@ -94,7 +96,7 @@ class RemoteSites(OnSites, CountsEvaluations):
             self.registry.save()
 
     @contextmanager
-    def count_evaluation(self, done: int, every: int) -> Iterator[None]:
+    def count_evaluation_bytes(self, done: int, every: int) -> Iterator[None]:
         count = self.registry.exchanged
         before = count.total
         # If the count began between two evaluations, the second one must not outweigh the few
@@ -109,9 +111,9 @@ class RemoteSites(OnSites, CountsEvaluations):
                 else:
                     count.evaluation += count.total - before
                 self.registry.save()
-        self._report_evaluations(every)
+        self._report_evaluation_traffic(every)
 
-    def _report_evaluations(self, every: int) -> None:
+    def _report_evaluation_traffic(self, every: int) -> None:
         """Report once that a deployment's evaluations have moved more bytes than its training."""
         count = self.registry.exchanged
         is_deployed = self.registry.folder is not None
@@ -123,7 +125,7 @@ class RemoteSites(OnSites, CountsEvaluations):
                 f" evaluate.every={every} sets the number of rounds between them"
             )
 
-    def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+    def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
         sites = self.registry.sites
         entries: dict[str, Any] = {
             "sites": summarize_sites(sites, ledger.records, len(sim.clients))
@@ -140,7 +142,7 @@ class RemoteSites(OnSites, CountsEvaluations):
             entries |= summarize_byte_count(count.total, count.first_round)
         return entries
 
-    def _site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
+    def _get_site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
         sites = self.registry.sites
         partitions = map_clients_to_partitions(len(sim.clients), len(sites)).tolist()
         return (
@@ -168,7 +170,7 @@ class FlowerNodes(RemoteSites):
         if should_sum_uploads(sim, len(plan.members)):
             read = create_offloading_reader(sim, read, self.registry.folder)
         uploads, reached = self.request_training(sim, state, plan, read)
-        remote = state.clients._replace(machines=self.registry.machines())
+        remote = state.clients._replace(machines=self.registry.list_machines())
         if not should_sum_uploads(sim, len(uploads)):
             return commit_uploads(sim, remote, plan, uploads, reached)
         answers = sum_uploads(sim, state, plan, uploads, reached)
@@ -183,7 +185,7 @@ class FlowerNodes(RemoteSites):
         counted[ids] = before.counted[ids]
         return clients._replace(counted=counted)
 
-    def gradients(
+    def compute_gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[IntArray, Tensor]:
         """Return (ids of the members that answered [S], their gradients [S, P]).
@@ -196,11 +198,11 @@ class FlowerNodes(RemoteSites):
         empty = sim.start.new_zeros(0, len(sim.start))
         return members, torch.stack([gradients[int(c)] for c in members]) if gradients else empty
 
-    def losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
+    def compute_losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
         """Raise NotImplementedError; `check_flower_messages` refuses loss-based sampling."""
         raise NotImplementedError
 
-    def models(self, sim: Simulation, state: RunState) -> Tensor:
+    def collect_models(self, sim: Simulation, state: RunState) -> Tensor:
         """Return every client's model, [K, P]. The ledger does not count these transfers."""
         everyone = np.arange(len(sim.clients))
         if not has_per_client_models(sim):
@@ -212,14 +214,16 @@ class FlowerNodes(RemoteSites):
         models = self._evaluate(sim, state, plan, read, least=None)
         return torch.stack([models[int(c)] for c in everyone])
 
-    def own(self, sim: Simulation, state: RunState) -> LocalParts | None:
+    def collect_personal_parts(self, sim: Simulation, state: RunState) -> LocalParts | None:
         """Return the clients' module buffers; None with personal parts, which stay on the nodes."""
         if sim.has_personal:
             return None
         buffers = state.server.buffers
         return LocalParts((), buffers if is_absent(buffers) else expand(buffers, len(sim.clients)))
 
-    def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
+    def compute_scores(
+        self, sim: Simulation, state: RunState, ids: IntArray
+    ) -> dict[int, ClientScore]:
         """Return the scores of the clients `ids` that answer; test examples stay on the nodes."""
         names = list_client_metrics(sim, list_metric_directions(sim))
 
@@ -236,7 +240,7 @@ class FlowerNodes(RemoteSites):
         """Return the members' models or scores, for which the sites are asked once per state."""
 
         def ask() -> dict[int, Any]:
-            return self._gather("evaluate", sim, state, plan, read, least)[0]
+            return self._gather_replies("evaluate", sim, state, plan, read, least)[0]
 
         return self.cache.fetch(state, self.registry.sites, plan, ask)
 
@@ -247,10 +251,10 @@ class FlowerNodes(RemoteSites):
         self.registry.check_stop()
         min_sites = None if needs_all_sites(sim) else self.min_nodes
         self.cache.clear()
-        with self.count_training(sim.evaluate.every):
-            return self._gather("train", sim, state, plan, read, min_sites)
+        with self.count_training_bytes(sim.evaluate.every):
+            return self._gather_replies("train", sim, state, plan, read, min_sites)
 
-    def _gather(
+    def _gather_replies(
         self,
         kind: str,
         sim: Simulation,

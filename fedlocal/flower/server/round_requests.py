@@ -59,13 +59,13 @@ class Request(NamedTuple):
     Attributes:
         plan: The round's plan, restricted to the node's clients.
         whole: Whether to send the full global model instead of a delta.
-        afresh: Whether the clients restart from their initial states, after a loss of state.
+        resets_state: Whether the clients restart from their initial states, after a loss of state.
         attempts: Number of attempts so far.
     """
 
     plan: RoundPlan
     whole: bool
-    afresh: bool = False
+    resets_state: bool = False
     attempts: int = 0
 
 
@@ -84,7 +84,7 @@ def round_requests(sim: Simulation, remote: RemoteClients, plan: RoundPlan) -> d
             steps=plan.steps[members],
         )
         if len(current):
-            whole = not (sim.messages.has_changes and current.all())
+            whole = not (sim.messages.can_send_deltas and current.all())
             requests[partition] = Request(site_plan, whole)
     return requests
 
@@ -110,13 +110,17 @@ def request_contents(
     arrays = {}
     for partition, request in pending.items():
         plan = request.plan
-        rows = np.arange(sim.messages.shared) if sim.messages.shared else plan.invited
+        rows = (
+            np.arange(sim.messages.num_shared_models)
+            if sim.messages.num_shared_models
+            else plan.invited
+        )
         counted = remote.counted[plan.members]
         delivery = Delivery(
             plan=plan,
-            counted=np.full_like(counted, FRESH) if request.afresh else counted,
-            rows=rows,
-            whole=request.whole,
+            counted_rounds=np.full_like(counted, FRESH) if request.resets_state else counted,
+            model_indices=rows,
+            has_full_models=request.whole,
             payloads=tuple(pack(int(row), request.whole, plan.gradients_only) for row in rows),
         )
         train_request = TrainRequest(remote.run, run_spec, delivery)
@@ -172,12 +176,12 @@ class Settled(NamedTuple):
     Attributes:
         values: The decoded payloads, by client.
         reached: The clients that have received the broadcast.
-        again: The requests to retry, by partition id.
+        retries: The requests to retry, by partition id.
     """
 
     values: dict[int, Any]
     reached: IntArray
-    again: dict[int, Request]
+    retries: dict[int, Request]
 
 
 def process_replies(
@@ -250,7 +254,7 @@ def _outcome(
             log.warning("site %s cannot run %s: %s", site, _round(request.plan), text)
         if cause == STALE and not request.whole:
             retry = request._replace(whole=True)
-        elif cause == LOST and may_reset and not request.afresh:
+        elif cause == LOST and may_reset and not request.resets_state:
             retry = _request_state_reset(sim, request, text, site)
         return Outcome({}, False, retry)
     return _accept_values(request, read_values(request.plan, content, read, site))
@@ -293,8 +297,10 @@ def _request_state_reset(sim: AnySimulation, request: Request, reason: str, site
     A lost residual or momentum buffer costs some progress; a drift, a control variate or a model
     that the client keeps must match state on the server, and cannot be reset.
     """
-    client = sim.fresh_client() if isinstance(sim, Simulation) else None
-    if client is None or any(True for _ in leaves((client.correction, client.mixing, client.own))):
+    client = sim.init_client_state() if isinstance(sim, Simulation) else None
+    if client is None or any(
+        True for _ in leaves((client.correction, client.mixing, client.personal))
+    ):
         raise RuntimeError(
             f"the run cannot continue: at site {site}, {reason}, and the method needs that state."
             " Start SuperNodes with 'state=FOLDER' in --node-config, so that the state survives a"
@@ -302,4 +308,4 @@ def _request_state_reset(sim: AnySimulation, request: Request, reason: str, site
         )
     members = request.plan.members.tolist()
     log.warning("the clients %s of site %s restart from their initial state", members, site)
-    return request._replace(afresh=True)
+    return request._replace(resets_state=True)

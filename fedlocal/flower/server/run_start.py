@@ -126,7 +126,7 @@ def wait_for_sites(
     def needed(count: int) -> int:
         """Validate the run for this number of sites, and return how many must connect."""
         if is_masked(job):
-            check_sites(job.slots, count, min_nodes)
+            check_sites(job.strategy_simulation, count, min_nodes)
         check_clients_per_node(sim, count)
         _check_min_nodes(sim, min_nodes, count)
         if is_new:
@@ -138,8 +138,8 @@ def wait_for_sites(
     # Sites that answer together are judged by their majority, so a start with all of them waits.
     starts_with_all = is_new and min_nodes is None
     if is_live(sim.clock) and not (is_finished or starts_with_all):
-        registry.greet_in_background()
-    registry.meet(needed, None if sim.clients.here is None else len(sim.clients))
+        registry.enable_background_handshakes()
+    registry.wait_for_quorum(needed, None if sim.clients.here is None else len(sim.clients))
     registry.faults.needs_all_sites = needs_all or len(registry.sites) == 1
     if is_new:
         adopt_data(registry, 0)

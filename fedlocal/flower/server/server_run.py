@@ -175,22 +175,22 @@ class _ServerRun:
         if not is_finished:
             # Before a private run is charged for a restart.
             check_changes(self.job, registry, done)
-            self._check_scoring()
+            self._check_site_scoring()
         adopt_image_sites(self.job, self.composed.cfg, registry, done)
-        job, cfg = self._with_sites()
+        job, cfg = self._rebuild_job()
         if registry.step_record is not None and (done or not is_finished):
             registry.step_record.steps_left = check_site_budgets(
-                job.slots, registry.greetings, done
+                job.strategy_simulation, registry.greetings, done
             )
         while True:
             # The closing message needs the last checkpoint.
             keep = any(site.keeps_models for site in registry.sites) or job.checkpoint.keep
             job_to_run = replace(job, checkpoint=replace(job.checkpoint, keep=keep))
             try:
-                run_job(job_to_run, folder, self._about(cfg), self.place.sweep)
+                run_job(job_to_run, folder, self._describe_run(cfg), self.place.sweep)
                 return
             except DataChanged:
-                job, cfg = self._follow_data()
+                job, cfg = self._rebuild_for_new_data()
             except BudgetSpent as error:
                 job, cfg = self._end_early(str(error))
 
@@ -220,19 +220,23 @@ class _ServerRun:
             with suppress(Stopped):
                 self._dispatcher.drain()
         folder = self.place.folder
-        job = self._with_sites()[0]
-        saved = self._checkpoint()
-        if saved is None or read_divergence(folder) or self._deliver(job, saved, is_finished=True):
+        job = self._rebuild_job()[0]
+        saved = self._load_checkpoint()
+        if (
+            saved is None
+            or read_divergence(folder)
+            or self._deliver_model(job, saved, is_finished=True)
+        ):
             remove_checkpoint(job, folder)
         renew_checksums(folder, [SITES])
 
     def stop(self) -> None:
         """Write the model of the last completed round, and give it to the sites."""
-        saved = self._checkpoint()
+        saved = self._load_checkpoint()
         if saved is None or not saved.progress.history:
             self.registry.report("stopped before the first round")
             return
-        job = self._with_sites()[0]
+        job = self._rebuild_job()[0]
         progress = saved.progress
         self.registry.report(
             f"stopped after round {len(progress.history)}; repeat the command to resume"
@@ -246,36 +250,38 @@ class _ServerRun:
             log.warning(
                 "no global model is written: it is a mean over all sites, and one is absent"
             )
-            if not is_personalized(job.slots, expand_shared_rows(progress).state):
+            if not is_personalized(job.strategy_simulation, expand_shared_rows(progress).state):
                 return
-        self._deliver(job, saved, is_finished=False)
+        self._deliver_model(job, saved, is_finished=False)
 
     def write_model(self) -> bool:
         """Save the model of the last completed round; return False if there is no such round."""
-        if (saved := self._checkpoint()) is None or not saved.progress.history:
+        if (saved := self._load_checkpoint()) is None or not saved.progress.history:
             return False
-        sim = self._with_sites()[0].simulation
+        sim = self._rebuild_job()[0].simulation
         _build_result(sim, saved.progress).save_files(self.place.folder)
         return True
 
     def _leave_out_lost_sites(self, is_finished: bool) -> None:
-        saved = self._checkpoint()
+        saved = self._load_checkpoint()
         mark_lost_sites(self.registry, None if saved is None else saved.progress.state)
         if self.registry.lost and saved is not None and not is_finished:
             self.write_model()
-            check_continuation(self._with_sites()[0].slots, self.registry, saved.progress.state)
+            check_continuation(
+                self._rebuild_job()[0].strategy_simulation, self.registry, saved.progress.state
+            )
 
     def _end_early(self, reason: str) -> tuple[Job, DictConfig]:
         """End the run at its checkpoint for a spent privacy budget; return (job, config)."""
-        saved = self._checkpoint()
+        saved = self._load_checkpoint()
         record = self.registry.step_record
         if saved is None or not saved.progress.history or record is None:
             raise ConfigError(reason)
         log.warning("the run ends after round %d: %s", len(saved.progress.history), reason)
         record.end(reason)
-        return self._with_sites()
+        return self._rebuild_job()
 
-    def _check_scoring(self) -> None:
+    def _check_site_scoring(self) -> None:
         stated = build_scoring(self.composed.cfg)
         check_site_scoring(self.job.simulation, stated, self._list_outlines())
 
@@ -298,14 +304,14 @@ class _ServerRun:
 
     def _create_origin(self, cfg: DictConfig) -> tuple[Origin, Collection[str]]:
         """Return (the run's provenance record, the keys of the settings that it does not read)."""
-        described = self._about(cfg)
+        described = self._describe_run(cfg)
         unread = fill_step_counts(described["used"], self.job.simulation)
         return origin_of(described["overrides"], described["config"]), unread
 
-    def _count_requests(self, sim: Simulation, cfg: DictConfig) -> Simulation:
+    def _attach_step_record(self, sim: Simulation, cfg: DictConfig) -> Simulation:
         """Return the run with privacy accounting that counts every request to the sites."""
         folder = self.place.folder
-        saved = self._checkpoint()
+        saved = self._load_checkpoint()
         was_attempted = (folder / ORIGIN).exists() and not other_settings(
             load_origin(folder), *self._create_origin(cfg)
         )
@@ -315,7 +321,7 @@ class _ServerRun:
         )
         return sim
 
-    def _about(self, cfg: DictConfig) -> dict[str, Any]:
+    def _describe_run(self, cfg: DictConfig) -> dict[str, Any]:
         """Return the run's overrides and config, keeping a stored runtime that Flower now wraps."""
         described = describe_run(self.composed._replace(cfg=cfg))
         folder = self.place.folder
@@ -327,7 +333,7 @@ class _ServerRun:
                 described["config"]["runtime"] = inner
         return described
 
-    def _with_sites(self) -> tuple[Job, DictConfig]:
+    def _rebuild_job(self) -> tuple[Job, DictConfig]:
         """Return the job and its configuration, rebuilt for the sites' current state."""
         job, cfg = build_with_counts(self.job, self.composed.cfg, self.registry.sites)
         sim = adopt_site_scoring(job.simulation, build_scoring(cfg), self._list_outlines())
@@ -335,8 +341,10 @@ class _ServerRun:
         if isinstance(sim, MethodSimulation):
             sim = replace(sim, population=MethodNodes(self.registry, min_nodes))
         else:
-            sim = self._count_requests(sim, cfg) if isinstance(sim.account, SiteAccount) else sim
-            sim = replace(sim, population=self._create_nodes(sim, min_nodes))
+            sim = (
+                self._attach_step_record(sim, cfg) if isinstance(sim.account, SiteAccount) else sim
+            )
+            sim = replace(sim, population=self._create_population(sim, min_nodes))
             sim = add_secure_aggregation(sim, self.registry) if is_masked(job) else sim
         if has_models_on_nodes(sim):
             sim = replace(sim, keep_best=None)
@@ -351,7 +359,7 @@ class _ServerRun:
         )
         return job, cfg
 
-    def _create_nodes(self, sim: Simulation, quorum: int) -> FlowerNodes:
+    def _create_population(self, sim: Simulation, quorum: int) -> FlowerNodes:
         if has_cohorts(sim):
             return FlowerNodes(self.registry, quorum, cache=self.cache)
         store = UpdateStore(self.place.folder / CHECKPOINT)
@@ -363,29 +371,29 @@ class _ServerRun:
     def _dispatcher(self) -> Dispatcher:
         return Dispatcher(self.registry, self.min_nodes or 1, self.place.folder)
 
-    def _follow_data(self) -> tuple[Job, DictConfig]:
+    def _rebuild_for_new_data(self) -> tuple[Job, DictConfig]:
         """Rebuild the job with the sites' current data, and update the checkpoint to match."""
-        saved = self._checkpoint()
+        saved = self._load_checkpoint()
         rounds_done = 0 if saved is None else len(saved.progress.history)
         check_changes(self.job, self.registry, rounds_done)
-        self._check_scoring()
+        self._check_site_scoring()
         adopt_data(self.registry, rounds_done)
         self.registry.save()
-        job, cfg = self._with_sites()
+        job, cfg = self._rebuild_job()
         if saved is not None:
             # The new checkpoint states this version, so it must record any legacy behavior.
             run = create_trainer(job.simulation).begin(saved.progress, saved.identity.version)
             state = run.progress.state
-            clients = state.clients._replace(machines=self.registry.machines())
+            clients = state.clients._replace(machines=self.registry.list_machines())
             progress = saved.progress._replace(state=state._replace(clients=clients))
             checkpoint = Checkpoint(create_trainer(job.simulation).identify(), progress)
             save_checkpoint(self.place.folder / CHECKPOINT, checkpoint)
         return job, cfg
 
-    def _checkpoint(self) -> Checkpoint | None:
+    def _load_checkpoint(self) -> Checkpoint | None:
         return load_checkpoint(self.place.folder / CHECKPOINT, get_device(self.job.simulation))
 
-    def _deliver(self, job: Job, saved: Checkpoint, is_finished: bool) -> bool:
+    def _deliver_model(self, job: Job, saved: Checkpoint, is_finished: bool) -> bool:
         """Send a checkpoint's model to the sites; return whether all of them have it."""
         sim = job.simulation
         state = saved.progress.state

@@ -142,7 +142,7 @@ def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple
         cfg = _add_row_counts(cfg, sites)
         job = _name_image_classes(build(cfg), sites)
         if isinstance(job.simulation.account, SiteAccount):
-            job = replace(job, simulation=adopt_site_noise(job.slots, cfg, sites))
+            job = replace(job, simulation=adopt_site_noise(job.strategy_simulation, cfg, sites))
     clients = job.simulation.clients
     names = tuple(site.name for site in sites)
     if len(clients) == len(sites) and clients.names is None and not are_numbered(sites):
@@ -197,7 +197,7 @@ def _has_state_from_data(sim: AnySimulation) -> bool:
     if isinstance(sim, MethodSimulation):
         # Its hooks may keep anything.
         return True
-    client = sim.fresh_client()
+    client = sim.init_client_state()
     count = len(sim.clients)
     if any(True for _ in leaves((client.correction, client.mixing, client.uplink))):
         return True

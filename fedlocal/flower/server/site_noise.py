@@ -60,9 +60,9 @@ def check_site_budgets(
         ConfigError: The run cannot have a single round.
     """
     assert isinstance(sim.account, SiteAccount)
-    first_steps = sim.account.planned.after(1)
-    past_steps = sim.account.planned.after(rounds_done)
-    total_steps = sim.account.planned.after(sim.rounds)
+    first_steps = sim.account.planned.count_after(1)
+    past_steps = sim.account.planned.count_after(rounds_done)
+    total_steps = sim.account.planned.count_after(sim.rounds)
     covered = dict[int, float]()
     for client, greeting in sorted(greetings.items()):
         if (budget := read_noise_report(greeting.machine.outline)[1]) is None:
@@ -72,7 +72,7 @@ def check_site_budgets(
         if left >= (needed := total_steps[client] - past_steps[client]):
             continue
         problem = f"the budget of site {greeting.name} covers {left} of the {needed} steps ahead"
-        advice = _advise_on_noise(budget.find_least_noise(site.rate, int(total_steps[client])))
+        advice = _advise_on_noise(budget.find_min_noise(site.rate, int(total_steps[client])))
         if rounds_done == 0 and left < first_steps[client]:
             raise ConfigError(f"{problem}, which is less than a round; {advice}")
         log.warning("%s, so the run will end early; %s", problem, advice)
@@ -93,13 +93,13 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
     }
     if account.calibration is None or not budgets:
         return noises
-    totals = np.array([account.planned.after(n) for n in range(sim.rounds + 1)])
+    totals = np.array([account.planned.count_after(n) for n in range(sim.rounds + 1)])
     # Any one round may be repeated.
     steps = totals[-1] + np.diff(totals, axis=0).max(0, initial=0)
     for client, budget in budgets.items():
         planned = account.sites[client][1]
         if budget.count_steps(*planned) < steps[client]:
-            noises[client] = budget.find_least_noise(planned.rate, int(steps[client]))
+            noises[client] = budget.find_min_noise(planned.rate, int(steps[client]))
     for client, noise in noises.items():
         name, planned = account.sites[client]
         if noise > MOST_RAISE * planned.noise:

@@ -74,7 +74,7 @@ class SiteRegistry:
         timeout_seconds: Time limit of a node's answer.
         patience_seconds: How long the run waits for sites that it needs.
         token: Token of the run; a node never mixes the states of two runs.
-        sites: The sites by partition id, [W]; empty until `meet` has found them in a new run.
+        sites: The sites by partition id, [W]; empty until `wait_for_quorum` has found them in a new run.
         names: The sites' names in the deployment, for those that have not answered yet.
         outline: The server's columns, classes and scaling as JSON; every site must agree.
         folder: The run's folder, for `sites.json` and the request to stop; None for neither.
@@ -103,7 +103,7 @@ class SiteRegistry:
     faults: SiteFaults = field(default_factory=SiteFaults, init=False)
     exchanged: PayloadCount = field(default_factory=PayloadCount, init=False)
     node_names: dict[int, str] = field(default_factory=dict, init=False)
-    _left_out: dict[int, LeftOut] = field(default_factory=dict, init=False)
+    _excluded: dict[int, LeftOut] = field(default_factory=dict, init=False)
     # Number of partitions according to each node, while a new run has not settled it.
     _claims: dict[int, int] | None = field(default=None, init=False)
     _handshakes: OpenHandshakes | None = field(default=None, init=False)
@@ -111,15 +111,15 @@ class SiteRegistry:
     # The digest of each site's code in its latest handshake, by the site's name.
     _code_digests: dict[str, str] = field(default_factory=dict, init=False)
 
-    def node_of(self, partition: int) -> int:
+    def get_node_id(self, partition: int) -> int:
         """Return Flower's id of a site's latest node."""
         greeting = self.greetings.get(partition)
         return NO_NODE if greeting is None else greeting.machine.node
 
-    def machines(self) -> tuple[Machine, ...]:
+    def list_machines(self) -> tuple[Machine, ...]:
         """Return each site's node and data summary by partition id, for the checkpoint."""
         return tuple(
-            Machine(self.node_of(p), p, len(self.sites), site.examples, site.outline)
+            Machine(self.get_node_id(p), p, len(self.sites), site.examples, site.outline)
             for p, site in enumerate(self.sites)
         )
 
@@ -130,7 +130,7 @@ class SiteRegistry:
             content[CONTINUED] = ConfigRecord({"sites": names, "lost": sorted(self.lost)})
         return content
 
-    def meet(self, needed: Callable[[int], int], expected: int | None = None) -> None:
+    def wait_for_quorum(self, needed: Callable[[int], int], expected: int | None = None) -> None:
         """Wait until enough sites are connected.
 
         Args:
@@ -150,12 +150,12 @@ class SiteRegistry:
         last_message = ""
         if is_new:
             self._claims = {}
-            self._resize(expected or len(self.names) or 1)
+            self._set_num_sites(expected or len(self.names) or 1)
         while True:
-            present = self._connect()
+            present = self._refresh_nodes()
             count = len(self.sites) - len(self.lost)
             waited = monotonic() - began
-            refusing = sum(one.objection.is_lasting for one in self._match_left_out().values())
+            refusing = sum(one.objection.is_permanent for one in self._match_excluded().values())
             is_complete = len(present) + refusing >= count
             # Without a node, the number of sites is only a guess.
             min_sites = needed(count) if present or not is_new else count
@@ -168,9 +168,9 @@ class SiteRegistry:
             if self._is_folder_free():
                 self.save()
             if is_complete:
-                raise NodesMissing(f"the run is refused by {describe_refusals(self._left_out)}")
+                raise NodesMissing(f"the run is refused by {describe_refusals(self._excluded)}")
             if waited > self.patience_seconds:
-                raise self.missing_error(missing, min_sites)
+                raise self.build_timeout_error(missing, min_sites)
             is_known = present or expected or self.names or not is_new
             message = f"waiting for {named(missing) if is_known else 'the sites'}"
             if message != last_message:
@@ -180,16 +180,16 @@ class SiteRegistry:
             pause = min(2 * pause, LONGEST_PAUSE)
         self._claims = None
         self.mark_awaited(())
-        if min_sites and self._match_left_out():
+        if min_sites and self._match_excluded():
             # A run that is asked to stop still writes and delivers its model.
             self.check_stop()
             if self._is_folder_free():
                 self.save()
             self._check_faults(range(len(self.sites)), {}, spare=count)
 
-    def present(self) -> set[int]:
+    def poll_connected(self) -> set[int]:
         """Return the connected sites' partition ids; warn when a site leaves or returns."""
-        present = self._connect()
+        present = self._refresh_nodes()
         absent = {*range(len(self.sites))} - present - self.lost
         for partitions, status in (
             (absent - self._absent, "absent"),
@@ -217,11 +217,11 @@ class SiteRegistry:
             self.save()
             raise
 
-    def dismiss(self, partition: int) -> None:
+    def require_handshake(self, partition: int) -> None:
         """Require a new handshake of a site before it is asked again."""
         self.greetings.pop(partition, None)
 
-    def greet_in_background(self) -> None:
+    def enable_background_handshakes(self) -> None:
         """Make handshakes non-blocking; a site then joins at the first poll after its answer."""
         if self._handshakes is None:
             self._handshakes = OpenHandshakes(self.grid, self.timeout_seconds, self.exchanged)
@@ -252,9 +252,9 @@ class SiteRegistry:
         if self.folder is not None:
             save_sites(self.folder, self.sites, self.exchanged)
 
-    def missing_error(self, missing: Sequence[Site], needed: int) -> NodesMissing:
+    def build_timeout_error(self, missing: Sequence[Site], needed: int) -> NodesMissing:
         """Return the error for a run that timed out while waiting for these sites."""
-        reasons = describe_refusals(self._left_out)
+        reasons = describe_refusals(self._excluded)
         refusals = f"; it is refused by {reasons}" if reasons else ""
         return NodesMissing(
             f"the run needs {format_count(needed, 'site')}, and has had no usable answer from"
@@ -266,7 +266,7 @@ class SiteRegistry:
         self, partitions: Collection[int], replies: Mapping[int, RecordDict], spare: int
     ) -> None:
         """Do the checks of `check_data_faults` without saving the registry."""
-        left_out = {p: one for p, one in self._match_left_out().items() if p in partitions}
+        left_out = {p: one for p, one in self._match_excluded().items() if p in partitions}
         latest = {p: replies.get(p) for p in partitions if p in self.greetings}
         # With another version, the run itself may be what a node cannot build.
         latest |= {p: x.refusal for p, x in left_out.items() if x.objection.version == __version__}
@@ -276,17 +276,17 @@ class SiteRegistry:
         self.faults.check_data(faults, spare)
         self.faults.check_objections({self.sites[p].name: one for p, one in left_out.items()})
 
-    def _match_left_out(self) -> dict[int, LeftOut]:
+    def _match_excluded(self) -> dict[int, LeftOut]:
         """Return the excluded node that belongs to each missing site, if any, by partition id."""
         missing = {*range(len(self.sites))} - self.greetings.keys() - self.lost
-        return match_to_sites(self._left_out.values(), self.sites, missing, self.names)
+        return match_to_sites(self._excluded.values(), self.sites, missing, self.names)
 
     def _is_folder_free(self) -> bool:
         """Return whether the folder holds neither a finished nor an active run."""
         folder = self.folder
         return folder is not None and not (folder / SUMMARY).exists() and not is_in_use(folder)
 
-    def _connect(self) -> set[int]:
+    def _refresh_nodes(self) -> set[int]:
         """Greet unknown nodes if a site lacks one; return the partitions with a connected node.
 
         A connected node is never replaced, because it holds the clients' state and its local data.
@@ -295,18 +295,18 @@ class SiteRegistry:
         online = {*nodes}
         now = monotonic()
         if self._handshakes is not None:
-            self._handshakes.keep_only(online)
+            self._handshakes.drop_disconnected(online)
         # A node that returns may have been repaired, or may have other data.
-        self._left_out = {node: one for node, one in self._left_out.items() if node in online}
+        self._excluded = {node: one for node, one in self._excluded.items() if node in online}
         self.greetings = {p: one for p, one in self.greetings.items() if one.machine.node in online}
         known = {one.machine.node for one in self.greetings.values()}
-        known |= {node for node, one in self._left_out.items() if now < one.until}
+        known |= {node for node, one in self._excluded.items() if now < one.until}
         unknown = [node for node in nodes if node not in known]
         if unknown and len(self.greetings) < len(self.sites) - len(self.lost):
-            self._greet(unknown)
+            self._send_handshakes(unknown)
         return {*self.greetings}
 
-    def _greet(self, nodes: list[int]) -> None:
+    def _send_handshakes(self, nodes: list[int]) -> None:
         """Send the handshake to these nodes, and admit or exclude each one by its reply."""
         handshake = self.add_lost_sites(write_handshake(self.run_spec, self.token))
         add_known_sites(handshake, [p for p, site in enumerate(self.sites) if site.examples])
@@ -334,39 +334,39 @@ class SiteRegistry:
             votes = Counter(self._claims.values())
             # It takes a majority of the deployment's sites to overrule their number.
             votes[len(self.names)] += len(self.names) // 2
-            self._resize(max(votes, key=lambda n: (votes[n], n == len(self.sites), n)))
+            self._set_num_sites(max(votes, key=lambda n: (votes[n], n == len(self.sites), n)))
         for node in nodes:
             if not isinstance(answer := answers.get(node), Greeting):
                 objection = answer or Objection("it has not answered the handshake")
-                self._leave_out(node, objection, replies.get(node))
+                self._exclude_node(node, objection, replies.get(node))
         for greeting in sort_by_agreement(greetings):
             has_begun = self._claims is None
             objection = find_objection(
                 greeting, self.sites, self.greetings, self.outline, has_begun
             )
             if objection is None:
-                self._admit(greeting)
-                self._compare_code(greeting.name, replies[greeting.machine.node])
+                self._admit_node(greeting)
+                self._warn_if_code_differs(greeting.name, replies[greeting.machine.node])
             else:
                 objection = objection._replace(site=greeting.name, version=greeting.version)
-                self._leave_out(greeting.machine.node, objection)
+                self._exclude_node(greeting.machine.node, objection)
         admitted = {one.name for one in self.greetings.values()}
-        for one in self._left_out.values():
+        for one in self._excluded.values():
             one.is_duplicate |= one.objection.site in admitted
 
-    def _resize(self, count: int) -> None:
+    def _set_num_sites(self, count: int) -> None:
         """Reset the registry if the number of sites has changed."""
         if count != len(self.sites):
             names = self.names if len(self.names) == count else map(str, range(count))
             self.sites = [*map(Site, names)]
             self.greetings = {}
-            self._left_out = {}
+            self._excluded = {}
 
-    def _admit(self, greeting: Greeting) -> None:
+    def _admit_node(self, greeting: Greeting) -> None:
         """Register the node that sent this handshake reply as its site's current node."""
         machine = greeting.machine
         self.greetings[machine.partition] = greeting
-        self._left_out.pop(machine.node, None)
+        self._excluded.pop(machine.node, None)
         site = self.sites[machine.partition]
         site.name = greeting.name
         site.version = greeting.version
@@ -375,16 +375,16 @@ class SiteRegistry:
         self.node_names[machine.node] = greeting.name
         site.keeps_models = greeting.keeps_models
         warn_of_legacy_split(site, greeting)
-        site.note_answer()
+        site.record_reply_time()
 
-    def _compare_code(self, name: str, reply: RecordDict) -> None:
+    def _warn_if_code_differs(self, name: str, reply: RecordDict) -> None:
         """Warn once if a site's fedlocal code differs; a missing digest means older code."""
         digest = read_code_digest(reply)
         if digest not in (digest_code(), self._code_digests.get(name)):
             log.warning("site %s %s", name, OTHER_CODE)
         self._code_digests[name] = digest
 
-    def _leave_out(
+    def _exclude_node(
         self, node: int, objection: Objection, refusal: RecordDict | None = None
     ) -> None:
         """Exclude a node, log the reason once, and schedule its next handshake with backoff."""
@@ -392,11 +392,11 @@ class SiteRegistry:
         with_name = objection._replace(site=objection.site or self.node_names.get(node, ""))
         if refusal is not None:
             objection = with_name
-        previous = self._left_out.get(node)
+        previous = self._excluded.get(node)
         if previous is None or previous.objection != objection:
             log.warning("%s is left out: %s", describe_node(node, with_name), objection.reason)
         pause = 1.0 if previous is None else min(2 * previous.pause, LONGEST_RETRY)
-        self._left_out[node] = LeftOut(objection, pause, monotonic() + pause, refusal)
+        self._excluded[node] = LeftOut(objection, pause, monotonic() + pause, refusal)
         for partition, site in enumerate(self.sites):
             if site.name == objection.site and partition not in self.greetings:
                 site.version = objection.version or site.version

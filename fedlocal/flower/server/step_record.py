@@ -68,7 +68,7 @@ class StepRecord:
         self._requested = RequestedSteps(np.zeros(len(account.sites), np.int64))
         # A run that was made longer exceeds its budget by the user's choice.
         planned = account.budget and account.of_rounds(self.sim.rounds)
-        self._limit = max(account.budget or inf, planned or 0.0)
+        self._max_epsilon = max(account.budget or inf, planned or 0.0)
 
     def load(self) -> None:
         """Load the step counts and noise multipliers; raise FileRefused for a damaged file."""
@@ -80,7 +80,7 @@ class StepRecord:
             self.facts = dict(content["facts"])
             self.noises = {int(k): float(one) for k, one in content.get("noises", {}).items()}
 
-    def fix_noises(self, sites: Sequence[Site]) -> None:
+    def set_noise_multipliers(self, sites: Sequence[Site]) -> None:
         """Apply the sites' noise multipliers to the privacy account.
 
         They are fitted to the sites' budgets only before the run's first request.
@@ -97,12 +97,12 @@ class StepRecord:
                 )
         self._account = apply_noises(self._account, self.noises)
 
-    def reconstruct(self, restarts: Sequence[Restart], last_round: int) -> None:
+    def infer_legacy_steps(self, restarts: Sequence[Restart], last_round: int) -> None:
         """Infer the step counts of a run begun by fedlocal 0.5, which did not record them."""
         plain = Account(**{one.name: getattr(self._account, one.name) for one in fields(Account)})
         account = apply_restarts(replace(self.sim, account=plain), restarts).account
         is_restarted = isinstance(account, RestartedAccount)
-        count = account.releases if is_restarted else self._account.planned.after
+        count = account.releases if is_restarted else self._account.planned.count_after
         self._requested = RequestedSteps(count(last_round), last_round)
         self.facts[SEEDED] = last_round
 
@@ -113,14 +113,16 @@ class StepRecord:
         """
         planned = self._account.planned
         remaining = range(done + 1, self.sim.rounds + 1)
-        extra = self._requested.steps - planned.after(done)
-        count = bisect_left(remaining, True, key=lambda n: self._exceeds(extra + planned.after(n)))
+        extra = self._requested.steps - planned.count_after(done)
+        count = bisect_left(
+            remaining, True, key=lambda n: self._exceeds_budget(extra + planned.count_after(n))
+        )
         facts = {**self._account.facts, **self.facts}
         account = replace(self._account, requested=self._requested, facts=facts)
         rounds = done if ENDED in facts else min(done + count, self.sim.rounds)
         return replace(self.sim, account=account, rounds=rounds)
 
-    def find_exhausted(self, plans: Mapping[int, RoundPlan]) -> int | None:
+    def find_exhausted_site(self, plans: Mapping[int, RoundPlan]) -> int | None:
         """Return the partition of a site whose budget is not expected to cover its request."""
         return next((p for p in plans if plans[p].steps.sum() > self.steps_left.get(p, inf)), None)
 
@@ -131,9 +133,9 @@ class StepRecord:
             BudgetSpent: They would exceed the run's own budget.
             ConfigError: The round keeps failing.
         """
-        steps = self._count(plans)
+        steps = self._count_steps(plans)
         index = next(iter(plans.values())).round_index
-        if self._exceeds(self._requested.steps + steps):
+        if self._exceeds_budget(self._requested.steps + steps):
             raise BudgetSpent("repeated requests have used up the run's privacy budget")
         if any(self._attempts[index, p] >= MOST_ATTEMPTS for p in plans if steps[p]):
             raise ConfigError(
@@ -150,7 +152,7 @@ class StepRecord:
         """Take back the steps of requests that their sites have refused to compute."""
         if plans:
             self._attempts.subtract((plan.round_index, p) for p, plan in plans.items())
-            self._requested.steps -= self._count(plans)
+            self._requested.steps -= self._count_steps(plans)
             self.save()
 
     def end(self, reason: str) -> None:
@@ -158,11 +160,14 @@ class StepRecord:
         self.facts[ENDED] = reason
         self.save()
 
-    def _exceeds(self, steps: IntArray) -> bool:
+    def _exceeds_budget(self, steps: IntArray) -> bool:
         """Return whether these steps per site would exceed the run's epsilon limit."""
-        return self._limit < inf and max(self._account.compute_epsilons(steps)) > self._limit
+        return (
+            self._max_epsilon < inf
+            and max(self._account.compute_epsilons(steps)) > self._max_epsilon
+        )
 
-    def _count(self, plans: Mapping[int, RoundPlan]) -> IntArray:
+    def _count_steps(self, plans: Mapping[int, RoundPlan]) -> IntArray:
         """Return the number of local steps that the plans request of each site, [W]."""
         steps = np.zeros_like(self._requested.steps)
         for plan in plans.values():
@@ -210,11 +215,11 @@ def open_step_record(
             f"{record.path} is missing, and epsilon is unknown without it; restore it"
         )
     else:
-        record.reconstruct(restarts, rounds_done + (not is_finished))
+        record.infer_legacy_steps(restarts, rounds_done + (not is_finished))
         log.warning(
             "%s began with noise from its seed, so its epsilon does not hold against the server or"
             " the sites; only further rounds have noise that they cannot subtract",
             folder,
         )
-    record.fix_noises(sites)
+    record.set_noise_multipliers(sites)
     return record, record.apply(rounds_done)

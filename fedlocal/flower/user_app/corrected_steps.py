@@ -26,10 +26,10 @@ class StepLog:
     """The learning rates and effective step sizes of a user's optimizer steps in one round.
 
     Attributes:
-        rates: Learning rate of each step.
-        reaches: Distance that each step moves a model along a constant gradient of 1.
+        learning_rates: Learning rate of each step.
+        effective_step_sizes: Distance that each step moves a model along a constant gradient of 1.
             With momentum, this distance grows from step to step.
-        length: Total distance along such a gradient, including the strategy's proximal term.
+        proximal_step_sum: Total distance along such a gradient, including the strategy's proximal term.
     """
 
     def __init__(self, mu: float = 0.0) -> None:
@@ -38,26 +38,26 @@ class StepLog:
         Args:
             mu: Weight of the proximal term that the strategy adds to the loop's gradients.
         """
-        self.rates: list[float] = []
-        self.reaches: list[float] = []
-        self.length = 0.0
+        self.learning_rates: list[float] = []
+        self.effective_step_sizes: list[float] = []
+        self.proximal_step_sum = 0.0
         self._mu = mu
         # Holds references to the optimizers, since Python reuses the id of a deleted object.
         self._velocities: dict[int, tuple[Optimizer, list[float]]] = {}
 
-    def knows(self, optimizer: Optimizer) -> bool:
+    def has_stepped(self, optimizer: Optimizer) -> bool:
         """Return whether the optimizer has taken a step in this round."""
         return id(optimizer) in self._velocities
 
-    def add(self, optimizer: Optimizer) -> None:
+    def record_step(self, optimizer: Optimizer) -> None:
         """Record an optimizer's next step, with its current learning rate and momentum."""
         group = optimizer.param_groups[0]
         lr = float(group["lr"])
         momentum = float(group.get("momentum", 0.0))
         # Without and with the proximal term.
-        grads = [1.0, 1.0 - self._mu * self.length]
+        grads = [1.0, 1.0 - self._mu * self.proximal_step_sum]
         velocities = grads
-        if momentum and self.knows(optimizer):
+        if momentum and self.has_stepped(optimizer):
             previous = self._velocities[id(optimizer)][1]
             grad_weight = 1 - group.get("dampening", 0.0)
             velocities = [
@@ -67,9 +67,9 @@ class StepLog:
         directions = velocities
         if group.get("nesterov"):
             directions = [g + momentum * v for v, g in zip(velocities, grads, strict=True)]
-        self.rates.append(lr)
-        self.reaches.append(lr * directions[0])
-        self.length += lr * directions[1]
+        self.learning_rates.append(lr)
+        self.effective_step_sizes.append(lr * directions[0])
+        self.proximal_step_sum += lr * directions[1]
 
 
 class CorrectedSteps:
@@ -79,7 +79,7 @@ class CorrectedSteps:
     which may clip gradients or set the learning rate.
 
     Attributes:
-        taken: The steps of the round.
+        step_log: The steps of the round.
     """
 
     def __init__(
@@ -100,47 +100,47 @@ class CorrectedSteps:
             control: The server's broadcast for the correction.
         """
         correction = strategy.correction
-        self.taken = StepLog(correction.mu if isinstance(correction, Proximal) else 0.0)
-        self._method = strategy
+        self.step_log = StepLog(correction.mu if isinstance(correction, Proximal) else 0.0)
+        self._strategy = strategy
         self._model = model
         self._spec = spec
         self._start = start
         self._control = control
-        self._linear = requires(strategy, Guarantee.LINEAR_STEPS)
+        self._needs_linear_steps = requires(strategy, Guarantee.LINEAR_STEPS)
         # If several optimizers share the model, the one with this parameter counts the steps.
-        self._counted = ""
+        self._counting_param_name = ""
         # Parameters and the user's gradients, while a step takes the corrected ones.
-        self._own: list[tuple[Tensor, Tensor | None]] = []
+        self._user_gradients: list[tuple[Tensor, Tensor | None]] = []
         # Parameters after the last step; None while one is taken.
-        self._after: Tensor | None = self.flat(dict(model.named_parameters()))
-        self._hooks = [
+        self._params_after_step: Tensor | None = self.flatten_params(dict(model.named_parameters()))
+        self._global_hooks = [
             register_optimizer_step_pre_hook(self._put_hook_last),
             register_optimizer_step_post_hook(self._after_step),
         ]
-        self._last: dict[int, RemovableHandle] = {}
+        self._optimizer_hooks: dict[int, RemovableHandle] = {}
 
     def remove_hooks(self) -> None:
         """Remove this round's hooks from all optimizers."""
-        for hook in (*self._hooks, *self._last.values()):
+        for hook in (*self._global_hooks, *self._optimizer_hooks.values()):
             hook.remove()
 
-    def end(self) -> Tensor:
+    def get_final_params(self) -> Tensor:
         """Return the trained parameters [P] after the round.
 
         Raises:
             ValueError: No step was taken, or something else has changed the parameters since.
         """
-        if not self.taken.rates:
+        if not self.step_log.learning_rates:
             raise ValueError("no optimizer of the model took a step in this round")
-        x = self.flat(self._named())
+        x = self.flatten_params(self._get_named_params())
         self._check_unchanged(x)
         return x
 
-    def flat(self, named: Mapping[str, Tensor]) -> Tensor:
+    def flatten_params(self, named: Mapping[str, Tensor]) -> Tensor:
         """Return the model's trainable parameters as one vector, [P]."""
         return self._spec.flat(named, named[self._spec.names[0]])
 
-    def _named(self) -> dict[str, Tensor]:
+    def _get_named_params(self) -> dict[str, Tensor]:
         """Return the model's parameters by name.
 
         Raises:
@@ -159,9 +159,9 @@ class CorrectedSteps:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         """Register `_before_step` as the optimizer's last pre-step hook, after the user's hooks."""
-        if id(optimizer) in self._last:
-            self._last[id(optimizer)].remove()
-        self._last[id(optimizer)] = optimizer.register_step_pre_hook(self._before_step)
+        if id(optimizer) in self._optimizer_hooks:
+            self._optimizer_hooks[id(optimizer)].remove()
+        self._optimizer_hooks[id(optimizer)] = optimizer.register_step_pre_hook(self._before_step)
 
     def _before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -170,36 +170,36 @@ class CorrectedSteps:
 
         If the step has a closure, return new (args, kwargs) whose closure applies the correction.
         """
-        params, optimized_names = self._held(optimizer)
+        params, optimized_names = self._find_optimized_params(optimizer)
         if not optimized_names:
             return None
-        if self._linear and len(optimized_names) < len(self._spec.names):
+        if self._needs_linear_steps and len(optimized_names) < len(self._spec.names):
             raise ValueError(
-                f"{self._method.correction} needs one optimizer for the whole model, and this"
+                f"{self._strategy.correction} needs one optimizer for the whole model, and this"
                 f" {type(optimizer).__name__} has {len(optimized_names)} of"
                 f" {len(self._spec.names)} trained tensors;"
                 " freeze others with requires_grad_(False) before local_round"
             )
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is None:
-            self._correct(optimizer, params, optimized_names)
+            self._correct_gradients(optimizer, params, optimized_names)
             return None
 
         def corrected() -> Any:
             # The gradients are computed within the step, as Lightning does it.
             loss = closure()
-            self._correct(optimizer, params, optimized_names)
+            self._correct_gradients(optimizer, params, optimized_names)
             return loss
 
         return args[:1], {**kwargs, "closure": corrected}
 
-    def _held(self, optimizer: Optimizer) -> tuple[dict[str, Tensor], set[str]]:
+    def _find_optimized_params(self, optimizer: Optimizer) -> tuple[dict[str, Tensor], set[str]]:
         """Return all parameters by name, and the names of the trainable ones in this optimizer."""
         param_ids = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        named = self._named()
+        named = self._get_named_params()
         return named, {name for name in self._spec.names if id(named[name]) in param_ids}
 
-    def _correct(
+    def _correct_gradients(
         self, optimizer: Optimizer, params: dict[str, Tensor], optimized_names: set[str]
     ) -> None:
         """Count the next step, and replace the optimizer's gradients with the corrected ones."""
@@ -207,45 +207,45 @@ class CorrectedSteps:
         infinite = getattr(optimizer, "found_inf", None)
         if infinite is not None and float(infinite):
             return
-        check_optimizer(self._method, optimizer, not self.taken.knows(optimizer))
-        self._counted = self._counted or min(optimized_names)
-        if self._counted in optimized_names:
-            self.taken.add(optimizer)
-        is_uncorrected = type(self._method.correction) is NoCorrection
-        if is_uncorrected and not self._linear:
+        check_optimizer(self._strategy, optimizer, not self.step_log.has_stepped(optimizer))
+        self._counting_param_name = self._counting_param_name or min(optimized_names)
+        if self._counting_param_name in optimized_names:
+            self.step_log.record_step(optimizer)
+        is_uncorrected = type(self._strategy.correction) is NoCorrection
+        if is_uncorrected and not self._needs_linear_steps:
             return
-        x = self.flat(params)
+        x = self.flatten_params(params)
         self._check_unchanged(x)
-        self._after = None
-        if self._linear and has_step_post_hooks(optimizer):
+        self._params_after_step = None
+        if self._needs_linear_steps and has_step_post_hooks(optimizer):
             raise ValueError(
-                f"{self._method.correction} needs parameters that the optimizer alone changes, and"
+                f"{self._strategy.correction} needs parameters that the optimizer alone changes, and"
                 f" this {type(optimizer).__name__} has a hook that runs after each step; remove it"
             )
         if is_uncorrected:
             return
         if getattr(optimizer, "grad_scale", None) is not None:
             raise ValueError(
-                f"{self._method.correction} needs gradients that are not scaled; call"
+                f"{self._strategy.correction} needs gradients that are not scaled; call"
                 " scaler.unscale_(optimizer) before scaler.step(optimizer)"
             )
         grads = {name: _gradient(name, params[name]) for name in self._spec.names}
         start, control = tree_map(lambda t: t.to(x.device), (self._start, self._control))
         view = View(start.start, control, no_other_point)
         grad = self._spec.flat(grads, x)
-        corrected = self._method.correction.correct(grad, x, start.correction, view)
+        corrected = self._strategy.correction.correct(grad, x, start.correction, view)
         assert isinstance(corrected, Tensor)  # `strategy_of` refuses those with a state
         for name, new_grad in self._spec.named(corrected).items():
             if name not in optimized_names:
                 continue
             if params[name].grad is not None and params[name].requires_grad:
-                self._own.append((params[name], params[name].grad))
+                self._user_gradients.append((params[name], params[name].grad))
                 params[name].grad = new_grad.to(params[name].dtype)
             elif bool(new_grad.any()):
                 # The loop does not update this parameter, so only the correction would move it.
                 raise ValueError(
                     f"{name} has no gradient in this step or is frozen, and"
-                    f" {self._method.correction} corrects it. Freeze it before local_round; if only"
+                    f" {self._strategy.correction} corrects it. Freeze it before local_round; if only"
                     " some steps use it, call optimizer.zero_grad(set_to_none=False)"
                 )
 
@@ -253,23 +253,27 @@ class CorrectedSteps:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         """Restore the user's uncorrected gradients, which another step may use."""
-        user_gradients, self._own = self._own, []
+        user_gradients, self._user_gradients = self._user_gradients, []
         for parameter, grad in user_gradients:
             parameter.grad = grad
-        if self._after is None:
-            self._after = self.flat(self._named())
+        if self._params_after_step is None:
+            self._params_after_step = self.flatten_params(self._get_named_params())
 
     def _check_unchanged(self, x: Tensor) -> None:
         """Raise ValueError if the parameters x [P] differ from those after the last step.
 
         Strategies that need linear steps know only what an optimizer changes.
         """
-        if not self._linear or self._after is None or torch.equal(x, self._after):
+        if (
+            not self._needs_linear_steps
+            or self._params_after_step is None
+            or torch.equal(x, self._params_after_step)
+        ):
             return
         # NaN equals nothing; the server names clients whose updates are not finite.
-        if bool(self._after.isfinite().all()):
+        if bool(self._params_after_step.isfinite().all()):
             raise ValueError(
-                f"{self._method.correction} needs parameters that the optimizer alone changes;"
+                f"{self._strategy.correction} needs parameters that the optimizer alone changes;"
                 " this loop also changes them outside optimizer.step(), for example by restoring"
                 " its best epoch"
             )

@@ -44,14 +44,14 @@ class Task(NamedTuple):
     method: str
     controls: str
 
-    def added_to(self, config: ConfigRecord) -> ConfigRecord:
+    def merge_with_config(self, config: ConfigRecord) -> ConfigRecord:
         """Return the user's configuration with the task; Flower's mods expect a single record."""
         values = self._asdict()
         values[CHECKSUM] = checksum(values)
         return ConfigRecord({**config} | {f"{RECORD}.{k}": v for k, v in values.items()})
 
     @classmethod
-    def read(cls, content: RecordDict) -> "Task":
+    def from_content(cls, content: RecordDict) -> "Task":
         """Read the task of a message.
 
         Raises:
@@ -98,13 +98,13 @@ class Work(NamedTuple):
     tied: list[str]
     arrays: str
 
-    def record(self) -> ConfigRecord:
+    def to_record(self) -> ConfigRecord:
         """Encode the report as a ConfigRecord with a checksum."""
         values = self._asdict()
         return ConfigRecord({**values, CHECKSUM: checksum(values)})
 
     @classmethod
-    def read(cls, content: RecordDict) -> "Work":
+    def from_content(cls, content: RecordDict) -> "Work":
         """Decode and validate the training report in a client's reply.
 
         Raises:

@@ -26,7 +26,7 @@ class ModelLayout:
     tied: tuple[tuple[str, str], ...]
 
     @classmethod
-    def of(cls, arrays: ArrayRecord, work: Work) -> "ModelLayout":
+    def from_report(cls, arrays: ArrayRecord, work: Work) -> "ModelLayout":
         """Return the layout of a model that a client has trained.
 
         Raises:
@@ -45,7 +45,7 @@ class ModelLayout:
                 raise ValueError(f"{name} cannot be tied to {other}")
         return cls(trained, buffers, tied)
 
-    def fits(self, arrays: ArrayRecord) -> bool:
+    def is_compatible(self, arrays: ArrayRecord) -> bool:
         """Return whether the arrays have all names and shapes of this layout."""
         return all(
             name in arrays and tuple(arrays[name].shape) == shape
@@ -53,7 +53,7 @@ class ModelLayout:
             for name, shape in zip(spec.names, spec.shapes, strict=True)
         )
 
-    def flat(self, arrays: ArrayRecord, like: Tensor) -> tuple[Tensor, Tree]:
+    def flatten_arrays(self, arrays: ArrayRecord, like: Tensor) -> tuple[Tensor, Tree]:
         """Return the trained parameters [P] and the buffers [B] of named arrays.
 
         Raises:
@@ -68,7 +68,7 @@ class ModelLayout:
         buffers = self.buffers.flat(tensors, like) if self.buffers.names else ()
         return self.trained.flat(tensors, like), buffers
 
-    def named(self, x: Tensor, buffers: Tree, before: ArrayRecord) -> ArrayRecord:
+    def to_array_record(self, x: Tensor, buffers: Tree, before: ArrayRecord) -> ArrayRecord:
         """Return the arrays of `before`, with new trained parameters `x` and new buffers."""
         new = self.trained.named(x)
         if self.buffers.names:

@@ -63,10 +63,10 @@ class ConversionLog(TorchFunctionMode):
     """Detects whether user code reads tensor values in Python, and so may branch on them.
 
     Attributes:
-        found: Whether user code has called a conversion such as `item()` or `bool()`.
+        has_read_values: Whether user code has called a conversion such as `item()` or `bool()`.
     """
 
-    found = False
+    has_read_values = False
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
@@ -76,7 +76,7 @@ class ConversionLog(TorchFunctionMode):
             dispatchers = ("__torch_function__", "handle_torch_function", func.__name__)
             while frame.f_code.co_name in dispatchers:
                 frame = frame.f_back
-            self.found |= not is_library(frame.f_globals.get("__name__", ""))
+            self.has_read_values |= not is_library(frame.f_globals.get("__name__", ""))
         return func(*args, **(kwargs or {}))
 
 

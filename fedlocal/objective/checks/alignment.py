@@ -42,8 +42,8 @@ def find_aligned(dry_run: DryRun) -> set[str]:
     model = deep_copy(dry_run.model)
     kernels = _KernelLog()
     with suppress_failure(), kernels:
-        replace(dry_run, model=model).trial()
-        replace(dry_run, model=model.eval()).trial(needs_gradients=False)
+        replace(dry_run, model=model).run_model_and_loss()
+        replace(dry_run, model=model.eval()).run_model_and_loss(needs_gradients=False)
     named = model.named_parameters()
     return {name for name, one in named if one.requires_grad and find_storage(one) in kernels.read}
 

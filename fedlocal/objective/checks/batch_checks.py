@@ -159,7 +159,7 @@ def _inspect_batch(dry_run: DryRun) -> Traits:
 def _check_smallest_batch(dry_run: DryRun, client: int) -> None:
     """Raise ValueError, with the client's number, if its batch is too small for the model."""
     try:
-        replace(dry_run, model=deep_copy(dry_run.model)).trial()
+        replace(dry_run, model=deep_copy(dry_run.model)).run_model_and_loss()
     except ValueError as error:
         advice = (
             "; give every client more examples, or use a model and a loss that accept such small"
@@ -228,7 +228,7 @@ def _try_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str, co
         with torch.no_grad():
             # Use a copy: balanced class weights must stay those of the training examples.
             check_all_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, dry_run, y)
-        dry_run.trial(needs_gradients=False)
+        dry_run.run_model_and_loss(needs_gradients=False)
     except ValueError as error:
         raise_if_out_of_memory(error)
         raise ValueError(f"{name}: {error}") from error.__cause__

@@ -75,7 +75,7 @@ class DryRun:
     task: Task | None = None
 
     @property
-    def other_size(self) -> int:
+    def smaller_batch_size(self) -> int:
         """A second batch size to try; with a task it keeps the parity, for collation in pairs."""
         return max(2, len(self.inputs) - (1 if self.task is None else 2))
 
@@ -87,40 +87,40 @@ class DryRun:
         """Split into dry runs of at most `size` examples that together cover all examples."""
         return [*map(self.select, cover_examples(len(self.inputs), size))]
 
-    def gradients(self, loss: Tensor) -> dict[str, Tensor | None]:
+    def compute_gradients(self, loss: Tensor) -> dict[str, Tensor | None]:
         """Compute the gradient of each trained parameter, None where the loss has none."""
         trained = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
         with explain_failure("the gradient of the loss fails"):
             found = torch.autograd.grad(loss, [*trained.values()], allow_unused=True)
         return dict(zip(trained, found, strict=True))
 
-    def trial(self, needs_gradients: bool = True) -> Trial:
+    def run_model_and_loss(self, needs_gradients: bool = True) -> Trial:
         """Call model and loss; random numbers are the same in every call."""
         key = torch.tensor(KEY, device=self.inputs.device)
-        batch = self.read()
+        batch = self.read_batch()
         with (
             torch.set_grad_enabled(needs_gradients),
             seed_generators(key),
             DrawingFunctions(key.device) as drawing,
         ):
-            output, targets = self.call(batch)
-            return Trial(output, self.compute_loss(output, targets), drawing.found)
+            output, targets = self.call_model(batch)
+            return Trial(output, self.compute_loss(output, targets), drawing.functions)
 
-    def read(self, rows: slice = slice(None)) -> Any:
+    def read_batch(self, rows: slice = slice(None)) -> Any:
         """Return a copy of these examples as a batch, which the model may modify."""
         return read_batch(self.inputs[rows].clone(), self.targets[rows].clone())
 
-    def output(self) -> Tensor:
+    def compute_output(self) -> Tensor:
         """Compute the model's output on the batch, [B, ...]."""
-        return self.call(self.read())[0]
+        return self.call_model(self.read_batch())[0]
 
-    def call(self, batch: Any) -> tuple[Tensor, Tensor]:
-        """Call the model on a batch from `read`; return the output and the targets."""
+    def call_model(self, batch: Any) -> tuple[Tensor, Tensor]:
+        """Call the model on a batch from `read_batch`; return the output and the targets."""
         about = f"a batch of shape {list(self.inputs.shape)} ({self.inputs.dtype})"
         if isinstance(self.inputs, CollatedInputs):
             about = f"the batch that begins with {LAST_READ.get()}"
         forward = self.task and self.task.forward
-        with explain_failure(f"the model fails on {about}", self._advice, forward):
+        with explain_failure(f"the model fails on {about}", self._suggest_model_fix, forward):
             output, targets = call_model(self.task, self.model, batch)
         if not self.task:
             output = self._check_output(output)
@@ -146,7 +146,7 @@ class DryRun:
             )
         return output
 
-    def _advice(self, reason: str) -> str:
+    def _suggest_model_fix(self, reason: str) -> str:
         """Return advice for the model's error message `reason`; "" if there is none."""
         if "more than 1 value per channel" in reason:
             return (

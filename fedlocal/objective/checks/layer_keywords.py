@@ -95,7 +95,7 @@ def _find_head_parameters(dry_run: DryRun) -> list[str]:
             layer.register_forward_pre_hook(_detach_inputs, with_kwargs=True)
     detached_run = replace(dry_run, model=model)
     try:
-        gradients = detached_run.gradients(detached_run.trial().loss)
+        gradients = detached_run.compute_gradients(detached_run.run_model_and_loss().loss)
     except ValueError as error:
         raise_if_out_of_memory(error)
         # The model needs the graph of its inputs, for example to differentiate by them.

@@ -72,7 +72,10 @@ def check_micro_batches(
         parts: The setting `accumulate`.
     """
     trial = _Trial(deep_copy(model), task, loss, read)
-    with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=trial.trained[0].device)):
+    with (
+        seed_globals(KEY),
+        seed_generators(torch.tensor(KEY, device=trial.trained_parameters[0].device)),
+    ):
         _check_trial(trial, parts)
 
 
@@ -93,7 +96,7 @@ class _Trial:
     read: Callable[[], Any]
 
     @property
-    def trained(self) -> list[nn.Parameter]:
+    def trained_parameters(self) -> list[nn.Parameter]:
         return [one for one in self.model.parameters() if one.requires_grad]
 
     def compute_loss(self, batch: Any) -> Tensor:
@@ -103,7 +106,7 @@ class _Trial:
         """Return whether two calls on the same batch give different losses."""
         return not are_identical(*(self.compute_loss(self.read()).detach() for _ in range(2)))
 
-    def shows_mean(self) -> bool:
+    def has_detectable_mean(self) -> bool:
         """Return whether `MeanTracker` finds a mean in the loss."""
         batch = self.read()
         with MeanTracker() as tracker:
@@ -113,15 +116,18 @@ class _Trial:
     def compute_gradient(self, parts: int) -> Tensor:
         """Return the flat gradient of the batch, accumulated over `parts` micro-batches."""
         self.model.zero_grad()
-        backward_in_micro_batches(self.compute_loss, self.read(), parts, self.trained)
-        grads = (torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in self.trained)
+        backward_in_micro_batches(self.compute_loss, self.read(), parts, self.trained_parameters)
+        grads = (
+            torch.zeros_like(p) if p.grad is None else p.grad.to_dense()
+            for p in self.trained_parameters
+        )
         return torch.cat([widen_to_float32(one).flatten() for one in grads])
 
 
 def _check_trial(trial: _Trial, parts: int) -> None:
     """Raise ValueError if micro-batches change buffers or the gradient, at perturbed weights."""
     generator = torch.Generator().manual_seed(KEY)
-    for parameter in trial.trained:
+    for parameter in trial.trained_parameters:
         parameter.data.add_(draw_noise(parameter.data, generator), alpha=PERTURBATION)
     before = {name: one.clone() for name, one in trial.model.named_buffers()}
     is_random = trial.is_random()
@@ -142,7 +148,7 @@ def _check_trial(trial: _Trial, parts: int) -> None:
         raise make_accumulation_error(parts, NO_MEAN + REMEDY)
     if is_random:
         warn_of_different_draws(parts, is_checked)
-    if not trial.shows_mean():
+    if not trial.has_detectable_mean():
         log.warning(
             "accumulate=%d cannot see by which number the loss divides, and weights micro-batches"
             " by their examples; that changes the step if their numbers of targets differ",

@@ -115,7 +115,7 @@ def _detect_traits(dry_run: DryRun) -> Traits:
     train_run = replace(dry_run, model=deep_copy(model))
     before = _clone_tensors(train_run.model)
     checksums = compute_checksums(train_run.model)
-    train_result = train_run.trial()
+    train_result = train_run.run_model_and_loss()
     check_frozen_unchanged(train_run.model, checksums)
     _check_parameters_unchanged(train_run.model, before)
     if not train_result.loss.requires_grad:
@@ -128,7 +128,7 @@ def _detect_traits(dry_run: DryRun) -> Traits:
         seed_generators(torch.tensor(KEY, device=inputs.device)),
         DrawingOperations(inputs.device) as backward_log,
     ):
-        _check_dense_gradients(train_run.gradients(train_result.loss))
+        _check_dense_gradients(train_run.compute_gradients(train_result.loss))
     if dry_run.task is None:
         check_loss_broadcasting(loss, train_result.output.detach(), dry_run.targets)
     changed = _find_changed_buffers(train_run.model, before)
@@ -146,9 +146,9 @@ def _detect_traits(dry_run: DryRun) -> Traits:
     unkeyed = [
         each.__name__ for each in (*train_result.drawn, *eval_result.drawn) if not is_keyed(each)
     ]
-    unkeyed += ["the backward pass"] if backward_log.found else []
+    unkeyed += ["the backward pass"] if backward_log.has_drawn else []
     random = Randomness(
-        in_train=bool(train_result.drawn) or backward_log.found, in_eval=bool(eval_result.drawn)
+        in_train=bool(train_result.drawn) or backward_log.has_drawn, in_eval=bool(eval_result.drawn)
     )
     return Traits(changed, random, unkeyed=next(iter(unkeyed), ""))
 
@@ -159,8 +159,8 @@ def _try_evaluation(dry_run: DryRun) -> Trial:
     Gradients are avoided because eval mode turns off gradient checkpointing.
     """
     with suppress_failure():
-        return dry_run.trial(needs_gradients=False)
-    return dry_run.trial()
+        return dry_run.run_model_and_loss(needs_gradients=False)
+    return dry_run.run_model_and_loss()
 
 
 # TF32 would turn the last bit of a varying sum into an error in the tenth bit.
@@ -174,7 +174,7 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     GPU, outcomes that are not identical may differ by the rounding of atomic additions.
     """
     # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
-    other = dry_run.select(slice(dry_run.other_size))
+    other = dry_run.select(slice(dry_run.smaller_batch_size))
     batches = (dry_run, dry_run, other, dry_run)
     first, second, _, third = (_repeat_trial(each, before) for each in batches)
     if all(all(map(are_identical, first[:2], again[:2])) for again in (second, third)):
@@ -197,7 +197,7 @@ def _repeat_trial(dry_run: DryRun, before: dict[str, Tensor]) -> Trial:
     """Call the model and the loss after restoring the initial buffers."""
     for name, buffer in _list_buffers(dry_run.model, before):
         buffer.copy_(before[name])
-    output, loss, drawn = dry_run.trial()
+    output, loss, drawn = dry_run.run_model_and_loss()
     # Their graph holds all activations.
     return Trial(output.detach(), loss.detach(), drawn)
 
@@ -212,7 +212,7 @@ def _check_graph_leaves(dry_run: DryRun, loss: Tensor) -> None:
     if not foreign_leaves:
         return
     second_leaves = _find_graph_leaves(
-        replace(dry_run, model=deep_copy(dry_run.model, foreign_leaves)).trial().loss
+        replace(dry_run, model=deep_copy(dry_run.model, foreign_leaves)).run_model_and_loss().loss
     )
     for foreign in foreign_leaves:
         if any(leaf is foreign for leaf in second_leaves):

@@ -102,7 +102,7 @@ def padding_is_exact(
         is_present(own.buffers)
         or objective.in_context is not None
         or objective.task
-        or get_writes(objective.model).reason
+        or get_writes(objective.model).sequential_reason
     ):
         return False
     adds_ignored = objective.dense is not None and objective.dense.ignored is not None

@@ -71,10 +71,12 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: i
         batch = source.read(rows)
         tokens = _find_tokens(batch)
         try:
-            output, targets = dry_run.call(batch)
+            output, targets = dry_run.call_model(batch)
         except ValueError as error:
             raise_if_out_of_memory(error)
-            raise ModelFailure(str((stream and stream.refusal) or error)) from error.__cause__
+            raise ModelFailure(
+                str((stream and stream.stacking_error) or error)
+            ) from error.__cause__
         first = first or SetSample(output, targets, targets, False, tokens)
         has_labels = has_labels and targets.equal(source.y[rows].to(targets))
         # The first output shows the axis that `squeeze()` drops in a later batch of one example.
@@ -100,19 +102,19 @@ def count_logits(
     batch = source.read(rows)
     with _LogitCounter() as counter:
         task.run(model, batch)
-    return counter.largest // len(rows)
+    return counter.max_logits // len(rows)
 
 
 class _LogitCounter(TorchFunctionMode):
     """Finds the size of the logits inside a model that computes its own loss."""
 
-    largest = 0
+    max_logits = 0
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         if args and getattr(func, "__name__", "") in ("cross_entropy", "log_softmax", "nll_loss"):
-            self.largest = max(self.largest, args[0].numel())
+            self.max_logits = max(self.max_logits, args[0].numel())
         return func(*args, **(kwargs or {}))
 
 
@@ -160,7 +162,7 @@ def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
         return [select_batch(source, size)]
     rows = [0, len(x) // 2, len(x) - 1]
     rows += [int(labels.argmin()), int(labels.argmax())] if labels.dim() == 1 else []
-    if isinstance(x, CollatedInputs) and x.stream.refusal:
+    if isinstance(x, CollatedInputs) and x.stream.stacking_error:
         rows += x.stream.examples.starts[:-1].tolist()
     batches = split_rows(x, np.arange(len(x)), size)
     batch_numbers = np.searchsorted([batch[0] for batch in batches], rows, side="right") - 1

@@ -19,7 +19,7 @@ def check_all_targets(
     If the dry run's sequences are trimmed, the targets are checked in windows of that length.
     `output` is the dry run's output; None computes it.
     """
-    output = dry_run.output() if output is None else output
+    output = dry_run.compute_output() if output is None else output
     if dry_run.targets.shape[1:] == targets.shape[1:]:
         check_known_targets(loss, output, targets)
         return

@@ -71,7 +71,7 @@ def trim_examples(
     """Return inputs and targets without the trailing padding that all sequences share."""
     if trimming is None:
         return inputs, targets
-    length = trimming.length_of(targets)
+    length = trimming.find_length(targets)
     return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
 
 

@@ -77,15 +77,15 @@ def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> 
     """Run forward and backward passes on a copy of the model, and return what they modify."""
     trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed)
     initial = read_attributes(trial.model)
-    attributes = trial.find_state()
+    attributes = trial.find_stateful_attributes()
     changed_paths = list_assigned(initial, read_attributes(trial.model))
-    is_conditional = bool(attributes) or trial.conversions.found
+    is_conditional = bool(attributes) or trial.conversions.has_read_values
     size = sum(one.numel() for one in trial.model.parameters())
     extra_calls = min(_LATER_CALLS, _LATER_WORK // max(size, 1)) if is_conditional else 0
     for call in range(extra_calls):
-        if len(trial.list_buffers()) < num_buffers:
-            trial.call(KEY + call)
-    buffers = trial.list_buffers()
+        if len(trial.list_changing_buffers()) < num_buffers:
+            trial.run_forward_backward(KEY + call)
+    buffers = trial.list_changing_buffers()
     written = {n: one for n, one in dry_run.model.named_parameters() if n in trial.written}
     return Writes(
         buffers=buffers,
@@ -130,11 +130,11 @@ class _WriteTrial:
         self.assigned = set[str]()
         self.unused = set[str]()
 
-    def call(self, key: int = KEY, rows: slice = slice(None)) -> None:
+    def run_forward_backward(self, key: int = KEY, rows: slice = slice(None)) -> None:
         """Run a forward and a backward pass on these examples, with the random seed `key`."""
         run = self._dry_run
         log = self._log
-        batch = self._read(rows)
+        batch = self._read_batch(rows)
         with torch.enable_grad(), seed_generators(torch.tensor(key, device=run.inputs.device)):
             before = self._begin_pass()
             with log, self.conversions:
@@ -145,21 +145,21 @@ class _WriteTrial:
             if loss.requires_grad:
                 log.varying.add(find_storage(output))
                 with log:
-                    gradients = run.gradients(loss)
+                    gradients = run.compute_gradients(loss)
                 self.unused.update(name for name, one in gradients.items() if one is None)
             self.in_backward |= self._end_pass(before)
 
-    def list_buffers(self) -> tuple[str, ...]:
+    def list_changing_buffers(self) -> tuple[str, ...]:
         """Return the names of the buffers whose values can change, in the model's order."""
         return tuple(name for name in self._initial if name in self._changed)
 
-    def find_state(self) -> tuple[str, ...]:
+    def find_stateful_attributes(self) -> tuple[str, ...]:
         """Call the model, and return the attributes that carry state from one call to another.
 
         A cache of constants is not state, nor is a tensor that the model never reads again.
         """
         initial = self._read_attributes()
-        self.call()
+        self.run_forward_backward()
         first = self._read_attributes()
         written_tensors = {
             path: (find_storage(one), one.detach().clone())
@@ -169,7 +169,7 @@ class _WriteTrial:
         if not written_tensors and not _list_changes(initial, first):
             return ()
         self._log.read.clear()
-        self.call()
+        self.run_forward_backward()
         second = self._read_attributes()
         log = self._log
         state = _list_changes(first, second)
@@ -179,16 +179,16 @@ class _WriteTrial:
             if storage in log.read and (storage in log.varying or not is_same):
                 state.append(path)
         numbers = [one for one in _list_changes(initial, first) if isinstance(first[one], float)]
-        if numbers and self.conversions.found:
+        if numbers and self.conversions.has_read_values:
             # A number that other examples leave as it is was measured on the first batch.
-            self.call(rows=slice(self._dry_run.other_size))
+            self.run_forward_backward(rows=slice(self._dry_run.smaller_batch_size))
             third = self._read_attributes()
             state += [path for path in numbers if third.get(path) is first[path]]
         if not omit_metric_state(self.model, state):
-            state += self._find_evaluated(written_tensors)
+            state += self._find_attributes_read_in_eval(written_tensors)
         return tuple(state)
 
-    def _find_evaluated(self, paths: Collection[str]) -> list[str]:
+    def _find_attributes_read_in_eval(self, paths: Collection[str]) -> list[str]:
         """Return the attributes among `paths` that training computes and eval mode reads."""
         current = self._read_attributes()
         log = self._log
@@ -199,7 +199,7 @@ class _WriteTrial:
             if torch.is_tensor(current.get(path))
         }
         modes = [(layer, layer.training) for layer in self.model.modules()]
-        batch = self._read(slice(None))
+        batch = self._read_batch(slice(None))
         log.read.clear()
         with seed_generators(torch.tensor(KEY, device=inputs.device)), log:
             call_model(self._dry_run.task, self.model.eval(), batch)
@@ -207,9 +207,9 @@ class _WriteTrial:
             layer.training = training
         return [path for path, one in storages.items() if one in log.read and one in log.varying]
 
-    def _read(self, rows: slice) -> Any:
+    def _read_batch(self, rows: slice) -> Any:
         """Read a batch, and mark its tensors as data-dependent in the access log."""
-        batch = self._dry_run.read(rows)
+        batch = self._dry_run.read_batch(rows)
         self._log.varying.update(map(find_storage, filter(torch.is_tensor, iterate_values(batch))))
         return batch
 
@@ -245,7 +245,7 @@ class _WriteTrial:
         written = assigned | {name for name, one in after.items() if one in log.written}
         self.assigned |= assigned
         for name in written & self._initial.keys() - self._changed:
-            varies = after[name] in log.varying or self.conversions.found
+            varies = after[name] in log.varying or self.conversions.has_read_values
             if is_resized(self._initial[name], tensors[name]):
                 del self._initial[name]
             elif varies or not are_identical(tensors[name], self._initial[name]):

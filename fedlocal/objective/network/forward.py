@@ -48,7 +48,7 @@ class Task:
 
     def run(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """Call the model; return (output, targets), or (loss, empty) if `forward` gives a loss."""
-        output, targets = self._call(model, batch)
+        output, targets = self._call_forward(model, batch)
         if self.check is not None and not is_precomputed_loss(output, targets):
             try:
                 self.check(output, targets)
@@ -56,7 +56,7 @@ class Task:
                 raise HookError(f"the batch that begins with {LAST_READ.get()}: {error}") from None
         return output, targets
 
-    def _call(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
+    def _call_forward(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """Call the user's `forward`, or else the model; return (output, targets) as in `run`."""
         if self.forward is None:
             return _pass_inputs(model, batch)

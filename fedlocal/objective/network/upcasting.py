@@ -135,43 +135,45 @@ class _Upcasting(TorchFunctionMode):
     ) -> Any:
         keywords = kwargs or {}
         target = _find_written_argument(function, args, keywords)
-        if self._has_stored(target) or hasattr(target, _IS_VIEW):
+        if self._has_stored_parameter(target) or hasattr(target, _IS_VIEW):
             raise ValueError(
                 "forward writes to a frozen parameter, and frozen_dtype would lose that change;"
                 " compute a new tensor instead, or keep the values in a buffer"
             )
-        if not self._has_stored(args) and not self._has_stored([*keywords.values()]):
+        if not self._has_stored_parameter(args) and not self._has_stored_parameter(
+            [*keywords.values()]
+        ):
             return function(*args, **keywords)
         if getattr(function, "__self__", None) is Tensor.dtype:
             return self._dtype
         if _is_accessor(function, keywords):
             result = function(*args, **keywords)
             is_part = isinstance(result, Tensor) and result.dtype == self._storage
-            return self._convert_part(result, _is_view(function, args)) if is_part else result
+            return self._upcast_slice(result, _is_view(function, args)) if is_part else result
         if function is F.linear and not keywords and self._is_frozen_matrix(args[1]):
             return self._apply_linear(*args)
         if function is torch.addmm and not keywords and self._is_frozen_matrix(args[2]):
             # The layers of GPT-2.
             return self._apply_linear(args[1], args[2].T, args[0])
-        converted = {key: self._convert(value) for key, value in keywords.items()}
-        return function(*self._convert(args), **converted)
+        converted = {key: self._upcast(value) for key, value in keywords.items()}
+        return function(*self._upcast(args), **converted)
 
-    def _has_stored(self, value: Any) -> bool:
+    def _has_stored_parameter(self, value: Any) -> bool:
         """Return whether a value is, or contains, a parameter in the 16-bit storage dtype."""
         if type(value) in (list, tuple):
-            return any(map(self._has_stored, value))
+            return any(map(self._has_stored_parameter, value))
         return isinstance(value, nn.Parameter) and value.dtype == self._storage
 
     def _is_frozen_matrix(self, value: Any) -> bool:
-        return self._has_stored(value) and value.dim() == 2 and not value.requires_grad
+        return self._has_stored_parameter(value) and value.dim() == 2 and not value.requires_grad
 
-    def _convert(self, value: Any) -> Any:
+    def _upcast(self, value: Any) -> Any:
         """Upcast the 16-bit parameters in a value, which may be a nested list or tuple."""
         if type(value) in (list, tuple):
-            return type(value)(map(self._convert, value))
-        return value.to(self._dtype) if self._has_stored(value) else value
+            return type(value)(map(self._upcast, value))
+        return value.to(self._dtype) if self._has_stored_parameter(value) else value
 
-    def _convert_part(self, part: Tensor, is_view: bool) -> Tensor:
+    def _upcast_slice(self, part: Tensor, is_view: bool) -> Tensor:
         """Upcast a slice of a parameter; mark a view's copy, so that writes to it are refused."""
         converted = part.to(self._dtype)
         if is_view:
@@ -182,9 +184,9 @@ class _Upcasting(TorchFunctionMode):
         """Compute `F.linear` with a 16-bit weight, upcasting one block of rows at a time."""
         device = x.device.type
         if torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == weight.dtype:
-            return F.linear(x, weight, self._convert(bias))
+            return F.linear(x, weight, self._upcast(bias))
         rows = max(1, (_BLOCK_ON_CPU if x.is_cpu else _BLOCK_ON_GPU) // max(1, weight.shape[1]))
-        output: Tensor = _BlockwiseLinear.apply(self._convert(x), lambda: weight.split(rows))
+        output: Tensor = _BlockwiseLinear.apply(self._upcast(x), lambda: weight.split(rows))
         return output if bias is None else output + bias.to(output.dtype)
 
 

@@ -51,7 +51,7 @@ class Writes:
     exempt: set[str] = field(default_factory=set[str])
 
     @property
-    def reason(self) -> str:
+    def sequential_reason(self) -> str:
         """The reason for training clients eagerly and one at a time; "" if there is none."""
         names = self.attributes + self.untraceable + self.backward_buffers
         return f"the model writes to {names[0]}" if names else ""
@@ -59,7 +59,7 @@ class Writes:
     @property
     def needs_watch(self) -> bool:
         """True if each eager gradient computation must check what the model has modified."""
-        return self.is_conditional or bool(self.parameters or self.reason)
+        return self.is_conditional or bool(self.parameters or self.sequential_reason)
 
 
 _NO_WRITES = Writes()
@@ -90,7 +90,7 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
         name: one.clone() for name, one in model.named_buffers() if name not in writes.exempt
     }
     yield
-    current = tensors.now()
+    current = tensors.get_current()
     for name, checksum in sums.items():
         if sum_bits(current[name].detach()) != checksum:
             raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")

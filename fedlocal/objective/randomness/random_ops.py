@@ -42,7 +42,7 @@ def _apply_dropout(
     _check_probability(p)
     if not training or p == 0:
         return x
-    scaled = stream.kept(x, p, shape) * (0.0 if p == 1 else 1 / (1 - p))
+    scaled = stream.draw_keep_mask(x, p, shape) * (0.0 if p == 1 else 1 / (1 - p))
     return x.mul_(scaled) if inplace else x * scaled
 
 
@@ -74,7 +74,7 @@ def _apply_alpha_dropout(
     _check_probability(p)
     if not training or p == 0:
         return x
-    kept = stream.kept(x, p, shape)
+    kept = stream.draw_keep_mask(x, p, shape)
     a = 0.0 if p == 1 else ((1 - p) * (1 + p * SATURATED**2)) ** -0.5
     result = a * (x * kept + SATURATED * (1 - kept)) - a * SATURATED * p
     return x.copy_(result) if inplace else result
@@ -164,7 +164,7 @@ def _randint(
     kwargs |= dict(zip(names or ("low", "high", "size"), args, strict=False))
     low = kwargs.get("low", low)
     shape = tuple(kwargs["size"])
-    return (stream.bits(shape) % (kwargs["high"] - low) + low).to(dtype or torch.int64)
+    return (stream.draw_bits(shape) % (kwargs["high"] - low) + low).to(dtype or torch.int64)
 
 
 def _bernoulli(stream: Stream, input: Tensor, p: float | None = None) -> Tensor:
@@ -207,7 +207,7 @@ def _exponential_(draw_uniform, stream, tensor, lambd=1.0):
 
 def _make_per_client_factory(function: Any) -> Callable[..., Tensor]:
     """Wrap a function such as `torch.empty` so that each client under vmap gets its own tensor."""
-    return lambda stream, *args, **kwargs: stream.zeros_per_client(function(*args, **kwargs))
+    return lambda stream, *args, **kwargs: stream.make_per_client_zeros(function(*args, **kwargs))
 
 
 # Functions of torch, written in Python, that draw random numbers inside.

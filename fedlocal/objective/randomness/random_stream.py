@@ -23,20 +23,20 @@ class Stream:
         self._key = key
         self._calls = 0
 
-    def bits(self, shape: Shape) -> Tensor:
+    def draw_bits(self, shape: Shape) -> Tensor:
         """Draw pseudo-random integers in [0, 2^53), int64 [*shape].
 
         Reference: Steele, Lea, Flood. Fast splittable pseudorandom number generators. 2014.
         https://doi.org/10.1145/2660193.2660195
         """
         self._calls += 1
-        index = self._elements(shape)
+        index = self._index_elements(shape)
         stream = mix_bits(self._key + wrap_to_int64(self._calls * GOLDEN))
         return _shift_right_unsigned(mix_bits(stream + (index + 1) * GOLDEN), 11)
 
     def uniform(self, shape: Shape, dtype: torch.dtype) -> Tensor:
         """Draw uniforms in [0, 1), [*shape], of 53 random bits in float64, 24 in other dtypes."""
-        bits = self.bits(shape)
+        bits = self.draw_bits(shape)
         if dtype == torch.float64:
             return bits.to(dtype) * 2.0**-53
         drawn = (bits >> 29).to(torch.float32) * 2.0**-24
@@ -51,18 +51,18 @@ class Stream:
         radius = torch.sqrt(-2 * torch.log1p(-self.uniform(shape, sampling_dtype)))
         return (radius * torch.cos(2 * math.pi * self.uniform(shape, sampling_dtype))).to(dtype)
 
-    def kept(self, like: Tensor, p: float, shape: Shape) -> Tensor:
+    def draw_keep_mask(self, like: Tensor, p: float, shape: Shape) -> Tensor:
         """Draw a mask that is 0 with probability p and else 1, [*shape], in the dtype of `like`."""
         return (self.uniform(shape, torch.float32) >= p).to(like.dtype)
 
-    def zeros_per_client(self, t: Tensor) -> Tensor:
+    def make_per_client_zeros(self, t: Tensor) -> Tensor:
         """Return zeros like `t`, to be filled in place, that vmap treats as one per client."""
         if t.requires_grad and not t.numel():
             # The placeholder of checkpointing in torch 2.11, which must keep `requires_grad`.
             return t
         return torch.zeros_like(t) + (self._key & 0).to(t.dtype).to(t.device)
 
-    def _elements(self, shape: Shape) -> Tensor:
+    def _index_elements(self, shape: Shape) -> Tensor:
         """Return the flat index of each element of a draw, int64 [*shape]."""
         return torch.arange(math.prod(shape), device=self._key.device).reshape(shape)
 
@@ -80,7 +80,7 @@ class TrimmedStream(Stream):
         context: Length of the untrimmed sequences.
 
     >>> key = torch.tensor(1)
-    >>> torch.equal(TrimmedStream(key, 3, 8).bits((2, 3, 4)), Stream(key).bits((2, 8, 4))[:, :3])
+    >>> torch.equal(TrimmedStream(key, 3, 8).draw_bits((2, 3, 4)), Stream(key).draw_bits((2, 8, 4))[:, :3])
     True
     """
 
@@ -89,7 +89,7 @@ class TrimmedStream(Stream):
         self._length = length
         self._context = context
 
-    def _elements(self, shape: Shape) -> Tensor:
+    def _index_elements(self, shape: Shape) -> Tensor:
         elements = torch.zeros((), dtype=torch.int64, device=self._key.device)
         for size in shape:
             places = torch.arange(size, device=self._key.device)

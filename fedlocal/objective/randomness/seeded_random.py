@@ -73,13 +73,13 @@ class DrawingFunctions(TorchFunctionMode):
     """Records the functions of torch that draw from its generators inside the context.
 
     Attributes:
-        found: The functions, in the order of the calls.
+        functions: The functions, in the order of the calls.
     """
 
     def __init__(self, device: torch.device) -> None:
         super().__init__()
         self._device = device
-        self.found: list[Any] = []
+        self.functions: list[Any] = []
 
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
@@ -90,7 +90,7 @@ class DrawingFunctions(TorchFunctionMode):
             refuse_generator(function)
         outcome, draws = _call_and_detect_draws(self._device, function, args, keywords)
         if draws:
-            self.found.append(function)
+            self.functions.append(function)
         return outcome
 
 
@@ -100,20 +100,20 @@ class DrawingOperations(OperationMode):
     It sees the backward pass too, where activation checkpointing draws and restores the generators.
 
     Attributes:
-        found: Whether any operation has drawn random numbers, outside of `mark_replayed_draws`.
+        has_drawn: Whether any operation has drawn random numbers, outside of `mark_replayed_draws`.
     """
 
     def __init__(self, device: torch.device) -> None:
         super().__init__()
         self._device = device
-        self.found = False
+        self.has_drawn = False
 
     def __torch_dispatch__(
         self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         """Call the operation, and record whether it draws random numbers."""
         outcome, draws = _call_and_detect_draws(self._device, operation, args, kwargs or {})
-        self.found |= draws and not _IS_REPEATING.get()
+        self.has_drawn |= draws and not _IS_REPEATING.get()
         return outcome
 
 

@@ -60,7 +60,7 @@ def infer_loss_input(evidence: Evidence, lowest: int) -> Argument:
     probe = evidence.probe
 
     def cost(negative: float, positive: float) -> float:
-        return probe.compute_mixed((negative, positive), (lowest, 1))
+        return probe.compute_alternating((negative, positive), (lowest, 1))
 
     right = cost(_SMALL, 1 - _SMALL)
     wrong = cost(1 - _SMALL, _SMALL)
@@ -87,12 +87,12 @@ def infer_loss_input(evidence: Evidence, lowest: int) -> Argument:
 def is_neutral_score(probe: LossProbe, score: float, lowest: int = 0) -> bool:
     """Return whether an output has the same loss for the negative label `lowest` and for 1."""
     scores = (score, score)
-    negative = probe.compute_mixed(scores, (lowest, lowest))
-    return are_equal(negative, probe.compute_mixed(scores, (1, 1)))
+    negative = probe.compute_alternating(scores, (lowest, lowest))
+    return are_equal(negative, probe.compute_alternating(scores, (1, 1)))
 
 
 def _is_distance_loss(probe: LossProbe) -> bool:
     """Return whether errors of equal size cost the same for the labels 0 and 1."""
-    negative = probe.compute_mixed((0.25, 0.25), (0, 0))
-    positive = probe.compute_mixed((0.75, 0.75), (1, 1))
+    negative = probe.compute_alternating((0.25, 0.25), (0, 0))
+    positive = probe.compute_alternating((0.75, 0.75), (1, 1))
     return are_equal(negative, positive) and is_neutral_score(probe, 0.5)

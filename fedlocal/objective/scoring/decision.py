@@ -92,7 +92,7 @@ class ScoredSet(Evaluated):
         targets = self.targets.movedim(axis, -1)
         return Evaluated(outputs.flatten(end_dim=-2), targets.flatten(end_dim=-2), self.rule)
 
-    def _find_counted_numbers(self) -> Tensor | None:
+    def _find_regression_mask(self) -> Tensor | None:
         counted = ~self.targets.isnan()
         if self.scoring.ignore_index is not None:
             counted &= self.targets != self.scoring.ignore_index

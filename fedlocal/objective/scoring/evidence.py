@@ -29,14 +29,14 @@ class Evidence:
         output: The model's output on the batch.
         targets: The targets of the batch.
         loss: The run's loss.
-        compute_moved: Returns the result of `compute_perturbed_outputs`; [] without the model.
+        compute_perturbed: Returns the result of `compute_perturbed_outputs`; [] without the model.
         read_targets: Returns targets from all sets; most runs never need them.
     """
 
     output: Tensor
     targets: Tensor
     loss: Callable[..., Tensor]
-    compute_moved: Callable[[], list[Tensor]]
+    compute_perturbed: Callable[[], list[Tensor]]
     read_targets: Callable[[], list[Tensor]]
 
     @cached_property
@@ -45,14 +45,14 @@ class Evidence:
         return LossProbe(self.loss, self.output, self.targets)
 
     @cached_property
-    def samples(self) -> list[Tensor]:
+    def target_samples(self) -> list[Tensor]:
         """Targets from all datasets, read on first access."""
         return self.read_targets()
 
     @cached_property
     def _histogram(self) -> tuple[Tensor, Tensor]:
         """The distinct finite target values, and the count of each."""
-        values = torch.cat([sample.cpu().flatten().double() for sample in self.samples])
+        values = torch.cat([sample.cpu().flatten().double() for sample in self.target_samples])
         return values[values.isfinite()].unique(return_counts=True)
 
     @property
@@ -61,7 +61,7 @@ class Evidence:
         return self._histogram[0]
 
     @cached_property
-    def special_values(self) -> list[int]:
+    def ignore_index_candidates(self) -> list[int]:
         """The whole numbers that may mark a missing target: extreme ones, and the most frequent."""
         values, counts = self._histogram
         if not len(values):
@@ -70,14 +70,14 @@ class Evidence:
         return [*dict.fromkeys(int(value) for value in chosen.tolist() if value.is_integer())]
 
     @cached_property
-    def _moved(self) -> list[Tensor]:
+    def _perturbed_outputs(self) -> list[Tensor]:
         """The outputs at perturbed parameters."""
-        return self.compute_moved()
+        return self.compute_perturbed()
 
     @cached_property
     def is_bounded(self) -> bool:
         """True if the outputs are known to stay in [0, 1]."""
-        return is_in_unit_range(self.output) and are_bounded(self._moved)
+        return is_in_unit_range(self.output) and are_bounded(self._perturbed_outputs)
 
     def is_normalized(self, axis: int) -> bool:
         """Return whether the outputs stay probabilities or log-probabilities along an axis."""
@@ -85,7 +85,7 @@ class Evidence:
         def has_unit_sums(output: Tensor) -> bool:
             return sums_to_one(output if self.is_bounded else output.exp(), axis)
 
-        return has_unit_sums(self.output) and all(map(has_unit_sums, self._moved))
+        return has_unit_sums(self.output) and all(map(has_unit_sums, self._perturbed_outputs))
 
 
 def sums_to_one(values: Tensor, axis: int) -> bool:

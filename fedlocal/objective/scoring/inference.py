@@ -32,7 +32,7 @@ def interpret_outputs(
     if decision.is_open or not _fits_shapes(decision, output, targets):
         settings = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
         evidence = Evidence(
-            output, targets, loss, compute_moved=list, read_targets=lambda: [targets]
+            output, targets, loss, compute_perturbed=list, read_targets=lambda: [targets]
         )
         decision = infer_scoring(settings, evidence)
     return apply_decision(decision, output, targets)
@@ -147,7 +147,7 @@ def _infer_one_hot(settings: Scoring, evidence: Evidence, axes: list[int]) -> De
             return decision
         # Probabilities can be compared with fractions as numbers.
         return None if evidence.is_bounded else decline_soft_labels(settings)
-    if all(((sample == 1).sum(decision.axis) <= 1).all() for sample in evidence.samples):
+    if all(((sample == 1).sum(decision.axis) <= 1).all() for sample in evidence.target_samples):
         return decision
     return Decision(Scoring(ignore_index=settings.ignore_index)).add_conflict(
         "there is no accuracy, because a softmax makes the classes exclusive and some examples have"
@@ -159,7 +159,7 @@ def _find_ignored_targets(evidence: Evidence) -> list[int]:
     """Return the target values at which the outputs do not change the loss."""
     probe = evidence.probe
     values = evidence.values
-    candidates = evidence.special_values
+    candidates = evidence.ignore_index_candidates
     # Between the labels -1 and 1, the value 0 may mark a missing one.
     if len(values) <= 4 and has_integer_values(values) and values.tolist() != [-1, 0, 1]:
         # A loss may be flat for a label, as a hinge is. Its examples still count.
@@ -177,7 +177,7 @@ def _find_ignored_targets(evidence: Evidence) -> list[int]:
             tried += [torch.full_like(first, one) for one in (value, other)]
         else:
             first = first.clamp(0.125, 0.875)
-        return probe.ignores(value, other, first, tried)
+        return probe.is_target_ignored(value, other, first, tried)
 
     ignored = [*filter(is_ignored, candidates)]
     return [] if len(ignored) > 2 else ignored

@@ -65,7 +65,9 @@ class LossProbe:
             return deepcopy(self._loss)
         return self._loss
 
-    def compute_mixed(self, scores: tuple[float, float], labels: tuple[float, float]) -> float:
+    def compute_alternating(
+        self, scores: tuple[float, float], labels: tuple[float, float]
+    ) -> float:
         """Return the loss of a batch in which two labels alternate, each with its score.
 
         They alternate along every axis, since a Dice loss is flat on an image without a positive.
@@ -89,13 +91,13 @@ class LossProbe:
         shape = remove_axis(self.output_shape, axis)
         return classes[torch.randint(len(classes), shape, generator=generator, device="cpu")].long()
 
-    def encode(self, labels: Tensor, axis: int, certainty: float = 1.0) -> Tensor:
+    def encode_labels(self, labels: Tensor, axis: int, certainty: float = 1.0) -> Tensor:
         """Return smoothed one-hot outputs that give each label the probability `certainty`."""
         rest = (1 - certainty) / (self.output_shape[axis] - 1)
         output = torch.full(self.output_shape, rest, device="cpu")
         return output.scatter_(axis, labels.unsqueeze(axis), certainty)
 
-    def ignores(
+    def is_target_ignored(
         self,
         value: float,
         other: float,

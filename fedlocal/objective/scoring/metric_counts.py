@@ -28,7 +28,7 @@ class MetricCounts:
     """Running per-class counts, from which classification metrics are computed."""
 
     def __init__(self, metrics: Iterable[Any]) -> None:
-        """Start with zero counts; `metrics` are the metrics that `value` will compute."""
+        """Start with zero counts; `metrics` are the metrics that `compute` will compute."""
         self._in_top = {metric.k: 0 for metric in metrics if isinstance(metric, TopK)}
         # Numbers of true, of predicted and of correctly predicted elements per class, [3, C].
         self._by_class = np.zeros((3, 1), np.int64)
@@ -47,7 +47,7 @@ class MetricCounts:
             found = is_in_top_k(*select_counted_scores(output, targets, rule), min(k, classes))
             self._in_top[k] += int(found.sum())
 
-    def value(self, metric: Any) -> float:
+    def compute(self, metric: Any) -> float:
         """Compute the metric over all added batches; NaN if an element has no prediction.
 
         Raises:

@@ -62,7 +62,7 @@ def order_axes(evidence: Evidence, axes: list[int]) -> list[int]:
 
 def are_one_hot(evidence: Evidence, axis: int) -> bool:
     """Return whether the targets sum to 1 along an axis."""
-    return all(sums_to_one(sample, axis) for sample in evidence.samples)
+    return all(sums_to_one(sample, axis) for sample in evidence.target_samples)
 
 
 def applies_softmax(evidence: Evidence, axis: int) -> bool:
@@ -71,7 +71,7 @@ def applies_softmax(evidence: Evidence, axis: int) -> bool:
     if probe.output_shape != probe.target_shape:
         return probe.applies_softmax(probe.draw_labels(_list_classes(evidence, axis), axis), axis)
     labels = probe.draw_labels(torch.arange(probe.output_shape[axis], device="cpu"), axis)
-    return probe.applies_softmax(probe.encode(labels, axis), axis)
+    return probe.applies_softmax(probe.encode_labels(labels, axis), axis)
 
 
 def _build_decision(
@@ -123,9 +123,11 @@ def _probe_correct_outputs(evidence: Evidence, axis: int) -> float:
     mistakes = [(labels + 1) % count, (labels - 1) % count]
     if labels.dim() > 1:
         mistakes += [labels.roll(-1, 1), labels.transpose(1, -1).reshape(labels.shape)]
-    correct_loss = probe.compute(probe.encode(labels, axis, _CERTAINTY), labels)
+    correct_loss = probe.compute(probe.encode_labels(labels, axis, _CERTAINTY), labels)
     is_best = all(
-        is_lower(correct_loss, probe.compute(probe.encode(mistake, axis, _CERTAINTY), labels))
+        is_lower(
+            correct_loss, probe.compute(probe.encode_labels(mistake, axis, _CERTAINTY), labels)
+        )
         for mistake in mistakes
         if not mistake.equal(labels)
     )
@@ -140,7 +142,7 @@ def _find_ignored_targets(evidence: Evidence, axis: int) -> list[int]:
     count = probe.output_shape[axis]
 
     def predict(label: int) -> Tensor:
-        return probe.encode(torch.full(shape, label % count, device="cpu"), axis, _CERTAINTY)
+        return probe.encode_labels(torch.full(shape, label % count, device="cpu"), axis, _CERTAINTY)
 
     def is_ignored(value: int) -> bool:
         others = classes[classes != value]
@@ -149,11 +151,11 @@ def _find_ignored_targets(evidence: Evidence, axis: int) -> list[int]:
         other = int(others[len(others) // 2])
         # The other outputs are right, so that a loss of the hardest targets reads these.
         tried = [predict(value + 1), probe.draw_output()]
-        return probe.ignores(value, other, predict(other), tried, axis)
+        return probe.is_target_ignored(value, other, predict(other), tried, axis)
 
-    ignored = [*filter(is_ignored, evidence.special_values)]
+    ignored = [*filter(is_ignored, evidence.ignore_index_candidates)]
     # A loss that ignores every value has not read these examples at all.
-    return [] if ignored == evidence.special_values else ignored
+    return [] if ignored == evidence.ignore_index_candidates else ignored
 
 
 def _choose_ignore_index(
@@ -176,7 +178,9 @@ def _add_ignore_index_conflict(
     assert decision.axis is not None
     classes = range(evidence.output.shape[decision.axis])
     known = {*ignored, decision.scoring.ignore_index}
-    if stray := [one for one in evidence.special_values if one not in classes and one not in known]:
+    if stray := [
+        one for one in evidence.ignore_index_candidates if one not in classes and one not in known
+    ]:
         return decision.add_conflict(
             f"the metrics leave out the target {stray[0]}, which is none of the classes 0 to"
             f" {classes[-1]}, although the loss reads it; number the classes from 0, or confirm"

@@ -71,7 +71,7 @@ def accumulate_gradients(
     """
     parts = min(parts, examples.size)
     # With a single key, dropout would drop the same units in every micro-batch.
-    keys = () if is_absent(batch.key) else Stream(batch.key).bits((parts,))
+    keys = () if is_absent(batch.key) else Stream(batch.key).draw_bits((parts,))
 
     total_count = examples.weight(slice(None))
     dtypes = list[torch.dtype]()

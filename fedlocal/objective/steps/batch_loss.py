@@ -74,26 +74,26 @@ class BatchLoss:
     def _tensors(self) -> ModelTensors:
         return ModelTensors(self.model)
 
-    def gradient(
+    def compute_gradient(
         self, x: Tensor, own: LocalParts, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> StepGradient:
         """Compute the gradient in one forward and backward pass; see `Objective.gradient_on`."""
         point = (x, own.personal)
         rest = (own.buffers, inputs, targets, batch)
-        before = self._tensors.held()
+        before = self._tensors.take_snapshot()
         # The backward pass may read the model's tensors again.
         try:
             if is_traced(x):
                 # A tensor that the model caches during a trace has no values.
                 with restore_attributes(self.model):
                     return self._differentiate(point, rest)
-            if self.is_watched(x):
-                return self._differentiate_watched(point, rest)
+            if self.needs_write_tracking(x):
+                return self._differentiate_tracking_writes(point, rest)
             return self._differentiate(point, rest)
         finally:
             self._tensors.restore(before)
 
-    def is_watched(self, x: Tensor) -> bool:
+    def needs_write_tracking(self, x: Tensor) -> bool:
         """Return whether a gradient at `x` must detect the model's writes to its own tensors.
 
         Such a gradient stores modified parameters in the vectors that it is given.
@@ -108,17 +108,17 @@ class BatchLoss:
             rest: The tuple (buffers, inputs, targets, batch).
         """
         if self.parts > 1:
-            return self._differentiate_in_parts(point, *rest[1:])
+            return self._differentiate_in_micro_batches(point, *rest[1:])
         is_wrapped = in_transform() and any(map(is_transformed, leaves((point, rest))))
         gradient = differentiate_by_transform if is_wrapped else differentiate_by_autograd
         if not self.seeds_generators:
-            return gradient(self._value, point, rest)
+            return gradient(self._compute_seeded_loss, point, rest)
         # The backward pass may draw random numbers too.
         with select_random_source(rest[-1].key, None, self.unkeyed, self.trimming):
-            return gradient(self._value, point, rest)
+            return gradient(self._compute_seeded_loss, point, rest)
 
     @torch.enable_grad()
-    def _differentiate_in_parts(
+    def _differentiate_in_micro_batches(
         self, point: Point, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> StepGradient:
         """Accumulate the gradient of a `Task`, without changing buffers or a `LossContext`."""
@@ -135,11 +135,11 @@ class BatchLoss:
         grad = StepGradient(shared, personal, loss, ())
         return add_l2_gradient(grad, self.l2, point) if self.l2 else grad
 
-    def _differentiate_watched(self, point: Point, rest: Tree) -> StepGradient:
+    def _differentiate_tracking_writes(self, point: Point, rest: Tree) -> StepGradient:
         """Compute the gradient, and copy parameters that the model reassigns into `point`."""
         with watch_constants(self.model, self._tensors), watch_attributes(self.model):
             grad = self._differentiate(point, rest)
-        current = self._tensors.now()
+        current = self._tensors.get_current()
         penalized = tree_map(torch.clone, point) if self.l2 else ()
         store_assigned(self.layout.trained(*point), current)
         if self.l2:
@@ -148,16 +148,16 @@ class BatchLoss:
             return grad._replace(buffers=self.layout.buffers.flat(current, point[0]))
         return grad
 
-    def _value(
+    def _compute_seeded_loss(
         self, point: Point, buffers: Tree, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> tuple[Tensor, tuple[Tensor, Tree]]:
         """Return (loss + l2 term, (loss, new buffers)), with the batch's random numbers."""
         if is_absent(batch.key) or self.seeds_generators:
-            return self._penalized_loss(point, buffers, inputs, targets, batch)
+            return self._compute_penalized_loss(point, buffers, inputs, targets, batch)
         with select_random_source(batch.key, inputs, self.unkeyed, self.trimming):
-            return self._penalized_loss(point, buffers, inputs, targets, batch)
+            return self._compute_penalized_loss(point, buffers, inputs, targets, batch)
 
-    def _penalized_loss(
+    def _compute_penalized_loss(
         self, point: Point, buffers: Tree, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> tuple[Tensor, tuple[Tensor, Tree]]:
         """Return the loss plus the l2 term [], and a pair of the loss [] and the new buffers."""
@@ -166,11 +166,13 @@ class BatchLoss:
         forward_pass, targets = self._forward(
             x, local_parts, read_batch(inputs, targets), observed=is_present(batch.known)
         )
-        new_buffers = () if is_absent(buffers) else self.layout.buffers.flat(self._tensors.now(), x)
+        new_buffers = (
+            () if is_absent(buffers) else self.layout.buffers.flat(self._tensors.get_current(), x)
+        )
         if is_absent(batch.known):
-            loss = call_widened(self._masked_loss, forward_pass.output, targets, batch.mask)
+            loss = call_widened(self._compute_masked_loss, forward_pass.output, targets, batch.mask)
         else:
-            loss = self._loss_in_context(forward_pass, point, inputs, targets, batch)
+            loss = self._compute_context_loss(forward_pass, point, inputs, targets, batch)
         weights = leaves(point if self.penalizes_shared else (personal,))
         penalty = sum(0.5 * self.l2 * (t @ t) for t in weights) if self.l2 else 0.0
         return loss + penalty, (loss.detach(), new_buffers)
@@ -182,7 +184,7 @@ class BatchLoss:
         is_bf16 = self.precision == "bf16"
         device = x.device.type
         autocast = nullcontext()
-        self._tensors.put(align_tensors(self.model, self.layout.tensors_by_name(x, local_parts)))
+        self._tensors.assign(align_tensors(self.model, self.layout.tensors_by_name(x, local_parts)))
         if is_bf16 or torch.is_autocast_enabled(device):
             # Each weight is cast once per call, so autocast's cache would only take memory.
             autocast = torch.autocast(device, torch.bfloat16, enabled=is_bf16, cache_enabled=False)
@@ -191,7 +193,7 @@ class BatchLoss:
             output, targets = call_model(self.task, self.model, batch)
         return ForwardPass(output.to(x.dtype) if is_bf16 else output, layers), targets
 
-    def _loss_in_context(
+    def _compute_context_loss(
         self, result: ForwardPass, point: Point, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> Tensor:
         """Compute the loss of a local step with the client's `LossContext`, []."""
@@ -211,7 +213,7 @@ class BatchLoss:
         context = LossContext(result, self.layout.trained(*point), targets, client, make_other)
         return call_widened(self.in_context, result.output, targets, context)
 
-    def _masked_loss(self, output: Tensor, targets: Tensor, mask: Tree) -> Tensor:
+    def _compute_masked_loss(self, output: Tensor, targets: Tensor, mask: Tree) -> Tensor:
         """Return the mean loss of the examples in `mask` [B], or of all if the mask is ()."""
         if is_absent(mask):
             return self.loss(output, targets)

@@ -50,7 +50,7 @@ class BatchReader:
     def normalize(self, inputs: Tensor) -> Tensor:
         """Convert inputs in the format of `x`, such as byte images, to model inputs."""
         inputs = inputs if isinstance(inputs, CollatedInputs) else load_inputs(inputs)
-        return inputs if self.scale is None else self.scale.numbers(inputs)
+        return inputs if self.scale is None else self.scale.normalize(inputs)
 
     def read(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return the model's inputs and the targets of a batch; padded sequences are trimmed."""
@@ -60,7 +60,7 @@ class BatchReader:
             return inputs, targets
         parts = min(self.accumulate, len(inputs))
         sizes = (len(inputs) // parts, -(-len(inputs) // parts)) if self.is_random else ()
-        length = self.trimming.length_for(batch, targets, sizes)
+        length = self.trimming.choose_batch_length(batch, targets, sizes)
         return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
 
     def read_augmented(self, batch: Batch) -> tuple[Tensor, Tensor]:
@@ -86,7 +86,7 @@ class BatchReader:
             return self.y[batch.indices]
         return self.x.read_batch(batch.indices, batch.draws[:, -1], targets=self.y)
 
-    def reads_in_parts(self, batch: Batch) -> bool:
+    def needs_lazy_reading(self, batch: Batch) -> bool:
         """Return whether a batch has so many token windows that it is read in micro-batches."""
         if needs_micro_batches(len(batch.indices), self.micro_batch):
             return True
@@ -94,7 +94,7 @@ class BatchReader:
             return False
         return has_many_tokens(len(batch.indices), self.y.shape[1])
 
-    def divide(self, inputs: Tensor, targets: Tensor, mask: Tree) -> Divisible:
+    def split_examples(self, inputs: Tensor, targets: Tensor, mask: Tree) -> Divisible:
         """Prepare examples that are already in memory for gradient accumulation."""
         counts = self._count_per_example(targets, mask)
         return Divisible(
@@ -103,7 +103,7 @@ class BatchReader:
             weight=lambda rows: counts[rows].sum(),
         )
 
-    def divide_lazily(self, batch: Batch) -> Divisible:
+    def split_lazily(self, batch: Batch) -> Divisible:
         """Prepare a batch for gradient accumulation that reads one micro-batch at a time."""
 
         def read(rows: slice) -> tuple[Tensor, Tensor]:
@@ -115,7 +115,7 @@ class BatchReader:
         """Return the divisor of a batch's mean loss: the total weight of its targets, []."""
         if self.dense is not None:
             return self._count_per_example(self.read_augmented(batch)[1], batch.mask).sum()
-        if self.reads_in_parts(batch):
+        if self.needs_lazy_reading(batch):
             return self._count_in_blocks(batch, slice(None))
         return self._count_per_example(self._read_targets(batch), batch.mask).sum()
 

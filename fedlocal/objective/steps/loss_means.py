@@ -57,10 +57,10 @@ class MeanTracker(TorchFunctionMode):
     ) -> Any:
         result = func(*args, **(kwargs or {}))
         if isinstance(result, Tensor) and result.dim() <= 1:
-            self._record(func, args, kwargs or {}, result)
+            self._record_call(func, args, kwargs or {}, result)
         return result
 
-    def _record(self, func: Any, args: Any, kwargs: dict[str, Any], result: Tensor) -> None:
+    def _record_call(self, func: Any, args: Any, kwargs: dict[str, Any], result: Tensor) -> None:
         """Record which means, sums and clamped zeros the result of a torch call derives from."""
         groups = (one if isinstance(one, list | tuple) else [one] for one in args)
         tensors = [one for group in groups for one in group if isinstance(one, Tensor)]

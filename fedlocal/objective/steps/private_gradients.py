@@ -32,7 +32,7 @@ class PrivateGradients:
     noise: float
     has_float64: bool = field(default=True, repr=False)
 
-    def gradient(
+    def compute_gradient(
         self,
         gradient_on: Callable[[Tensor, LocalParts, Tensor, Tensor, Batch], StepGradient],
         x: Tensor,
@@ -60,9 +60,9 @@ class PrivateGradients:
             grad = gradient_on(x, own, example[None], target[None], single)
             return join_vectors((grad.shared, grad.personal)), grad.loss
 
-        rows, losses = map_examples(compute_one, *examples, stream.bits((len(examples[0]),)))
+        rows, losses = map_examples(compute_one, *examples, stream.draw_bits((len(examples[0]),)))
         point = join_vectors((x, own.personal))
-        joint = self.mean(rows, batch.drawn, stream) + l2 * point
+        joint = self.compute_noisy_mean(rows, batch.drawn, stream) + l2 * point
         # A loss that is not finite counts as zero, as its gradient does.
         loss = torch.where(is_in_batch(losses, batch.drawn) & losses.isfinite(), losses, 0.0).sum()
         shared = joint[: len(x)]
@@ -71,7 +71,7 @@ class PrivateGradients:
             shared, personal, loss / get_expected_batch_size(batch.drawn), own.buffers
         )
 
-    def mean(self, rows: Tensor, drawn: Tensor, stream: Stream) -> Tensor:
+    def compute_noisy_mean(self, rows: Tensor, drawn: Tensor, stream: Stream) -> Tensor:
         """Clip and sum per-example gradients, add noise, and divide by the expected size, [P].
 
         Args:

@@ -65,7 +65,7 @@ class SiteGradients(PrivateGradients):
     ) -> StepGradient:
         """Return the DP-SGD gradient of a secretly sampled batch; the loss is reported as 0.
 
-        The arguments are those of `PrivateGradients.gradient`.
+        The arguments are those of `PrivateGradients.compute_gradient`.
         """
         if self.allowance is not None:
             self.allowance.take_step()
@@ -79,7 +79,7 @@ class SiteGradients(PrivateGradients):
         point = join_vectors((x, local_parts.personal))
         total = torch.zeros(len(point), dtype=torch.float64)
         total = total.to(x.device) if self.has_float64 else total
-        for gradient in self._compute_each(compute, secret):
+        for gradient in self._iterate_example_gradients(compute, secret):
             gradient = gradient.to(total.device).double()
             scale = self.clip / torch.linalg.vector_norm(gradient).clamp(min=self.clip)
             # A gradient that is not finite counts as zero.
@@ -89,7 +89,7 @@ class SiteGradients(PrivateGradients):
         personal = () if is_absent(local_parts.personal) else joint[len(x) :]
         return StepGradient(joint[: len(x)], personal, x.new_zeros(()), local_parts.buffers)
 
-    def _compute_each(
+    def _iterate_example_gradients(
         self, compute: Callable[..., tuple[Tensor]], secret: SecretRandom
     ) -> Iterator[Tensor]:
         """Draw a Poisson batch, and yield the gradient that `compute` gives for each example."""

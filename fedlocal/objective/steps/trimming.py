@@ -31,7 +31,7 @@ class Trimming:
 
     >>> trimming, targets = Trimming((2, 5), 6, -100), torch.full((3, 6), -100)
     >>> targets[0, 1] = targets[1, 2] = 7
-    >>> trimming.length_of(targets[:1]), trimming.length_of(targets)
+    >>> trimming.find_length(targets[:1]), trimming.find_length(targets)
     (2, 5)
     """
 
@@ -39,23 +39,23 @@ class Trimming:
     context: int
     ignored: int
 
-    def length_of(self, targets: Tensor) -> int:
+    def find_length(self, targets: Tensor) -> int:
         """Return the shortest length that keeps all non-ignored targets [..., context]."""
-        return self._length(int(self._buckets(targets).max()))
+        return self._get_bucket_length(int(self._find_buckets(targets).max()))
 
-    def longest(self, targets: Tensor) -> int:
+    def find_dataset_length(self, targets: Tensor) -> int:
         """Return the shortest length that keeps all targets of a dataset, scanned in blocks.
 
         The scan ends at the first block that cannot be trimmed.
         """
         longest = self.lengths[0]
         for first in range(0, len(targets), _BLOCK):
-            longest = max(longest, self.length_of(targets[first : first + _BLOCK]))
+            longest = max(longest, self.find_length(targets[first : first + _BLOCK]))
             if longest == self.context:
                 break
         return longest
 
-    def length_for(self, batch: Batch, targets: Tensor, sizes: Sequence[int] = ()) -> int:
+    def choose_batch_length(self, batch: Batch, targets: Tensor, sizes: Sequence[int] = ()) -> int:
         """Return the length at which a batch is computed.
 
         Args:
@@ -69,22 +69,22 @@ class Trimming:
         elif is_transformed(targets) or is_fake_tensor(targets):
             return self.context
         else:
-            least = self.length_of(targets)
+            least = self.find_length(targets)
         usable = (each for each in self.lengths if all(size % each for size in sizes))
         return next((each for each in usable if each >= least), self.context)
 
-    def groups(self, targets: Tensor) -> Iterator[tuple[Tensor, int]]:
+    def group_by_length(self, targets: Tensor) -> Iterator[tuple[Tensor, int]]:
         """Yield the rows of targets [n, context] in each bucket, with the bucket's length."""
-        buckets = torch.cat([self._buckets(block) for block in targets.split(_BLOCK)])
+        buckets = torch.cat([self._find_buckets(block) for block in targets.split(_BLOCK)])
         for bucket in buckets.unique().tolist():
-            yield (buckets == bucket).nonzero()[:, 0], self._length(bucket)
+            yield (buckets == bucket).nonzero()[:, 0], self._get_bucket_length(bucket)
 
-    def _buckets(self, targets: Tensor) -> Tensor:
+    def _find_buckets(self, targets: Tensor) -> Tensor:
         """Return the index of the shortest bucket that keeps each sequence's targets, [...]."""
         counted = targets != self.ignored
         return torch.stack([counted[..., each:].any(-1) for each in self.lengths]).sum(0)
 
-    def _length(self, bucket: int) -> int:
+    def _get_bucket_length(self, bucket: int) -> int:
         """Return a bucket's length; the index after the last bucket gives the untrimmed length."""
         return (*self.lengths, self.context)[bucket]
 
@@ -124,9 +124,9 @@ class TrimmedGradient:
         sized = encode_length(batch, self.longest) if is_absent(batch.draws) else batch
         return self.function(x, own, sized)
 
-    def length_of(self, indices: Tensor) -> int:
+    def find_length(self, indices: Tensor) -> int:
         """Return the shortest length that keeps the targets of these examples."""
-        return self.trimming.length_of(self.targets[indices])
+        return self.trimming.find_length(self.targets[indices])
 
 
 def bind_fixed_length(
@@ -135,7 +135,7 @@ def bind_fixed_length(
     """Return gradient functions that also trim under vmap and in traces; see `TrimmedGradient`."""
     if trimming is None:
         return gradients
-    longest = trimming.longest(targets)
+    longest = trimming.find_dataset_length(targets)
     step, plain = (
         TrimmedGradient(function, trimming, targets, longest)
         for function in (gradients.step, gradients.plain)

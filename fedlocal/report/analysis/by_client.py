@@ -56,7 +56,7 @@ def list_prediction_metrics(groups: Sequence[Group]) -> tuple[str, ...]:
 
 def predicted_value(run: FinishedRun, metric: str) -> float:
     """Compute a metric from the stored predictions of a run; nan if it is undefined."""
-    return _pool_predictions([run]).score(metric)
+    return _pool_predictions([run]).compute_score(metric)
 
 
 def split_by_client(groups: Sequence[Group], include_local_models: bool = True) -> list[Group]:
@@ -141,9 +141,9 @@ def compute_group_scores(group: Group) -> dict[str, Any]:
     per_seed = pool_folds_by_seed(group)
     row: dict[str, Any] = {"examples": round(np.mean([len(one.target) for one in per_seed]))}
     for name in ("accuracy", *OF_TWO_CLASSES):
-        row[name] = float(np.mean([one.score(name) for one in per_seed]))
+        row[name] = float(np.mean([one.compute_score(name) for one in per_seed]))
         if name == "auc":
-            half_width = NORMAL * sqrt(np.mean([one.auc()[1] for one in per_seed]))
+            half_width = NORMAL * sqrt(np.mean([one.compute_auc()[1] for one in per_seed]))
             bounds = np.clip([row[name] - half_width, row[name] + half_width], 0, 1).tolist()
             row["auc_low"], row["auc_high"] = (nan, nan) if isnan(half_width) else bounds
     return row
@@ -152,13 +152,15 @@ def compute_group_scores(group: Group) -> dict[str, Any]:
 def compute_classifier_curve(group: Group, kind: str) -> Series:
     """Return the mean over the seeds of the "roc" or "calibration" curves; empty without any."""
     per_seed = pool_folds_by_seed(group)
-    if not all(one.has_both for one in per_seed):
+    if not all(one.has_both_classes for one in per_seed):
         return Series([], [], [])
     if kind == "roc":
         # Every ROC curve starts at the origin.
-        points = np.array([[np.r_[0, RATES], np.r_[0, one.roc()]] for one in per_seed])
+        points = np.array(
+            [[np.r_[0, RATES], np.r_[0, one.compute_roc_curve()]] for one in per_seed]
+        )
     else:
         bins = max(2, min(BINS, min(len(one.target) for one in per_seed) // IN_A_BIN))
-        points = np.array([one.calibration(bins) for one in per_seed])
+        points = np.array([one.compute_calibration_curve(bins) for one in per_seed])
     deviation = points[:, 1].std(0, ddof=1).tolist() if len(per_seed) > 1 else []
     return Series(points[:, 0].mean(0).tolist(), points[:, 1].mean(0).tolist(), deviation)

@@ -41,11 +41,11 @@ class Tested(NamedTuple):
         return len(self.target) > 0 and bool((self.predicted != NO_CLASS).all())
 
     @property
-    def has_both(self) -> bool:
+    def has_both_classes(self) -> bool:
         """True if the predictions are defined, the task is binary and both classes occur."""
         return self.is_defined and len(self.logit) > 0 and 0 < self.target.mean() < 1
 
-    def score(self, name: str) -> float:
+    def compute_score(self, name: str) -> float:
         """Compute the metric `name`, one of `SCORES`; nan where it is undefined."""
         if not self.is_defined or (name != "accuracy" and not len(self.logit)):
             return nan
@@ -55,14 +55,14 @@ class Tested(NamedTuple):
         if name == "brier":
             return float(np.mean((probabilities(self.logit) - self.target) ** 2))
         if name == "auc":
-            return self.auc()[0]
+            return self.compute_auc()[0]
         if name == "calibration_slope":
-            return self._slope()
+            return self._compute_calibration_slope()
         return float(is_correct.mean()) if len(is_correct) else nan
 
-    def auc(self) -> tuple[float, float]:
+    def compute_auc(self) -> tuple[float, float]:
         """Return (area under the ROC curve, DeLong's estimate of its variance)."""
-        if not self.has_both:
+        if not self.has_both_classes:
             return nan, nan
         positives = np.sort(self.logit[self.target == 1])
         negatives = np.sort(self.logit[self.target == 0])
@@ -73,14 +73,14 @@ class Tested(NamedTuple):
         variance = above.var(ddof=1) / len(positives) + below.var(ddof=1) / len(negatives)
         return float(above.mean()), float(variance)
 
-    def roc(self) -> FloatArray:
+    def compute_roc_curve(self) -> FloatArray:
         """Return the sensitivity at each of `RATES`."""
         from sklearn.metrics import roc_curve
 
         rates, sensitivities, _ = roc_curve(self.target, self.logit)
         return np.interp(RATES, rates, sensitivities)
 
-    def calibration(self, bins: int) -> FloatArray:
+    def compute_calibration_curve(self, bins: int) -> FloatArray:
         """Return mean probability and observed rate of class 1 in equal-sized bins, [2, bins]."""
         # Tied examples share their outcomes, or their order would decide which bin gets class 1.
         _, ties, counts = np.unique(self.logit, return_inverse=True, return_counts=True)
@@ -91,9 +91,9 @@ class Tested(NamedTuple):
             [[values[part].mean() for part in parts] for values in (class_probabilities, outcomes)]
         )
 
-    def _slope(self) -> float:
+    def _compute_calibration_slope(self) -> float:
         """Return the slope of a logistic regression of the true labels on the logits."""
-        if not self.has_both or not (scale := float(self.logit.std())) > 1e-12:
+        if not self.has_both_classes or not (scale := float(self.logit.std())) > 1e-12:
             return nan
         x = np.stack([np.ones(len(self.logit)), (self.logit - self.logit.mean()) / scale], axis=1)
         fit = fit_by_newton(lambda at: compute_likelihood_sums(x, self.target, at), 2)

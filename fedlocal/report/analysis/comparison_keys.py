@@ -49,14 +49,14 @@ class ComparisonKeys(NamedTuple):
     """The varying settings of a sweep, split by their role in a comparison.
 
     Attributes:
-        contenders: Keys that identify the compared methods, such as `strategy`.
+        method_keys: Keys that identify the compared methods, such as `strategy`.
         conditions: The other keys. Methods are compared only where these have equal values.
     """
 
-    contenders: list[str]
+    method_keys: list[str]
     conditions: list[str]
 
-    def blocks(self, rows: Sequence[Settings]) -> list[list[int]]:
+    def group_by_condition(self, rows: Sequence[Settings]) -> list[list[int]]:
         """Group the rows by experimental condition, and return each condition's row indices.
 
         The last condition key varies fastest. The methods have the same order in each condition.
@@ -65,10 +65,10 @@ class ComparisonKeys(NamedTuple):
         first_row_of_method: dict[tuple[str, ...], int] = {}
         for place, row in enumerate(rows):
             by_condition.setdefault(get_row_values(row, self.conditions), []).append(place)
-            first_row_of_method.setdefault(get_row_values(row, self.contenders), place)
+            first_row_of_method.setdefault(get_row_values(row, self.method_keys), place)
         for block in by_condition.values():
             block.sort(
-                key=lambda place: first_row_of_method[get_row_values(rows[place], self.contenders)]
+                key=lambda place: first_row_of_method[get_row_values(rows[place], self.method_keys)]
             )
         values_by_key = zip(*by_condition, strict=True)
         ranks = [
@@ -183,8 +183,8 @@ def note_unequal_schedules(rows: Sequence[Settings], comparison_keys: Comparison
     """Return a note if methods are not compared because their schedules differ."""
     for key in (key for key in comparison_keys.conditions if is_schedule(rows, key)):
         others = [one for one in comparison_keys.conditions if not is_schedule(rows, one)]
-        if not is_crossed(rows, ComparisonKeys(comparison_keys.contenders, others), [key]):
-            first = comparison_keys.contenders[0]
+        if not is_crossed(rows, ComparisonKeys(comparison_keys.method_keys, others), [key]):
+            first = comparison_keys.method_keys[0]
             return [
                 f"runs with different schedules ({key}) are not compared, since a schedule can"
                 f" decide the result; --compare {first},{key} compares them"
@@ -213,10 +213,10 @@ def is_crossed(
     """
     # Unfinished runs count as part of the grid.
     conditions = [key for key in comparison_keys.conditions if key != UNFINISHED]
-    for block in ComparisonKeys(comparison_keys.contenders, conditions).blocks(rows):
+    for block in ComparisonKeys(comparison_keys.method_keys, conditions).group_by_condition(rows):
         values_by_method: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
         for row in (rows[index] for index in block):
-            method = get_row_values(row, comparison_keys.contenders)
+            method = get_row_values(row, comparison_keys.method_keys)
             values_by_method.setdefault(method, set()).add(get_row_values(row, keys))
         if (
             set[tuple[str, ...]]().union(*values_by_method.values())
@@ -273,8 +273,8 @@ def describe_shared_groups(groups: list[Group], names: Names) -> list[str]:
     for group in groups:
         settings = first_settings.setdefault(id(group.runs), group.settings)
         if keys := [key for key in settings if settings[key] != group.settings[key]]:
-            method = names.value("strategy", get_resolved_value(group.runs[0], "strategy"))
-            key = names.keys(keys)[keys[0]]
+            method = names.format_value("strategy", get_resolved_value(group.runs[0], "strategy"))
+            key = names.format_keys(keys)[keys[0]]
             notes[f"The same runs of {method} are shown for each value of {key}."] = None
     return [*notes]
 

@@ -14,7 +14,9 @@ _VARIANTS = ("cser", "demo", "power_sgd", "sparse_loco")
 def note_dense_broadcast(runs: Sequence[FinishedRun], names: Names) -> list[str]:
     """Return a note if a run's method broadcasts a model where its paper has no server."""
     methods = dict.fromkeys(
-        names.value(STRATEGY, get_resolved_value(run, STRATEGY)) for run in runs if _is_variant(run)
+        names.format_value(STRATEGY, get_resolved_value(run, STRATEGY))
+        for run in runs
+        if _is_variant(run)
     )
     if not methods:
         return []

@@ -43,7 +43,7 @@ class Finals(NamedTuple):
         return [*dict.fromkeys([*logged, *from_predictions, *costs])]
 
     @property
-    def scores(self) -> list[str]:
+    def default_metrics(self) -> list[str]:
         """The default columns for model quality: the accuracies, or else a loss."""
         metrics = collect_final_value_names(self.groups)
         is_held_out = has_held_out_clients([run for group in self.groups for run in group.runs])
@@ -52,11 +52,11 @@ class Finals(NamedTuple):
         losses = [key for key in ("train_loss", "local_loss") if key in metrics]
         return [key for key in accuracies if key in metrics] or losses[:1]
 
-    def is_cost(self, metric: str) -> bool:
+    def is_cost_to_target(self, metric: str) -> bool:
         """Return whether a column is a cost to the target, and not a run metric of that name."""
         return metric in TO_TARGET and metric not in collect_final_value_names(self.groups)
 
-    def of(self, metric: str, option: str = "--columns") -> list[Sample]:
+    def summarize_metric(self, metric: str, option: str = "--columns") -> list[Sample]:
         """Return each group's statistics of a metric; `option` names the flag for error messages.
 
         Raises:
@@ -64,14 +64,16 @@ class Finals(NamedTuple):
         """
         if metric not in (metrics := self.metrics):
             raise ValueError(f"{option} must be among {', '.join(metrics)}, got {metric}")
-        if self.is_cost(metric):
-            return [self._cost(group, TO_TARGET[metric]) for group in self.groups]
+        if self.is_cost_to_target(metric):
+            return [
+                self._summarize_cost_to_target(group, TO_TARGET[metric]) for group in self.groups
+            ]
         read_value = (
             last_value if metric in collect_final_value_names(self.groups) else predicted_value
         )
         return [_summarize_final_metric(one, metric, read_value) for one in self.groups]
 
-    def _cost(self, group: Group, key: str) -> Sample:
+    def _summarize_cost_to_target(self, group: Group, key: str) -> Sample:
         """Summarize a group's cost to the target; if a run misses it, count those that reach it."""
         assert self.target is not None
         column = get_target_metric(self.target, self.groups)
@@ -139,7 +141,7 @@ def _summarize_final_metric(
     sample = _sample(group, [read(run, metric) for run in group.runs])
     # The column of a budget shows only how far the last round has passed it.
     if has_budget(group, metric) or any(map(has_missed_budget, group.runs)):
-        return sample._replace(contends=False)
+        return sample._replace(is_rankable=False)
     return sample
 
 
@@ -156,7 +158,7 @@ def _sample(group: Group, values: Sequence[float]) -> Sample:
         {run.repeat: value for run, value in zip(group.runs, values, strict=True)},
         _compute_test_train_ratio(group.runs),
         text="diverged" if diverged and isnan(average) else "",
-        contends=not diverged and not is_unfinished(group.runs[0]),
+        is_rankable=not diverged and not is_unfinished(group.runs[0]),
     )
 
 

@@ -32,11 +32,11 @@ class RetimedRuns(NamedTuple):
 
     Attributes:
         runs: All runs.
-        left_out: For each run that could not be retimed, by label, the reason.
+        skip_reasons: For each run that could not be retimed, by label, the reason.
     """
 
     runs: list[FinishedRun]
-    left_out: dict[str, str]
+    skip_reasons: dict[str, str]
 
 
 def retime_runs(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns:

@@ -36,7 +36,7 @@ class MetricTarget(float):
     sign: int
 
     @classmethod
-    def of(cls, value: float, metric: str, sign: int) -> "MetricTarget":
+    def from_metric(cls, value: float, metric: str, sign: int) -> "MetricTarget":
         """Create a target from its value, its metric's name and the metric's direction."""
         target = cls(value)
         target.metric = metric
@@ -81,7 +81,7 @@ def find_shared_target(groups: list[Group]) -> float | None:
     is_larger = {"max": True, "min": False}.get(mode, declared)
     if is_larger is None:
         return None
-    return MetricTarget.of(float(target), metric, 1 if is_larger else -1)
+    return MetricTarget.from_metric(float(target), metric, 1 if is_larger else -1)
 
 
 def has_missed_goal(run: FinishedRun) -> bool:

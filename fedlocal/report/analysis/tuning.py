@@ -25,20 +25,20 @@ class Tuned(NamedTuple):
 
     Attributes:
         groups: The selected groups, without the tuned keys in their settings.
-        chosen: The values of these keys for each group; several where folds chose differently.
-        by: Metric by which the values were selected.
+        best_values: The values of these keys for each group; several where folds chose differently.
+        metric: Metric by which the values were selected.
         notes: Remarks on the choice.
     """
 
     groups: list[Group]
-    chosen: list[Settings]
-    by: str
+    best_values: list[Settings]
+    metric: str
     notes: list[str]
 
     @property
-    def with_values(self) -> list[Group]:
+    def groups_with_best_values(self) -> list[Group]:
         """The groups with the chosen values among their settings."""
-        pairs = zip(self.groups, self.chosen, strict=True)
+        pairs = zip(self.groups, self.best_values, strict=True)
         return [group._replace(settings=group.settings | chosen) for group, chosen in pairs]
 
 
@@ -75,7 +75,9 @@ def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None 
         runs = [run for fold, group in best.items() for run in _select_fold(group, fold)]
         tuned.groups.append(Group(label, row, (*sorted(runs, key=lambda run: run.repeat),)))
         values = {key: dict.fromkeys(one.settings[key] for one in best.values()) for key in keys}
-        tuned.chosen.append({key: " or ".join(best_values) for key, best_values in values.items()})
+        tuned.best_values.append(
+            {key: " or ".join(best_values) for key, best_values in values.items()}
+        )
         edges += [
             f"{label}: {key}={end}"
             for key in keys

@@ -31,9 +31,9 @@ class Sample(NamedTuple):
         deviation: Their sample standard deviation; 0 for a single run.
         size: Number of runs.
         values: Value of each run, by seed and fold; empty if only the moments are known.
-        overlap: Ratio of test to training examples if the runs are folds; else 0.
+        test_train_ratio: Ratio of test to training examples if the runs are folds; else 0.
         text: What a table shows in place of the mean, if anything.
-        contends: Whether the result can be the best; False for diverged or unfinished runs, whose
+        is_rankable: Whether the result can be the best; False for diverged or unfinished runs, whose
             cost is misleadingly low, and for final metrics far from a budget.
     """
 
@@ -41,9 +41,9 @@ class Sample(NamedTuple):
     deviation: float = 0.0
     size: int = 1
     values: Mapping[Repeat, float] = MappingProxyType({})
-    overlap: float = 0.0
+    test_train_ratio: float = 0.0
     text: str = ""
-    contends: bool = True
+    is_rankable: bool = True
 
 
 class Difference(NamedTuple):
@@ -67,7 +67,7 @@ def compute_paired_differences(a: Sample, b: Sample) -> FloatArray:
     by_pair: dict[int | None, list[float]] = {}
     for repeat in sorted(a.values.keys() & b.values.keys()):
         # Seeds on one fold share all examples, so they are not independent samples of the data.
-        pair = repeat.fold if a.overlap else repeat.seed
+        pair = repeat.fold if a.test_train_ratio else repeat.seed
         by_pair.setdefault(pair, []).append(a.values[repeat] - b.values[repeat])
     return np.array([np.mean(some) for some in by_pair.values()], dtype=np.float64)
 
@@ -86,7 +86,7 @@ def compare_paired(a: Sample, b: Sample) -> Difference:
     ):
         return Difference(count, mean)
     half_width = _compute_t_quantile(count - 1) * sqrt(
-        differences.var(ddof=1) * (1 / count + a.overlap)
+        differences.var(ddof=1) * (1 / count + a.test_train_ratio)
     )
     return Difference(count, mean, mean - half_width, mean + half_width)
 
@@ -106,7 +106,7 @@ def is_indistinguishable(a: Sample, b: Sample) -> bool:
     """
     if not isnan((interval := compare_paired(a, b)).low):
         return interval.low <= 0 <= interval.high
-    variances = [one.deviation**2 * (1 / one.size + one.overlap) for one in (a, b)]
+    variances = [one.deviation**2 * (1 / one.size + one.test_train_ratio) for one in (a, b)]
     if min(a.size, b.size) < 2 or not sum(variances):
         return False
     spread = variances[0] ** 2 / (a.size - 1) + variances[1] ** 2 / (b.size - 1)

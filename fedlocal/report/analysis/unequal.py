@@ -28,11 +28,11 @@ def note_conditions(
 ) -> list[str]:
     """Return a note if methods ran under different conditions and so are not compared."""
     rows = [group.settings for group in groups]
-    methods = [names.title(row, comparison_keys.contenders[:1], "") for row in rows]
+    methods = [names.format_settings(row, comparison_keys.method_keys[:1], "") for row in rows]
     keys = [
         key
         for key in filter(is_fixed_condition, comparison_keys.conditions)
-        if not is_crossed(rows, ComparisonKeys(comparison_keys.contenders[:1], []), [key])
+        if not is_crossed(rows, ComparisonKeys(comparison_keys.method_keys[:1], []), [key])
     ]
     parts = [
         f"{key}: {_list_values(methods, (row[key] or 'none' for row in rows))}"
@@ -44,10 +44,11 @@ def note_conditions(
 def note_protocols(groups: list[Group], comparison_keys: ComparisonKeys, names: Names) -> list[str]:
     """Return notes on differences in the methods' training protocols that no column shows."""
     rows = [group.settings for group in groups]
-    blocks = [block for block in comparison_keys.blocks(rows) if len(block) > 1]
+    blocks = [block for block in comparison_keys.group_by_condition(rows) if len(block) > 1]
     protocols = {index: _merge_protocols(groups[index]) for block in blocks for index in block}
     methods = {
-        index: names.title(rows[index], comparison_keys.contenders, "") for index in protocols
+        index: names.format_settings(rows[index], comparison_keys.method_keys, "")
+        for index in protocols
     }
     parts: dict[str, list[str]] = {"also differ": [], "may differ": []}
     for aspect in _list_aspects(protocols.values()):
@@ -58,13 +59,15 @@ def note_protocols(groups: list[Group], comparison_keys: ComparisonKeys, names: 
         ):
             continue
         visible_keys = [
-            key for key in comparison_keys.contenders if {key, key.split(".")[0]} & {*keys}
+            key for key in comparison_keys.method_keys if {key, key.split(".")[0]} & {*keys}
         ]
         # The first condition with each difference; "" stands for no difference.
         first_conditions = dict[str, str]()
         verb = "may differ"
         for block in blocks:
-            subgroups = ComparisonKeys([], visible_keys).blocks([rows[index] for index in block])
+            subgroups = ComparisonKeys([], visible_keys).group_by_condition(
+                [rows[index] for index in block]
+            )
             value_sets = [{values[block[i]] for i in some} for some in subgroups]
             # The sum is named only where the steps of the busiest clients hide a difference.
             if aspect == TOTAL_STEPS:
@@ -78,7 +81,7 @@ def note_protocols(groups: list[Group], comparison_keys: ComparisonKeys, names: 
                 [methods[index] for index in block], (values[index] for index in block)
             )
             first_conditions.setdefault(
-                text * differs, names.title(rows[block[0]], comparison_keys.conditions)
+                text * differs, names.format_settings(rows[block[0]], comparison_keys.conditions)
             )
         if text := next(filter(None, first_conditions), ""):
             example = f", for example at {first_conditions[text]}" * (len(first_conditions) > 1)

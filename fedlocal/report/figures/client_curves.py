@@ -34,7 +34,7 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
     """
     from matplotlib.figure import Figure
 
-    groups = names.merge_groups(groups)
+    groups = names.relabel_groups(groups)
     tables = [(group, _read_group_scores(group)) for group in groups]
     tables = [(group, table) for group, table in tables if len(table)]
     available = (name for name in DRAWN if any(len(_values(t, name)) for _, t in tables))
@@ -50,7 +50,7 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
             TUNED + column: (f"{group.label}, fine-tuned", tuned_offset),
         }
         for name, (label, style_offset) in kinds.items():
-            values = names.factor(column) * _values(table, name)
+            values = names.get_display_factor(column) * _values(table, name)
             if len(values):
                 curve = compute_ecdf(values, column == "loss")
                 style = choose_line_style(number + style_offset)

@@ -59,15 +59,15 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
     grid: Any = figure.subplots(len(metrics), len(AXES), squeeze=False, sharex="col", sharey="row")
     for plots, key in zip(grid, metrics, strict=True):
         plots[0].set_ylabel(design.names.add_unit(key, metric_names[key]))
-        factor = design.names.factor(key)
+        factor = design.names.get_display_factor(key)
         for plot, axis in zip(plots, AXES, strict=True):
             curves = [scale_series(series(group, key, axis), factor) for group in groups]
             _draw_series(plot, curves, styles, key)
     # The figure of a single run has no report, and thus the default design.
     names = Names(time_kind=describe_time([run for group in groups for run in group.runs]))
     for plot, axis in zip(grid[-1], AXES, strict=True):
-        plot.set_xlabel(names.label_time(axis.label))
-    lines = zip(styles.each, grid[0][0].get_lines(), strict=True)
+        plot.set_xlabel(names.apply_time_kind(axis.label))
+    lines = zip(styles.line_styles, grid[0][0].get_lines(), strict=True)
     is_visible = {style: not is_out_of_view(line) for style, line in lines}
     legend_height = add_style_legend(figure, styles, is_visible, describe_bands(groups))
     figure.subplots_adjust(
@@ -94,8 +94,8 @@ def _compute_margins(figure: Any, **inches: float) -> dict[str, float]:
 
 def _draw_series(plot: Any, curves: list[Series], styles: Styles, metric: str) -> None:
     """Draw each curve of a metric with its deviation band, and choose the axis scales."""
-    for style, curve in zip(styles.each, curves, strict=True):
-        line_kwargs = styles.drawn(style, len(curve.x))
+    for style, curve in zip(styles.line_styles, curves, strict=True):
+        line_kwargs = styles.build_line_kwargs(style, len(curve.x))
         plot.plot(curve.x, curve.mean, **{"marker": "." if len(curve.x) < 20 else ""} | line_kwargs)
         plot.fill_between(
             curve.x, *compute_band_edges(curve), color=line_kwargs["color"], alpha=0.2, linewidth=0

@@ -22,7 +22,7 @@ class GraphPicture(NamedTuple):
         links: Sender and receiver of the L links of any round, [L, 2]; in an undirected graph each
             pair once.
         directed: Whether some link goes one way only.
-        auxiliary: Number of nodes, the last ones, that are not clients.
+        auxiliary_count: Number of nodes, the last ones, that are not clients.
         note: Caption on the rounds whose links are shown; "" for a static graph.
         groups: Labels of the groups that use the graph.
     """
@@ -31,7 +31,7 @@ class GraphPicture(NamedTuple):
     nodes: NDArray[np.float64]
     links: NDArray[np.int64]
     directed: bool
-    auxiliary: int
+    auxiliary_count: int
     note: str
     groups: list[str]
 
@@ -40,12 +40,12 @@ class Graphs(NamedTuple):
     """The communication graphs that a report's decentralized runs used.
 
     Attributes:
-        pictures: Layouts of the distinct graphs.
-        lost: Reasons why a group's graph could not be built, by the group's label.
+        layouts: Layouts of the distinct graphs.
+        errors: Reasons why a group's graph could not be built, by the group's label.
     """
 
-    pictures: list[GraphPicture]
-    lost: dict[str, str]
+    layouts: list[GraphPicture]
+    errors: dict[str, str]
 
 
 def rebuild_graphs(groups: list[Group]) -> Graphs:

@@ -93,11 +93,11 @@ def heat_maps(
     groups: list[Group], keys: tuple[str, str], metric: str, names: Names = PLAIN
 ) -> list[HeatMap]:
     """Build a heat map of `metric` over two `keys` for each combination of the other settings."""
-    titles = names.labels(_select_other_settings(groups, keys))
+    titles = names.format_labels(_select_other_settings(groups, keys))
     rows, columns = (_sort_values([group.settings[key] for group in groups]) for key in keys)
-    key_names = names.keys(keys)
-    row_labels = [names.value(keys[0], value) for value in rows]
-    column_labels = [names.value(keys[1], value) for value in columns]
+    key_names = names.format_keys(keys)
+    row_labels = [names.format_value(keys[0], value) for value in rows]
+    column_labels = [names.format_value(keys[1], value) for value in columns]
     per_method = ", ".join(shorten_keys(_find_per_cell_keys(groups, keys)).values())
     maps: list[HeatMap] = []
     for title in dict.fromkeys(titles):
@@ -186,7 +186,7 @@ def _cell(group: Group, metric: str, names: Names) -> Cell | None:
     value = means({"": [result(run, metric) for run in group.runs]})[""]
     if value is None:
         return None
-    value *= names.factor(metric)
+    value *= names.get_display_factor(metric)
     return Cell(value, "diverged" if isnan(value) else f"{value:#.3g}".rstrip("."))
 
 

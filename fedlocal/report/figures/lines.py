@@ -80,12 +80,12 @@ class Style(NamedTuple):
     """The appearance and panel of one line in a figure.
 
     Attributes:
-        colour: Index of the color.
+        color: Index of the color.
         dashes: Index of the dash pattern.
         panel: Title of the panel.
     """
 
-    colour: int
+    color: int
     dashes: int = 0
     panel: str = ""
 
@@ -94,39 +94,41 @@ class Styles(NamedTuple):
     """The styles of all lines of a figure, with the labels for its legend and panels.
 
     Attributes:
-        each: Style of each line.
-        colours: Label of each color; beyond `COLOURS`, colors repeat with other dashes.
-        dashes: Label of each dash pattern; [""] if dashes encode no setting.
+        line_styles: Style of each line.
+        color_labels: Label of each color; beyond `COLOURS`, colors repeat with other dashes.
+        dash_labels: Label of each dash pattern; [""] if dashes encode no setting.
         panels: Titles of the panels.
         columns: Panels per row if two or more settings have panels; else 0.
-        usual: Legend note on the values that the labels omit; "" for none.
+        majority_note: Legend note on the values that the labels omit; "" for none.
     """
 
-    each: list[Style]
-    colours: list[str]
-    dashes: list[str]
+    line_styles: list[Style]
+    color_labels: list[str]
+    dash_labels: list[str]
     panels: list[str]
     columns: int = 0
-    usual: str = ""
+    majority_note: str = ""
 
-    def name(self, style: Style) -> str:
+    def format_label(self, style: Style) -> str:
         """Return the label of a line within its panel."""
-        return ", ".join(filter(None, [self.colours[style.colour], self.dashes[style.dashes]]))
+        return ", ".join(
+            filter(None, [self.color_labels[style.color], self.dash_labels[style.dashes]])
+        )
 
-    def drawn(self, style: Style, points: int = 0, for_paper: bool = False) -> dict[str, Any]:
+    def build_line_kwargs(
+        self, style: Style, points: int = 0, for_paper: bool = False
+    ) -> dict[str, Any]:
         """Return matplotlib's arguments for a line with this number of points.
 
         For a paper all lines are equally wide, and markers distinguish them in grayscale.
         """
-        count = len(self.colours)
-        arguments = choose_line_style(style.colour + COLOURS * style.dashes)
-        arguments["linewidth"] = (
-            PAPER_WIDTH if for_paper else choose_line_width(style.colour, count)
-        )
+        count = len(self.color_labels)
+        arguments = choose_line_style(style.color + COLOURS * style.dashes)
+        arguments["linewidth"] = PAPER_WIDTH if for_paper else choose_line_width(style.color, count)
         if count > (1 if for_paper else PLAIN_COLOURS):
             every = max(1, points // 5)
-            marks = every * style.colour // count, every
-            arguments |= {"marker": MARKERS[style.colour % COLOURS], "markevery": marks}
+            marks = every * style.color // count, every
+            arguments |= {"marker": MARKERS[style.color % COLOURS], "markevery": marks}
         # A line of one point would not be seen.
         return ({"marker": "."} if points == 1 else {}) | arguments | {"markersize": 4}
 
@@ -188,14 +190,17 @@ def assign_line_styles(
     colors, color_settings = _index_combinations(rows, color_keys)
     dashes, dash_settings = _index_combinations(rows, dash_keys)
     line_styles = [
-        Style(color, dash, names.title(row, panels))
+        Style(color, dash, names.format_settings(row, panels))
         for color, dash, row in zip(colors, dashes, rows, strict=True)
     ]
     return Styles(
         line_styles,
-        names.labels(color_settings) if color_keys else [""],
-        [names.title(row, dash_keys) for row in dash_settings],
-        [line_styles[block[0]].panel for block in ComparisonKeys([], panels).blocks(rows)],
+        names.format_labels(color_settings) if color_keys else [""],
+        [names.format_settings(row, dash_keys) for row in dash_settings],
+        [
+            line_styles[block[0]].panel
+            for block in ComparisonKeys([], panels).group_by_condition(rows)
+        ],
         _count_combinations(rows, panels[-1:]) if len(panels) > 1 else 0,
         describe_usual_values(color_settings),
     )
@@ -225,19 +230,21 @@ def list_notes(styles: Styles, visibility: Mapping[Style, bool], note: str = "")
     hidden = [
         style
         for style, is_visible in visibility.items()
-        if not is_visible and style.colour not in marked
+        if not is_visible and style.color not in marked
     ]
-    names = [", ".join(filter(None, [styles.name(style), style.panel])) for style in hidden]
-    return [*filter(None, [note, styles.usual, f"diverged: {'; '.join(names)}" * any(names)])]
+    names = [", ".join(filter(None, [styles.format_label(style), style.panel])) for style in hidden]
+    return [
+        *filter(None, [note, styles.majority_note, f"diverged: {'; '.join(names)}" * any(names)])
+    ]
 
 
 def describe_hidden_lines(styles: Styles, curves: Sequence[Series]) -> str:
     """Return a note that names lines which coincide and so hide each other; "" if none do."""
     names: dict[tuple[str, ...], list[str]] = {}
-    for style, curve in zip(styles.each, curves, strict=True):
+    for style, curve in zip(styles.line_styles, curves, strict=True):
         if any(map(isfinite, curve.mean)):
             points = (f"{value:.4g}" for value in (*curve.x, *curve.mean))
-            names.setdefault((style.panel, *points), []).append(styles.name(style))
+            names.setdefault((style.panel, *points), []).append(styles.format_label(style))
     groups = [
         " and ".join(equal) + (f" ({panel})" if panel else "")
         for (panel, *_), equal in names.items()
@@ -251,8 +258,8 @@ def describe_hidden_lines(styles: Styles, curves: Sequence[Series]) -> str:
 
 def _find_diverged_colors(styles: Styles, visibility: Mapping[Style, bool]) -> set[int]:
     """Return the colors of the legend that have no line in view."""
-    in_view = {style.colour for style, is_visible in visibility.items() if is_visible}
-    return {style.colour for style in visibility if len(styles.colours) > 1} - in_view
+    in_view = {style.color for style, is_visible in visibility.items() if is_visible}
+    return {style.color for style in visibility if len(styles.color_labels) > 1} - in_view
 
 
 def add_style_legend(
@@ -278,13 +285,19 @@ def add_style_legend(
 
     entries = list[tuple[dict[str, Any], str]]()
     diverged = _find_diverged_colors(styles, visibility)
-    if len(styles.colours) > 1:
-        for color in sorted({style.colour for style in visibility}):
-            line_kwargs = styles.drawn(Style(color), for_paper=for_paper) | {"markevery": None}
-            entries.append((line_kwargs, styles.colours[color] + DIVERGED * (color in diverged)))
-    if len(styles.dashes) > 1:
+    if len(styles.color_labels) > 1:
+        for color in sorted({style.color for style in visibility}):
+            line_kwargs = styles.build_line_kwargs(Style(color), for_paper=for_paper) | {
+                "markevery": None
+            }
+            entries.append(
+                (line_kwargs, styles.color_labels[color] + DIVERGED * (color in diverged))
+            )
+    if len(styles.dash_labels) > 1:
         for dashes in sorted({style.dashes for style in visibility}):
-            entries.append(({"color": "black", "linestyle": DASHES[dashes]}, styles.dashes[dashes]))
+            entries.append(
+                ({"color": "black", "linestyle": DASHES[dashes]}, styles.dash_labels[dashes])
+            )
     title = "" if for_paper else "\n".join(list_notes(styles, visibility, note))
     if not entries and not title:
         return 0.0

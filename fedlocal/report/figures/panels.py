@@ -82,19 +82,19 @@ class Plot(NamedTuple):
         curves: All lines; their settings have the same keys.
         x_label: Name of the axis, with its unit.
         y_label: Name of the metric.
-        markers: Whether each point is marked, as the values of a setting are.
+        has_markers: Whether each point is marked, as the values of a setting are.
         note: Caption that explains the lines and bands.
-        shares: Whether both axes are fractions in [0, 1]; if so, the diagonal is drawn.
-        losses: Whether lines that diverge may leave the view.
+        is_unit_square: Whether both axes are fractions in [0, 1]; if so, the diagonal is drawn.
+        is_loss: Whether lines that diverge may leave the view.
     """
 
     curves: Sequence[Curve]
     x_label: str
     y_label: str
-    markers: bool = False
+    has_markers: bool = False
     note: str = ""
-    shares: bool = False
-    losses: bool = False
+    is_unit_square: bool = False
+    is_loss: bool = False
 
 
 def draw_groups(
@@ -145,8 +145,8 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     )
     if metric not in metrics:
         raise ValueError(f"--y must be one of {', '.join(metrics)}, got {metric}")
-    y_label = names.add_unit(metric, names.metric(metric))
-    factor = names.factor(metric)
+    y_label = names.add_unit(metric, names.format_metric(metric))
+    factor = names.get_display_factor(metric)
     note = describe_bands(groups)
     is_loss = "loss" in metric
     if x in axes:
@@ -154,8 +154,8 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
             Curve(group.settings, scale_series(series(group, metric, axes[x]), factor))
             for group in groups
         ]
-        x_label = names.chosen.get(x, names.label_time(axes[x].label))
-        return Plot(curves, x_label, y_label, False, note, losses=is_loss)
+        x_label = names.custom_labels.get(x, names.apply_time_kind(axes[x].label))
+        return Plot(curves, x_label, y_label, False, note, is_loss=is_loss)
     varied = list_varied_keys([group.settings for group in groups])
     numeric_keys = [
         key for key in varied if all(_is_number(group.settings[key]) for group in groups)
@@ -180,10 +180,12 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
             moments = (nan, nan)
             missed_note = "no point where a run missed its target or diverged"
         rows.append((settings, float(settings[x]), *moments))
-    tuned_note = f"each point with its own {', '.join(names.keys(tuned).values())}" * bool(tuned)
+    tuned_note = f"each point with its own {', '.join(names.format_keys(tuned).values())}" * bool(
+        tuned
+    )
     note = "; ".join(filter(None, [note, tuned_note, missed_note]))
     curves = [Curve(row, scale_series(points, factor)) for row, points in join_points(rows, x)]
-    return Plot(curves, names.keys([x])[x], y_label, True, note, losses=is_loss)
+    return Plot(curves, names.format_keys([x])[x], y_label, True, note, is_loss=is_loss)
 
 
 def _is_cut_off(group: Group) -> bool:
@@ -221,7 +223,7 @@ def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
     seeds = [group._replace(runs=(*{r.seed: r for r in group.runs}.values(),)) for group in groups]
     note = "the test examples of the folds together" * ("folds" in describe_repeats(groups))
     note = "; ".join(filter(None, [note, describe_bands(seeds)]))
-    return Plot(curves, *OF_CLASSIFIER[kind], kind != "roc", note, shares=True)
+    return Plot(curves, *OF_CLASSIFIER[kind], kind != "roc", note, is_unit_square=True)
 
 
 def add_client_panels(plot: Plot, design: Design) -> Design:
@@ -303,15 +305,15 @@ def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figur
     columns = choose_column_count(len(titles), styles.columns, max_columns)
     rows = ceil(len(titles) / columns)
     width = (design.width - MARGIN) / columns
-    height = min(3.0, width if plot.shares else max(1.25, 0.72 * width))
+    height = min(3.0, width if plot.is_unit_square else max(1.25, 0.72 * width))
     figure = Figure(figsize=(design.width, 0.45 + (height + 0.15) * rows), layout="constrained")
     grid: Any = figure.subplots(rows, columns, squeeze=False, sharex=True, sharey=True).ravel()
     panels = dict(zip(titles, grid, strict=False))
     lines = {}
-    for (_, points), style in zip(plot.curves, styles.each, strict=True):
+    for (_, points), style in zip(plot.curves, styles.line_styles, strict=True):
         if count := sum(map(isfinite, points.mean)):
-            kwargs = styles.drawn(style, count, for_paper)
-            if plot.markers:
+            kwargs = styles.build_line_kwargs(style, count, for_paper)
+            if plot.has_markers:
                 kwargs |= {"marker": kwargs.get("marker", "."), "markevery": None}
             (lines[style],) = panels[style.panel].plot(points.x, points.mean, **kwargs)
             edges = compute_band_edges(points)
@@ -351,24 +353,28 @@ def _set_axes(panels: Sequence[Any], plot: Plot, width: float, height: float) ->
     from matplotlib.transforms import Bbox
 
     runs = [curve.series for curve in plot.curves]
-    if plot.markers:
+    if plot.has_markers:
         # Over a setting, each point is a run.
         runs = [Series([x], [y], []) for one in runs for x, y in zip(one.x, one.mean, strict=True)]
     limits = [panel.dataLim.frozen() for panel in panels if panel.get_lines()]
     for panel in panels:
         if limits:
             panel.update_datalim(Bbox.union(limits).get_points())
-        if plot.shares:
+        if plot.is_unit_square:
             panel.axline((0, 0), slope=1, color="0.6", linewidth=0.6, zorder=0)
             panel.set(xlim=(-0.02, 1.02), ylim=(-0.02, 1.02))
-        if plot.losses:
+        if plot.is_loss:
             limit_loss_axis(panel, runs)
     values = [value for one in runs for value in one.mean]
     # Accuracies are read on a linear scale.
-    linear = plot.shares or "accuracy" in plot.y_label.lower()
+    linear = plot.is_unit_square or "accuracy" in plot.y_label.lower()
     set_scale(panels[0], "y", values, inf if linear else 8, height)
     set_scale(
-        panels[0], "x", [one.x[-1] for one in runs if one.x], inf if plot.shares else 8, width
+        panels[0],
+        "x",
+        [one.x[-1] for one in runs if one.x],
+        inf if plot.is_unit_square else 8,
+        width,
     )
-    if plot.markers and not plot.shares:
+    if plot.has_markers and not plot.is_unit_square:
         set_value_ticks(panels[0], sorted({one.x[0] for one in runs}), width)

@@ -25,8 +25,8 @@ def write_client_table(groups: list[Group], names: Names, into: Path, notes: lis
     """Write by_client.csv, .md and .tex from the per-client groups of `split_by_client`."""
     rows = [group.settings for group in groups]
     comparison_keys = split_comparison_keys(rows)
-    blocks = comparison_keys.blocks(rows)
-    keys = [*comparison_keys.conditions, *comparison_keys.contenders]
+    blocks = comparison_keys.group_by_condition(rows)
+    keys = [*comparison_keys.conditions, *comparison_keys.method_keys]
     order = [at for block in blocks for at in block]
     rows = [rows[at] for at in order]
     scores = [compute_group_scores(groups[at]) for at in order]
@@ -37,8 +37,10 @@ def write_client_table(groups: list[Group], names: Names, into: Path, notes: lis
     columns.append(Column("n", [str(one["examples"]) for one in scores], no_bold))
     for metric in SCORES:
         if not all(isnan(one[metric]) for one in scores):
-            texts = [_text(one, metric, names.factor(metric)) for one in scores]
-            columns.append(Column(names.add_unit(metric, names.metric(metric)), texts, no_bold))
+            texts = [_text(one, metric, names.get_display_factor(metric)) for one in scores]
+            columns.append(
+                Column(names.add_unit(metric, names.format_metric(metric)), texts, no_bold)
+            )
     breaks = [order.index(block[0]) for block in blocks[1:] if len(blocks) < len(rows)]
     table = assemble_table(columns, breaks)._replace(notes=[*NOTES, *notes])
     for kind in ("md", "tex"):

@@ -55,18 +55,18 @@ class Comparison(NamedTuple):
         a: Settings of the best method; with a baseline, of the other method.
         b: Settings of the other method, or of the baseline.
         interval: Mean and confidence interval of a - b.
-        alone: Uncorrected p-value of the sign-flip test; nan over folds, and for too few pairs.
+        p_uncorrected: Uncorrected p-value of the sign-flip test; nan over folds, and for too few pairs.
         p: The p-value, corrected for the comparisons of this condition.
-        needed: Fewest pairs with which `p` can be below the level; 0 over folds.
+        required_pairs: Fewest pairs with which `p` can be below the level; 0 over folds.
     """
 
     metric: str
     a: Settings
     b: Settings
     interval: Difference
-    alone: float
+    p_uncorrected: float
     p: float
-    needed: int
+    required_pairs: int
 
 
 def compare(
@@ -84,12 +84,12 @@ def compare(
         ValueError: No two methods share a condition, or a condition has no single baseline.
     """
     rows = [group.settings for group in finals.groups]
-    blocks = [block for block in keys.blocks(rows) if len(block) > 1]
+    blocks = [block for block in keys.group_by_condition(rows) if len(block) > 1]
     if not blocks:
         raise ValueError(_explain_no_pairs(rows, keys))
     comparisons: list[Comparison] = []
     for metric in metrics:
-        results = finals.of(metric)
+        results = finals.summarize_metric(metric)
         sign = direction(metric, finals.groups)
         for block in blocks:
             if against is None:
@@ -104,16 +104,16 @@ def compare(
 
 def _explain_no_pairs(rows: list[Settings], keys: ComparisonKeys) -> str:
     """Return the message for a comparison in which no two methods share a condition."""
-    method_keys = ", ".join(keys.contenders)
+    method_keys = ", ".join(keys.method_keys)
     conditions = [key for key in keys.conditions if len({row[key] for row in rows}) > 1]
-    if len({get_row_values(row, keys.contenders) for row in rows}) < 2 or not conditions:
+    if len({get_row_values(row, keys.method_keys) for row in rows}) < 2 or not conditions:
         return (
             f"--compare: no two finished runs differ in {method_keys}; resume the unfinished runs"
         )
     return (
         f"--compare: no two runs differ in {method_keys} and agree in {', '.join(conditions)}; also"
         " name the keys that belong to the compared methods, as --compare"
-        f" {keys.contenders[0]},{conditions[0]}"
+        f" {keys.method_keys[0]},{conditions[0]}"
     )
 
 
@@ -123,7 +123,7 @@ def _find_baseline_row(
     """Return the baseline's row index in a condition, matched by full name or else first value."""
     names = {at: _name(rows[at], keys) for at in block}
     matches = [at for at in block if names[at] == against]
-    matches = matches or [at for at in block if rows[at][keys.contenders[0]] == against]
+    matches = matches or [at for at in block if rows[at][keys.method_keys[0]] == against]
     if len(matches) != 1:
         condition = " ".join(f"{key}={rows[block[0]][key]}" for key in keys.conditions)
         where = f" at {condition}" if condition else ""
@@ -143,10 +143,10 @@ def _compare_pairs(
     def get_comparable_result(at: int) -> Sample:
         # The costs of a diverged run are meaningless.
         one = results[at]
-        return one if one.contends else one._replace(values=dict.fromkeys(one.values, nan))
+        return one if one.is_rankable else one._replace(values=dict.fromkeys(one.values, nan))
 
     samples = [(get_comparable_result(a), get_comparable_result(b)) for a, b in pairs]
-    has_folds = bool(results[pairs[0][0]].overlap)
+    has_folds = bool(results[pairs[0][0]].test_train_ratio)
     p_values = [
         nan if has_folds else compute_sign_flip_p_value(compute_paired_differences(*pair))
         for pair in samples
@@ -177,14 +177,22 @@ def build_comparison_table(
     columns = [Column("metric", [*headings], no_bold)] * (len(metrics) > 1)
     columns += build_setting_columns([one.a for one in comparisons], keys.conditions, names)
     columns += [
-        Column("a", [names.title(one.a, keys.contenders, "") for one in comparisons], no_bold),
-        Column("b", [names.title(one.b, keys.contenders, "") for one in comparisons], no_bold),
+        Column(
+            "a",
+            [names.format_settings(one.a, keys.method_keys, "") for one in comparisons],
+            no_bold,
+        ),
+        Column(
+            "b",
+            [names.format_settings(one.b, keys.method_keys, "") for one in comparisons],
+            no_bold,
+        ),
         Column("pairs", [str(one.interval.pairs) for one in comparisons], no_bold),
         Column("a - b", [*means], is_significant),
         Column("95% interval", [*intervals], no_bold),
     ]
     notes = [f"Shown: {headings[0]}."] * (len(metrics) == 1)
-    notes += [OF_SEEDS if comparisons[0].needed else OF_FOLDS]
+    notes += [OF_SEEDS if comparisons[0].required_pairs else OF_FOLDS]
     notes += ["Bold: the interval does not include 0."] * any(is_significant)
     if not all(isnan(one.p) for one in comparisons):
         columns.append(Column("p", [_format_p_value(one.p) for one in comparisons], no_bold))
@@ -205,18 +213,21 @@ def write_comparison(
 
 def _name(row: Settings, keys: ComparisonKeys) -> str:
     """Name a compared method by the value of its first key, followed by its other settings."""
-    first, *others = keys.contenders
+    first, *others = keys.method_keys
     return " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
 
 
 def _build_csv_row(comparison: Comparison, keys: ComparisonKeys) -> dict[str, Any]:
     a = _name(comparison.a, keys)
     b = _name(comparison.b, keys)
-    numbers = comparison.interval._asdict() | {"p": comparison.p, "p_uncorrected": comparison.alone}
+    numbers = comparison.interval._asdict() | {
+        "p": comparison.p,
+        "p_uncorrected": comparison.p_uncorrected,
+    }
     results = {"metric": comparison.metric, "a": a, "b": b}
     results |= {key: None if isnan(value) else value for key, value in numbers.items()}
     results["seeds_needed"] = (
-        comparison.needed if comparison.interval.pairs < comparison.needed else None
+        comparison.required_pairs if comparison.interval.pairs < comparison.required_pairs else None
     )
     settings = {
         f"given {key}" if key in results else key: comparison.a[key] for key in keys.conditions
@@ -233,7 +244,9 @@ def _format_p_value(value: float) -> str:
 def _describe_limitations(comparisons: Sequence[Comparison]) -> list[str]:
     """Return notes on too few seeds, and on undefined differences or intervals."""
     notes = list[str]()
-    if required := [one.needed for one in comparisons if one.interval.pairs < one.needed]:
+    if required := [
+        one.required_pairs for one in comparisons if one.interval.pairs < one.required_pairs
+    ]:
         notes.append(f"A p below {LEVEL} needs {max(required)} seeds or more.")
     if not all(isfinite(one.interval.difference) for one in comparisons):
         notes.append(

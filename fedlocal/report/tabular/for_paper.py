@@ -30,13 +30,13 @@ class Paper(NamedTuple):
 
     Attributes:
         results: Table of the final results.
-        contest: Keys of the compared methods and of the conditions.
+        comparison_keys: Keys of the compared methods and of the conditions.
         differences: Pairwise comparisons of the methods; empty without `--compare`.
         comparison: Table of those comparisons; None without `--compare`.
     """
 
     results: PaperTable
-    contest: ComparisonKeys
+    comparison_keys: ComparisonKeys
     differences: Sequence[Comparison] = ()
     comparison: PaperTable | None = None
 
@@ -46,7 +46,7 @@ class Paper(NamedTuple):
             check_table_suffix(table)
             self.results.write(table)
         if self.comparison is not None:
-            write_comparison(self.differences, self.contest, self.comparison, into)
+            write_comparison(self.differences, self.comparison_keys, self.comparison, into)
 
 
 def build_paper_tables(
@@ -67,10 +67,10 @@ def build_paper_tables(
     Raises:
         ValueError: An option does not fit the runs.
     """
-    groups = report.shown
-    design = report.design
-    tuned = report.tuned
-    scores = [*dict.fromkeys([*find_published_metrics(groups), *Finals(groups).scores])]
+    groups = report.displayed_groups
+    design = report.figure_options
+    tuned = report.tuning
+    scores = [*dict.fromkeys([*find_published_metrics(groups), *Finals(groups).default_metrics])]
     if CLIENT in across and CLIENT not in groups[0].settings:
         groups = _build_client_groups(groups, columns)
         scores = ["auc" if "auc" in list_prediction_metrics(groups) else "accuracy"]
@@ -82,13 +82,15 @@ def build_paper_tables(
     table_finals = finals
     table_keys = comparison_keys
     if tuned is not None and not across:
-        chosen = {id(one.runs): row for one, row in zip(tuned.groups, tuned.chosen, strict=True)}
+        chosen = {
+            id(one.runs): row for one, row in zip(tuned.groups, tuned.best_values, strict=True)
+        }
         tuned_groups = [
             one._replace(settings=one.settings | chosen[id(one.runs)]) for one in groups
         ]
-        keys = [*comparison_keys.contenders, *tuned.chosen[0]]
+        keys = [*comparison_keys.method_keys, *tuned.best_values[0]]
         table_finals = finals._replace(groups=tuned_groups)
-        table_keys = comparison_keys._replace(contenders=keys)
+        table_keys = comparison_keys._replace(method_keys=keys)
     results = build_sweep_table(table_finals, metrics, table_keys, across, design.names)
     notes = list[str]()
     if SCHEDULED_FOR in comparison_keys.conditions:
@@ -96,12 +98,14 @@ def build_paper_tables(
     if len(select_finished(groups)) < len(groups):
         notes.append("Unfinished runs are shown at their last evaluation, and are not compared.")
     if tuned is not None:
-        keys = " and ".join(design.names.keys([*tuned.chosen[0]]).values())
-        notes.append(f"Each result uses the {keys} with the best {design.names.metric(tuned.by)}.")
+        keys = " and ".join(design.names.format_keys([*tuned.best_values[0]]).values())
+        notes.append(
+            f"Each result uses the {keys} with the best {design.names.format_metric(tuned.metric)}."
+        )
         biased = "This selection used test examples, so the results are optimistically biased."
-        notes += [biased] * is_test_metric(tuned.by)
+        notes += [biased] * is_test_metric(tuned.metric)
     # The privacy cost of a choice counts the runs that `--best` has left out, too.
-    notes += report.below
+    notes += report.run_table_notes
     paper = Paper(results._replace(notes=[*results.notes, *notes]), comparison_keys)
     if not design.compared:
         return paper

@@ -48,32 +48,34 @@ class PaperTable(NamedTuple):
 
     Attributes:
         texts: Text of each cell, with column headings.
-        best: Whether each cell is bold.
+        is_bold: Whether each cell is bold.
         notes: Sentences below the table.
         breaks: Indices of the rows that start a new condition.
-        results: Number of result columns, which follow the columns of settings.
+        result_column_count: Number of result columns, which follow the columns of settings.
     """
 
     texts: pd.DataFrame
-    best: pd.DataFrame
+    is_bold: pd.DataFrame
     notes: Sequence[str] = ()
     breaks: Sequence[int] = ()
-    results: int = 1
+    result_column_count: int = 1
 
-    def markdown(self) -> str:
+    def to_markdown(self) -> str:
         """Return the table in Markdown."""
-        return to_markdown(self.texts, self.best, self.notes)
+        return to_markdown(self.texts, self.is_bold, self.notes)
 
-    def latex(self) -> str:
+    def to_latex(self) -> str:
         """Return the table as a tabular with booktabs rules; its notes are comments."""
-        table = to_latex(self.texts, self.best, self.breaks, for_print=True)
+        table = to_latex(self.texts, self.is_bold, self.breaks, for_print=True)
         if len(self.texts.columns) > ROOMY:
             table = f"{{\\setlength{{\\tabcolsep}}{{3pt}}\n{table}}}\n"
         return to_latex_comments(self.notes) + table
 
     def write(self, file: Path) -> None:
         """Write the table in the format given by the file's suffix; see `check_table_suffix`."""
-        file.write_text(self.markdown() if file.suffix == ".md" else self.latex(), encoding="utf-8")
+        file.write_text(
+            self.to_markdown() if file.suffix == ".md" else self.to_latex(), encoding="utf-8"
+        )
 
 
 class Column(NamedTuple):
@@ -82,12 +84,12 @@ class Column(NamedTuple):
     Attributes:
         heading: Text above the column.
         texts: Text of each cell.
-        best: Whether each cell is bold.
+        is_bold: Whether each cell is bold.
     """
 
     heading: str
     texts: list[str]
-    best: list[bool]
+    is_bold: list[bool]
 
 
 def check_table_suffix(file: Path) -> None:
@@ -109,7 +111,7 @@ def paper_table(
         unranked: Columns that are not measured, such as predictions, and so have no best row.
     """
     rows = [dict(row) for row in settings]
-    blocks = split_comparison_keys(rows).blocks(rows)
+    blocks = split_comparison_keys(rows).group_by_condition(rows)
     samples = {key: [Sample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
     signs = {key: 0 if key in unranked else direction(key) for key in samples}
     columns = [
@@ -142,12 +144,12 @@ def build_sweep_table(
         ValueError: A metric or a setting that the runs do not have.
     """
     rows = [group.settings for group in finals.groups]
-    varied = [*keys.conditions, *keys.contenders]
+    varied = [*keys.conditions, *keys.method_keys]
     if unknown := [key for key in across if key not in varied]:
         raise ValueError(
             f"--across must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
-    blocks = keys.blocks(rows)
+    blocks = keys.group_by_condition(rows)
     row_keys = [key for key in varied if key not in across]
     order = [place for block in blocks for place in block]
     index_by_cell = {
@@ -156,7 +158,7 @@ def build_sweep_table(
     lines = [*dict.fromkeys(line for line, _ in index_by_cell)]
     column_values = [
         get_row_values(rows[block[0]], across)
-        for block in ComparisonKeys([], [*across]).blocks(rows)
+        for block in ComparisonKeys([], [*across]).group_by_condition(rows)
     ]
     prefix_length = len([key for key in keys.conditions if key in row_keys])
     conditions = [*dict.fromkeys(line[:prefix_length] for line in lines)]
@@ -168,10 +170,12 @@ def build_sweep_table(
     for metric in metrics:
         sign = direction(metric, finals.groups)
         unit = choose_unit(finals, metric, metrics, names)
-        is_cost = metric in UNITS or finals.is_cost(metric)
-        full_column = _build_result_column(unit, sign, finals.of(metric), blocks, is_cost)
+        is_cost = metric in UNITS or finals.is_cost_to_target(metric)
+        full_column = _build_result_column(
+            unit, sign, finals.summarize_metric(metric), blocks, is_cost
+        )
         for values in column_values:
-            title = names.title(dict(zip(across, values, strict=True)), across)
+            title = names.format_settings(dict(zip(across, values, strict=True)), across)
             is_title_enough = title and len(metrics) == 1
             heading = (
                 title if is_title_enough else ", ".join(filter(None, [full_column.heading, title]))
@@ -179,7 +183,7 @@ def build_sweep_table(
             cells = [index_by_cell.get((line, values)) for line in lines]
             texts = ["-" if at is None else full_column.texts[at] for at in cells]
             columns.append(
-                Column(heading, texts, [at is not None and full_column.best[at] for at in cells])
+                Column(heading, texts, [at is not None and full_column.is_bold[at] for at in cells])
             )
             notes = [f"Shown: {full_column.heading}."] if is_title_enough else []
     starts = [
@@ -189,7 +193,7 @@ def build_sweep_table(
     ]
     table = assemble_table(columns, starts if len(conditions) < len(lines) else [])
     notes += _list_table_notes(finals, metrics, keys, names, table)
-    return table._replace(notes=notes, results=len(metrics) * len(column_values))
+    return table._replace(notes=notes, result_column_count=len(metrics) * len(column_values))
 
 
 def build_setting_columns(
@@ -199,8 +203,8 @@ def build_setting_columns(
     rows = names.merge_method_keys([{key: row[key] for key in keys} for row in rows])
     keys = [key for key in keys if all(key in row for row in rows)]
     return [
-        Column(heading, [names.value(key, row[key]) for row in rows], [False] * len(rows))
-        for key, heading in names.keys(keys).items()
+        Column(heading, [names.format_value(key, row[key]) for row in rows], [False] * len(rows))
+        for key, heading in names.format_keys(keys).items()
     ]
 
 
@@ -209,7 +213,7 @@ def assemble_table(columns: Sequence[Column], breaks: Sequence[int] = ()) -> Pap
     headings = [one.heading for one in columns]
     headings = [one + " " * headings[:at].count(one) for at, one in enumerate(headings)]
     texts = pd.DataFrame(dict(zip(headings, (one.texts for one in columns), strict=True)))
-    best = pd.DataFrame(dict(zip(headings, (one.best for one in columns), strict=True)))
+    best = pd.DataFrame(dict(zip(headings, (one.is_bold for one in columns), strict=True)))
     return PaperTable(texts, best, breaks=breaks)
 
 
@@ -221,11 +225,13 @@ def choose_unit(
     Uplink and downlink bytes share a unit.
     """
     same_unit = next((pair & {*metrics} for pair in PAIRED if metric in pair), {metric})
-    samples = [sample for key in same_unit for sample in finals.of(key)]
-    if (target := finals.target) is None or not finals.is_cost(metric):
+    samples = [sample for key in same_unit for sample in finals.summarize_metric(key)]
+    if (target := finals.target) is None or not finals.is_cost_to_target(metric):
         return choose_heading_and_unit(metric, samples, names)
-    metric_prefix = f"{names.metric(target.metric)} " if isinstance(target, MetricTarget) else ""
-    level = names.format_level(get_target_metric(target, finals.groups), target)
+    metric_prefix = (
+        f"{names.format_metric(target.metric)} " if isinstance(target, MetricTarget) else ""
+    )
+    level = names.format_metric_value(get_target_metric(target, finals.groups), target)
     return choose_heading_and_unit(metric, samples, names, metric_prefix + level)
 
 
@@ -236,22 +242,24 @@ def choose_heading_and_unit(
 
     If the column is the cost of reaching a target, `target` is that target as text.
     """
-    heading = names.add_unit(metric, names.metric(metric))
-    divisor = 1 / names.factor(metric)
+    heading = names.add_unit(metric, names.format_metric(metric))
+    divisor = 1 / names.get_display_factor(metric)
     template, units = (OF_TARGET if target else UNITS).get(metric, ("", ()))
     largest = max((one.mean for one in samples if isfinite(one.mean)), default=0.0)
     if units:
         unit, divisor, _ = next(one for one in units if largest >= one[1] * one[2])
-        custom_label = names.chosen.get(metric)
+        custom_label = names.custom_labels.get(metric)
         heading = (
-            f"{custom_label} ({unit})" if custom_label else names.label_time(template.format(unit))
+            f"{custom_label} ({unit})"
+            if custom_label
+            else names.apply_time_kind(template.format(unit))
         )
     return heading + (f" to {target}" if target else ""), divisor
 
 
 def find_best_index(samples: Sequence[Sample], sign: int) -> int | None:
     """Return the index of the best mean; None if no sample is eligible, or `sign` is 0."""
-    eligible = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
+    eligible = [at for at, one in enumerate(samples) if one.is_rankable and isfinite(one.mean)]
     return max(eligible, key=lambda at: sign * samples[at].mean) if eligible and sign else None
 
 
@@ -295,7 +303,7 @@ def _find_bold_rows(samples: Sequence[Sample], printed: Sequence[str], sign: int
     """
     if (best := find_best_index(samples, sign)) is None:
         return []
-    eligible = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
+    eligible = [at for at, one in enumerate(samples) if one.is_rankable and isfinite(one.mean)]
     if len({printed[at] for at in eligible}) == 1 and not any(one.text for one in samples):
         return []
     tied = [
@@ -316,11 +324,16 @@ def _list_table_notes(
     notes = list[str]()
     if repeats := describe_repeats(groups):
         notes.append(f"± is the standard deviation over {repeats}.")
-    if table.best.any(axis=None):
-        conditions = " and ".join(names.keys(keys.conditions).values())
+    if table.is_bold.any(axis=None):
+        conditions = " and ".join(names.format_keys(keys.conditions).values())
         within = f" for each {conditions}" if conditions else ""
         notes.append(BOLD.format(within) if repeats else f"Bold: the best value{within}.")
-    costs = [one for key in metrics if finals.is_cost(key) for one in finals.of(key)]
+    costs = [
+        one
+        for key in metrics
+        if finals.is_cost_to_target(key)
+        for one in finals.summarize_metric(key)
+    ]
     if any(one.text for one in costs):
         notes.append("If some runs miss the target, the cell shows how many runs reach it.")
     return notes + describe_shared_groups(groups, names)

@@ -113,10 +113,10 @@ def statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float
 def build_published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTable:
     """Return the table for reading, with the sources and known deviations as notes."""
     settings = _settings(comparisons)
-    heads = names.keys([*settings[0]])
+    heads = names.format_keys([*settings[0]])
     precisions = _count_decimals([one.result for one in comparisons])
     rows = [
-        {heads[key]: names.value(key, text) for key, text in row.items()}
+        {heads[key]: names.format_value(key, text) for key, text in row.items()}
         | {
             "source": one.result.source,
             "statistic": _describe_statistic(one.result, names),
@@ -133,7 +133,10 @@ def build_published_table(comparisons: Sequence[Comparison], names: Names) -> Pa
     notes = [f"Statistic: {shared['statistic']}."] if "statistic" in shared else []
     texts = texts.drop(columns=[*shared])
     return PaperTable(
-        texts, texts.map(lambda _: False), notes + _list_table_notes(comparisons), results=4
+        texts,
+        texts.map(lambda _: False),
+        notes + _list_table_notes(comparisons),
+        result_column_count=4,
     )
 
 
@@ -184,7 +187,7 @@ def _is_percent(result: PublishedResult) -> bool:
 
 def _describe_statistic(result: PublishedResult, names: Names) -> str:
     """Describe what a published value measures, such as "best test accuracy (%)"."""
-    metric = names.metric(result.metric)
+    metric = names.format_metric(result.metric)
     if result.statistic == "rounds_to_target":
         return f"rounds to {metric} {result.target:g}"
     until = "" if result.round is None else f" at round {result.round}"

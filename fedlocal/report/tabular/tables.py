@@ -127,12 +127,12 @@ def apply_names(table: pd.DataFrame, names: Names) -> pd.DataFrame:
     settings = [{key: str(row[key]) for key in keys} for row in table.to_dict("records")]
     rows = names.merge_method_keys(settings)
     columns: dict[str, list[Any]] = {
-        key: [names.value(key, row[key]) for row in rows] for key in rows[0]
+        key: [names.format_value(key, row[key]) for row in rows] for key in rows[0]
     }
-    for key in (str(key) for key in table if names.factor(str(key)) != 1):
+    for key in (str(key) for key in table if names.get_display_factor(str(key)) != 1):
         # A setting may have the name of a metric; its values are texts.
         columns[key] = [
-            value * names.factor(key) if isinstance(value, int | float) else value
+            value * names.get_display_factor(key) if isinstance(value, int | float) else value
             for value in table[key]
         ]
     shown = table.drop(columns=[key for key in keys if key not in rows[0]])

@@ -51,17 +51,23 @@ def write_page(report: Report, path: Path) -> None:
         lstrip_blocks=True,
     )
     templates.filters["json"] = as_json
-    names = report.design.names
-    groups = names.merge_groups(report.groups)
+    names = report.figure_options.names
+    groups = names.relabel_groups(report.groups)
     graphs = rebuild_graphs(groups)
     graph_notes = [
-        f"the graph of {label} is not drawn: {why}" for label, why in graphs.lost.items()
+        f"the graph of {label} is not drawn: {why}" for label, why in graphs.errors.items()
     ]
     settings = groups[0].settings
     shared_keys = [key for key in settings if len({one.settings[key] for one in groups}) == 1]
-    shared = {key: names.value(key, settings[key]) for key in shared_keys if key != PER_STRATEGY}
-    curves = build_curve_charts(report.shown, report.design)
-    published = build_published_table(report.published, names) if report.published else None
+    shared = {
+        key: names.format_value(key, settings[key]) for key in shared_keys if key != PER_STRATEGY
+    }
+    curves = build_curve_charts(report.displayed_groups, report.figure_options)
+    published = (
+        build_published_table(report.published_comparisons, names)
+        if report.published_comparisons
+        else None
+    )
     page = templates.get_template("page.html").render(
         plotly=get_plotlyjs,
         runs=len(report.runs),
@@ -69,17 +75,19 @@ def write_page(report: Report, path: Path) -> None:
         alike=[f"{key}={value}" for key, value in shared.items() if value],
         notes=report.notes + graph_notes,
         warnings=report.warnings,
-        below=report.below,
+        below=report.run_table_notes,
         published=published and render_text_table(published.texts, "published"),
         published_notes=published and published.notes,
         target=render_target_tables(report),
-        lines=list_legend_entries(build_line_styles(report.shown, report.design)),
+        lines=list_legend_entries(
+            build_line_styles(report.displayed_groups, report.figure_options)
+        ),
         curves=curves,
         first=choose_initial_charts(report.groups, curves),
         band=BAND if any(group.size > 1 for group in report.groups) else "",
         heat=render_heat_tables(report),
         partitions=build_partition_charts(report.runs),
-        graphs=build_graph_charts(graphs.pictures),
+        graphs=build_graph_charts(graphs.layouts),
         results=result_table(report.group_table, shared_keys, "groups", names),
         single=result_table(report.run_table, shared_keys, "runs", names),
     )

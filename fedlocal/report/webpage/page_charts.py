@@ -99,12 +99,12 @@ def _chart_partition(
     """Return a chart of one partition's example counts and, if clients overlap, of the overlap."""
     overlap_note = (
         "No two clients hold the same example."
-        if partition.shared is None
-        else f"{partition.copies} examples are duplicates, not counting the first copy of each."
+        if partition.overlap is None
+        else f"{partition.duplicate_count} examples are duplicates, not counting the first copy of each."
     )
     note = f" {partition.note}." if partition.note else ""
-    caption = f"{partition.total} clients. {overlap_note}{note}{caption_suffix}"
-    clients = _build_integer_axis("client", partition.total)
+    caption = f"{partition.client_count} clients. {overlap_note}{note}{caption_suffix}"
+    clients = _build_integer_axis("client", partition.client_count)
     y_axis = clients | {"autorange": "reversed"}
     prefix = f"{partition.label}: " if partition.label else ""
     if partition.counts.shape[1] == 1:
@@ -124,8 +124,8 @@ def _chart_partition(
             x_axis = {"title": x_axis["title"], "type": "category", "automargin": True}
         layout = {"xaxis": x_axis, "yaxis": y_axis}
         charts = [Chart(f"{prefix}examples of each class", [counts], layout, caption)]
-    if partition.shared is not None:
-        shares = _cells(partition.shared.round(3), "Viridis", "share", 144) | {
+    if partition.overlap is not None:
+        shares = _cells(partition.overlap.round(3), "Viridis", "share", 144) | {
             "x": partition.clients,
             "y": partition.clients,
             "zmax": 1,
@@ -180,9 +180,9 @@ def _chart_graph(graph: GraphPicture) -> Chart:
             | {"hoverinfo": "skip"}
         )
     count = len(graph.nodes)
-    clients = count - graph.auxiliary
+    clients = count - graph.auxiliary_count
     has_labels = count <= MAX_NAMES
-    colors = ["#1f77b4"] * clients + ["#d62728"] * graph.auxiliary
+    colors = ["#1f77b4"] * clients + ["#d62728"] * graph.auxiliary_count
     data.append(
         _build_scatter_trace(graph.nodes, mode="markers+text" if has_labels else "markers")
         | {

@@ -68,13 +68,13 @@ def build_line_styles(groups: list[Group], design: Design = USUAL) -> list[Line]
     styles = assign_line_styles([group.settings for group in groups], design._replace(panels=()))
 
     def build_line(group: Group, style: Style) -> Line:
-        dashes = DASHES[(style.dashes + style.colour // COLOURS) % len(DASHES)]
-        width = choose_line_width(style.colour, len(styles.colours))
+        dashes = DASHES[(style.dashes + style.color // COLOURS) % len(DASHES)]
+        width = choose_line_width(style.color, len(styles.color_labels))
         panel = styles.panels.index(style.panel), style.panel
-        name = styles.name(style) or group.label
-        return Line(name, PALETTE[style.colour % COLOURS], dashes, width, panel)
+        name = styles.format_label(style) or group.label
+        return Line(name, PALETTE[style.color % COLOURS], dashes, width, panel)
 
-    return [*map(build_line, groups, styles.each)]
+    return [*map(build_line, groups, styles.line_styles)]
 
 
 def list_legend_entries(lines: list[Line]) -> list[Line]:
@@ -117,8 +117,11 @@ def _build_chart(
     groups: list[Group], lines: list[Line], metric: str, label: str, axis: Axis, names: Names
 ) -> Chart:
     """Build the chart of `metric`, displayed as `label`, against `axis`, with a line per group."""
-    axis = axis._replace(label=names.label_time(axis.label))
-    curves = [scale_series(series(group, metric, axis), names.factor(metric)) for group in groups]
+    axis = axis._replace(label=names.apply_time_kind(axis.label))
+    curves = [
+        scale_series(series(group, metric, axis), names.get_display_factor(metric))
+        for group in groups
+    ]
     values = [value for curve in curves for value in curve.mean]
     log_x = has_wide_range([curve.x[-1] for curve in curves if curve.x], 8)
     log_y = "loss" in metric and has_wide_range(values, 3)

@@ -76,7 +76,11 @@ def result_table(
         if key in table
     }
     formatted = format_table(table.assign(**scaled)).drop(columns=omitted_columns, errors="ignore")
-    headings = names.keys(list(formatted)) | {key: names.metric(key) for key in WORDS} | MEGABYTES
+    headings = (
+        names.format_keys(list(formatted))
+        | {key: names.format_metric(key) for key in WORDS}
+        | MEGABYTES
+    )
     # The number of rounds may be a setting, too.
     if "rounds" in formatted:
         headings["round"] = "last round"
@@ -112,13 +116,13 @@ def render_target_tables(report: Report) -> Target | None:
         ]
 
     order = sorted(range(len(report.groups)), key=rank_by_bytes)
-    names = report.design.names
+    names = report.figure_options.names
     metric = get_target_metric(report.target, report.groups)
-    named = names.merge_groups(report.groups)
+    named = names.relabel_groups(report.groups)
     labels = [named[row].label for row in order]
     # Different values of H are compared here, too.
     rows = [group.settings for group in report.groups]
-    compared = [key for key in report.design.compared if key in list_varied_keys(rows)]
+    compared = [key for key in report.figure_options.compared if key in list_varied_keys(rows)]
     conditions = {*split_comparison_keys(rows, compared).conditions} - {"H"}
     # An unfinished run is alone in its block.
     blocks = [
@@ -126,15 +130,15 @@ def render_target_tables(report: Report) -> Target | None:
         for row in order
     ]
     columns = {
-        names.format_level(metric, level): [rows[row] for row in order]
+        names.format_metric_value(metric, level): [rows[row] for row in order]
         for level, rows in rows_by_level.items()
     }
     return Target(
         name_of(metric),
-        names.format_level(metric, report.target),
+        names.format_metric_value(metric, report.target),
         report.target_reason,
         {
-            names.label_time(axis.label): _render_cost_table(axis.key, labels, blocks, columns)
+            names.apply_time_kind(axis.label): _render_cost_table(axis.key, labels, blocks, columns)
             for axis in sorted(AXES, key=lambda axis: axis.key != "bytes")
         },
     )
@@ -142,15 +146,18 @@ def render_target_tables(report: Report) -> Target | None:
 
 def render_heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
     """Return {metric name: [(title, HTML heat map)]} for the chosen and all varying metrics."""
-    if report.heat is None:
+    if report.heat_map_keys is None:
         return {}
     metrics = dict.fromkeys(
         (report.metric, choose_accuracy_metric(report.groups), "train_loss", *RESULTS)
     )
-    names = report.design.names
-    maps = {metric: heat_maps(report.heat_groups, report.heat, metric, names) for metric in metrics}
+    names = report.figure_options.names
+    maps = {
+        metric: heat_maps(report.heat_groups, report.heat_map_keys, metric, names)
+        for metric in metrics
+    }
     return {
-        names.add_unit(metric, names.metric(metric)): _render_heat_maps(
+        names.add_unit(metric, names.format_metric(metric)): _render_heat_maps(
             some, metric, direction(metric, report.groups)
         )
         for metric, some in maps.items()

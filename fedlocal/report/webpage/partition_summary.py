@@ -29,25 +29,25 @@ class PartitionSummary(NamedTuple):
         label: Settings that differ from those of the other partitions.
         clients: Numbers of the S clients shown, [S].
         counts: Examples of each class at each client shown, [S, C].
-        shared: Share of one client's examples (row) that another (column) holds too, [S, S]; nan
+        overlap: Share of one client's examples (row) that another (column) holds too, [S, S]; nan
             for a client without examples. None where no two of all clients share an example.
-        total: Number of all clients, K.
-        copies: Number of stored examples beyond the first copy of each.
+        client_count: Number of all clients, K.
+        duplicate_count: Number of stored examples beyond the first copy of each.
     """
 
     label: str
     clients: NDArray[np.int64]
     counts: NDArray[np.int64]
-    shared: NDArray[np.float64] | None
-    total: int
-    copies: int
+    overlap: NDArray[np.float64] | None
+    client_count: int
+    duplicate_count: int
 
     @property
     def note(self) -> str:
         """Statement of how many clients are shown; "" if all are."""
-        if len(self.clients) == self.total:
+        if len(self.clients) == self.client_count:
             return ""
-        return f"{len(self.clients)} of {self.total} clients are shown, evenly spaced"
+        return f"{len(self.clients)} of {self.client_count} clients are shown, evenly spaced"
 
 
 def read_class_names(folder: Path) -> Sequence[str]:

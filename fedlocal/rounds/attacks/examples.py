@@ -140,7 +140,7 @@ class Backdoor(DataAttack, UpdateAttack):
                 " dataset.flat=false model=cnn) or another attack"
             )
         check_class("target", self.target, find_largest_label(y, self))
-        return self._marked(x[rows], x), torch.full_like(y[rows], self.target)
+        return self._add_trigger(x[rows], x), torch.full_like(y[rows], self.target)
 
     def wanted(self, x: Tensor, test_x: Tensor, test_y: Tensor) -> tuple[Tensor, Tensor]:
         if test_y.dim() > 1:
@@ -150,7 +150,7 @@ class Backdoor(DataAttack, UpdateAttack):
                 " an attack on updates"
             )
         is_other_class = test_y != self.target
-        return self._marked(test_x[is_other_class], x), torch.full_like(
+        return self._add_trigger(test_x[is_other_class], x), torch.full_like(
             test_y[is_other_class], self.target
         )
 
@@ -159,7 +159,7 @@ class Backdoor(DataAttack, UpdateAttack):
             return known.own, state
         return known.own * (self.boost or 1 / known.weight), state
 
-    def _marked(self, images: Tensor, x: Tensor) -> Tensor:
+    def _add_trigger(self, images: Tensor, x: Tensor) -> Tensor:
         """Return copies of the images with the trigger, a white square, at the lower right.
 
         For float images, white is the per-channel maximum of all inputs x [n, C, H, W].

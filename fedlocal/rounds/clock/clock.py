@@ -226,7 +226,9 @@ class Clock:
                 with the server.
             seed: Random seed of the run.
         """
-        return self._means(clients, seed) * self._law.totals(steps, clients, round_index, seed)
+        return self._compute_mean_step_seconds(clients, seed) * self._law.totals(
+            steps, clients, round_index, seed
+        )
 
     def steps_within(
         self, seconds: FloatArray, clients: IntArray, most: IntArray, round_index: int, seed: int
@@ -240,8 +242,8 @@ class Clock:
             round_index: Index of the round.
             seed: Random seed of the run.
         """
-        times = self._steps(clients, most, round_index, seed)
-        means = self._means(clients, seed)
+        times = self._draw_step_times(clients, most, round_index, seed)
+        means = self._compute_mean_step_seconds(clients, seed)
         # The small allowance keeps ten steps of 0.01 within 0.1.
         completed_steps = [
             np.searchsorted(mean * durations.cumsum(), limit * (1 + 1e-9), side="right")
@@ -262,7 +264,7 @@ class Clock:
         """The distribution of step times, with a name resolved to its `Law`."""
         return self.law if isinstance(self.law, Law) else NAMED[self.law]
 
-    def _steps(
+    def _draw_step_times(
         self, clients: IntArray, counts: IntArray, round_index: int, seed: int
     ) -> list[FloatArray]:
         """Draw the durations of each client's `counts` steps, in units of its mean step time."""
@@ -271,7 +273,7 @@ class Clock:
             for client, count in zip(clients, counts, strict=True)
         ]
 
-    def _means(self, clients: IntArray, seed: int) -> FloatArray:
+    def _compute_mean_step_seconds(self, clients: IntArray, seed: int) -> FloatArray:
         """Return the mean seconds of a step of each client, [S]."""
         if self.seconds_per_example is not None and np.any(cast(Any, self.seconds_per_example)):
             raise ValueError(

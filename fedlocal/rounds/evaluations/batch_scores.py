@@ -84,14 +84,14 @@ class BatchScorer:
             mean = np.average(values, weights=sizes if len(sizes) == len(values) else None)
             return ClientScore({"loss": float(mean), "accuracy": None}, {})
         first = next(pairs)
-        if self._needs_parts(first, len(sizes)):
+        if self._needs_accumulation(first, len(sizes)):
             score = self._score_in_parts(chain([first], pairs))
         else:
             score = self._score_together([first, *pairs])
         _, first_targets = first
         return score._replace(values=add_perplexity(score.values, self.loss, first_targets))
 
-    def _evaluate(self, pair: Pair) -> Evaluated:
+    def _interpret_outputs(self, pair: Pair) -> Evaluated:
         """Combine a batch's outputs and targets with the rule that derives predictions."""
         return interpret_outputs(self.decision, self.loss, *pair)
 
@@ -99,14 +99,14 @@ class BatchScorer:
         output, targets = pair
         return call_widened(self.loss, output, targets.clone())
 
-    def _needs_parts(self, first_batch: Pair, num_batches: int) -> bool:
+    def _needs_accumulation(self, first_batch: Pair, num_batches: int) -> bool:
         """Return whether to accumulate scores per batch, as all outputs may not fit in memory."""
         output, targets = first_batch
         # `forward` may have flattened the sequences.
         is_mean = is_mean_over_tokens(self.loss, targets[None]) or type(self.loss) is CrossEntropy
         if not is_mean or not can_compute_from_counts(self.metrics.metrics.values()):
             return False
-        rule = self._evaluate(first_batch).rule
+        rule = self._interpret_outputs(first_batch).rule
         if rule is None or rule.axis is None or targets.dim() == output.dim():
             return False
         is_plain = is_mean_over_tokens(self.loss, targets) and not self.metrics.metrics
@@ -117,31 +117,33 @@ class BatchScorer:
         counts = MetricCounts(self.metrics.metrics.values())
 
         def score_part(pair: Pair) -> PartScores:
-            part = self._evaluate(pair)
+            part = self._interpret_outputs(pair)
             if self.metrics.metrics:
                 counts.add(part)
             scored = score_predictions(lambda *_: self._compute_loss(pair), part, NO_METRICS, "")
             return PartScores(*scored, sum_target_weights(self.loss, pair[1]))
 
         values, count = combine_part_scores(map(score_part, pairs))
-        return build_client_score(values | self.metrics.compute_by(counts.value, self.place), count)
+        return build_client_score(
+            values | self.metrics.compute_all_with(counts.compute, self.place), count
+        )
 
     def _score_together(self, pairs: list[Pair]) -> ClientScore:
         """Concatenate the outputs and targets of all batches, and score them at once."""
         if len({(output.shape[1:], targets.shape[1:]) for output, targets in pairs}) > 1:
-            return self._score_unequal(pairs)
+            return self._score_unequal_batches(pairs)
         outputs, targets = zip(*pairs, strict=True)
         pair = torch.cat(outputs), torch.cat(targets)
-        whole = self._evaluate(pair)
+        whole = self._interpret_outputs(pair)
         scores, count = score_predictions(
             lambda *_: self._compute_loss(pair), whole, self.metrics, self.place
         )
-        states = self.metrics.states(whole) if self.is_pooled else {}
+        states = self.metrics.compute_states(whole) if self.is_pooled else {}
         return build_client_score(add_r2(scores, whole), count, **states)
 
-    def _score_unequal(self, pairs: list[Pair]) -> ClientScore:
+    def _score_unequal_batches(self, pairs: list[Pair]) -> ClientScore:
         """Score batches of unequal shapes; a metric that ignores padding gets whole examples."""
-        parts = [*map(self._evaluate, pairs)]
+        parts = [*map(self._interpret_outputs, pairs)]
         batches = UnequalBatches(parts)
         flat = batches.flat
         scores, count = score_predictions(
@@ -155,7 +157,7 @@ class BatchScorer:
             joined = self._join_for_metric(name, batches)
             scores[name] = self.metrics.compute_one(name, joined, self.place)
             if self.is_pooled:
-                states |= self.metrics.states(joined, name)
+                states |= self.metrics.compute_states(joined, name)
         return build_client_score(scores, count, **states)
 
     def _join_for_metric(self, name: str, batches: UnequalBatches) -> Evaluated:
@@ -166,7 +168,7 @@ class BatchScorer:
         is_per_target = type(metric) is AUROC or can_compute_from_counts([metric])
         if (has_classes and is_per_target) or not flat.is_defined:
             return flat
-        if (padded := batches.pad_for(partial(value_of, metric))) is not None:
+        if (padded := batches.pad_if_invariant(partial(value_of, metric))) is not None:
             return padded
         self.metrics.warn_of_unequal_batches(name, _FLATTENED)
         return flat
@@ -181,7 +183,7 @@ class BatchScorer:
                 for part, (output, targets) in zip(parts, pairs, strict=True)
             ]
             raw = UnequalBatches(raw_parts)
-            if padded := raw.pad_for(lambda part: float(self._compute_loss(part[:2]))):
+            if padded := raw.pad_if_invariant(lambda part: float(self._compute_loss(part[:2]))):
                 return self._compute_loss(padded[:2])
             self.metrics.warn_of_unequal_batches("the loss", "is a mean over the batches")
             weights = [len(output) for output, _ in pairs]
@@ -248,7 +250,7 @@ def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module
     model = copy_modules(objective.evaluated)
     with training_mode(model):
         named = objective.layout.tensors_by_name(*tree_map(torch.clone, (x, parts)))
-        ModelTensors(model).put(align_tensors(objective.model, named))
+        ModelTensors(model).assign(align_tensors(objective.model, named))
     return model
 
 

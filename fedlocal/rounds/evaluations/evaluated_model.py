@@ -46,18 +46,18 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
 
 def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
     """Return the mean [P] of the honest clients' models, by an all-reduce of each rank's sum."""
-    models = sim.population.models(sim, state)
-    local_clients = ranks.select_own(sim.honest)
+    models = sim.population.collect_models(sim, state)
+    local_clients = ranks.select_local_clients(sim.honest)
     total = widen_to_float32(torch.zeros_like(sim.start))
     if len(local_clients):
         for rows in split_row_indices(len(local_clients), len(total)):
             total += models[local_clients[rows]].sum(0, dtype=total.dtype)
-    return (ranks.add_up(total) / len(sim.honest)).to(sim.start.dtype)
+    return (ranks.all_reduce_sum(total) / len(sim.honest)).to(sim.start.dtype)
 
 
 def select_honest_rows(sim: Simulation, rows: Tree) -> Tree:
     """Return the rows of the honest clients; every tensor has a row for each client, [K, ...]."""
-    if not len(sim.dishonest):
+    if not len(sim.byzantine):
         return rows
     return tree_map(lambda t: t[torch.from_numpy(sim.honest).to(t.device)], rows)
 
@@ -68,7 +68,7 @@ def client_models(sim: Simulation, state: RunState) -> Tensor:
     In an asynchronous run it is the model that each client would read next.
     """
     if sim.strategy.timing is not Timing.ASYNCHRONOUS:
-        return sim.population.models(sim, state)
+        return sim.population.collect_models(sim, state)
     ids = torch.arange(len(sim.clients), device=sim.start.device)
     return broadcast_rows(state.server.anchor, ids)
 
@@ -95,7 +95,7 @@ def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
     everyone = np.arange(len(sim.clients))
     if not sim.hooks.clients_choose:
         return torch.from_numpy(everyone).to(sim.start.device)
-    parts = sim.population.own(sim, state)
+    parts = sim.population.collect_personal_parts(sim, state)
 
     def choose_models(ids: IntArray) -> Tensor:
         client_parts = take(parts, torch.from_numpy(ids))

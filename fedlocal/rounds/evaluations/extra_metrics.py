@@ -37,19 +37,19 @@ class OwnMetrics:
     Attributes:
         metrics: Objects of `fedlocal.objective.metrics`, functions (outputs [n, ...], targets
             [n, ...]) -> number, or objects like those of torchmetrics. A `ModelMetric` among them
-            is moved to `of_model`.
+            is moved to `model_metrics`.
         strict: Whether a metric that fails ends the run. Otherwise its cell stays empty, as it
             does where it is undefined, and the first failure of each metric is logged.
-        of_model: The `ModelMetric`s, which `model_metrics.py` computes.
+        model_metrics: The `ModelMetric`s, which `model_metrics.py` computes.
         score_names: The names of the scores that each of these has last returned.
     """
 
     metrics: Mapping[str, Any] = field(default_factory=dict)
     strict: bool = False
-    of_model: dict[str, ModelMetric] = field(default_factory=dict, init=False)
+    model_metrics: dict[str, ModelMetric] = field(default_factory=dict, init=False)
     score_names: dict[str, list[str]] = field(default_factory=dict, init=False)
-    _failed: set[str] = field(default_factory=set, init=False)
-    _unequal: set[str] = field(default_factory=set, init=False)
+    _warned_of_failure: set[str] = field(default_factory=set, init=False)
+    _warned_of_batches: set[str] = field(default_factory=set, init=False)
     _summable: dict[str, bool] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
@@ -64,9 +64,9 @@ class OwnMetrics:
                 )
             _check(name, metric)
             if isinstance(metric, ModelMetric):
-                self.of_model[name] = metric
+                self.model_metrics[name] = metric
         # Copy the metrics, so that the caller's stateful objects stay unchanged.
-        copies = {k: deepcopy(m) for k, m in self.metrics.items() if k not in self.of_model}
+        copies = {k: deepcopy(m) for k, m in self.metrics.items() if k not in self.model_metrics}
         object.__setattr__(self, "metrics", copies)
 
     def __iter__(self) -> Any:
@@ -75,11 +75,11 @@ class OwnMetrics:
 
     def find_direction(self, column: str) -> bool | None:
         """Return whether larger values of a metric or of its column are better; None if unknown."""
-        return find_metric_direction(column, {**self.metrics, **self.of_model})
+        return find_metric_direction(column, {**self.metrics, **self.model_metrics})
 
-    def is_of_model(self, name: str) -> bool:
+    def is_model_metric_score(self, name: str) -> bool:
         """Return whether a `ModelMetric` may return a score of this name, judging by its prefix."""
-        return any(f"{name}_".startswith(f"{metric}_") for metric in self.of_model)
+        return any(f"{name}_".startswith(f"{metric}_") for metric in self.model_metrics)
 
     def compute(self, evaluated: Evaluated, place: str) -> dict[str, float | None]:
         """Compute all metrics; None where one fails.
@@ -91,20 +91,20 @@ class OwnMetrics:
         Raises:
             ValueError: A metric fails and `strict` is set.
         """
-        return self.compute_by(lambda metric: value_of(metric, evaluated), place)
+        return self.compute_all_with(lambda metric: value_of(metric, evaluated), place)
 
     def compute_one(self, name: str, evaluated: Evaluated, place: str) -> float | None:
         """Compute one metric on a set; None if it fails. `place` names the set in messages."""
-        return self._value(name, lambda metric: value_of(metric, evaluated), place)
+        return self._try_compute(name, lambda metric: value_of(metric, evaluated), place)
 
     def warn_of_unequal_batches(self, name: str, effect: str) -> None:
         """Warn once per run that the score `name` may depend on the evaluation batches.
 
         `effect` is the part of the message that says how the score is computed instead.
         """
-        if self is NO_METRICS or name in self._unequal:
+        if self is NO_METRICS or name in self._warned_of_batches:
             return
-        self._unequal.add(name)
+        self._warned_of_batches.add(name)
         log.warning(
             "the evaluation batches have unequal shapes, and cannot be padded for %s, so it %s and"
             " may depend on the batch size; to score whole examples, use a fedlocal.ModelMetric",
@@ -112,24 +112,26 @@ class OwnMetrics:
             effect,
         )
 
-    def compute_by(self, value: Callable[[Any], float], place: str) -> dict[str, float | None]:
+    def compute_all_with(
+        self, value: Callable[[Any], float], place: str
+    ) -> dict[str, float | None]:
         """Return `value(metric)` for each metric by name; None for a metric that fails.
 
         `place` names the round and the set in messages.
         """
-        return {name: self._value(name, value, place) for name in self}
+        return {name: self._try_compute(name, value, place) for name in self}
 
     @property
-    def pooled(self) -> list[str]:
+    def stateful_names(self) -> list[str]:
         """Names of the metrics with a state, which may be summed over clients."""
         return [name for name in self if _has_state(self.metrics[name])]
 
-    def states(self, evaluated: Evaluated, only: str | None = None) -> dict[str, State]:
+    def compute_states(self, evaluated: Evaluated, only: str | None = None) -> dict[str, State]:
         """Compute the state of each metric whose states can be summed over sets of examples.
 
         A state is {} if the model has no prediction for an example. `only` selects one metric.
         """
-        names = [name for name in self.pooled if only in (None, name)]
+        names = [name for name in self.stateful_names if only in (None, name)]
         if not evaluated.is_defined:
             return {name: {} for name in names if self._summable.get(name, True)}
         states = {}
@@ -137,12 +139,12 @@ class OwnMetrics:
             metric = self.metrics[name]
             # A metric without a value may have a state: a client has too few examples for it.
             with suppress(Exception):
-                if self._sums(name, metric, evaluated.outputs, evaluated.targets):
+                if self._is_summable(name, metric, evaluated.outputs, evaluated.targets):
                     state = _state(metric, evaluated.outputs, evaluated.targets)
                     states[name] = {key: value.tolist() for key, value in state.items()}
         return states
 
-    def of_states(self, name: str, states: Sequence[State]) -> float | None:
+    def compute_from_states(self, name: str, states: Sequence[State]) -> float | None:
         """Compute a metric from the sum of its states over several sets; None without any."""
         if not states:
             return None
@@ -158,7 +160,7 @@ class OwnMetrics:
         finite = all(total.isfinite().all() for total in metric.metric_state.values())
         return None if isnan(value) and finite else value
 
-    def _sums(self, name: str, metric: Any, outputs: Tensor, targets: Tensor) -> bool:
+    def _is_summable(self, name: str, metric: Any, outputs: Tensor, targets: Tensor) -> bool:
         """Return whether a metric's state on a set is the sum over its halves; tested once."""
         if name in self._summable:
             return self._summable[name]
@@ -183,7 +185,7 @@ class OwnMetrics:
             self._summable[name] = is_additive
         return is_additive
 
-    def _value(self, name: str, compute: Callable[[Any], float], place: str) -> float | None:
+    def _try_compute(self, name: str, compute: Callable[[Any], float], place: str) -> float | None:
         """Compute one metric with `compute`; on an error, report it and return None."""
         try:
             return compute(self.metrics[name])
@@ -197,8 +199,8 @@ class OwnMetrics:
         reason = f"{place}: the metric {name} has no value: {first_line}"
         if self.strict and not isinstance(error, Undefined):
             raise ValueError(reason) from error
-        if name not in self._failed:
-            self._failed.add(name)
+        if name not in self._warned_of_failure:
+            self._warned_of_failure.add(name)
             log.warning("%s; its cells stay empty where it fails", reason)
 
 

@@ -36,7 +36,7 @@ def score_model_copies(
     Raises:
         ValueError: A metric has changed frozen parameters that were too large to copy.
     """
-    if not sim.metrics.of_model or not len(examples.x):
+    if not sim.metrics.model_metrics or not len(examples.x):
         return {}
     objective = sim.objective
     task = objective.task or _build_pair_task(objective, x, parts, examples.x)
@@ -74,5 +74,5 @@ def _copy_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module
         for name, value in objective.layout.tensors_by_name(x, parts).items()
     }
     with training_mode(model):
-        ModelTensors(model).put(tensors)
+        ModelTensors(model).assign(tensors)
     return model

@@ -35,8 +35,8 @@ def compute_model_metrics(
     """
     scores: Scores = {}
     seed %= 1 << 32
-    for name in metrics.of_model:
-        used_names = {*metrics, *metrics.of_model, *scores}
+    for name in metrics.model_metrics:
+        used_names = {*metrics, *metrics.model_metrics, *scores}
         model = load()
         with torch.no_grad(), seed_globals(seed), seed_generators(torch.tensor(seed), device):
             scores |= _run_model_metric(metrics, name, model, batches, used_names, place)
@@ -61,7 +61,7 @@ def _run_model_metric(
     if not all(one.isfinite().all() for one in model.parameters() if one.requires_grad):
         return dict.fromkeys(score_names, nan)
     try:
-        scores = _name_scores(name, metrics.of_model[name](model, batches), used_names)
+        scores = _name_scores(name, metrics.model_metrics[name](model, batches), used_names)
     except Exception as error:  # Functions of users may raise anything.
         metrics.report_failure(name, error, place)
         return dict.fromkeys(score_names)

@@ -206,7 +206,7 @@ def score_in_parts(
         for group, size in zip(groups, sizes, strict=True)
         for rows in _slice_parts(group.x, size)
     )
-    return values | metrics.compute_by(counts.value, place), count
+    return values | metrics.compute_all_with(counts.compute, place), count
 
 
 class PartScores(NamedTuple):
@@ -263,7 +263,7 @@ def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
     x, y = examples
     if trimming is None:
         return []
-    groups = [*trimming.groups(y)]
+    groups = [*trimming.group_by_length(y)]
     if all(length == trimming.context for _, length in groups):
         return []
     return [Examples(x[:, :length][rows], y[:, :length][rows]) for rows, length in groups]

@@ -37,7 +37,7 @@ class UnequalBatches:
             targets = targets.cpu()
         return self._parts[0]._replace(outputs=outputs, targets=targets)
 
-    def pad_for(self, function: Callable[[Evaluated], float]) -> Evaluated | None:
+    def pad_if_invariant(self, function: Callable[[Evaluated], float]) -> Evaluated | None:
         """Return the padded batches; None if padding changes the function's value on any batch."""
         if (padded := self.padded) is None:
             return None

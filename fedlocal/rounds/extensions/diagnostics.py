@@ -105,7 +105,7 @@ def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
 
     None where personal parts of the model are on other machines.
     """
-    parts = sim.population.own(sim, state)
+    parts = sim.population.collect_personal_parts(sim, state)
     if parts is None:
         return None
     x = consensus(sim, state)
@@ -127,7 +127,7 @@ def _decode_honest_updates(sim: Simulation, received: ReceivedUpdates) -> Tensor
     messages = received.uploads.message
     noise = received.noise
     updates = sim.strategy.uplink.decode_rows(messages, noise, len(sim.start))
-    if not len(sim.dishonest):
+    if not len(sim.byzantine):
         return updates
     return updates[torch.from_numpy(np.isin(received.members, sim.honest)).to(updates.device)]
 

@@ -30,7 +30,7 @@ class Polls(Extension):
         record = now.record
         server = now.before.server
         clients = np.union1d(record.clients, now.plan.asked)
-        models = server.anchor[: max(sim.messages.shared, 1)]
+        models = server.anchor[: max(sim.messages.num_shared_models, 1)]
         dtype = sim.start.dtype
         model_bytes = nbytes(build_dense_layout((models, server.buffers)), dtype)
         loss_bytes = nbytes(build_dense_layout(sim.start[:1]), dtype)
@@ -94,7 +94,7 @@ class EnoughUpdates(Extension):
     """Drops updates that are too few to aggregate; their senders revert to their earlier state."""
 
     def is_in(self, sim: Simulation) -> bool:
-        return sim.hooks.mixing_overrides("combines")
+        return sim.hooks.has_mixing_override("combines")
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         mixing = sim.strategy.mixing

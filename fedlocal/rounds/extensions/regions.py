@@ -103,7 +103,7 @@ class RegionLinks(Extension):
         columns = dict(zip(REGION_BYTES, totals, strict=True))
         return self.keep(now._replace(record=record), after).with_columns(**columns)
 
-    def until(self, sim: Simulation, state: RunState, second: float) -> RunState:
+    def deliver_messages_until(self, sim: Simulation, state: RunState, second: float) -> RunState:
         """Process an asynchronous run's arrivals on these links up to a simulated second.
 
         Messages that regions have sent since the last call depart at `state.sim_seconds`.

@@ -67,7 +67,9 @@ class ServerTrains(Extension):
         update = compute_server_update(sim, now.before, now.plan)
         if isinstance(sim.population, SpansRanks):
             # All ranks need the same bits, which training on a GPU does not guarantee.
-            (rank_zero_update,) = sim.population.ranks.move([update], source=0, target=None)
+            (rank_zero_update,) = sim.population.ranks.transfer_tensors(
+                [update], source=0, target=None
+            )
             update = rank_zero_update.to(update.device)
         info = now.received.info._replace(own=update)
         return now._replace(received=now.received._replace(info=info))
@@ -77,7 +79,7 @@ def of_server(sim: Simulation) -> Simulation:
     """Return the run with plain local steps and one client, which holds the server's examples."""
     server = sim.find(ServerTrains)
     assert server is not None
-    server_sim = sim.alone_on(server.root, sim.strategy.period)
+    server_sim = sim.derive_single_client_run(server.root, sim.strategy.period)
     if not server.is_private:
         return server_sim
     # If the server reused client 0's noise, the difference of their updates would be noise-free.
@@ -105,9 +107,9 @@ def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> 
         steps=np.minimum(steps, plan.steps.max()),
         current=np.zeros(1, dtype=bool),
     )
-    client = server_sim.fresh_client()
+    client = server_sim.init_client_state()
     if is_present(state.server.buffers):
-        client = client._replace(own=client.own._replace(buffers=state.server.buffers))
+        client = client._replace(personal=client.personal._replace(buffers=state.server.buffers))
     broadcast = Broadcast(state.server.anchor, server_sim.strategy.inner.control(sim.start), ())
     states = repeat(client, 1)
     work = build_cohort_work(server_sim, server_plan)

@@ -20,7 +20,7 @@ class SentStacks(Extension):
     """
 
     def is_in(self, sim: Simulation) -> bool:
-        return isinstance(sim.strategy.downlink, ForwardsUpdates) and sim.messages.has_changes
+        return isinstance(sim.strategy.downlink, ForwardsUpdates) and sim.messages.can_send_deltas
 
     def begin(self, sim: Simulation, state: RunState) -> RunState:
         empty, _ = sim.strategy.downlink.encode(torch.zeros_like(sim.start), (), sim.start[:0])

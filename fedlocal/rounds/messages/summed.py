@@ -41,7 +41,7 @@ def upload_nbytes(formats: MessageFormats, uploads: Upload) -> IntArray:
     """Return the length of each upload of a cohort in bytes, [S]."""
     if isinstance(uploads.message, SummedMessages):
         return uploads.message.nbytes
-    return formats.upload_nbytes(uploads)
+    return formats.count_upload_bytes(uploads)
 
 
 def has_finite_reports(uploads: Upload) -> Tensor:

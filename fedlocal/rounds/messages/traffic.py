@@ -30,13 +30,13 @@ class ServerBytes(NamedTuple):
         reports: Bytes that a client uploads in addition to its model, with all optional parts.
         optional: Bytes of these optional parts.
         controls: Bytes that the server broadcasts, such as control variates.
-        exchanges: Whether clients exchange gradients with the server before the local steps.
+        exchanges_gradients: Whether clients exchange gradients with the server before the local steps.
     """
 
     reports: int = 0
     optional: int = 0
     controls: int = 0
-    exchanges: bool = False
+    exchanges_gradients: bool = False
 
 
 def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
@@ -55,11 +55,11 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
         return _count_centralized_traffic(sim, plan, uploads)
     # Clients send their models to their neighbors in the cohort, and their reports to a server.
     server_bytes = sim.once(measure_server_bytes)
-    shortest = formats.upload.shortest - (server_bytes.reports - server_bytes.optional)
+    shortest = formats.upload.min_nbytes - (server_bytes.reports - server_bytes.optional)
     report_bytes = np.clip(uploads - shortest, 0, server_bytes.reports)
     cohort_links = links if len(uploads) == num_clients else links[plan.invited][:, plan.invited]
     bytes_per_link = _count_encoded_bytes(sim, uploads - report_bytes)
-    if strategy.correction.needs_gradient_exchange and not server_bytes.exchanges:
+    if strategy.correction.needs_gradient_exchange and not server_bytes.exchanges_gradients:
         # The legacy count sends the gradients to the neighbors.
         bytes_per_link, _ = _add_gradient_traffic(sim, plan, bytes_per_link, bytes_per_link)
     return _add_server_traffic(
@@ -81,7 +81,7 @@ def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArr
         model_layout, _ = formats.whole.layout
         unsent += count_optional_bytes(model_layout, formats.model.sample.dtype)
     up = _count_encoded_bytes(sim, uploads)
-    down = formats.broadcast_nbytes(plan.current) - unsent
+    down = formats.count_broadcast_bytes(plan.current) - unsent
     exchanges = strategy.correction.needs_gradient_exchange
     return _add_gradient_traffic(sim, plan, up, down) if exchanges else (up, down)
 
@@ -129,7 +129,7 @@ def measure_server_bytes(sim: Simulation) -> ServerBytes:
         reports=nbytes(tuple(reports), dtype) - OVERHEAD,
         optional=count_optional_bytes(tuple(reports), dtype),
         controls=nbytes(tuple(controls), dtype) - OVERHEAD,
-        exchanges=sim.strategy.correction.needs_gradient_exchange,
+        exchanges_gradients=sim.strategy.correction.needs_gradient_exchange,
     )
 
 
@@ -178,7 +178,11 @@ def _add_server_traffic(
         up = up + report_bytes + OVERHEAD * (report_bytes > 0)
     if server_bytes.controls:
         down = down + server_bytes.controls + OVERHEAD
-    return _add_gradient_traffic(sim, plan, up, down) if server_bytes.exchanges else (up, down)
+    return (
+        _add_gradient_traffic(sim, plan, up, down)
+        if server_bytes.exchanges_gradients
+        else (up, down)
+    )
 
 
 def _add_gradient_traffic(

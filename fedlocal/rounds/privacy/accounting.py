@@ -96,31 +96,33 @@ class PoissonCohorts(Cohorts):
 
     @property
     def accountant(self) -> str:
-        return EXACT if self._everyone else LOSSES
+        return EXACT if self._has_full_participation else LOSSES
 
     @property
-    def _everyone(self) -> bool:
+    def _has_full_participation(self) -> bool:
         """True if every client takes part in every round."""
-        return self.participation == 1 and self._most is None
+        return self.participation == 1 and self._max_cohort_size is None
 
     @property
-    def _most(self) -> int | None:
+    def _max_cohort_size(self) -> int | None:
         """The maximum cohort size, if a cohort could otherwise exceed it."""
         return self.bound if (self.bound or self.num_clients) < self.num_clients else None
 
     def curve(self, noise: float, delta: float) -> Curve:
         # In a full cohort a client takes the place of another one, which moves the sum by 2 C.
-        unsampled = build_unamplified_curve(noise if self._most is None else noise / 2, delta)
-        if self._everyone or noise < LEAST_NOISE:
+        unsampled = build_unamplified_curve(
+            noise if self._max_cohort_size is None else noise / 2, delta
+        )
+        if self._has_full_participation or noise < LEAST_NOISE:
             return unsampled
         from dp_accounting.pld import privacy_loss_distribution as losses
 
         step = STEP * max(1.0, noise**-2)
-        if self._most is not None:
+        if self._max_cohort_size is not None:
             round_loss = losses.from_truncated_subsampled_gaussian_mechanism(
                 dataset_size=self.num_clients,
                 sampling_probability=self.participation,
-                truncated_batch_size=self._most,
+                truncated_batch_size=self._max_cohort_size,
                 noise_multiplier=noise,
                 value_discretization_interval=step,
             )
@@ -246,7 +248,7 @@ class Account:
     def epsilon(self, rounds: int) -> float | None:
         """Return the total epsilon after this number of rounds; None without noise."""
         spent = self.of_rounds(rounds)
-        return None if spent is None else spent + sum(self._prices)
+        return None if spent is None else spent + sum(self._extra_epsilons)
 
     def of_rounds(self, rounds: int) -> float | None:
         """Return the epsilon of the training rounds alone; None (no guarantee) without noise."""
@@ -266,10 +268,10 @@ class Account:
 
     def left_for_rounds(self, epsilon: float) -> float:
         """Return epsilon minus the finite privacy costs incurred outside the training rounds."""
-        return epsilon - sum(filter(isfinite, self._prices))
+        return epsilon - sum(filter(isfinite, self._extra_epsilons))
 
     @property
-    def _prices(self) -> list[float]:
+    def _extra_epsilons(self) -> list[float]:
         """The epsilons of the counted privacy costs outside the training rounds."""
         return [part.epsilon for part in self.learnt if part.epsilon is not None]
 

@@ -127,7 +127,7 @@ def check_columns(sim: "Simulation") -> None:
 
 def check_adapter_ranks(strategy: Strategy) -> None:
     """Raise ValueError if some client trains only a part of its adapter."""
-    if isinstance(strategy.uplink, OwnFactors) and strategy.uplink.has_unused:
+    if isinstance(strategy.uplink, OwnFactors) and strategy.uplink.has_unused_ranks:
         raise ValueError(
             "privacy adds noise to whole adapters, also beyond the rank of a client; leave ranks"
             " out, or use ffa_lora"
@@ -176,7 +176,9 @@ def _count_step_gradients(sim: "Simulation") -> int:
 
     server = init_server(sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers)
     with sim.watch.trial(reports=False):
-        build_sample_upload(sim.strategy, sim.personal, sim.fresh_client(), server, record_gradient)
+        build_sample_upload(
+            sim.strategy, sim.personal, sim.init_client_state(), server, record_gradient
+        )
     return len(points)
 
 
@@ -199,8 +201,10 @@ def check_per_example_gradients(sim: "Simulation") -> None:
         raise ValueError(
             f"the model's output for one example depends on other examples of the batch; {remedy}"
         )
-    if objective.alone:
-        raise ValueError(f"privacy=example needs keyed random numbers, and {objective.alone}")
+    if objective.sequential_reason:
+        raise ValueError(
+            f"privacy=example needs keyed random numbers, and {objective.sequential_reason}"
+        )
     if objective.in_context is not None:
         raise ValueError(
             f"loss={name_of(objective.in_context)} reads more of its client than one example, which"
@@ -236,7 +240,9 @@ def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
     failure = "privacy=example needs the loss of single examples, and computing it fails"
     with objective.drawn_from(key), explain_failure(failure):
         point = sim.start + perturbation.to(sim.start)
-        output = torch.cat([objective.output(point, sim.own, objective.x[one]) for one in batches])
+        output = torch.cat(
+            [objective.output(point, sim.initial_parts, objective.x[one]) for one in batches]
+        )
         batch_loss = objective.loss(output, targets)
         losses = torch.stack([*map(objective.loss, output.split(1), targets.split(1))])
     name = name_of(objective.loss)

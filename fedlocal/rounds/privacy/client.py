@@ -123,9 +123,9 @@ class ClientPrivacy(NoisySum):
         check_number("privacy.clip_rate", self.clip_rate, least=0)
         if not 0 < self.quantile < 1:
             raise ValueError(f"privacy.quantile must be in (0, 1), got {self.quantile}")
-        self._check_place()
+        self._check_noise_placement()
 
-    def _check_place(self) -> None:
+    def _check_noise_placement(self) -> None:
         """Raise ValueError if `place`, who adds the noise, is unknown or has a conflict."""
         if self.place not in ("server", "clients"):
             raise ValueError(f"privacy.place must be server or clients, got {self.place!r}")

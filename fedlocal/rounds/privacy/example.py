@@ -86,7 +86,7 @@ class LocalBatches(Cohorts):
         return LOSSES
 
     def curve(self, noise: float, delta: float) -> Curve:
-        return lambda rounds: self.epsilon(self.taken.after(rounds), noise, delta)
+        return lambda rounds: self.epsilon(self.taken.count_after(rounds), noise, delta)
 
     def epsilon(self, taken: IntArray, noise: float, delta: float) -> float:
         """Return the largest epsilon of the clients after these numbers of steps, [K]."""
@@ -187,7 +187,7 @@ class ExamplePrivacy(GaussianNoise):
         public = isinstance(mixing, FLTrust) and mixing.public
         server = None if public else sim.find(ServerTrains)
         if server is not None:
-            sim = sim.having(replace(server, is_private=True))
+            sim = sim.with_extension(replace(server, is_private=True))
         largest = int(count_private_examples(sim).max())
         if self.delta >= 1 / largest:
             raise ValueError(

@@ -44,7 +44,7 @@ class EpochsOfCohorts(CohortsOfOneSize):
         return f"{self.size} clients in turn, each at most once in {self.epoch} rounds"
 
     def curve(self, noise: float, delta: float) -> Curve:
-        return lambda rounds: gaussian(noise, self.sums.after(rounds).max(), delta)
+        return lambda rounds: gaussian(noise, self.sums.count_after(rounds).max(), delta)
 
     @cached_property
     def sums(self) -> Tally:

@@ -153,11 +153,13 @@ def _build_release_counter(
     cohorts = attempt.account.cohorts
     if isinstance(cohorts, LocalBatches):
         steps = build_local_batches(attempt).taken
-        offset = spent - steps.after(first)
-        return lambda last: offset + steps.after(last)
+        offset = spent - steps.count_after(first)
+        return lambda last: offset + steps.count_after(last)
     if isinstance(cohorts, EpochsOfCohorts):
         # The tree begins anew, and the clients keep their turns.
-        return lambda last: spent + np.roll(cohorts.sums.after(last - first), first * cohorts.size)
+        return lambda last: (
+            spent + np.roll(cohorts.sums.count_after(last - first), first * cohorts.size)
+        )
     return lambda last: spent + np.array([last - first])
 
 

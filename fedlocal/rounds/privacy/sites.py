@@ -61,13 +61,15 @@ class SiteAccount(Account):
         if self.calibration is None:
             return SiteNoise(float(self.noise), rate)
         epsilon, rounds = self.calibration
-        steps = max(1, int(self.planned.after(rounds)[client]))
+        steps = max(1, int(self.planned.count_after(rounds)[client]))
         return SiteNoise(calibrate_noise(epsilon, PoissonCohorts(1, rate), self.delta, steps), rate)
 
     def compute_epsilons(self, steps: IntArray) -> list[float]:
         """Return each site's epsilon after its number of steps [K]."""
         each = zip(self.sites, steps.tolist(), strict=True)
-        return [float(self._curves(site)(count)) if count else 0.0 for (_, site), count in each]
+        return [
+            float(self._epsilon_curves(site)(count)) if count else 0.0 for (_, site), count in each
+        ]
 
     def of_rounds(self, rounds: int) -> float | None:
         if self.noise == 0:
@@ -95,10 +97,10 @@ class SiteAccount(Account):
 
     def _count_steps(self, rounds: int) -> IntArray:
         """Return each site's local steps, [K]: the requested steps if known, else the planned."""
-        return self.planned.after(rounds) if self.requested is None else self.requested.steps
+        return self.planned.count_after(rounds) if self.requested is None else self.requested.steps
 
     @cached_property
-    def _curves(self) -> Callable[[SiteNoise], Curve]:
+    def _epsilon_curves(self) -> Callable[[SiteNoise], Curve]:
         """A cached function from a site's noise to its epsilon as a function of steps."""
 
         # The shared cache may be too small for all sites.

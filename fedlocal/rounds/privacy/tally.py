@@ -24,7 +24,7 @@ class Tally:
         self._rounds = 0
         self._counts = np.zeros(num_clients, dtype=np.int64)
 
-    def after(self, rounds: int) -> IntArray:
+    def count_after(self, rounds: int) -> IntArray:
         """Return each client's number of releases after this number of rounds, [K]."""
         if rounds < self._rounds:
             self._rounds = 0

@@ -49,7 +49,7 @@ def encode_early(
     stores_messages = not (is_uncompressed and is_large(count, len(sim.start)))
     encode = map_rows(partial(encode_start_model, sim.strategy))
     inputs = (
-        expand_broadcast(cohort.starts(lazy=True)),
+        expand_broadcast(cohort.build_start_broadcast(lazy=True)),
         _count_shared_steps(work, sim.start),
         work.noise,
     )

@@ -46,7 +46,7 @@ def _are_messages_smaller(sim: Simulation) -> bool:
     members = ceil(sim.participation * len(sim.clients))
     size = sim.once(measure_message)
     # Among N ranks, a message travels N - 1 times, and the sum for a global model twice as often.
-    copies = 2 * max(1, sim.messages.shared)
+    copies = 2 * max(1, sim.messages.num_shared_models)
     if size.shortest < size.longest and members <= copies:
         # Optional parts are not all sent in every round, and whole vectors would only tie.
         return True

@@ -112,24 +112,24 @@ class Ranks:
     Attributes:
         rank: Index of this process.
         size: Number of processes.
-        via: Device on which updates are exchanged.
+        exchange_device: Device on which updates are exchanged.
         group: The process group for that device; None for the default group.
     """
 
     rank: int
     size: int
-    via: torch.device
+    exchange_device: torch.device
     group: Any = None
 
-    def divide(self, clients: IntArray) -> list[IntArray]:
+    def partition_clients(self, clients: IntArray) -> list[IntArray]:
         """Return for each rank the indices of the clients that belong to it.
 
-        >>> Ranks(0, 2, torch.device("cpu")).divide(np.array([1, 4, 7]))
+        >>> Ranks(0, 2, torch.device("cpu")).partition_clients(np.array([1, 4, 7]))
         [array([1]), array([0, 2])]
         """
         return [np.flatnonzero(clients % self.size == rank) for rank in range(self.size)]
 
-    def select_own(self, clients: IntArray) -> IntArray:
+    def select_local_clients(self, clients: IntArray) -> IntArray:
         """Return the clients that belong to this rank."""
         return clients[clients % self.size == self.rank]
 
@@ -142,12 +142,14 @@ class Ranks:
 
     def map_clients(self, clients: IntArray, compute: Callable[[IntArray], list[T]]) -> list[T]:
         """Return a value for each client; each rank computes the values of its own clients."""
-        local_clients = self.select_own(clients)
+        local_clients = self.select_local_clients(clients)
         values_by_rank = gather_values(compute(local_clients) if len(local_clients) else [])
         values = [value for rank_values in values_by_rank for value in rank_values]
-        return [values[place] for place in np.argsort(np.concatenate(self.divide(clients)))]
+        return [
+            values[place] for place in np.argsort(np.concatenate(self.partition_clients(clients)))
+        ]
 
-    def add_up(self, part: Tensor) -> Tensor:
+    def all_reduce_sum(self, part: Tensor) -> Tensor:
         """All-reduce: return a tensor's sum over the ranks, bitwise equal on all of them.
 
         `part` may be overwritten.
@@ -157,7 +159,7 @@ class Ranks:
     @explain_lost_ranks()
     def start_sum(self, part: Tensor) -> Callable[[], Tensor]:
         """Start to sum a tensor over the ranks; return a function that waits for the sum."""
-        total = part.to(self.via).contiguous()
+        total = part.to(self.exchange_device).contiguous()
         transfer = dist.all_reduce(total, dist.ReduceOp.SUM, self.group, True)
         # In a ring, each part of a sum travels N - 1 times to be added, and as often to be shared.
         SENT_BYTES.add(2 * (self.size - 1) * total.nbytes)
@@ -168,7 +170,7 @@ class Ranks:
 
         return wait
 
-    def find_largest(self, numbers: Sequence[int]) -> list[int]:
+    def all_reduce_max(self, numbers: Sequence[int]) -> list[int]:
         """Return the maximum of each number over the ranks."""
         # An all-gather takes half the round trips of an all-reduce.
         return [max(column) for column in zip(*self._gather_numbers(numbers), strict=True)]
@@ -189,7 +191,7 @@ class Ranks:
         if not tensors:
             return lambda: local_rows
         lengths = [sum(_count_row_bytes(tensors, len(share))) for share in shares]
-        payload = torch.zeros(lengths[self.rank], dtype=torch.uint8, device=self.via)
+        payload = torch.zeros(lengths[self.rank], dtype=torch.uint8, device=self.exchange_device)
         count = len(shares[self.rank])
         for view, tensor in zip(_view_rows(payload, tensors, count), tensors, strict=True):
             view.copy_(tensor[:count])
@@ -217,7 +219,7 @@ class Ranks:
         """
         if lengths is None:
             lengths = [length for (length,) in self._gather_numbers([len(payload)])]
-        payload = payload.to(self.via)
+        payload = payload.to(self.exchange_device)
         parts = [payload.new_empty(length) for length in lengths]
         if 0 < min(lengths) == max(lengths) <= _SHORT:
             transfers = [dist.all_gather(parts, payload, self.group, True)]
@@ -234,7 +236,9 @@ class Ranks:
         return wait
 
     @explain_lost_ranks()
-    def move(self, tensors: list[Tensor], source: int, target: int | None) -> list[Tensor]:
+    def transfer_tensors(
+        self, tensors: list[Tensor], source: int, target: int | None
+    ) -> list[Tensor]:
         """Send tensors from one rank to another one, or to all; return them on the CPU.
 
         Only the source and the target call this. The `tensors` of a target are ignored.

@@ -43,7 +43,7 @@ def _list_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
             yield "compression (ranks send a dense sum, as all messages together may be larger)"
         if exchange.form == "states" and size.is_packed:
             yield "bit packing (messages travel as tensors)"
-    elif sim.messages.has_changes:
+    elif sim.messages.can_send_deltas:
         yield "the compressed broadcast (ranks exchange only updates)"
     if isinstance(mixing, EncodesMessages) or mixing.polls:
         yield f"the smaller traffic of mixing={type(mixing).__name__} (ranks send whole updates)"

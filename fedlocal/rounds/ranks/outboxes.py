@@ -53,10 +53,10 @@ class PackedOutbox:
         self._ranks = ranks
         self._sim = sim
         self._sample, _ = sim.messages.upload.sample
-        self._width = count_rows_per_block(len(sim.start))
+        self._block_size = count_rows_per_block(len(sim.start))
         # Each rank packs its messages in the order in which its clients train.
         self._orders = [share[order_longest_first(steps[share])] for share in shares]
-        self._blocks = Blocks(order_longest_first(steps[shares[ranks.rank]]), self._width)
+        self._blocks = Blocks(order_longest_first(steps[shares[ranks.rank]]), self._block_size)
         self._payload = bytearray()
         # The block that this rank has packed last, which it need not unpack again.
         self._last_block: Tree = ()
@@ -67,7 +67,7 @@ class PackedOutbox:
         """Add the messages [n, ...] that have these indices in this rank's share."""
         if len(self._orders[self._ranks.rank]) == 0:
             return
-        for places, block in self._blocks.completed_by(rows, messages):
+        for places, block in self._blocks.add_and_pop_blocks(rows, messages):
             self._payload += self._serialize(block, len(places))
 
     def send(self) -> Receive:
@@ -80,7 +80,7 @@ class PackedOutbox:
 
         def receive() -> Iterator[tuple[IntArray, Tree]]:
             blocks = chain.from_iterable(starmap(self._read_blocks, enumerate(wait())))
-            if sum(map(len, self._orders)) > self._width:
+            if sum(map(len, self._orders)) > self._block_size:
                 return blocks
             # Decoding a few short messages takes hardly longer than decoding one.
             places, messages = zip(*blocks, strict=True)
@@ -94,7 +94,9 @@ class PackedOutbox:
         if size.shortest < size.longest:
             return None
         counts = map(len, self._orders)
-        return [count * size.longest + ceil(count / self._width) * _PREFIX.size for count in counts]
+        return [
+            count * size.longest + ceil(count / self._block_size) * _PREFIX.size for count in counts
+        ]
 
     def _serialize(self, messages: Tree, count: int) -> bytes:
         """Return a packed block with its prefix; only the prefix if packing changes a value."""
@@ -110,14 +112,16 @@ class PackedOutbox:
         is_local = rank == self._ranks.rank
         data = payload.cpu().numpy().data
         end = 0
-        for first in range(0, len(order), self._width):
-            indices = order[first : first + self._width]
+        for first in range(0, len(order), self._block_size):
+            indices = order[first : first + self._block_size]
             is_packed, length = _PREFIX.unpack_from(data, end)
             start = end + _PREFIX.size
             end = start + length
             if not is_packed:
                 sent = self._unpackable.pop(0) if is_local else ()
-                messages = like(self._sample, self._ranks.move([*leaves(sent)], rank, target=None))
+                messages = like(
+                    self._sample, self._ranks.transfer_tensors([*leaves(sent)], rank, target=None)
+                )
             elif is_local and indices[-1] == order[-1]:
                 messages = self._last_block
             else:

@@ -38,40 +38,44 @@ class OnRanks(InProcess, SpansRanks):
 
     def revert(self, clients: ClientTable, before: ClientTable, ids: IntArray) -> ClientTable:
         """Restore the states of the clients `ids` from `before`, where this rank holds them."""
-        local_ids = self.ranks.select_own(ids) if isinstance(clients, PartialTable) else ids
+        local_ids = (
+            self.ranks.select_local_clients(ids) if isinstance(clients, PartialTable) else ids
+        )
         return super().revert(clients, before, local_ids) if len(local_ids) else clients
 
-    def gradients(
+    def compute_gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[IntArray, Tensor]:
         """Return the members' ids [S] and full gradients [S, P], gathered from all ranks."""
-        shares = self.ranks.divide(plan.members)
+        shares = self.ranks.partition_clients(plan.members)
         local_gradients = sim.start.unsqueeze(0)
         if len(places := shares[self.ranks.rank]):
-            _, local_gradients = super().gradients(sim, state, select_members(plan, places))
+            _, local_gradients = super().compute_gradients(sim, state, select_members(plan, places))
         return plan.members, self.ranks.gather_rows(local_gradients.to(sim.start.dtype), shares)
 
-    def losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
+    def compute_losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
         """Return the training loss of each of these clients, gathered from all ranks."""
-        compute = partial(super().losses, sim, state)
+        compute = partial(super().compute_losses, sim, state)
         return np.array(self.ranks.map_clients(ids, lambda local: compute(local).tolist()))
 
-    def models(self, sim: Simulation, state: RunState) -> Tensor:
+    def collect_models(self, sim: Simulation, state: RunState) -> Tensor:
         """Return each client's model, [K, P]; as `LazyRows` if they depend on client states."""
         if not has_per_client_models(sim):
-            return super().models(sim, state)
+            return super().collect_models(sim, state)
 
         def compute(ids: IntArray) -> Tensor:
-            return prepare_broadcast(sim, state, plan_evaluation(state, ids)).models()
+            return prepare_broadcast(sim, state, plan_evaluation(state, ids)).compute_models()
 
         return cast(Tensor, LazyRows(np.arange(len(sim.clients)), compute))
 
-    def own(self, sim: Simulation, state: RunState) -> Tree:
+    def collect_personal_parts(self, sim: Simulation, state: RunState) -> Tree:
         """Return all clients' personal parameters and buffers; only this rank's can be read."""
-        return self.lazy_parts(sim, state)
+        return self.read_parts_lazily(sim, state)
 
-    def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
+    def compute_scores(
+        self, sim: Simulation, state: RunState, ids: IntArray
+    ) -> dict[int, ClientScore]:
         """Return these clients' test scores by id, gathered from all ranks."""
-        compute = partial(super().scores, sim, state)
+        compute = partial(super().compute_scores, sim, state)
         scores = self.ranks.map_clients(ids, lambda local: [*compute(local).values()])
         return dict(zip(ids.tolist(), scores, strict=True))

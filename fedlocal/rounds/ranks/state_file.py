@@ -37,7 +37,7 @@ class StateFile:
         self._folder = folder
         self._mappings: list[mmap.mmap] = []
 
-    def has_room(self, nbytes: int) -> bool:
+    def has_free_space(self, nbytes: int) -> bool:
         """Return whether the folder's disk has so many free bytes."""
         return shutil.disk_usage(self._folder or gettempdir()).free > nbytes
 

@@ -30,7 +30,7 @@ class PartialTable(ClientTable):
 
     def take(self, ids: IntArray) -> Tree:
         """Return the states of these clients; raise RuntimeError for another rank's client."""
-        if len(self.ranks.select_own(ids)) < len(ids):
+        if len(self.ranks.select_local_clients(ids)) < len(ids):
             raise RuntimeError(f"rank {self.ranks.rank} reads the state of another rank's client")
         return super().take(ids)
 
@@ -58,7 +58,7 @@ def distribute_states(
     targets: Iterable[tuple[int | None, IntArray]] = [(None, stored)]
     if divides:
         empty = PartialTable(empty.fresh, (), empty.block, empty.row, ranks)
-        targets = enumerate(stored[share] for share in ranks.divide(stored))
+        targets = enumerate(stored[share] for share in ranks.partition_clients(stored))
     pieces = (
         piece
         for target, ids in targets
@@ -71,7 +71,7 @@ def replicate_states(
     table: ClientTable, members: IntArray, ranks: Ranks, spill: str | None, pool: BufferPool
 ) -> ClientTable:
     """Return a complete table with the new states of the members that other ranks have trained."""
-    shares = [members[share] for share in ranks.divide(members)]
+    shares = [members[share] for share in ranks.partition_clients(members)]
     pieces = _receive(table, shares, ranks, target=None)
     return _store_state_chunks(table, pieces, spill, pool)
 
@@ -96,7 +96,7 @@ def collect_states(
         return table
     count = sum(map(len, shares))
     # Other ranks, or the checkpoint, may write as much to the same disk.
-    has_room = file.has_room(table.ranks.size * count * table.state_nbytes)
+    has_room = file.has_free_space(table.ranks.size * count * table.state_nbytes)
     if has_room and is_large(count, table.state_nbytes // 4):
         received = [(ids, Block(rows, len(ids), stay_mapped)) for ids, rows in file.store(pieces)]
     else:
@@ -134,7 +134,7 @@ def _move(
     for first in range(0, len(ids), chunk_size):
         chunk_ids = ids[first : first + chunk_size]
         sent = [*leaves(table.take(chunk_ids))] if ranks.rank == source else []
-        tensors = ranks.move(sent, source, target)
+        tensors = ranks.transfer_tensors(sent, source, target)
         if target in (None, ranks.rank):
             yield chunk_ids, like(table.fresh, tensors)
 

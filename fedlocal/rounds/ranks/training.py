@@ -36,7 +36,7 @@ def train_share(
     table = state.clients
     ranks.check_agreement(get_distinct_rows(state.server.anchor), members)
     # Clients without a state can train on any rank, so their cohort is divided evenly.
-    shares = ranks.divide(np.arange(len(members)) if table.is_empty else members)
+    shares = ranks.partition_clients(np.arange(len(members)) if table.is_empty else members)
     places = ranks.select_rows(shares)
     # A rank without a member trains a throwaway client to get the shapes of the uploads.
     is_idle = len(shares[ranks.rank]) == 0

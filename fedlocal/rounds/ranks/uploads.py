@@ -60,14 +60,14 @@ class DenseSums(RankUploads):
         self._sums.add_messages(places, messages, noise)
 
     def send_messages(self) -> None:
-        self._sums.send_changes(self._ranks, self._shares)
+        self._sums.start_all_reduce(self._ranks, self._shares)
 
     def put(self, rows: IntArray, trained: tuple[Upload, Tensor]) -> None:
         self._sums.put(rows, trained)
 
     def receive(self) -> tuple[Upload, Tensor]:
         self._sums.join(self._ranks, self._shares)
-        return self._sums.result()
+        return self._sums.build_summed_upload()
 
 
 class EncodedMessages(RankUploads):
@@ -108,17 +108,19 @@ class EncodedMessages(RankUploads):
     def receive(self) -> tuple[Upload, Tensor]:
         receive_messages = self._receive_messages or self._outbox.send()
         if isinstance(self._uploads, Stack):
-            return self._stack(self._uploads, receive_messages)
-        return self._add_up(self._uploads, receive_messages)
+            return self._stack_uploads(self._uploads, receive_messages)
+        return self._sum_uploads(self._uploads, receive_messages)
 
-    def _stack(self, local_reports: Stack, receive_messages: Receive) -> tuple[Upload, Tensor]:
+    def _stack_uploads(
+        self, local_reports: Stack, receive_messages: Receive
+    ) -> tuple[Upload, Tensor]:
         """Return the uploads of all members, stacked [S, ...], and their compression noise."""
         members = self._plan.members
         reports = self._population.ranks.gather_rows(local_reports.rows, self._shares)
         messages = gathered(receive_messages(), len(members))
         return reports._replace(message=messages), self._draw_noise(members)
 
-    def _add_up(self, sums: UploadSums, receive_messages: Receive) -> tuple[Upload, Tensor]:
+    def _sum_uploads(self, sums: UploadSums, receive_messages: Receive) -> tuple[Upload, Tensor]:
         """Add the messages of all ranks to `sums`; return the summed uploads and their noise."""
         # The weights may depend on what the clients of other ranks report.
         sums.join(self._population.ranks, self._shares)
@@ -130,7 +132,7 @@ class EncodedMessages(RankUploads):
                     block = slice(first, first + width)
                     noise = self._draw_noise(self._plan.members[places[block]])
                     sums.add_messages(places[block], take(messages, block), noise)
-        return sums.result()
+        return sums.build_summed_upload()
 
     def _draw_noise(self, clients: IntArray) -> Tensor:
         """Redraw the random numbers with which these clients have encoded their messages."""

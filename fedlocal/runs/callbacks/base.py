@@ -143,7 +143,7 @@ class Callbacks:
         self._callbacks = [*callbacks]
 
     def __enter__(self) -> "Callbacks":
-        self._call("on_start", self._callbacks)
+        self._dispatch("on_start", self._callbacks)
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -167,15 +167,15 @@ class Callbacks:
         completed_rounds = progress.state.round_index
         is_last_round = is_finished(self._trainer.settings, progress)
         if self._trainer.settings.is_evaluated(progress.state):
-            self._call("on_evaluate", self._callbacks)
+            self._dispatch("on_evaluate", self._callbacks)
         due = [
             callback
             for callback in self._callbacks
             if is_last_round or completed_rounds % getattr(callback, "every", 1) == 0
         ]
-        self._call("on_round", due)
+        self._dispatch("on_round", due)
 
-    def _call(self, name: str, callbacks: Sequence[Any]) -> None:
+    def _dispatch(self, name: str, callbacks: Sequence[Any]) -> None:
         """Call the method `name` of each callback with a snapshot of the run."""
         snapshot = Snapshot(self._trainer, self._progress)
         for callback in callbacks:

@@ -46,10 +46,10 @@ class Checkpoints(Callback):
         self._folder = folder
         self._schedule = schedule
         self._trainer = ensure_trainer(sim)
-        self._held = held
+        self._pending_signals = held
 
     def on_round(self, run: Snapshot) -> None:
-        if self._held or is_checkpoint_due(self._schedule, run):
+        if self._pending_signals or is_checkpoint_due(self._schedule, run):
             save_checkpoint(self._folder, Checkpoint(self._identity, get_stored_progress(run)))
 
     @cached_property
@@ -63,11 +63,11 @@ class StopAtSignal(Callback):
 
     def __init__(self, held: Sequence[int], folder: Path | None = None) -> None:
         """Watch `held`, the list that `defer_signals` fills; `folder` is the run's folder."""
-        self._held = held
+        self._pending_signals = held
         self._folder = folder
 
     def on_round(self, run: Snapshot) -> None:
         """Raise Interrupted if there was a signal."""
-        if self._held:
+        if self._pending_signals:
             place = f"after round {run.round} of {run.rounds}"
-            raise Interrupted(place, self._folder, self._held[0])
+            raise Interrupted(place, self._folder, self._pending_signals[0])

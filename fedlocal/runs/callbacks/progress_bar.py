@@ -36,23 +36,23 @@ class Display(Callback):
     """Wraps a progress display, so that an error in it disables the display and not the run."""
 
     def __init__(self, display: Callback) -> None:
-        self._shown = display
+        self._display = display
 
     def on_start(self, run: Snapshot) -> None:
-        self._try("on_start", run)
+        self._call_or_disable("on_start", run)
 
     def on_round(self, run: Snapshot) -> None:
-        self._try("on_round", run)
+        self._call_or_disable("on_round", run)
 
     def on_end(self, run: Snapshot) -> None:
-        self._try("on_end", run)
+        self._call_or_disable("on_end", run)
 
-    def _try(self, method: str, run: Snapshot) -> None:
+    def _call_or_disable(self, method: str, run: Snapshot) -> None:
         """Call a method of the display; after an error, warn and disable the display."""
         try:
-            getattr(self._shown, method)(run)
+            getattr(self._display, method)(run)
         except Exception as error:
-            self._shown = Callback()
+            self._display = Callback()
             warn(f"the progress is not shown: {error!r}", stacklevel=2)
 
 
@@ -80,15 +80,15 @@ class ProgressBar(Callback):
 
     def on_start(self, run: Snapshot) -> None:
         self._bar.start()
-        self._show(run)
+        self._update_bar(run)
 
     def on_round(self, run: Snapshot) -> None:
-        self._show(run)
+        self._update_bar(run)
 
     def on_end(self, run: Snapshot) -> None:
         self._bar.stop()
 
-    def _show(self, run: Snapshot) -> None:
+    def _update_bar(self, run: Snapshot) -> None:
         """Update the bar with the number and the metrics of the last round."""
         if not self._bar.disable:
             metrics = f"{status(run.row, short=True)}  {rate(run.row)}" if run.row else ""
@@ -101,38 +101,38 @@ class Log(Callback):
     Among concurrent runs, as in a stacked sweep, only the first prints, on behalf of all.
     """
 
-    _going: ClassVar[list["Log"]] = []
+    _active_logs: ClassVar[list["Log"]] = []
 
     def __init__(self, name: str) -> None:
         text = visible(name)
         self._name = text if len(text) <= LONGEST else f"{text[: LONGEST - 1]}…"
-        self._began = 0.0
-        self._last = 0.0
+        self._start_time = 0.0
+        self._last_print_time = 0.0
         # The first round begins with a trial of the model and a trace, which may take long.
-        self._waiting = Timer(QUIET, self._print, ["a round is in progress"])
-        self._waiting.daemon = True
+        self._first_round_timer = Timer(QUIET, self._print_line, ["a round is in progress"])
+        self._first_round_timer.daemon = True
 
     def on_start(self, run: Snapshot) -> None:
-        self._began = self._last = monotonic()
-        self._going.append(self)
-        self._waiting.start()
+        self._start_time = self._last_print_time = monotonic()
+        self._active_logs.append(self)
+        self._first_round_timer.start()
 
     def on_round(self, run: Snapshot) -> None:
-        self._waiting.cancel()
+        self._first_round_timer.cancel()
         now = monotonic()
-        min_interval = max(QUIET, SHARE * (now - self._began))
-        if not run.is_finished and now - self._last >= min_interval:
-            self._last = now
-            self._print(f"round {run.round}/{run.rounds}  {status(run.row)}  {rate(run.row)}")
+        min_interval = max(QUIET, SHARE * (now - self._start_time))
+        if not run.is_finished and now - self._last_print_time >= min_interval:
+            self._last_print_time = now
+            self._print_line(f"round {run.round}/{run.rounds}  {status(run.row)}  {rate(run.row)}")
 
     def on_end(self, run: Snapshot) -> None:
-        self._waiting.cancel()
-        self._going.remove(self)
+        self._first_round_timer.cancel()
+        self._active_logs.remove(self)
 
-    def _print(self, text: str) -> None:
+    def _print_line(self, text: str) -> None:
         """Print a line with the run's name, if this run is the first of the active runs."""
-        if self._going[:1] == [self]:
-            others = len(self._going) - 1
+        if self._active_logs[:1] == [self]:
+            others = len(self._active_logs) - 1
             suffix = f"  (and {others} more jobs)" if others else ""
             print(f"{self._name}  {text}{suffix}", flush=True)
 
@@ -144,11 +144,11 @@ class NotebookLine(Callback):
         from IPython.display import display
 
         self._line: Any = display({"text/plain": ""}, raw=True, display_id=True)
-        self._shown = 0.0
+        self._last_update_time = 0.0
 
     def on_round(self, run: Snapshot) -> None:
-        if run.is_finished or monotonic() - self._shown > INTERVAL:
-            self._shown = monotonic()
+        if run.is_finished or monotonic() - self._last_update_time > INTERVAL:
+            self._last_update_time = monotonic()
             text = f"round {run.round}/{run.rounds}  {status(run.row)}"
             self._line.update({"text/plain": text}, raw=True)
 

@@ -40,19 +40,19 @@ class LossCheck(Callback):
 
     def __init__(self, limit: float) -> None:
         self.limit = limit
-        self._first: float | None = None
+        self._first_loss: float | None = None
         self._warned = False
 
     def on_start(self, run: Snapshot) -> None:
         rows = run.history[:1]
-        self._first = rows[0]["local_loss"] if rows else None
+        self._first_loss = rows[0]["local_loss"] if rows else None
 
     def on_round(self, run: Snapshot) -> None:
         loss = run.row["local_loss"]
         if loss is None or self._warned or run.divergence:
             return
-        first_loss = loss if self._first is None else self._first
-        self._first = first_loss
+        first_loss = loss if self._first_loss is None else self._first_loss
+        self._first_loss = first_loss
         if isfinite(loss) and loss <= self.limit * abs(first_loss):
             return
         self._warned = True
@@ -201,40 +201,42 @@ class Duration(Callback):
 
     def __init__(self, schedule: Evaluate) -> None:
         self.schedule = schedule
-        self._start: _Times | None = None
-        self._first: _Times | None = None
-        self._is_known = False
+        self._start_times: _Times | None = None
+        self._first_round_times: _Times | None = None
+        self._has_estimate = False
 
     def on_start(self, run: Snapshot) -> None:
-        self._start = _times(run)
+        self._start_times = _times(run)
 
     def on_round(self, run: Snapshot) -> None:
-        if self._is_known or run.is_finished:
+        if self._has_estimate or run.is_finished:
             return
         times = _times(run)
-        if self._start is None or self._first is None:
-            self._first = times
+        if self._start_times is None or self._first_round_times is None:
+            self._first_round_times = times
             return
-        seconds = _subtract_evaluation_time(times) - _subtract_evaluation_time(self._first)
-        evaluations = self._evaluations(run, self._start.round_index, run.round)
+        seconds = _subtract_evaluation_time(times) - _subtract_evaluation_time(
+            self._first_round_times
+        )
+        evaluations = self._count_evaluations(run, self._start_times.round_index, run.round)
         # An evaluation may take longer than a round; one that comes late is not waited for.
         is_late = seconds >= PATIENCE or run.round >= run.rounds / 10
         if seconds < ENOUGH or not (evaluations or is_late):
             return
-        self._is_known = True
+        self._has_estimate = True
         total = times.wall_seconds
-        seconds_per_round = seconds / (run.round - self._first.round_index)
+        seconds_per_round = seconds / (run.round - self._first_round_times.round_index)
         total += seconds_per_round * (run.rounds - run.round)
         if evaluations:
             seconds_per_evaluation = (
-                times.evaluation_seconds - self._start.evaluation_seconds
+                times.evaluation_seconds - self._start_times.evaluation_seconds
             ) / evaluations
-            total += seconds_per_evaluation * self._evaluations(run, run.round, run.rounds)
+            total += seconds_per_evaluation * self._count_evaluations(run, run.round, run.rounds)
         if total >= LONG:
             text = f"fedlocal: all {run.rounds} rounds take about {duration(total)}"
             print(text, file=sys.stderr, flush=True)
 
-    def _evaluations(self, run: Snapshot, after: int, until: int) -> int:
+    def _count_evaluations(self, run: Snapshot, after: int, until: int) -> int:
         """Count the evaluations after round `after`, up to and including round `until`."""
         every = self.schedule.every
         has_extra_final = until == run.rounds and until % every != 0

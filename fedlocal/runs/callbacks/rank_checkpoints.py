@@ -31,15 +31,15 @@ class RankCheckpoints(Callback):
         self._trainer = trainer
         self._folder = folder
         self._schedule = schedule
-        self._held = pending_signals
+        self._pending_signals = pending_signals
         self.signals: list[int] = []
 
     def on_round(self, run: Snapshot) -> None:
         """Save a checkpoint if one is due, or if any rank had a signal."""
         has_folder = self._folder is not None
         is_due_here = has_folder and is_checkpoint_due(self._schedule, run)
-        local_signal = self._held[0] if self._held else 0
-        signal, any_has_folder, is_due = self._trainer.ranks.find_largest(
+        local_signal = self._pending_signals[0] if self._pending_signals else 0
+        signal, any_has_folder, is_due = self._trainer.ranks.all_reduce_max(
             (local_signal, has_folder, is_due_here)
         )
         if is_due or (signal and any_has_folder):

@@ -33,7 +33,7 @@ def list_changed_draws(sim: AnySimulation, saved: Identity, current: Identity) -
     bugs = list[str]()
     if sim.origin.is_redrawn and saved.data != current.data:
         bugs.append("the seed did not fix the transforms of each loaded Dataset by itself")
-    if any(dataset.generators.has_twins for dataset in datasets):
+    if any(dataset.generators.has_duplicate_states for dataset in datasets):
         bugs.append("equal generators of a Dataset got different seeds")
     if any(dataset.find_collate_generators().generators for dataset in datasets):
         bugs.append("the generator of a collate_fn was not seeded")

@@ -40,9 +40,9 @@ def _extend_client_buffers(
     sim: Simulation, states: ClientState, *leading_shape: int
 ) -> ClientState:
     """Add the missing buffers to the clients' personal parts and personalized models."""
-    fresh = sim.fresh_client()
-    if is_present(fresh.own.buffers):
-        states = states._replace(own=_extend_buffers(sim, states.own, *leading_shape))
+    fresh = sim.init_client_state()
+    if is_present(fresh.personal.buffers):
+        states = states._replace(personal=_extend_buffers(sim, states.personal, *leading_shape))
     has_companion_buffers = is_present(fresh.companion) and is_present(fresh.companion.buffers)
     if has_companion_buffers and is_present(states.companion):
         states = states._replace(companion=_extend_buffers(sim, states.companion, *leading_shape))
@@ -58,7 +58,7 @@ def _extend_buffers(sim: Simulation, holder: Any, *leading_shape: int) -> Tree:
     missing_names = get_writes(sim.objective.model).late_buffers
     is_stored = torch.tensor([name not in missing_names for name in spec.names])
     is_stored = is_stored.repeat_interleave(torch.tensor(spec.sizes))
-    buffers = sim.own.buffers.repeat(*leading_shape, 1)
+    buffers = sim.initial_parts.buffers.repeat(*leading_shape, 1)
     if isinstance(stored := holder.buffers, Tensor):
         if stored.shape[-1] != is_stored.sum():
             # The checkpoint of another model.

@@ -66,7 +66,7 @@ def _digest_run(sim: Simulation, version: str) -> str:
 def _list_run_parts(sim: Simulation) -> dict[str, Any]:
     """Return the settings and tensors that the legacy digest covers, by name and in its order."""
     objective = sim.objective
-    local_parts = zip(_OWN, sim.own, strict=True)
+    local_parts = zip(_OWN, sim.initial_parts, strict=True)
     optional = {
         "privacy": objective.private,
         "accumulate": objective.accumulate > 1 and f"accumulate={objective.accumulate}",

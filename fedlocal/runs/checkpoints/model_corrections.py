@@ -46,7 +46,7 @@ def correct_progress(
 def may_be_affected(model: nn.Module) -> bool:
     """Return whether versions before 0.7 may have trained or scored a model wrongly."""
     writes = get_writes(model)
-    if writes.late_buffers or writes.parameters or writes.reason:
+    if writes.late_buffers or writes.parameters or writes.sequential_reason:
         return True
     has_16_bits = any(
         param.is_floating_point() and param.itemsize < 4 for param in model.parameters()

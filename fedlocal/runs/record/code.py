@@ -40,7 +40,7 @@ def digest_code(
     """
     reader = _CodeReader(packages)
     for definition in definitions:
-        reader.follow(definition)
+        reader.collect_code(definition)
         if isinstance(definition, partial | MethodType):
             function = definition.func if isinstance(definition, partial) else definition
             reader.variables.append((getattr(function, "__name__", "partial"), definition))
@@ -66,13 +66,13 @@ class _CodeReader:
         self.texts = dict[str, set[str]]()
         self.variables = list[tuple[str, Any]]()
         self._mentioned = set[str]()
-        self._changed = set[str]()
+        self._mutated_names = set[str]()
         self._classes = list[type]()
         self._types = dict[str, type]()
         self._packages = packages
         self._visited = dict[int, Any]()
 
-    def follow(self, value: Any) -> None:
+    def collect_code(self, value: Any) -> None:
         """Collect the code of a class, function or module, or of an object's class, recursively."""
         if id(value) in self._visited:
             return
@@ -84,9 +84,9 @@ class _CodeReader:
         elif isinstance(value, ModuleType):
             self.modules.add(value.__name__)
         else:
-            self.follow(type(value))
+            self.collect_code(type(value))
         for inner in list_wrapped(value):
-            self.follow(inner)
+            self.collect_code(inner)
 
     def read_variables(self) -> None:
         """Collect the code that the variables refer to, and the values of constant variables."""
@@ -103,8 +103,8 @@ class _CodeReader:
             self._types |= {name: _get_owner_type(value) for name, value in members}
             for name, value in members:
                 # The contents of a cache depend on earlier calls.
-                if "." not in name or callable(value) or not self._is_changed(name):
-                    self.follow(value)
+                if "." not in name or callable(value) or not self._is_mutated(name):
+                    self.collect_code(value)
         for name, value in members:
             if isinstance(value, ModuleType) and is_user_module(value.__name__, self._packages):
                 self.modules.update(
@@ -112,10 +112,10 @@ class _CodeReader:
                     for mention in self._mentioned
                     if mention.isidentifier()
                 )
-            elif not self._is_changed(name) and (text := format_setting(name, value)) is not None:
+            elif not self._is_mutated(name) and (text := format_setting(name, value)) is not None:
                 self._add_text(f"{VARIABLE} {name}", text)
 
-    def _is_changed(self, name: str) -> bool:
+    def _is_mutated(self, name: str) -> bool:
         """Return whether code changes a variable, by its name or as `self` in its owner's class."""
         aliases = [name]
         parts = name.split(".")
@@ -126,13 +126,15 @@ class _CodeReader:
             if parts[0] in (base.__name__ for base in cls.__mro__):
                 aliases += [".".join([base.__name__, *parts[1:]]) for base in cls.__mro__]
         return any(
-            f"{alias}.".startswith(f"{mutated}.") for alias in aliases for mutated in self._changed
+            f"{alias}.".startswith(f"{mutated}.")
+            for alias in aliases
+            for mutated in self._mutated_names
         )
 
     def _read_class(self, cls: type) -> None:
         """Collect the module of a user's class, and its members if it is local or in a script."""
         for base in cls.__bases__:
-            self.follow(base)
+            self.collect_code(base)
         module_name = get_module_name(cls)
         if not is_user_module(module_name, self._packages):
             return
@@ -147,7 +149,7 @@ class _CodeReader:
                 self.variables.append((f"{cls.__name__}.{name}", member))
             # Each version of Python generates other special methods, which have no source.
             elif any(map(find_function, _list_functions(member)[-1:])):
-                self.follow(member)
+                self.collect_code(member)
 
     def _read_function(self, function: FunctionType) -> None:
         """Collect the module or source digest of a user's function, and the variables it reads."""
@@ -159,7 +161,7 @@ class _CodeReader:
         if function.__name__ not in ("__init__", "__post_init__"):
             owner = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
             changed = {*list_mutated_names(trees)} - {"self"}
-            self._changed |= {re.sub(r"^(self|cls)\.", f"{owner}.", name) for name in changed}
+            self._mutated_names |= {re.sub(r"^(self|cls)\.", f"{owner}.", name) for name in changed}
         variables = dict(_list_captured(function))
         if _is_script(module_name):
             digest = digest_trees(trees) if trees else UNKNOWN

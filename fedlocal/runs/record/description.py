@@ -45,14 +45,16 @@ def create_record(
         settings = ValueReader().read(list_settings(sim)) | {INITIAL_MODEL: _digest_model(sim)}
     packages = _list_method_packages(reader.definitions) | {get_package(strategy)}
     code = digest_code([*reader.definitions, *network.definitions], targets, packages)
-    code |= {f"{VARIABLE} {name}": digest_text(text) for name, text in network.private.items()}
+    code |= {
+        f"{VARIABLE} {name}": digest_text(text) for name, text in network.private_attributes.items()
+    }
     return RunRecord(
         version=identify_code(),
         is_private=sim.account is not None,
         settings=settings,
         data=digest_run_data(sim) if reads_all else "",
         layers=network.layers,
-        libraries=network.read_versions(),
+        libraries=network.read_library_versions(),
         code=code,
     )
 

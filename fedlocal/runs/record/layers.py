@@ -28,15 +28,15 @@ class Network:
 
     Attributes:
         layers: The class and plain settings of each layer, by the layer's path.
-        private: The user's private attributes and small arrays, which may be settings or caches.
+        private_attributes: The user's private attributes and small arrays, which may be settings or caches.
         definitions: The classes, hooks and functions of the layers.
     """
 
     layers: dict[str, dict[str, str]] = field(default_factory=dict)
-    private: dict[str, str] = field(default_factory=dict)
+    private_attributes: dict[str, str] = field(default_factory=dict)
     definitions: list[Any] = field(default_factory=list)
 
-    def read_versions(self) -> dict[str, str]:
+    def read_library_versions(self) -> dict[str, str]:
         """Return the version of each library that defines a layer."""
         classes = {definition for definition in self.definitions if isinstance(definition, type)}
         modules = {get_module_name(base) for cls in classes for base in cls.__mro__}
@@ -62,7 +62,7 @@ def describe_network(model: Any) -> Network:
             text = _get_short_name(value) if is_definition(value) else format_setting(name, value)
             may_be_cache = name.startswith("_") or isinstance(value, Tensor | np.ndarray)
             if text is not None and may_be_cache:
-                network.private[f"{path}.{name}"] = text
+                network.private_attributes[f"{path}.{name}"] = text
             elif text is not None:
                 settings[name] = text
     return network

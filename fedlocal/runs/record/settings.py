@@ -62,7 +62,9 @@ def list_model_state(sim: AnySimulation) -> dict[str, Any]:
         state["model.frozen"] = frozen
     else:
         model = sim.objective.model
-        local_parts = zip(("the personal parameters", "the buffers"), sim.own, strict=True)
+        local_parts = zip(
+            ("the personal parameters", "the buffers"), sim.initial_parts, strict=True
+        )
         state = {
             "the initial weights": sim.start,
             **{f"the frozen tensor {name}": part for name, part in sim.objective.constants.items()},

@@ -44,12 +44,12 @@ class ValueReader:
     `Method` and a loss are described by all their attributes.
 
     Attributes:
-        name: Returns the name of a class or function.
+        get_name: Returns the name of a class or function.
         reads_all: False omits arrays, large containers and the contents of libraries' objects.
         definitions: The classes and functions that the reader has met.
     """
 
-    name: Callable[[Any], str] = get_stable_name
+    get_name: Callable[[Any], str] = get_stable_name
     reads_all: bool = True
     definitions: list[Any] = field(default_factory=list)
     _visited: dict[int, Any] = field(default_factory=dict)
@@ -63,15 +63,15 @@ class ValueReader:
         """
         entries = dict[str, str]()
         for key, value in settings.items():
-            entries.update(self._read(key, value, uses_repr=False))
+            entries.update(self._read_value(key, value, uses_repr=False))
         return entries
 
-    def _read(self, key: str, value: Any, uses_repr: bool) -> Entries:
+    def _read_value(self, key: str, value: Any, uses_repr: bool) -> Entries:
         """Yield the dotted keys and texts of one value and its members.
 
         With `uses_repr`, an object contributes only the fields that its repr shows.
         """
-        if not uses_repr and self._is_unread_length(key):
+        if not uses_repr and self._is_unused_round_count(key):
             return
         value = unwrap_config(value)
         if isinstance(value, Tensor | np.ndarray):
@@ -82,20 +82,20 @@ class ValueReader:
         elif (text := format_plain(value)) is not None:
             yield key, text
         elif isinstance(value, partial):
-            yield from self._read(key, value.func, uses_repr)
-            yield from self._read(f"{key}.args", value.args, uses_repr)
-            yield from self._read(f"{key}.keywords", value.keywords, uses_repr)
+            yield from self._read_value(key, value.func, uses_repr)
+            yield from self._read_value(f"{key}.args", value.args, uses_repr)
+            yield from self._read_value(f"{key}.keywords", value.keywords, uses_repr)
         elif is_definition(value):
             self.definitions.append(value)
-            yield key, self.name(value)
+            yield key, self.get_name(value)
             if uses_repr and isinstance(value, MethodType):
-                yield from self._read(f"{key}.self", value.__self__, uses_repr)
+                yield from self._read_value(f"{key}.self", value.__self__, uses_repr)
         elif isinstance(value, ModuleType):
             yield key, value.__name__
         else:
             yield from self._read_object(key, value, uses_repr or _is_component(value))
 
-    def _is_unread_length(self, key: str) -> bool:
+    def _is_unused_round_count(self, key: str) -> bool:
         """Return whether a key is a number of rounds that the user's code never mentions."""
         if (match := _ROUNDS.search(key)) is None:
             return False
@@ -115,7 +115,7 @@ class ValueReader:
         entries = [
             entry
             for label, item in _label_items(container)
-            for entry in self._read(f"{key}[{label}]", item, uses_repr)
+            for entry in self._read_value(f"{key}[{label}]", item, uses_repr)
         ]
         del self._visited[id(container)]
         if is_large or isinstance(container, set | frozenset):
@@ -128,7 +128,7 @@ class ValueReader:
         """Yield an entry with an object's class name, and then the entries of its members."""
         kind = type(value)
         self.definitions.append(kind)
-        yield key, self.name(kind)
+        yield key, self.get_name(kind)
         if id(value) in self._visited or isinstance(value, logging.Logger | logging.LoggerAdapter):
             return
         module_name = get_module_name(kind)
@@ -138,7 +138,7 @@ class ValueReader:
         self._visited[id(value)] = value
         uses_repr = uses_repr and not isinstance(value, nn.Module)
         for name, member in _list_members(value, uses_repr).items():
-            yield from self._read(f"{key}.{name}", member, uses_repr)
+            yield from self._read_value(f"{key}.{name}", member, uses_repr)
         # A shared component equals two copies. Other objects may form large graphs.
         if uses_repr or isinstance(value, nn.Module):
             del self._visited[id(value)]

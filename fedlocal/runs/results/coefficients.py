@@ -54,7 +54,7 @@ class Shares(NamedTuple):
     clients: Clients
     columns: list[int]
 
-    def parts(self) -> Iterator[tuple[IntArray, FloatArray, IntArray]]:
+    def iter_blocks(self) -> Iterator[tuple[IntArray, FloatArray, IntArray]]:
         """Yield blocks of example indices, inputs and labels; a shared example counts once."""
         clients = self.clients
         seen = np.zeros(len(self.clients.x), dtype=bool)
@@ -66,10 +66,10 @@ class Shares(NamedTuple):
                 x = np.c_[np.ones(len(rows)), clients.x[rows].cpu().double().numpy(force=True)]
                 yield rows, x[:, self.columns], clients.y[rows].numpy(force=True)
 
-    def sums(self, at: FloatArray) -> Sums:
+    def compute_sums(self, at: FloatArray) -> Sums:
         """Return the log-likelihood, gradient and information matrix, summed over all clients."""
         total = Sums(0.0, 0 * at, np.zeros((len(at), len(at))))
-        for _, x, y in self.parts():
+        for _, x, y in self.iter_blocks():
             pairs: Any = zip(total, compute_likelihood_sums(x, y, at), strict=True)
             total = Sums(*(subtotal + part for subtotal, part in pairs))
         return total
@@ -96,7 +96,7 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
         return []
     terms = [INTERCEPT, *terms]
     # At zero coefficients the information matrix is X'X / 4; row 0 of X'X counts each level.
-    gram = Shares(clients, [*range(len(terms))]).sums(np.zeros(len(terms))).information
+    gram = Shares(clients, [*range(len(terms))]).compute_sums(np.zeros(len(terms))).information
     references = _choose_reference_levels(terms, frequencies=gram[0])
     reported = [index for index in range(len(terms)) if index not in references.values()]
     design = Shares(clients, _find_independent_inputs(gram, reported))
@@ -172,14 +172,14 @@ def _count_groups(clients: Clients) -> int:
 
 def _fit_model(design: Shares) -> Fit:
     """Fit the logistic regression, with a cluster-robust covariance if the examples have groups."""
-    fit = fit_by_newton(design.sums, len(design.columns))
+    fit = fit_by_newton(design.compute_sums, len(design.columns))
     ties = design.clients.ties
     if ties is None or not (groups := _count_groups(design.clients)):
         return fit
     examples = design.clients.held
     size = len(design.columns)
     scores = np.zeros((ties.count, size))
-    for rows, x, y in design.parts():
+    for rows, x, y in design.iter_blocks():
         residuals = compute_residuals(x @ fit.coefficients, y)
         np.add.at(scores, ties.groups[rows], x * residuals[:, None])
     # The sandwich estimator of Liang and Zeger, with the usual factor for small samples.

@@ -26,7 +26,7 @@ class PlansDevices(ABC):
     """An engine that knows the devices of its nodes before it starts them."""
 
     @abstractmethod
-    def _planned_devices(self, server: torch.device) -> list[torch.device]:
+    def _plan_node_devices(self, server: torch.device) -> list[torch.device]:
         """Return the device of each node, given that of the server."""
 
 
@@ -43,6 +43,6 @@ def describe_devices(sim: AnySimulation, engine: object = None) -> str:
     server = f"device {describe_device(get_device(sim))}"
     names = node_devices(sim)
     if not names and isinstance(engine, PlansDevices):
-        names = [*map(describe_device, engine._planned_devices(get_device(sim)))]
+        names = [*map(describe_device, engine._plan_node_devices(get_device(sim)))]
     nodes = ", ".join(f"{count} on {name}" for name, count in Counter(names).items())
     return f"{server}; nodes: {nodes}" if nodes else server

@@ -155,7 +155,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
     """Return the result of a run that ends with this progress."""
     state: MethodState = progress.state  # type: ignore[assignment]
     server_state = server.load(state.server)
-    model = server.model if server.is_used() else None
+    model = server.model if server.is_model_used() else None
     # One copy of both, so that references from the state to the model stay intact.
     model, server_state = _deep_copy_state((model, server_state))
     params = sim.like if model is None else _flatten_parameters(model.eval(), sim.like)
@@ -192,7 +192,7 @@ def _collect_clients(
     """Return an object that loads each client's final model and state on demand."""
     if not sim.keeps_models:
         kind = ""
-    elif server.is_global:
+    elif server.has_global_model:
         kind = "beside"
     else:
         kind = "parts"
@@ -207,7 +207,7 @@ def _collect_clients(
         count=len(sim.clients),
         load=None,
         kind=kind,
-        size=sim.trained_size,
+        size=sim.num_trained_parameters,
         directions=select_direction_overrides(declared),
     )
     if not isinstance(sim.population, LocalClients):

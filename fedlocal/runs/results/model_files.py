@@ -38,9 +38,9 @@ def save_models(
         save_tensors(tensors, path, guarantee)
         warn_of_lost_buffers(models.layout.buffers.names, tensors, path)
     # Personal tensors of remote clients stay on their machines.
-    if models.are_local:
+    if models.has_local_client_models:
         count = len(models.clients)
-        blocks = map(models.personal_tensors, split_row_indices(count, len(models.params)))
+        blocks = map(models.gather_personal_tensors, split_row_indices(count, len(models.params)))
         named = (add_tied_names(block, models.model) for block in blocks)
         save_rows(named, count, folder / insert_suffix(PERSONAL, suffix), guarantee and UNPROTECTED)
 
@@ -62,7 +62,7 @@ def export_pretrained(
     )
     if has_adapters(models.model):
         shutil.rmtree(folder / CLIENTS, ignore_errors=True)
-        for client, model in enumerate(models.load_each()):
+        for client, model in enumerate(models.iter_client_models()):
             save_pretrained(
                 model,
                 trained=(),
@@ -71,7 +71,7 @@ def export_pretrained(
                 guarantee=guarantee and UNPROTECTED,
                 omits_base=omits_base,
             )
-    if models.kind in ("parts", "instead"):
+    if models.client_model_kind in ("parts", "instead"):
         where = f"are in {folder / CLIENTS}" if (folder / CLIENTS).is_dir() else "are not saved"
         log.warning("%s has no client's trained model; the personalized models %s", folder, where)
     return folder

@@ -47,7 +47,7 @@ def strip_simulation(sim: Simulation) -> Simulation:
     if sim.adaptation is not None or isinstance(sim.strategy.companion, LearnsOnReceipt):
         return sim
     first_example = Examples(sim.objective.x[:1].clone(), sim.objective.y[:1].clone())
-    single_client_sim = sim.alone_on(first_example, ConstantPeriod(1))
+    single_client_sim = sim.derive_single_client_run(first_example, ConstantPeriod(1))
     no_datasets = dict.fromkeys(("train", "test", "validation", "client_test"))
     return replace(single_client_sim, origin=DataOrigin(), **no_datasets)
 
@@ -128,14 +128,16 @@ def adapt_model(
     objective = replace(sim.objective, in_context=None)
     pixels = sim.clients.pixels
     if objective.task:
-        x, y = SetOpener(pixels=pixels).open_sets({NEW: data})[:2]
+        x, y = SetOpener(pixels=pixels).open_datasets({NEW: data})[:2]
     else:
         x, y = examples(data, NEW, pixels)
     if objective.task is None:
         x, y = place_examples(x, y, objective.x, objective.y, NEW)
-        check_test(BuiltObjective(objective, sim.start, sim.own), x, y, NEW)
+        check_test(BuiltObjective(objective, sim.start, sim.initial_parts), x, y, NEW)
     x, y = (place_like(tensor, sim.start, NEW) for tensor in (x, y))
-    tuning = replace(sim, objective=objective).alone_on(Examples(x, y), ConstantPeriod(steps))
+    tuning = replace(sim, objective=objective).derive_single_client_run(
+        Examples(x, y), ConstantPeriod(steps)
+    )
     if lr is not None:
         check_number("lr", lr, above=0)
         resized = Resized(tuning.strategy.inner, lr)

@@ -130,7 +130,7 @@ class Result:
             model=_get_module(self),
             layout=self.layout,
             params=self.params,
-            rows=vars(self)["client_params"],
+            client_params=vars(self)["client_params"],
             averaged_buffers=averaged_buffers(self),
             # Results that 0.3 pickled lack this field.
             merged=vars(self).get("merged", {}),
@@ -141,10 +141,10 @@ class Result:
             history=self.history,
         )
 
-    def _check_models(self) -> TrainedModels:
+    def _get_checked_models(self) -> TrainedModels:
         """Return `_models`, after a check that their frozen parameters are those of the run."""
         if isinstance(model := vars(self)["model"], SharedModel):
-            model.check()
+            model.check_frozen_unchanged()
         return self._models
 
     @property
@@ -160,7 +160,7 @@ class Result:
         parameters or buffers. See `separate` for the other two values. `model` is a complete global
         model only with "" and "beside".
         """
-        return self._models.kind
+        return self._models.client_model_kind
 
     def client_model(self, client: int) -> nn.Module:
         """Return one client's model in eval mode, including its personal parameters and buffers.
@@ -175,11 +175,11 @@ class Result:
             IndexError: There is no such client.
             ValueError: The client's personal parts are on another machine.
         """
-        count = len(self._models.rows)
+        count = len(self._models.client_params)
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
-        models = self._check_models()
-        model = fill_model(models.model, self.layout, *models.parts_of(int(client)))
+        models = self._get_checked_models()
+        model = fill_model(models.model, self.layout, *models.gather_client_parts(int(client)))
         return copy_with_frozen(model)
 
     def adapted_model(
@@ -208,8 +208,10 @@ class Result:
                 " pickling or copying, or call fedlocal.simulate(result.model, [(x, y)],"
                 " strategies.local_sgd(lr, steps), 1)"
             )
-        model = self._check_models().model if client is None else self.client_model(client)
-        adapted = adapt_model(model, self.sim, (x, y), steps, lr, run_length=self._models.end)
+        model = self._get_checked_models().model if client is None else self.client_model(client)
+        adapted = adapt_model(
+            model, self.sim, (x, y), steps, lr, run_length=self._models.rounds_and_steps
+        )
         return copy_with_frozen(adapted)
 
     def personal_tensors(self) -> dict[str, Tensor]:
@@ -220,11 +222,11 @@ class Result:
         Raises:
             ValueError: The personal tensors are on other machines.
         """
-        return self._models.personal_tensors(np.arange(len(self._models.rows)))
+        return self._models.gather_personal_tensors(np.arange(len(self._models.client_params)))
 
     def evaluated_models(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
         """Return the shared parameters [S, P] and the local parts of these clients' models."""
-        return self._models.stack(clients)
+        return self._models.stack_client_models(clients)
 
     def summary(self) -> dict[str, Any]:
         """Return the last defined value of each metric, and metadata of the run."""
@@ -259,7 +261,7 @@ class Result:
         for result, suffix in ((self, ""), (self.best, ".best")):
             if result is not None:
                 save_models(
-                    result._check_models(),
+                    result._get_checked_models(),
                     folder,
                     suffix=suffix,
                     guarantee=get_guarantee(self.privacy),
@@ -267,10 +269,10 @@ class Result:
                 )
         save_tables(self.ledger, self.client_scores, folder)
         warn_of_earlier_scores(self.history)
-        if self.companion is not None and self._models.keeps_parts:
+        if self.companion is not None and self._models.has_personal_parts:
             warn_of_replaced_parts()
         elif self.client_scores and not self.own_models:
-            warn_of_other_broadcast(self._models.rows[0], self.params)
+            warn_of_other_broadcast(self._models.client_params[0], self.params)
 
     def save_pretrained(self, folder: str | Path) -> Path:
         """Save the adapters of `model` for `peft.PeftModel.from_pretrained(base, folder)`.
@@ -287,7 +289,9 @@ class Result:
             ValueError: The model is not a peft or Transformers model, and does not contain exactly
                 one such model.
         """
-        return export_pretrained(self._check_models(), Path(folder), get_guarantee(self.privacy))
+        return export_pretrained(
+            self._get_checked_models(), Path(folder), get_guarantee(self.privacy)
+        )
 
     def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
         """Write a run folder that `fedlocal-report` can read, replacing an earlier saved result.

@@ -139,7 +139,7 @@ def _list_client_scores(
     if sim.client_test is None or (scores is None and not evaluate):
         return ()
     if scores is None:
-        scores = sim.population.scores(sim, state, sim.client_ids)
+        scores = sim.population.compute_scores(sim, state, sim.client_ids)
     names = sim.clients.names
     sites = get_client_sites(sim)
     has_clusters = sim.hooks.clients_choose

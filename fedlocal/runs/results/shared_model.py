@@ -32,7 +32,7 @@ class SharedModel:
         self.module = module
         self._checksums = compute_checksums(module)
 
-    def check(self) -> None:
+    def check_frozen_unchanged(self) -> None:
         """Raise RuntimeError if a frozen parameter has changed since the run."""
         if name := find_changed_parameter(self.module, self._checksums):
             raise RuntimeError(
@@ -46,7 +46,7 @@ def unshare_model(model: nn.Module | SharedModel) -> nn.Module:
     """Return a result's model as a plain module, with copies of any shared frozen parameters."""
     if not isinstance(model, SharedModel):
         return model
-    model.check()
+    model.check_frozen_unchanged()
     return copy_with_frozen(model.module)
 
 

@@ -20,11 +20,11 @@ class OnSites(ABC):
     """Interface of a client population that runs at the remote sites of a deployment."""
 
     @abstractmethod
-    def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+    def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
         """Return entries that complete or replace those of the run's summary."""
 
     @abstractmethod
-    def _site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
+    def _get_site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
         """Return the name of each client's site, [K]; None if the sites have only numbers."""
 
 
@@ -50,10 +50,12 @@ def fetch_client_models(result: Result) -> Result:
 
 def get_client_sites(sim: AnySimulation) -> tuple[str, ...] | None:
     """Return the name of each client's site, [K]; None if unnamed or named like the clients."""
-    names = sim.population._site_names(sim) if isinstance(sim.population, OnSites) else None
+    names = sim.population._get_site_names(sim) if isinstance(sim.population, OnSites) else None
     return None if names == sim.clients.names else names
 
 
 def summarize_sites(sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
     """Return the summary's entries on the sites; {} if the clients are in this process."""
-    return sim.population._summary(sim, ledger) if isinstance(sim.population, OnSites) else {}
+    return (
+        sim.population._summarize_sites(sim, ledger) if isinstance(sim.population, OnSites) else {}
+    )

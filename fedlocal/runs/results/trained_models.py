@@ -36,14 +36,14 @@ class TrainedModels:
     `Result` documents the attributes that are not listed here.
 
     Attributes:
-        rows: `Result.client_params`, [K, P]; `LazyRows` computes only the rows that are read.
+        client_params: `Result.client_params`, [K, P]; `LazyRows` computes only the rows that are read.
         averaged_buffers: The buffers of the global model, [B]; () if the server averages none.
     """
 
     model: nn.Module
     layout: Layout
     params: Tensor
-    rows: Tensor | LazyRows
+    client_params: Tensor | LazyRows
     averaged_buffers: Tree
     merged: dict[str, Tensor]
     clients: Tree
@@ -53,7 +53,7 @@ class TrainedModels:
     history: list[Row]
 
     @property
-    def keeps_parts(self) -> bool:
+    def has_personal_parts(self) -> bool:
         """True if parameters or buffers of the global model stay on the clients."""
         averaged = is_present(self.averaged_buffers) or not self.layout.buffers.names
         return bool(self.layout.personal.names) or not averaged
@@ -61,33 +61,33 @@ class TrainedModels:
     @property
     def has_personal(self) -> bool:
         """True if each client has a personalized model, with parts that stay on the client."""
-        return self.companion is not None or self.keeps_parts
+        return self.companion is not None or self.has_personal_parts
 
     @property
-    def kind(self) -> Literal["", "parts", "beside", "instead"]:
+    def client_model_kind(self) -> Literal["", "parts", "beside", "instead"]:
         """The kind of per-client models, or "" for none; see `Result.own_models`."""
-        if self.keeps_parts:
+        if self.has_personal_parts:
             return "parts"
         return self.separate or ("" if self.companion is None else "beside")
 
     @property
-    def are_local(self) -> bool:
+    def has_local_client_models(self) -> bool:
         """True if the clients have personalized models, and their states are in this process."""
-        return bool(self.kind) and isinstance(self.clients, ClientTable)
+        return bool(self.client_model_kind) and isinstance(self.clients, ClientTable)
 
     @property
-    def end(self) -> tuple[int, int]:
+    def rounds_and_steps(self) -> tuple[int, int]:
         """Numbers of rounds and of local steps at the end of the run."""
         local_steps = self.history[-1]["local_steps"] if self.history else 0
         return len(self.history), local_steps
 
-    def parts_of(self, client: int) -> tuple[Tensor, LocalParts]:
+    def gather_client_parts(self, client: int) -> tuple[Tensor, LocalParts]:
         """Return one client's shared parameters [P], and its personal parameters and buffers."""
         models, personal = self._gather_unshared(np.array([client]))
-        params = self.rows[client] if is_absent(models) else models[0]
+        params = self.client_params[client] if is_absent(models) else models[0]
         return params, take(personal, 0)
 
-    def personal_tensors(self, clients: IntArray) -> dict[str, Tensor]:
+    def gather_personal_tensors(self, clients: IntArray) -> dict[str, Tensor]:
         """Return these clients' personal parameters and buffers by name, each [S, ...]."""
         models, personal = self._gather_unshared(clients)
         named = {}
@@ -95,23 +95,23 @@ class TrainedModels:
             named |= spec.named(rows)
         return named
 
-    def stack(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
+    def stack_client_models(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
         """Return the shared parameters [S, P] and the local parts of these clients' models."""
         averaged = expand(self.averaged_buffers, len(clients))
-        if not self.kind:
+        if not self.client_model_kind:
             return expand(self.params, len(clients)), LocalParts((), averaged)
         models, personal = self._gather_unshared(clients)
         parts = personal._replace(buffers=averaged) if is_absent(personal.buffers) else personal
-        params = self.rows[clients] if is_absent(models) else models
+        params = self.client_params[clients] if is_absent(models) else models
         return params, parts
 
-    def load_each(self) -> Iterator[nn.Module]:
+    def iter_client_models(self) -> Iterator[nn.Module]:
         """Yield one reused module with each client's personalized model; nothing if not local."""
-        if not self.are_local:
+        if not self.has_local_client_models:
             return
         model = copy_for_filling(self.model, self.layout)
         for client in range(len(self.clients)):
-            yield fill_model_in_place(model, self.layout, *self.parts_of(client))
+            yield fill_model_in_place(model, self.layout, *self.gather_client_parts(client))
 
     def _gather_unshared(self, clients: IntArray) -> tuple[Tree, LocalParts]:
         """Return the personal tensors of these clients' models, every tensor [S, ...].
@@ -119,7 +119,7 @@ class TrainedModels:
         The first item is the parameters of complete personalized models, [S, P]; () where there are
         none. The second item is the personal parameters and buffers.
         """
-        received = self.rows[torch.from_numpy(clients).to(self.params.device)]
+        received = self.client_params[torch.from_numpy(clients).to(self.params.device)]
         separate = received if self.separate else ()
         if not isinstance(self.clients, ClientTable):
             if self.has_personal:
@@ -127,8 +127,8 @@ class TrainedModels:
             return separate, LocalParts()
         states = self.clients.take(clients)
         if self.companion is None:
-            return separate, states.own.parts
-        parts = local_parts(states.own, self.averaged_buffers, len(clients))
+            return separate, states.personal.parts
+        parts = local_parts(states.personal, self.averaged_buffers, len(clients))
         return own_models(
             self.companion,
             self.sim,
@@ -136,5 +136,5 @@ class TrainedModels:
             states=states,
             received=received,
             parts=parts,
-            run_length=self.end,
+            run_length=self.rounds_and_steps,
         )

@@ -53,7 +53,7 @@ def _describe_workload(sim: Simulation) -> Workload:
     formats = sim.messages
     exchange = choose_exchange(sim)
     message, reports = formats.upload.sample
-    state_bytes = _count_bytes(sim.fresh_client())
+    state_bytes = _count_bytes(sim.init_client_state())
     size = sim.once(measure_message)
     message_ranges = {
         "sums": [0, 0],
@@ -61,7 +61,7 @@ def _describe_workload(sim: Simulation) -> Workload:
         "states": [_count_bytes(message) + state_bytes] * 2,
     }
     links = strategy.mixing.links(0, len(sim.clients))
-    models = max(formats.shared, 1)
+    models = max(formats.num_shared_models, 1)
     return Workload(
         model=_describe_model(sim),
         batch_size=",".join(map(str, np.unique(sim.batch_size or 0))),
@@ -71,9 +71,12 @@ def _describe_workload(sim: Simulation) -> Workload:
         downlink="+".join(_list_compressors(strategy.downlink)),
         has_states=state_bytes > 0,
         ledger_copies=1.0 if links is None else max(1.0, float(links.sum()) / len(sim.clients)),
-        upload_range=[int(formats.upload.shortest), int(formats.upload.nbytes)],
-        broadcast_range=[int(models * formats.change.shortest), int(models * formats.whole.nbytes)],
-        shares_broadcast=formats.shared > 0,
+        upload_range=[int(formats.upload.min_nbytes), int(formats.upload.nbytes)],
+        broadcast_range=[
+            int(models * formats.change.min_nbytes),
+            int(models * formats.whole.nbytes),
+        ],
+        shares_broadcast=formats.num_shared_models > 0,
         gradient_bytes=formats.model.nbytes if strategy.correction.needs_gradient_exchange else 0,
         message_range=[*map(int, message_ranges[exchange.form])],
         sum_bytes=models * count_sum_bytes(sim) if exchange.form == "sums" else 0,

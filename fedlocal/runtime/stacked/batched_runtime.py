@@ -49,34 +49,34 @@ class BatchedRunner(TracingRunner):
     Attributes:
         runtime: The runtime that created this runner.
         client: The client's part of a round.
-        ahead: Size of the run.
-        alone: Runner for cohorts that are not batched with other runs, as outside a stacked sweep.
-        stacked: Whether the run has shared a batch with other runs.
-        reasons: Reasons why the run could not share a batch.
+        run_size: Size of the run.
+        fallback: Runner for cohorts that are not batched with other runs, as outside a stacked sweep.
+        was_stacked: Whether the run has shared a batch with other runs.
+        unstacked_reasons: Reasons why the run could not share a batch.
     """
 
     runtime: BatchedRuntime
     client: Client
-    ahead: RunSize
-    alone: Runner
-    stacked: bool = False
-    reasons: list[str] = field(default_factory=list[str])
+    run_size: RunSize
+    fallback: Runner
+    was_stacked: bool = False
+    unstacked_reasons: list[str] = field(default_factory=list[str])
 
     def __post_init__(self) -> None:
         self.status = TraceStatus()
         # A batch trains outside of the contexts of its runs.
         self.warning_log = get_warning_log()
 
-    def follow(self, status: TraceStatus) -> None:
+    def set_trace_status(self, status: TraceStatus) -> None:
         self.status = status
-        attach_status(self.alone, status)
+        attach_status(self.fallback, status)
 
     @property
     def about(self) -> str:
         """See `Runner.about`."""
-        notes = ["stacked with other jobs"] if self.stacked else []
-        notes += [f"not stacked: {reason}" for reason in self.reasons]
-        return "; ".join(filter(None, [*notes, self.alone.about]))
+        notes = ["stacked with other jobs"] if self.was_stacked else []
+        notes += [f"not stacked: {reason}" for reason in self.unstacked_reasons]
+        return "; ".join(filter(None, [*notes, self.fallback.about]))
 
     @cached_property
     def fields(self) -> Split:
@@ -91,7 +91,7 @@ class BatchedRunner(TracingRunner):
 
     def stop_tracing(self, reason: str) -> None:
         """See `Runner.stop_tracing`."""
-        self.alone.stop_tracing(reason)
+        self.fallback.stop_tracing(reason)
 
     def run(
         self, states: ClientState, broadcast: Broadcast, plan: CohortWork
@@ -99,15 +99,15 @@ class BatchedRunner(TracingRunner):
         """See `Runner.run`. In a stack this waits until the clients of all runs can train."""
         if (watch := get_component_watch(self.client)) is not None and watch.reason:
             # A batch calls the components of only one of its runs.
-            return self.alone.run(states, broadcast, plan)
+            return self.fallback.run(states, broadcast, plan)
         stacked_result = submit_and_wait(CohortTraining(self, states, broadcast, plan))
-        return stacked_result or self.alone.run(states, broadcast, plan)
+        return stacked_result or self.fallback.run(states, broadcast, plan)
 
     def gradients(
         self, models: Tensor, parts: LocalParts, examples: list[IntArray], keys: IntArray
     ) -> Tensor:
         """See `Runner.gradients`."""
-        return self.alone.gradients(models, parts, examples, keys)
+        return self.fallback.gradients(models, parts, examples, keys)
 
 
 class CohortTraining(NamedTuple):

@@ -61,7 +61,9 @@ class StackedClient:
     def begin(self, state: Tree, broadcast: Broadcast, work: PaddedWork) -> tuple[Tree, LocalState]:
         """See `Client.begin`."""
         hyperparameters, client_state = state
-        at_start, local = self._with(hyperparameters).begin(client_state, broadcast, work)
+        at_start, local = self._bind_hyperparameters(hyperparameters).begin(
+            client_state, broadcast, work
+        )
         return (hyperparameters, at_start), local
 
     def step(
@@ -69,16 +71,20 @@ class StackedClient:
     ) -> LocalState:
         """See `Client.step`."""
         hyperparameters, round_start = at_start
-        return self._with(hyperparameters).step(local, round_start, batch, control, lr)
+        return self._bind_hyperparameters(hyperparameters).step(
+            local, round_start, batch, control, lr
+        )
 
     def end(
         self, state: Tree, at_start: Tree, local: LocalState, control: Tree, work: PaddedWork
     ) -> tuple[ClientState, Upload]:
         """See `Client.end`; the returned state omits the hyperparameters."""
         hyperparameters, round_start = at_start
-        return self._with(hyperparameters).end(state[1], round_start, local, control, work)
+        return self._bind_hyperparameters(hyperparameters).end(
+            state[1], round_start, local, control, work
+        )
 
-    def _with(self, values: Any) -> Client:
+    def _bind_hyperparameters(self, values: Any) -> Client:
         """Return the client with these hyperparameter values in its strategy."""
         return replace(self.client, strategy=with_values(self.client.strategy, self.paths, values))
 
@@ -89,17 +95,17 @@ class SweepBatcher:
 
     Attributes:
         runners: Runner of each known kind of batch; None where runs train one by one.
-        data: One objective for each distinct dataset.
-        data_of: Index of each run's dataset among these objectives.
-        said: Messages and groupings already reported, which are not logged again.
-        unstacked: Names of the runs found in this turn to train by themselves, by reason.
+        objectives: One objective for each distinct dataset.
+        dataset_indices: Index of each run's dataset among these objectives.
+        logged_keys: Messages and groupings already reported, which are not logged again.
+        unstacked_names: Names of the runs found in this turn to train by themselves, by reason.
     """
 
     runners: dict[Hashable, VmappedRunner | None] = field(default_factory=dict)
-    data: list[Objective] = field(default_factory=list)
-    data_of: dict[BatchedRunner, int] = field(default_factory=dict)
-    said: set[Hashable] = field(default_factory=set)
-    unstacked: dict[str, list[str]] = field(default_factory=dict)
+    objectives: list[Objective] = field(default_factory=list)
+    dataset_indices: dict[BatchedRunner, int] = field(default_factory=dict)
+    logged_keys: set[Hashable] = field(default_factory=set)
+    unstacked_names: dict[str, list[str]] = field(default_factory=dict)
 
     def train(self, trainings: list[CohortTraining]) -> list[Outcome]:
         """Train compatible cohorts together, and return one outcome per request.
@@ -108,23 +114,23 @@ class SweepBatcher:
         """
         groups: dict[GroupKey, list[int]] = {}
         for index, training in enumerate(trainings):
-            key = *group_key(training), (DATA, self._data_index(training))
+            key = *group_key(training), (DATA, self._find_dataset_index(training))
             groups.setdefault(key, []).append(index)
         outcomes: list[Outcome] = [None] * len(trainings)
         for key, rows in groups.items():
             members = [trainings[row] for row in rows]
-            self._explain(key, groups.keys() - {key}, members)
+            self._log_group_differences(key, groups.keys() - {key}, members)
             with collect_warnings() as collected:
-                trained = self._train(key, members)
+                trained = self._train_group(key, members)
             for row, outcome in zip(rows, trained, strict=True):
                 trainings[row].runner.warning_log.extend(collected.messages)
                 outcomes[row] = outcome
-        for reason, names in self.unstacked.items():
+        for reason, names in self.unstacked_names.items():
             log.warning("%s: jobs %s: %s", _UNSTACKED, ", ".join(names), reason)
-        self.unstacked.clear()
+        self.unstacked_names.clear()
         return outcomes
 
-    def _train(self, key: GroupKey, trainings: list[CohortTraining]) -> Sequence[Outcome]:
+    def _train_group(self, key: GroupKey, trainings: list[CohortTraining]) -> Sequence[Outcome]:
         """Train the cohorts with one batching key together; see `train` for the outcomes."""
         unstacked = [None] * len(trainings)
         if len(trainings) == 1:
@@ -143,12 +149,14 @@ class SweepBatcher:
         values = [[varying[path] for path in paths] for varying in per_run]
         status = runner.status
         first = members[0].status
-        status.begin_round(first.number, any(one.status.is_last for one in members), first.reason)
+        status.begin_round(
+            first.round_number, any(one.status.is_last for one in members), first.reason
+        )
         try:
             outcomes = _stacked(runner, trainings, values)
         except NotBatchable as error:
             self.runners[runner_key] = None
-            self._not_stacked(members, str(error))
+            self._record_unstacked_reason(members, str(error))
             return unstacked
         except Exception as error:
             # Every run of this group ends with the error; runs of other groups continue.
@@ -157,59 +165,61 @@ class SweepBatcher:
             # Its runs move to the key of their reason, which later runs must not inherit.
             del self.runners[runner_key]
         for member in members:
-            member.stacked = True
+            member.was_stacked = True
             member.status.reason = status.reason
         return outcomes
 
-    def _data_index(self, training: CohortTraining) -> int:
+    def _find_dataset_index(self, training: CohortTraining) -> int:
         """Return the index of a run's dataset among the distinct datasets; cached for each run."""
         runner = training.runner
         objective = training.runner.runtime.objective
-        if runner not in self.data_of:
-            equal = (index for index, one in enumerate(self.data) if _has_same_data(one, objective))
-            self.data_of[runner] = next(equal, len(self.data))
-            if self.data_of[runner] == len(self.data):
-                self.data.append(objective)
-        return self.data_of[runner]
+        if runner not in self.dataset_indices:
+            equal = (
+                index for index, one in enumerate(self.objectives) if _has_same_data(one, objective)
+            )
+            self.dataset_indices[runner] = next(equal, len(self.objectives))
+            if self.dataset_indices[runner] == len(self.objectives):
+                self.objectives.append(objective)
+        return self.dataset_indices[runner]
 
-    def _explain(
+    def _log_group_differences(
         self, key: GroupKey, others: Iterable[GroupKey], trainings: list[CohortTraining]
     ) -> None:
         """Log the settings in which a group differs from the most similar other group."""
         others = frozenset(others)
         situation = key, *others, len(trainings) == 1
-        if not others or situation in self.said:
+        if not others or situation in self.logged_keys:
             return
-        self.said.add(situation)
+        self.logged_keys.add(situation)
         names = min((_list_differing_keys(dict(key), dict(other)) for other in others), key=len)
         reason = f"jobs that differ in {', '.join(names)} do not share a batch"
         if len(trainings) == 1:
-            self._not_stacked([trainings[0].runner], reason)
+            self._record_unstacked_reason([trainings[0].runner], reason)
             return
         for training in trainings:
             training.runner.warning_log.extend({reason: LOGGED})
-        if reason not in self.said:
-            self.said.add(reason)
+        if reason not in self.logged_keys:
+            self.logged_keys.add(reason)
             log.warning(reason)
 
-    def _not_stacked(self, members: list[BatchedRunner], reason: str) -> None:
+    def _record_unstacked_reason(self, members: list[BatchedRunner], reason: str) -> None:
         """Record why these runs cannot share a batch."""
         for member in members:
-            if reason in member.reasons:
+            if reason in member.unstacked_reasons:
                 continue
-            member.reasons.append(reason)
+            member.unstacked_reasons.append(reason)
             # A run whose partners have ended was stacked for most of its rounds.
-            if not member.stacked:
-                self.unstacked.setdefault(reason, []).append(member.runtime.name)
+            if not member.was_stacked:
+                self.unstacked_names.setdefault(reason, []).append(member.runtime.name)
                 member.warning_log.extend({f"{_UNSTACKED}: {reason}": LOGGED})
 
 
 def _runner(members: Sequence[BatchedRunner], paths: tuple[Path, ...]) -> VmappedRunner:
     """Create the runner for a batch of runs whose hyperparameters at `paths` differ."""
-    longest = max((member.ahead for member in members), key=lambda ahead: ahead.steps)
-    ahead = longest._replace(clients=sum(member.ahead.clients for member in members))
+    longest = max((member.run_size for member in members), key=lambda ahead: ahead.steps)
+    ahead = longest._replace(clients=sum(member.run_size.clients for member in members))
     runner = members[0].runtime.alone.runner(StackedClient(members[0].client, paths), ahead)
-    runner.follow(TraceStatus(members[0].runtime.objective))
+    runner.set_trace_status(TraceStatus(members[0].runtime.objective))
     return runner
 
 

@@ -74,19 +74,21 @@ class CapturedScan:
     def __call__(self, state: Tree, per_step: Tree, shared: Tree) -> Tree:
         """See `Traced.scan`. All tensors are contiguous, and the result is in new tensors."""
         trees = state, take(per_step, 0), shared
-        step, is_due = self._step.program(trees)
+        step, is_due = self._step.prepare_step(trees)
         # Work on another GPU than the current one would not be captured.
         with self._lock, torch.accelerator.device_index(self._device.index):
-            if isinstance(step, DeviceStep) and (graph := self._graph(step, [*leaves(trees)])):
+            if isinstance(step, DeviceStep) and (
+                graph := self._get_or_capture_graph(step, [*leaves(trees)])
+            ):
                 # `Traced.scan` takes the step that it checks.
                 replayed = take(per_step, slice(-1)) if is_due else per_step
-                state = like(state, _replay_steps(graph, step.reads, state, replayed, shared))
+                state = like(state, _replay_steps(graph, step.read_mask, state, replayed, shared))
                 if not is_due:
                     return state
                 per_step = take(per_step, slice(-1, None))
         return self._step.scan(state, per_step, shared)
 
-    def _graph(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph | None:
+    def _get_or_capture_graph(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph | None:
         """Return the graph of a step, which is captured at the first call; None if it has none."""
         if step.obstacle or self._has_failed:
             self.obstacle = self.obstacle or step.obstacle
@@ -95,20 +97,22 @@ class CapturedScan:
         key = step, *(constant.data_ptr() for constant in step.constants)
         if key not in self._graphs and len(self._graphs) < MOST_GRAPHS:
             try:
-                self._graphs[key] = self._capture(step, arguments)
+                self._graphs[key] = self._capture_graph(step, arguments)
             except Exception as error:
                 # An error of the step itself is raised again when it runs without a graph.
-                self._give_up(shorten_error(error))
+                self._disable_capture(shorten_error(error))
         return self._graphs.get(key)
 
-    def _capture(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph:
+    def _capture_graph(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph:
         """Capture a step as a CUDA graph; raise RuntimeError if a replay gives other results."""
         cuda = self._cuda
         if self._stream is None:
             self._pool = cuda.graph_pool_handle()
             self._stream = cuda.Stream()
-        buffers = [self._buffer(place, like).copy_(like) for place, like in enumerate(arguments)]
-        state = buffers[: step.results]
+        buffers = [
+            self._get_input_buffer(place, like).copy_(like) for place, like in enumerate(arguments)
+        ]
+        state = buffers[: step.result_count]
         graph = cuda.CUDAGraph()
         with _use_stream(cuda, self._stream), _pause_garbage_collection():
             # Libraries choose their algorithms and allocate their workspaces in a first call.
@@ -125,14 +129,14 @@ class CapturedScan:
             raise RuntimeError("its replay gives different results")
         return _Graph(graph.replay, buffers)
 
-    def _buffer(self, position: int, like: Tensor) -> Tensor:
+    def _get_input_buffer(self, position: int, like: Tensor) -> Tensor:
         """Return the static input buffer for an argument position, shape and dtype."""
         key = position, like.shape, like.dtype
         if key not in self._buffers:
             self._buffers[key] = torch.empty_like(like, memory_format=torch.contiguous_format)
         return self._buffers[key]
 
-    def _give_up(self, reason: str) -> None:
+    def _disable_capture(self, reason: str) -> None:
         """Free all graphs, and capture no more."""
         log.warning(
             "the local step could not be captured as a CUDA graph, and runs without one: %s", reason

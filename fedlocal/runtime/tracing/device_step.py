@@ -39,16 +39,16 @@ class DeviceStep(InPlaceStep):
     Attributes:
         forward: Returns the results, and changes no argument.
         advance: Writes the results into the arguments, which are contiguous and share no memory.
-        results: Number of results.
-        reads: Whether the step reads each argument.
+        result_count: Number of results.
+        read_mask: Whether the step reads each argument.
         constants: Other tensors that it reads, such as the examples and frozen parameters.
         obstacle: Why the step cannot be captured; "" if no reason is known.
     """
 
     forward: Flat
     advance: Callable[..., None]
-    results: int
-    reads: list[bool]
+    result_count: int
+    read_mask: list[bool]
     constants: list[Tensor]
     obstacle: str
 
@@ -60,7 +60,7 @@ class DeviceStep(InPlaceStep):
         if self.obstacle or not all(tensor.is_contiguous() for tensor in tensors):
             return self.forward(*tensors)
         self.advance(*tensors)
-        return tensors[: self.results]
+        return tensors[: self.result_count]
 
 
 def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:

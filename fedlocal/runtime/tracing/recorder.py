@@ -44,16 +44,16 @@ class Recorder(OperationMode):
         self._nodes: dict[int, Node] = {}
         # The memory of each node when it was recorded.
         self._memory: dict[Node, _Memory] = {}
-        self._in_place_of: dict[int, Tensor] = {}
+        self._fake_constants: dict[int, Tensor] = {}
         self._shapes = ShapeInference()
         for place, tensor in enumerate(inputs):
-            self._name(tensor, self.graph.placeholder(f"input_{place}"))
+            self._register_producer(tensor, self.graph.placeholder(f"input_{place}"))
 
-    def node_of(self, argument: Any) -> Any:
+    def find_node(self, argument: Any) -> Any:
         """Return the node that makes a tensor; other arguments are returned as they are."""
         if not is_tensor(argument):
             return argument
-        tensor = self._empty(argument)
+        tensor = self._to_fake_tensor(argument)
         node = self._nodes.get(id(tensor))
         memory = _get_memory_key(tensor)
         if node is not None and self._memory[node] == memory:
@@ -64,7 +64,7 @@ class Recorder(OperationMode):
                 return node
         raise NotImplementedError("a tensor has been kept from an earlier call")
 
-    def restore_values(self) -> None:
+    def restore_layouts(self) -> None:
         """Give each node the layout that its tensor had, before `unsqueeze_` or the like."""
         for node, memory in self._memory.items():
             if _get_memory_key(tensor := node.meta["val"]) != memory:
@@ -76,9 +76,9 @@ class Recorder(OperationMode):
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         arguments = args, kwargs or {}
-        args, kwargs = map_aggregate(arguments, self._empty)
+        args, kwargs = map_aggregate(arguments, self._to_fake_tensor)
         # An operation in place may change the layout by which a node is found.
-        operands = map_aggregate(arguments, self.node_of) if writes(func) else None
+        operands = map_aggregate(arguments, self.find_node) if writes(func) else None
         if func is TO_COPY and not is_tensor(args[0]) and kwargs.get("dtype"):
             # A scalar combined with batched tensors, whose value torch would keep.
             result = torch.empty((), dtype=kwargs["dtype"], device=kwargs.get("device"))
@@ -87,30 +87,32 @@ class Recorder(OperationMode):
         outputs = [result] if is_tensor(result) else result
         has_tensors = isinstance(outputs, list | tuple) and any(map(is_tensor, outputs))
         if has_tensors or operands:
-            operands = operands or map_aggregate(arguments, self.node_of)
+            operands = operands or map_aggregate(arguments, self.find_node)
             node = self.graph.call_function(COPIES.get(func, func), *operands)
             if is_tensor(result):
-                self._name(result, node)
+                self._register_producer(result, node)
             elif has_tensors:
                 for place, tensor in enumerate(outputs):
                     if is_tensor(tensor):
-                        self._name(tensor, self.graph.call_function(getitem, (node, place)))
+                        self._register_producer(
+                            tensor, self.graph.call_function(getitem, (node, place))
+                        )
         return result
 
-    def _empty(self, argument: Any) -> Any:
+    def _to_fake_tensor(self, argument: Any) -> Any:
         """Register a real tensor as a constant and return its fake tensor; pass on other values."""
         if not is_tensor(argument) or is_fake_tensor(argument):
             return argument
         if argument.layout != torch.strided:
             raise NotImplementedError("a sparse tensor")
-        if id(argument) not in self._in_place_of:
+        if id(argument) not in self._fake_constants:
             name = f"_tensor_{len(self.constants)}"
             self.constants[name] = argument
-            self._in_place_of[id(argument)] = empty = empty_like(argument)
-            self._name(empty, self.graph.get_attr(name))
-        return self._in_place_of[id(argument)]
+            self._fake_constants[id(argument)] = empty = empty_like(argument)
+            self._register_producer(empty, self.graph.get_attr(name))
+        return self._fake_constants[id(argument)]
 
-    def _name(self, tensor: Tensor, node: Node) -> None:
+    def _register_producer(self, tensor: Tensor, node: Node) -> None:
         """Register a node as the producer of a tensor."""
         # This also keeps the tensor alive, so that its id is not reused.
         node.meta["val"] = tensor
@@ -147,6 +149,6 @@ def recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) ->
         fake_inputs = [empty_like(tensor) for tensor in inputs]
         with Recorder(fake_inputs) as recorder:
             outputs = function(*fake_inputs)
-        recorder.graph.output([recorder.node_of(tensor) for tensor in outputs])
-        recorder.restore_values()
+        recorder.graph.output([recorder.find_node(tensor) for tensor in outputs])
+        recorder.restore_layouts()
     return _LazyModule(recorder.constants, recorder.graph)

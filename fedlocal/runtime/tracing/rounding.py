@@ -51,7 +51,7 @@ class EagerCall:
             epsilon: Machine epsilon of the coarsest dtype in which the function computes.
         """
         eager = dict(_iter_named_leaves(expected))
-        before = self._name_state(self.trees)
+        before = self._get_named_state(self.trees)
         excess: dict[tuple[str, str], Tensor] = {}
         for path, traced in _iter_named_leaves(actual):
             if (traced.shape, traced.dtype) != (eager[path].shape, eager[path].dtype):
@@ -64,7 +64,9 @@ class EagerCall:
         actual = traced = None
         for size, sign in product(_PERTURBATIONS, (1, -1)):
             if excess:
-                excess = self._drop_explained(excess, eager, self._perturb(size, sign, epsilon))
+                excess = self._drop_rounding_differences(
+                    excess, eager, self._perturb_arguments(size, sign, epsilon)
+                )
         return next((name or path for path, name in excess), "")
 
     def _measure_excess(
@@ -72,24 +74,24 @@ class EagerCall:
     ) -> dict[tuple[str, str], Tensor]:
         """Return the norms [G] of the differences that exceed the tolerance, by path and name."""
         eps = torch.finfo(eager.dtype).eps
-        errors = self._measure(path, eager, traced)
-        sizes = self._measure(path, eager)
+        errors = self._compute_norms(path, eager, traced)
+        sizes = self._compute_norms(path, eager)
         if not sizes.isfinite().all():
             # The other entries still count, as in a buffer of minima that starts at infinity.
             traced, eager = (torch.where(eager.isfinite(), one, 0) for one in (traced, eager))
-            errors = self._measure(path, eager, traced)
-            sizes = self._measure(path, eager)
-        changes = self._measure(path, eager, before).nan_to_num(posinf=0.0)
+            errors = self._compute_norms(path, eager, traced)
+            sizes = self._compute_norms(path, eager)
+        changes = self._compute_norms(path, eager, before).nan_to_num(posinf=0.0)
         # A result without an earlier value is compared with its own size, which is far larger.
         tolerance = eps ** (0.75 if before is None else 0.5)
         # A gradient that should be zero holds rounding errors of the size of the others'.
         floor = _MARGIN * eps * (sizes + changes.amax(0))
         # An eager result whose norm overflows means that the client has diverged either way.
         errors = errors.masked_fill((errors <= tolerance * changes + floor) | ~sizes.isfinite(), 0)
-        rows = zip(self._split(path, eager), errors, strict=True)
+        rows = zip(self._split_by_parameter(path, eager), errors, strict=True)
         return {(path, name): error for name, error in rows if error.any()}
 
-    def _drop_explained(
+    def _drop_rounding_differences(
         self, excess: dict[tuple[str, str], Tensor], eager: dict[str, Tensor], trees: Tree
     ) -> dict[tuple[str, str], Tensor]:
         """Keep only the differences that exceed the effect of perturbing the eager call.
@@ -101,19 +103,19 @@ class EagerCall:
         """
         perturbed_results = dict(_iter_named_leaves(self.function(*trees)))
         remaining = {}
-        before = self._name_state(self.trees)
-        perturbed_state = self._name_state(trees)
+        before = self._get_named_state(self.trees)
+        perturbed_state = self._get_named_state(trees)
         for path in dict.fromkeys(path for path, _ in excess):
             result = perturbed_results.pop(path)
             if path in before:
                 result = (before[path] - perturbed_state[path]).add_(result)
-            effects = self._measure(path, eager[path], result)
-            for name, effect in zip(self._split(path, result), effects, strict=True):
+            effects = self._compute_norms(path, eager[path], result)
+            for name, effect in zip(self._split_by_parameter(path, result), effects, strict=True):
                 if (error := excess.get((path, name))) is not None:
                     remaining[path, name] = error.masked_fill(error <= _MARGIN * effect, 0)
         return {key: error for key, error in remaining.items() if error.any()}
 
-    def _perturb(self, size: int, sign: int, epsilon: float) -> Tree:
+    def _perturb_arguments(self, size: int, sign: int, epsilon: float) -> Tree:
         """Return the arguments with the low-order bits of all parameter-sized vectors perturbed.
 
         The relative noise is up to `size` times a tensor's machine epsilon, or half of `epsilon` if
@@ -136,18 +138,20 @@ class EagerCall:
         tensors = (perturb(*leaf) for leaf in _iter_named_leaves(targets))
         return *like(targets, tensors), *self.trees[len(targets) :]
 
-    def _name_state(self, trees: Tree) -> dict[str, Tensor]:
+    def _get_named_state(self, trees: Tree) -> dict[str, Tensor]:
         """Return a step's state tensors by path; {} if the function is not a step."""
         return dict(_iter_named_leaves(trees[0])) if self.is_step else {}
 
-    def _measure(self, path: str, tensor: Tensor, origin: Tensor | None = None) -> Tensor:
+    def _compute_norms(self, path: str, tensor: Tensor, origin: Tensor | None = None) -> Tensor:
         """Return the L2 norms of `tensor - origin`, or of `tensor`, as [parameters, clients]."""
-        parts = self._split(path, tensor).values()
+        parts = self._split_by_parameter(path, tensor).values()
         if origin is not None and origin.shape == tensor.shape:
-            parts = map(_compute_block_distances, parts, self._split(path, origin).values())
+            parts = map(
+                _compute_block_distances, parts, self._split_by_parameter(path, origin).values()
+            )
         return torch.stack([part.norm(dim=1) for part in parts]).cpu()
 
-    def _split(self, path: str, tensor: Tensor) -> dict[str, Tensor]:
+    def _split_by_parameter(self, path: str, tensor: Tensor) -> dict[str, Tensor]:
         """Split flat vectors [G, P] by parameter name; any other tensor is one part named ""."""
         if (spec := self._find_spec(path, tensor)) is None:
             return {"": tensor.reshape(len(tensor) if tensor.dim() else 1, -1)}
@@ -160,7 +164,7 @@ class EagerCall:
         shared, personal, buffers = self.layout
         if "buffers" in path:
             spec = buffers
-        elif "own." in path:
+        elif "personal." in path or "own." in path:
             spec = personal
         else:
             spec = shared
@@ -177,7 +181,7 @@ def _compute_block_distances(one: Tensor, other: Tensor) -> Tensor:
 
 
 def _iter_named_leaves(tree: Tree, path: str = "") -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors of a tree with their paths, such as `own.buffers`."""
+    """Yield the tensors of a tree with their paths, such as `personal.buffers`."""
     if not isinstance(tree, tuple):
         yield path or "the result", tree
         return

@@ -23,18 +23,18 @@ class ShapeInference:
     """Runs the operations of one trace on fake tensors, caching the layouts of normalizations."""
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[Tensor | None, ...]] = {}
+        self._cache: dict[str, tuple[Tensor | None, ...]] = {}
 
     def infer(self, operation: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the result of an operation on fake tensors, which has a layout but no values."""
         if operation not in _NORMALIZATIONS:
             return operation(*args, **kwargs)
         key = repr((operation, map_aggregate((args, kwargs), _describe_layout)))
-        if key not in self._known:
-            self._known[key] = operation(*args, **kwargs)
+        if key not in self._cache:
+            self._cache[key] = operation(*args, **kwargs)
         return tuple(
             one if one is None else one.new_empty_strided(one.shape, one.stride())
-            for one in self._known[key]
+            for one in self._cache[key]
         )
 
 

@@ -49,15 +49,15 @@ class _Program(NamedTuple):
 
     Attributes:
         call: Runs the trace on flat tensors.
-        result: Tree structure of the result.
+        result_structure: Tree structure of the result.
         epsilon: Machine epsilon of the coarsest dtype in the graph.
-        checked: `TraceStatus.due` at the last check; None if the program is never checked.
+        checked_round: `TraceStatus.last_check_round` at the last check; None if the program is never checked.
     """
 
     call: Flat
-    result: Tree
+    result_structure: Tree
     epsilon: float = 0.0
-    checked: int | None = None
+    checked_round: int | None = None
 
 
 class Traced:
@@ -71,7 +71,7 @@ class Traced:
     A check that runs out of memory also raises `NotTraceable`.
 
     Attributes:
-        failed: Reason why the function could not be traced; "" if it could.
+        untraceable_reason: Reason why the function could not be traced; "" if it could.
     """
 
     def __init__(
@@ -83,10 +83,10 @@ class Traced:
     ) -> None:
         """Wrap a function; its existing `recordings` are used instead of tracing again."""
         self._function = function
-        self._finish = backend
+        self._backend = backend
         self._status = status or TraceStatus()
-        self._known = dict(recordings or {})
-        self.failed = ""
+        self._recordings = dict(recordings or {})
+        self.untraceable_reason = ""
         # None is ever dropped: a captured CUDA graph may read a recorded one's constants.
         self._programs: dict[Hashable, _Program] = {}
 
@@ -95,15 +95,15 @@ class Traced:
         tensors: list[Tensor] = []
         with torch.set_grad_enabled(False):
             program = self._find_program(trees, tensors, is_step=False, rechecks=True)
-            return like(program.result, program.call(*tensors))
+            return like(program.result_structure, program.call(*tensors))
 
-    def program(self, trees: Tree) -> tuple[Flat, bool]:
+    def prepare_step(self, trees: Tree) -> tuple[Flat, bool]:
         """Return the traced step for these arguments' shapes, and whether a recheck is due.
 
         The step takes flat tensors. It is traced and checked on first use.
         """
         program = self._find_program(trees, [], is_step=True, rechecks=False)
-        return program.call, self._is_due(program)
+        return program.call, self._is_check_due(program)
 
     def scan(self, state: Tree, each: Tree, rest: Tree) -> Tree:
         """Run the traced step once per row of `each` and return the last state, like `trees.scan`.
@@ -130,7 +130,9 @@ class Traced:
                     previous_layout = layout
                 step = next_step
                 if step is None or not is_layout_stable:
-                    step, is_due = self.program((like(state, state_leaves), like(each, row), rest))
+                    step, is_due = self.prepare_step(
+                        (like(state, state_leaves), like(each, row), rest)
+                    )
                     next_step = step.in_place if isinstance(step, OverwritingStep) else step
                 if is_due and row is steps[0 if self._status.is_huge else -1]:
                     trees = like(state, state_leaves), like(each, row), rest
@@ -150,33 +152,39 @@ class Traced:
             rechecks: Whether a cached program is checked again if that is due.
         """
         program = self._programs.get(key := flatten_tree(trees, tensors))
-        if program is None or (rechecks and self._is_due(program)):
+        if program is None or (rechecks and self._is_check_due(program)):
             with USER_CODE:
                 # Another thread may have checked it meanwhile.
                 if self._programs.get(key) is program:
-                    eager = EagerCall(self._try_function, trees, is_step, self._status.layout)
+                    eager = EagerCall(
+                        self._call_with_fixed_seed, trees, is_step, self._status.layout
+                    )
                     self._programs[key] = self._check_within_memory(program, eager)
                 return self._programs[key]
         return program
 
-    def _is_due(self, program: _Program) -> bool:
+    def _is_check_due(self, program: _Program) -> bool:
         """Return whether a program must be compared with the eager function again."""
-        return program.checked not in (None, self._status.due)
+        return program.checked_round not in (None, self._status.last_check_round)
 
     def _check_within_memory(self, program: _Program | None, eager: EagerCall) -> _Program:
-        """Run `_check`; out of memory raises NotTraceable, since a trace's shapes are fixed."""
+        """Run `_check_program`; out of memory raises NotTraceable, since a trace's shapes are fixed."""
         try:
-            return retry_smaller(lambda _: self._check(program, eager), 1)
+            return retry_smaller(lambda _: self._check_program(program, eager), 1)
         except MemoryError:
             raise NotTraceable("there is not enough memory to check a trace") from None
 
-    def _check(self, program: _Program | None, eager: EagerCall) -> _Program:
+    def _check_program(self, program: _Program | None, eager: EagerCall) -> _Program:
         """Check a program against the eager call and return it; build it first if it is None."""
         status = self._status
         # After a resume, a new graph has been in use since the last scheduled check.
-        first_affected = (program and program.checked) or find_checked_round(status.number - 1)
+        first_affected = (program and program.checked_round) or find_checked_round(
+            status.round_number - 1
+        )
         # A step that is new in the last round has no later round for its second check.
-        checked = 0 if program is None and eager.is_step and status.is_last else status.due
+        checked = (
+            0 if program is None and eager.is_step and status.is_last else status.last_check_round
+        )
         # A GPU uses TF32 in only some algorithms, and compiled kernels keep the flags of the run.
         # So either setting may prove a program. Threads on a CPU share the flags.
         is_cpu = next(leaves(eager.trees)).is_cpu
@@ -186,32 +194,34 @@ class Traced:
             with precision():
                 expected = eager.function(*eager.trees)
             try:
-                program = program or self._build(eager.trees)
+                program = program or self._build_program(eager.trees)
             except NotTraceable as error:
                 if eager.is_step:
                     raise
                 log.info("%s is not recorded: %s", self._function, error)
-                self.failed = str(error)
+                self.untraceable_reason = str(error)
                 return self._wrap_function(eager.trees, expected)
             with precision():
                 differing_name = eager.find_difference(
                     expected, _try_program(program, eager.trees), program.epsilon
                 )
             if not differing_name:
-                return program._replace(checked=checked)
+                return program._replace(checked_round=checked)
         raise TraceMismatch(differing_name, first_affected)
 
-    def _build(self, trees: Tree) -> _Program:
+    def _build_program(self, trees: Tree) -> _Program:
         """Trace the function for these arguments, or reuse a recording, and apply the backend."""
-        graph, result = self._known.pop(shapes(trees), None) or trace.record(self._function, trees)
+        graph, result = self._recordings.pop(shapes(trees), None) or trace.record(
+            self._function, trees
+        )
         dtypes = {getattr(node.meta.get("val"), "dtype", None) for node in graph.graph.nodes}
         coarse = dtypes & {torch.bfloat16, torch.float16, torch.float32}
         epsilon = max((torch.finfo(dtype).eps for dtype in coarse if dtype), default=0.0)
         if any(is_quantized_operation(node.target) for node in graph.graph.nodes):
             epsilon = max(epsilon, QUANTIZED_EPSILON)
-        return _Program(self._finish(graph, [t.detach() for t in leaves(trees)]), result, epsilon)
+        return _Program(self._backend(graph, [t.detach() for t in leaves(trees)]), result, epsilon)
 
-    def _try_function(self, *trees: Tree) -> Tree:
+    def _call_with_fixed_seed(self, *trees: Tree) -> Tree:
         """Call the function eagerly with a fixed random seed."""
         with _fix_random_seed(trees):
             return self._function(*trees)
@@ -234,7 +244,7 @@ def _try_program(program: _Program, trees: Tree) -> Tree:
         call = call.in_place
         trees = (tree_map(Tensor.clone, trees[0]), trees[1:])
     with _fix_random_seed(trees):
-        return like(program.result, call(*leaves(trees)))
+        return like(program.result_structure, call(*leaves(trees)))
 
 
 def _fix_random_seed(trees: Tree) -> AbstractContextManager[None]:

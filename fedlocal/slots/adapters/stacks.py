@@ -59,7 +59,7 @@ class FactorLink(Compressor):
         other_names = [name for name in self.spec.names if name not in adapted]
         return _locate_parameters(self.spec, other_names)
 
-    def _layout(self, parts: list[IntArray]) -> Factors:
+    def _build_layout(self, parts: list[IntArray]) -> Factors:
         """Return the message layout with one optional field per index array in `parts`."""
         fields = (OptionalField(Field(1, bits=1), Field(len(part))) for part in parts)
         return Factors(tuple(fields), Field(len(self._rest)))
@@ -78,7 +78,7 @@ class OwnFactors(FactorLink):
         return [_locate_rank_slice(self.spec, *ends) for ends in pairwise(sorted({0, *self.ranks}))]
 
     @property
-    def has_unused(self) -> bool:
+    def has_unused_ranks(self) -> bool:
         """Whether some client's rank is below that of the model."""
         return len(_locate_rank_slice(self.spec, min(self.ranks), self.spec.size)) > 0
 
@@ -93,7 +93,7 @@ class OwnFactors(FactorLink):
         return _scatter_values(values.new_zeros(size), indices, values)
 
     def layout(self, size: int) -> Factors:
-        return self._layout(self._parts)
+        return self._build_layout(self._parts)
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,7 @@ class Stacks(FactorLink, ForwardsUpdates):
     The product of the stacked factors is the change of the base weights W.
 
     The factors cannot be recovered from a change of W. So `encode` leaves the parts empty, and
-    `filled` adds them.
+    `insert_updates` adds them.
     """
 
     @cached_property
@@ -113,7 +113,7 @@ class Stacks(FactorLink, ForwardsUpdates):
         return [indices_by_rank[rank] for rank in self.ranks]
 
     @property
-    def is_short(self) -> bool:
+    def is_smaller_than_model(self) -> bool:
         """True if all clients' factors together have fewer values than the full vector."""
         return sum(map(len, self._parts)) + len(self._rest) < self.spec.size
 
@@ -122,7 +122,9 @@ class Stacks(FactorLink, ForwardsUpdates):
         parts = (OptionalField(absent, v.new_zeros(len(part))) for part in self._parts)
         return Factors(tuple(parts), _gather_values(v, self._rest)), state
 
-    def filled(self, message: Factors, received: Tensor, clients: Tensor, info: Round) -> Factors:
+    def insert_updates(
+        self, message: Factors, received: Tensor, clients: Tensor, info: Round
+    ) -> Factors:
         """Return the message [1, ...] with the factors of the cohort; see `Mixing.mix`."""
         parts = list(message.parts)
         b_indices = _locate_parameters(self.spec, [a.b for a in self.spec.adapters])
@@ -140,7 +142,7 @@ class Stacks(FactorLink, ForwardsUpdates):
         change = _scatter_values(message.rest.new_zeros(size), self._rest, message.rest)
         layers = self.spec.named(change)
         pairs = zip(message.parts, self.ranks, strict=True)
-        client_factors = [self._factors(part.body, rank) for part, rank in pairs]
+        client_factors = [self._unpack_factors(part.body, rank) for part, rank in pairs]
         for adapter, *factors in zip(self.spec.adapters, *client_factors, strict=True):
             a_factors, b_factors = zip(*factors, strict=True)
             layers[adapter.base].copy_(
@@ -149,9 +151,9 @@ class Stacks(FactorLink, ForwardsUpdates):
         return change
 
     def layout(self, size: int) -> Factors:
-        return self._layout(self._parts)
+        return self._build_layout(self._parts)
 
-    def _factors(self, part: Tensor, rank: int) -> list[tuple[Tensor, Tensor]]:
+    def _unpack_factors(self, part: Tensor, rank: int) -> list[tuple[Tensor, Tensor]]:
         """Unpack one client's flat `part` into the LoRA factors (A, B) of each adapter.
 
         The values are in the order of `_locate_rank_slice`.
@@ -184,21 +186,23 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
     def init(self, x: Tensor) -> Tree:
         # The optimizer of the shared parameters also initializes the state of personal ones.
         is_shared = self.spec is not None and len(x) == self.spec.size
-        return self.inner.init(self._stepped(x) if is_shared else x)
+        return self.inner.init(self._select_trained(x) if is_shared else x)
 
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
-        stepped, state = self.inner.step(self._stepped(x), self._stepped(direction), state, lr)
-        layers = self._layers(x)
+        stepped, state = self.inner.step(
+            self._select_trained(x), self._select_trained(direction), state, lr
+        )
+        layers = self._split_layers(x)
         sizes = [len(layer) for layer, frozen in layers if not frozen]
         updated = iter(stepped.split_with_sizes(sizes))
         return torch.cat([layer if frozen else next(updated) for layer, frozen in layers]), state
 
-    def _stepped(self, v: Tensor) -> Tensor:
+    def _select_trained(self, v: Tensor) -> Tensor:
         """Return the entries of v [P] that the client optimizer updates."""
         # Use slices, because indices would have to be copied to a GPU in every step.
-        return torch.cat([layer for layer, frozen in self._layers(v) if not frozen])
+        return torch.cat([layer for layer, frozen in self._split_layers(v) if not frozen])
 
-    def _layers(self, v: Tensor) -> list[tuple[Tensor, bool]]:
+    def _split_layers(self, v: Tensor) -> list[tuple[Tensor, bool]]:
         """Split v [P] into pairs (flat layer, whether only the server updates that layer)."""
         assert self.spec is not None
         parts = zip(self.spec.names, v.split_with_sizes(self.spec.sizes), strict=True)

@@ -19,44 +19,46 @@ class Format(NamedTuple):
 
     Attributes:
         bits: Bit width of a number.
-        mantissa: Bit width of the mantissa.
-        lowest: Exponent of the smallest normal number.
-        last: Index of the largest finite magnitude. Infinity and NaN follow.
-        top: The largest finite magnitude, if blocks are scaled to it; else None.
+        mantissa_bits: Bit width of the mantissa.
+        min_exponent: Exponent of the smallest normal number.
+        max_index: Index of the largest finite magnitude. Infinity and NaN follow.
+        max_value: The largest finite magnitude, if blocks are scaled to it; else None.
     """
 
     bits: int
-    mantissa: int
-    lowest: int
-    last: int
-    top: float | None = None
+    mantissa_bits: int
+    min_exponent: int
+    max_index: int
+    max_value: float | None = None
 
-    def codes(self, v: Tensor) -> Tensor:
+    def encode(self, v: Tensor) -> Tensor:
         """Encode v [P] as twice the index of the nearest magnitude, plus 1 if negative."""
         magnitude = v.abs().nan_to_num(0.0)
-        exponent = torch.frexp(magnitude.clamp(min=2.0**self.lowest))[1] - 1
-        digits = torch.round(magnitude / torch.exp2(exponent.to(v.dtype)) * 2**self.mantissa)
-        index = (exponent - self.lowest) * 2**self.mantissa + digits.int()
-        if self.top is None:
-            index = torch.where(v.isnan(), self.last + 2, index.clamp(max=self.last + 1))
+        exponent = torch.frexp(magnitude.clamp(min=2.0**self.min_exponent))[1] - 1
+        digits = torch.round(magnitude / torch.exp2(exponent.to(v.dtype)) * 2**self.mantissa_bits)
+        index = (exponent - self.min_exponent) * 2**self.mantissa_bits + digits.int()
+        if self.max_value is None:
+            index = torch.where(v.isnan(), self.max_index + 2, index.clamp(max=self.max_index + 1))
         return (2 * index + (v < 0)).to(choose_integer_dtype(self.bits))
 
-    def values(self, codes: Tensor, like: Tensor) -> Tensor:
+    def decode(self, codes: Tensor, like: Tensor) -> Tensor:
         """Decode the integer codes [P] to numbers in the dtype of `like` [1]."""
         codes = codes.int()
         index = codes >> 1
-        exponent_offset = ((index >> self.mantissa) - 1).clamp(min=0)
-        digits = (index - exponent_offset * 2**self.mantissa).to(like.dtype) / 2**self.mantissa
-        magnitude = digits * torch.exp2((exponent_offset + self.lowest).to(like.dtype))
-        magnitude = torch.where(index > self.last, torch.inf, magnitude)
-        return apply_signs(torch.where(index > self.last + 1, torch.nan, magnitude), codes)
+        exponent_offset = ((index >> self.mantissa_bits) - 1).clamp(min=0)
+        digits = (index - exponent_offset * 2**self.mantissa_bits).to(
+            like.dtype
+        ) / 2**self.mantissa_bits
+        magnitude = digits * torch.exp2((exponent_offset + self.min_exponent).to(like.dtype))
+        magnitude = torch.where(index > self.max_index, torch.inf, magnitude)
+        return apply_signs(torch.where(index > self.max_index + 1, torch.nan, magnitude), codes)
 
 
 FORMATS = {
     "bf16": Format(16, 7, -126, 0x7F7F),
     "fp16": Format(16, 10, -14, 0x7BFF),
-    "fp8": Format(8, 3, -6, 0x7E, top=448.0),
-    "fp4": Format(4, 0, 0, 7, top=64.0),
+    "fp8": Format(8, 3, -6, 0x7E, max_value=448.0),
+    "fp4": Format(4, 0, 0, 7, max_value=64.0),
 }
 
 
@@ -93,30 +95,30 @@ class Cast(Compressor):
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Quantised, Tree]:
         form = FORMATS[self.format]
         size = v.shape[0]
-        if form.top is None:
-            return Quantised(v.new_zeros(0), apply_in_blocks(form.codes, v)), state
-        blocks = self._blocks(v)
+        if form.max_value is None:
+            return Quantised(v.new_zeros(0), apply_in_blocks(form.encode, v)), state
+        blocks = self._split_into_blocks(v)
         # A non-finite value propagates to the scale of its block.
-        scale = blocks.abs().amax(1, keepdim=True) / form.top
-        scaled = (blocks / nonzero(scale)).clamp(-form.top, form.top).flatten()[:size]
-        return Quantised(scale.flatten(), apply_in_blocks(form.codes, scaled)), state
+        scale = blocks.abs().amax(1, keepdim=True) / form.max_value
+        scaled = (blocks / nonzero(scale)).clamp(-form.max_value, form.max_value).flatten()[:size]
+        return Quantised(scale.flatten(), apply_in_blocks(form.encode, scaled)), state
 
     def decode(self, message: Quantised, noise: Tensor, size: int) -> Tensor:
         form = FORMATS[self.format]
-        values = apply_in_blocks(form.values, message.codes, message.scale.new_zeros(1))
-        if form.top is None:
+        values = apply_in_blocks(form.decode, message.codes, message.scale.new_zeros(1))
+        if form.max_value is None:
             return values
-        return (self._blocks(values) * message.scale.unsqueeze(1)).flatten()[:size]
+        return (self._split_into_blocks(values) * message.scale.unsqueeze(1)).flatten()[:size]
 
     def layout(self, size: int) -> Quantised:
         form = FORMATS[self.format]
-        scales = -(-size // self.block) if form.top else 0
+        scales = -(-size // self.block) if form.max_value else 0
         # Unscaled formats also have codes for infinity and NaN.
-        num_magnitudes = form.last + (1 if form.top else 3)
+        num_magnitudes = form.max_index + (1 if form.max_value else 3)
         codes = Field(size, form.bits, 2 * num_magnitudes)
         return Quantised(Field(scales), codes)  # type: ignore[arg-type]
 
-    def _blocks(self, v: Tensor) -> Tensor:
+    def _split_into_blocks(self, v: Tensor) -> Tensor:
         """Pad v [P] with zeros and reshape it to one row per block."""
         width = min(self.block, v.shape[0])
         return pad(v, (0, -v.shape[0] % width)).reshape(-1, width)

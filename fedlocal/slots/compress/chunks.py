@@ -37,11 +37,11 @@ class Tiling(NamedTuple):
     across: int
     width: int
 
-    def cut(self, v: Tensor) -> Tensor:
+    def split_matrix(self, v: Tensor) -> Tensor:
         """Return the chunks [n, height, width] of the flattened matrix."""
         return v.reshape(self).transpose(1, 2).reshape(-1, self.height, self.width)
 
-    def join(self, chunks: Tensor) -> Tensor:
+    def join_chunks(self, chunks: Tensor) -> Tensor:
         """Reassemble the chunks [n, height, width] into the flattened matrix."""
         grid = chunks.reshape(self.down, self.across, self.height, self.width)
         return grid.transpose(1, 2).flatten()
@@ -90,27 +90,27 @@ class _TopKOfEach(TopK):
     k: int
 
     @property
-    def _area(self) -> int:
+    def _chunk_size(self) -> int:
         """Number of scalars in one chunk."""
         return self.tiling.height * self.tiling.width
 
     def kept(self, size: int) -> int:
-        return size // self._area * self.k
+        return size // self._chunk_size * self.k
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Sparse, Tree]:
-        chunks = self.tiling.cut(v).flatten(1)
+        chunks = self.tiling.split_matrix(v).flatten(1)
         indices = torch.topk(break_ties(chunks, self.k).abs(), self.k, sorted=False).indices
         return Sparse(chunks.gather(1, indices).flatten(), indices.flatten()), state
 
     def decode(self, message: Sparse, noise: Tensor, size: int) -> Tensor:
         values, indices = (part.reshape(-1, self.k) for part in message)
-        zeros = values.new_zeros(len(values), self._area)
-        return self.tiling.join(zeros.scatter(1, indices, values))
+        zeros = values.new_zeros(len(values), self._chunk_size)
+        return self.tiling.join_chunks(zeros.scatter(1, indices, values))
 
     def layout(self, size: int) -> Sparse:
         kept = self.kept(size)
-        bits = max(1, (self._area - 1).bit_length())
-        return Sparse(Field(kept), Field(kept, bits, self._area))  # type: ignore[arg-type]
+        bits = max(1, (self._chunk_size - 1).bit_length())
+        return Sparse(Field(kept), Field(kept, bits, self._chunk_size))  # type: ignore[arg-type]
 
 
 @accept_field_aliases
@@ -143,46 +143,48 @@ class ChunkedTopK(Compressor):
         if self.k is not None:
             check_integer("k", self.k, 1, "; DeMo keeps 32 values per chunk")
         check_integer("chunk", self.chunk, 1, "; the papers use 64")
-        self._kept(1)
+        self._count_kept(1)
 
     @property
     def lossless(self) -> bool:
         """Whether even the largest chunk is kept entirely, and the quantizer is lossless."""
-        return self._kept(self.chunk**2) == self.chunk**2 and self.quantiser.lossless
+        return self._count_kept(self.chunk**2) == self.chunk**2 and self.quantiser.lossless
 
     def bind(self, spec: ParamSpec) -> Self:
         return replace(self, shapes=spec.shapes)
 
     def noise_size(self, size: int) -> int:
-        return sum(link.noise_size(n) for link, n in self._links(size))
+        return sum(link.noise_size(n) for link, n in self._build_compressors(size))
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
-        parts = zip(self._with_noise(noise, v.shape[0]), _layers(v, self.shapes), strict=True)
+        parts = zip(
+            self._assign_layer_noise(noise, v.shape[0]), _layers(v, self.shapes), strict=True
+        )
         messages = tuple(link.encode(part, (), uniforms)[0] for (link, _, uniforms), part in parts)
         return messages, state
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        parts = zip(self._with_noise(noise, size), message, strict=True)
+        parts = zip(self._assign_layer_noise(noise, size), message, strict=True)
         return torch.cat([link.decode(part, uniforms, n) for (link, n, uniforms), part in parts])
 
     def layout(self, size: int) -> Tree:
-        return tuple(link.layout(n) for link, n in self._links(size))
+        return tuple(link.layout(n) for link, n in self._build_compressors(size))
 
-    def _kept(self, area: int) -> int:
+    def _count_kept(self, area: int) -> int:
         """Return the number of values kept in a chunk of `area` scalars."""
         return min(self.k or area, area) if self.ratio is None else TopK(self.ratio).kept(area)
 
-    def _links(self, size: int) -> list[tuple[Compressor, int]]:
+    def _build_compressors(self, size: int) -> list[tuple[Compressor, int]]:
         """Return the pair (compressor, number of scalars) for each layer."""
         tilings = compute_tilings(self.shapes, self.chunk, size)
         sparsifiers = [
-            _TopKOfEach(tiling=one, k=self._kept(one.height * one.width)) for one in tilings
+            _TopKOfEach(tiling=one, k=self._count_kept(one.height * one.width)) for one in tilings
         ]
         return [(QuantisedTopK(one, self.quantiser), prod(one.tiling)) for one in sparsifiers]
 
-    def _with_noise(self, noise: Tensor, size: int) -> list[tuple[Compressor, int, Tensor]]:
+    def _assign_layer_noise(self, noise: Tensor, size: int) -> list[tuple[Compressor, int, Tensor]]:
         """Return each layer's compressor, number of scalars and slice of the noise."""
-        links = self._links(size)
+        links = self._build_compressors(size)
         parts = noise.split([link.noise_size(n) for link, n in links])
         return [(link, n, uniforms) for (link, n), uniforms in zip(links, parts, strict=True)]
 
@@ -223,19 +225,20 @@ class DCT(CompressorWrapper):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
         coefficients = [
-            tiling.join(left.T @ chunks @ right) for tiling, left, chunks, right in self._cut(v)
+            tiling.join_chunks(left.T @ chunks @ right)
+            for tiling, left, chunks, right in self._split_with_bases(v)
         ]
         return self.compressor.encode(torch.cat(coefficients), state, noise)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         return invert_dct(self, self.compressor.decode(message, noise, size))
 
-    def _cut(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
+    def _split_with_bases(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
         """Return (tiling, left DCT basis, chunks, right DCT basis) for each layer."""
         tilings = compute_tilings(self.shapes, self.chunk, len(v))
         pairs = zip(tilings, _layers(v, self.shapes), strict=True)
         return [
-            (t, _build_dct_basis(t.height, v), t.cut(part), _build_dct_basis(t.width, v))
+            (t, _build_dct_basis(t.height, v), t.split_matrix(part), _build_dct_basis(t.width, v))
             for t, part in pairs
         ]
 
@@ -243,19 +246,19 @@ class DCT(CompressorWrapper):
 def recover_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
     """Recover the DCT coefficients [P] of a decoded message [P]; unsent ones are exactly 0."""
     layers = []
-    for tiling, left, chunks, right in dct._cut(decoded):
+    for tiling, left, chunks, right in dct._split_with_bases(decoded):
         spectra = left.T @ chunks @ right
         tolerance = ROUNDING * torch.finfo(spectra.dtype).eps
         rounding = tolerance * spectra.norm(dim=(1, 2), keepdim=True)
-        layers.append(tiling.join(torch.where(spectra.abs() < rounding, 0.0, spectra)))
+        layers.append(tiling.join_chunks(torch.where(spectra.abs() < rounding, 0.0, spectra)))
     return torch.cat(layers)
 
 
 def invert_dct(dct: DCT, coefficients: Tensor) -> Tensor:
     """Apply the inverse DCT to each chunk of the coefficients [P]; return a vector [P]."""
-    layers = dct._cut(coefficients)
+    layers = dct._split_with_bases(coefficients)
     return torch.cat(
-        [t.join(_zero_rounding_errors(left @ c @ right.T)) for t, left, c, right in layers]
+        [t.join_chunks(_zero_rounding_errors(left @ c @ right.T)) for t, left, c, right in layers]
     )
 
 

@@ -88,7 +88,7 @@ class ErrorReset(Compressor):
         return self.step.noise_size(size) + self.reset.noise_size(size)
 
     def encode(self, v: Tensor, state: ResetState, noise: Tensor) -> tuple[ResetMessage, Tree]:
-        step_noise, reset_noise = self._split(noise, v.shape[0])
+        step_noise, reset_noise = self._split_noise(noise, v.shape[0])
         step, step_state = self.step.encode(v, state.step, step_noise)
         error = state.error + (v - self.step.decode(step, step_noise, v.shape[0]))
         body, reset_state = self.reset.encode(error, state.reset, reset_noise)
@@ -102,7 +102,7 @@ class ErrorReset(Compressor):
         return message, ResetState(*select(due, with_reset, without_reset))
 
     def decode(self, message: ResetMessage, noise: Tensor, size: int) -> Tensor:
-        step_noise, reset_noise = self._split(noise, size)
+        step_noise, reset_noise = self._split_noise(noise, size)
         reset = self.reset.decode(message.reset.body, reset_noise, size)
         flag = message.reset.flag > 0
         return self.step.decode(message.step, step_noise, size) + torch.where(flag, reset, 0.0)
@@ -111,6 +111,6 @@ class ErrorReset(Compressor):
         reset = OptionalField(Field(1, bits=1), self.reset.layout(size))
         return ResetMessage(self.step.layout(size), reset)
 
-    def _split(self, noise: Tensor, size: int) -> tuple[Tensor, ...]:
+    def _split_noise(self, noise: Tensor, size: int) -> tuple[Tensor, ...]:
         """Split the noise between the `step` and `reset` compressors."""
         return torch.split(noise, [self.step.noise_size(size), self.reset.noise_size(size)])

@@ -58,10 +58,12 @@ class PowerSGD(Compressor):
 
     def init(self, x: Tensor) -> tuple[Tree, ...]:
         return tuple(
-            _orthonormalize(_build_cosine_basis(part.numel() // shape[0], self._columns(shape), x))
+            _orthonormalize(
+                _build_cosine_basis(part.numel() // shape[0], self._choose_rank(shape), x)
+            )
             if len(shape) > 1
             else ()
-            for part, shape in self._layers(x)
+            for part, shape in self._split_layers(x)
         )
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
@@ -69,30 +71,32 @@ class PowerSGD(Compressor):
             _factorize_matrix(part.reshape(shape[0], -1), query)
             if len(shape) > 1
             else (Dense(part), query)
-            for (part, shape), query in zip(self._layers(v), state, strict=True)
+            for (part, shape), query in zip(self._split_layers(v), state, strict=True)
         ]
         return tuple(message for message, _ in pairs), tuple(query for _, query in pairs)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         parts = zip(message, self.shapes, strict=True)
-        return torch.cat([_reconstruct_layer(part, self._columns(shape)) for part, shape in parts])
+        return torch.cat(
+            [_reconstruct_layer(part, self._choose_rank(shape)) for part, shape in parts]
+        )
 
     def layout(self, size: int) -> Tree:
-        return tuple(self._fields(shape) for shape in self._check_size(size))
+        return tuple(self._build_layer_layout(shape) for shape in self._check_size(size))
 
-    def _fields(self, shape: tuple[int, ...]) -> Tree:
+    def _build_layer_layout(self, shape: tuple[int, ...]) -> Tree:
         """Return the message layout of one layer."""
         if len(shape) < 2:
             return Dense(Field(prod(shape)))  # type: ignore[arg-type]
-        rank = self._columns(shape)
+        rank = self._choose_rank(shape)
         right_size = rank * prod(shape[1:])
         return Factors(Field(rank * shape[0]), Field(right_size))  # type: ignore[arg-type]
 
-    def _columns(self, shape: tuple[int, ...]) -> int:
+    def _choose_rank(self, shape: tuple[int, ...]) -> int:
         """Return the rank used for a layer, or 0 if the layer is sent uncompressed."""
         return min(self.rank, shape[0], prod(shape[1:])) if len(shape) > 1 else 0
 
-    def _layers(self, v: Tensor) -> list[tuple[Tensor, tuple[int, ...]]]:
+    def _split_layers(self, v: Tensor) -> list[tuple[Tensor, tuple[int, ...]]]:
         """Split v [P] into flat layers, each paired with its shape."""
         shapes = self._check_size(v.shape[0])
         parts = torch.split(v, [prod(shape) for shape in shapes])

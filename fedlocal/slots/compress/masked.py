@@ -77,7 +77,7 @@ class Fragments(Mask):
         check_integer("stripes", self.stripes, 1)
 
     def kept(self, size: int) -> int:
-        return self.stripes * self._piece(size)
+        return self.stripes * self._compute_piece_size(size)
 
     def key_size(self, size: int) -> int:
         return 1
@@ -86,12 +86,12 @@ class Fragments(Mask):
         return np.array([round_index % self.count])
 
     def indices(self, key: Tensor, size: int) -> Tensor:
-        piece_size = self._piece(size)
+        piece_size = self._compute_piece_size(size)
         positions = torch.arange(self.kept(size), device=key.device)
         first_fragment = positions // piece_size * piece_size * self.count + positions % piece_size
         return (first_fragment + key * piece_size).clamp(max=size)
 
-    def _piece(self, size: int) -> int:
+    def _compute_piece_size(self, size: int) -> int:
         """Return the length of one contiguous piece, rounded up."""
         return -(-size // (self.count * self.stripes))
 

@@ -40,7 +40,7 @@ class PerLayer(Compressor):
 
     def init(self, x: Tensor) -> tuple[Tree, ...]:
         # Before `bind` there are no layers, as in `layout`.
-        return tuple(map(self.compressor.init, self._split(x))) if self.sizes else ()
+        return tuple(map(self.compressor.init, self._split_layers(x))) if self.sizes else ()
 
     def observe(self, state: Tree, steps: Tensor, step_sum: Tensor) -> tuple[Tree, ...]:
         return tuple(self.compressor.observe(each, steps, step_sum) for each in state)
@@ -52,7 +52,7 @@ class PerLayer(Compressor):
         return max(self.compressor.variance(n) for n in self.sizes)
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
-        parts = zip(self._split(v), state, self._split_noise(noise), strict=True)
+        parts = zip(self._split_layers(v), state, self._split_noise(noise), strict=True)
         pairs = [self.compressor.encode(part, s, n) for part, s, n in parts]
         return tuple(message for message, _ in pairs), tuple(s for _, s in pairs)
 
@@ -63,7 +63,7 @@ class PerLayer(Compressor):
     def layout(self, size: int) -> Tree:
         return tuple(self.compressor.layout(n) for n in self.sizes)
 
-    def _split(self, v: Tensor) -> tuple[Tensor, ...]:
+    def _split_layers(self, v: Tensor) -> tuple[Tensor, ...]:
         """Split v [P] into one flat tensor per layer."""
         return torch.split(v, list(self.sizes))
 

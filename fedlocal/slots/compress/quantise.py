@@ -65,30 +65,30 @@ class QSGD(Compressor):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Quantised, Tree]:
         norm = _norm(v).unsqueeze(0)
-        return Quantised(norm, apply_in_blocks(self._codes, v, noise, norm)), state
+        return Quantised(norm, apply_in_blocks(self._encode_levels, v, noise, norm)), state
 
     def decode(self, message: Quantised, noise: Tensor, size: int) -> Tensor:
-        return apply_in_blocks(self._values, message.codes, message.scale)
+        return apply_in_blocks(self._decode_levels, message.codes, message.scale)
 
     def layout(self, size: int) -> Quantised:
         codes = Field(size, 1 + self.levels.bit_length(), 2 * self.levels + 2)
         return Quantised(Field(1), codes)  # type: ignore[arg-type]
 
-    def _codes(self, v: Tensor, noise: Tensor, norm: Tensor) -> Tensor:
+    def _encode_levels(self, v: Tensor, noise: Tensor, norm: Tensor) -> Tensor:
         """Encode each value as twice its randomly rounded level, plus 1 if negative."""
         # At most s, also after rounding (see _norm); a larger level would not fit its bits.
         exact = self.levels * (v.abs() / nonzero(norm))
         level = torch.floor(exact)
-        code = level.to(self._integer) + (noise < exact - level)
+        code = level.to(self._integer_dtype) + (noise < exact - level)
         return (2 * code + (v < 0)).to(choose_integer_dtype(1 + self.levels.bit_length()))
 
-    def _values(self, codes: Tensor, scale: Tensor) -> Tensor:
+    def _decode_levels(self, codes: Tensor, scale: Tensor) -> Tensor:
         """Decode levels and signs to floating-point values."""
-        codes = codes.to(self._integer)
+        codes = codes.to(self._integer_dtype)
         return scale / self.levels * apply_signs((codes >> 1).to(scale.dtype), codes)
 
     @property
-    def _integer(self) -> torch.dtype:
+    def _integer_dtype(self) -> torch.dtype:
         """The integer dtype for arithmetic on the codes."""
         # int32 is several times as fast; codes reach 2 levels + 1.
         return torch.int32 if self.levels < 2**30 else torch.int64

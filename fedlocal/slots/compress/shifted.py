@@ -134,7 +134,7 @@ class ShiftedBroadcast(Shifted, TracksDirection):
     def with_step_sum(self, state: ShiftState, step_sum: Tensor) -> ShiftState:
         return state._replace(step_sum=step_sum)
 
-    def model_change(self, state: ShiftState) -> Tensor:
+    def compute_model_change(self, state: ShiftState) -> Tensor:
         return state.step_sum.unsqueeze(1) * state.shift
 
 

@@ -125,17 +125,17 @@ class RandomK(Sparsifier):
         return size / self.kept(size) - 1 if self.unbiased else 0.0
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Values, Tree]:
-        return Values(v.gather(0, self._indices(noise, v.shape[0]))), state
+        return Values(v.gather(0, self._select_indices(noise, v.shape[0]))), state
 
     def decode(self, message: Values, noise: Tensor, size: int) -> Tensor:
         scale = 1 + self.variance(size)
         zeros = message.values.new_zeros(size)
-        return zeros.index_put_((self._indices(noise, size),), scale * message.values)
+        return zeros.index_put_((self._select_indices(noise, size),), scale * message.values)
 
     def layout(self, size: int) -> Values:
         return Values(Field(self.kept(size)))  # type: ignore[arg-type]
 
-    def _indices(self, noise: Tensor, size: int) -> Tensor:
+    def _select_indices(self, noise: Tensor, size: int) -> Tensor:
         """Return the indices of the k smallest random numbers, which are the kept coordinates."""
         # A stable sort breaks ties in the noise equally for one client and for many.
         if noise.device.type == "cpu":

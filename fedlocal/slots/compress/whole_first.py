@@ -46,7 +46,7 @@ class WholeFirstBroadcast(ShiftedBroadcast):
         shift = torch.where((state.shift == 0).all(), state.per_step(v), next_state.shift)
         return message, next_state._replace(shift=shift)
 
-    def sends_model(self, state: ShiftState) -> bool:
+    def needs_full_model(self, state: ShiftState) -> bool:
         return not bool(state.shift.any())
 
 

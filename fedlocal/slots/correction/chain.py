@@ -48,25 +48,25 @@ class Chain(Correction, Delegates):
         ]
         object.__setattr__(self, "parts", tuple(p for p in flat if not _is_no_correction(p)))
         try:
-            self._check()
+            self._check_parts()
         except ValueError as error:
             # Releases up to 0.5 left out subclasses of `NoCorrection`, and so accepted this chain.
             others = tuple(part for part in self.parts if not isinstance(part, NoCorrection))
             if len(others) == len(self.parts):
                 raise
             object.__setattr__(self, "parts", others)
-            self._check()
+            self._check_parts()
             warn(
                 f"the chain leaves out its subclasses of NoCorrection, because {error}",
                 stacklevel=2,
             )
 
     @property
-    def _resolved(self) -> list[Correction]:
+    def _resolved_parts(self) -> list[Correction]:
         """The parts, with name clashes between user and base-class members resolved."""
         return [ours(part) for part in self.parts]
 
-    def _check(self) -> None:
+    def _check_parts(self) -> None:
         """Raise ValueError if the corrections cannot be combined in this order."""
         learning = [part for part in self.parts if ours(part).learns]
         if len(learning) > 1:
@@ -105,12 +105,12 @@ class Chain(Correction, Delegates):
     @property
     def updates_state(self) -> bool:  # type: ignore[override]
         """True if any correction updates its state in each local step."""
-        return any(part.updates_state for part in self._resolved)
+        return any(part.updates_state for part in self._resolved_parts)
 
     @property
     def learns(self) -> bool:
         """True if any correction is estimated from earlier rounds."""
-        return any(part.learns for part in self._resolved)
+        return any(part.learns for part in self._resolved_parts)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -125,7 +125,7 @@ class Chain(Correction, Delegates):
     @property
     def unstated(self) -> frozenset[Guarantee]:
         """The guarantees that any of the corrections leaves undeclared."""
-        return frozenset().union(*(part.unstated for part in self._resolved))
+        return frozenset().union(*(part.unstated for part in self._resolved_parts))
 
     def delegates(self) -> tuple[Correction, ...]:
         return self.parts
@@ -144,7 +144,7 @@ class Chain(Correction, Delegates):
             part.begin(
                 part_state, start, part_control, full_gradient if part.reads_all_data else ()
             )
-            for part, part_state, part_control in self._each(state, control)
+            for part, part_state, part_control in self._zip_parts(state, control)
         )
 
     def correct(
@@ -152,7 +152,7 @@ class Chain(Correction, Delegates):
     ) -> Tensor | tuple[Tensor, Tree]:
         next_states: list[Tree] = []
         gradient = view.gradient
-        for part, part_state, control in self._each(state, view.control):
+        for part, part_state, control in self._zip_parts(state, view.control):
             part_view = view._replace(control=control, gradient=gradient)
             grad, next_state = _apply_correction(part, grad, x, part_state, part_view)
             gradient = partial(_gradient, part, part_state, part_view)
@@ -160,7 +160,7 @@ class Chain(Correction, Delegates):
         return (grad, _join_trees(next_states)) if self.updates_state else grad
 
     def personal_direction(self, grad: Tensor, x: Tensor) -> Tensor:
-        for part in self._resolved:
+        for part in self._resolved_parts:
             grad = part.personal_direction(grad, x)
         return grad
 
@@ -169,7 +169,7 @@ class Chain(Correction, Delegates):
     ) -> tuple[Tree, Tree]:
         results = [
             part.end(part_state, start, public_copy, step_sum, part_control)
-            for part, part_state, part_control in self._each(state, control)
+            for part, part_state, part_control in self._zip_parts(state, control)
         ]
         states = _join_trees(part_state for part_state, _ in results)
         reports = _join_trees(report for _, report in results)
@@ -180,16 +180,16 @@ class Chain(Correction, Delegates):
             part.combine_gradients(part_control, gradients, weights)
             if part.needs_gradient_exchange
             else part_control
-            for part, part_control in self._each(control)
+            for part, part_control in self._zip_parts(control)
         )
 
     def combine(self, control: Tree, reports: Tree, received: Tensor, info: Round) -> Tree:
         return _join_trees(
             part.combine(part_control, report, received, info)
-            for part, part_control, report in self._each(control, reports)
+            for part, part_control, report in self._zip_parts(control, reports)
         )
 
-    def _each(self, *trees: Tree) -> Iterator[tuple[Any, ...]]:
+    def _zip_parts(self, *trees: Tree) -> Iterator[tuple[Any, ...]]:
         """Yield (correction, its entry of each tree); the trees come from `_join_trees`."""
         nothing = ((),) * len(self.parts)
         return zip(self.parts, *(tree or nothing for tree in trees), strict=True)

@@ -71,11 +71,11 @@ class AdaptivelySharpnessAware(SharpnessAware):
         return replace(self, spec=spec)
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
-        scale = self._scale(x)
+        scale = self._compute_scale(x)
         grad = add_weight_decay(grad, x, view.weight_decay)
         return compute_perturbed_gradient(view, x, self.rho * scale * unit(scale * grad))
 
-    def _scale(self, x: Tensor) -> Tensor:
+    def _compute_scale(self, x: Tensor) -> Tensor:
         """Return the perturbation's scale T, [P]: |w| + eta for weights, and 1 otherwise."""
         assert self.spec is not None  # a run binds its strategy
         layers = zip(self.spec.names, torch.split(x, list(self.spec.sizes)), strict=True)

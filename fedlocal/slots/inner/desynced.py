@@ -51,9 +51,9 @@ class Desynced(OptimizerWrapper, ReadsSums):
             )
         # A user's optimizer is checked in `init` instead, with the real model.
         if not find_custom_components(self.inner):
-            self._check_count(self.inner.init(torch.zeros(1)))
+            self._check_period_count(self.inner.init(torch.zeros(1)))
 
-    def _check_count(self, optimizer_state: Tree) -> None:
+    def _check_period_count(self, optimizer_state: Tree) -> None:
         """Raise ValueError unless `every` has one period per tensor of the optimizer state."""
         if len(self.every) != (count := len([*leaves(optimizer_state)])):
             raise ValueError(f"every needs {count} numbers for {self.inner}, got {self.every}")
@@ -71,7 +71,7 @@ class Desynced(OptimizerWrapper, ReadsSums):
 
     def init(self, x: Tensor) -> DesyncedState:
         optimizer_state = self.inner.init(x)
-        self._check_count(optimizer_state)
+        self._check_period_count(optimizer_state)
         return DesyncedState(optimizer_state, x.new_zeros(()))
 
     def control(self, x: Tensor) -> Tree:

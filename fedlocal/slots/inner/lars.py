@@ -60,11 +60,11 @@ class LARS(Buffered):
     ) -> tuple[Tensor, Tree]:
         sizes = list(self.sizes)
         layers = zip(torch.split(x, sizes), torch.split(direction, sizes), strict=True)
-        scaled = torch.cat([self._scale(w, g) for w, g in layers])
+        scaled = torch.cat([self._scale_gradient(w, g) for w, g in layers])
         velocity = self.momentum * state.velocity + scaled
         return x - lr * velocity, MomentumState(velocity)
 
-    def _scale(self, w: Tensor, g: Tensor) -> Tensor:
+    def _scale_gradient(self, w: Tensor, g: Tensor) -> Tensor:
         """Return a layer's gradient plus weight decay, scaled by the layer's trust ratio."""
         weight_norm = length(w)
         grad_norm = length(g)

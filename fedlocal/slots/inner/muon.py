@@ -98,13 +98,15 @@ class Muon(LayeredAdamW):
         taken = state.taken + 1
         parts = zip(*(v.split(sizes) for v in (direction, state.mean, state.square)), strict=True)
         moved = [
-            self._of_matrix(shape, g, m, v, lr) if chosen else adam_move(self, g, m, v, taken, lr)
+            self._compute_matrix_update(shape, g, m, v, lr)
+            if chosen
+            else adam_move(self, g, m, v, taken, lr)
             for (g, m, v), shape, chosen in zip(parts, self.spec.shapes, self.chosen, strict=True)
         ]
         move, mean, square = (torch.cat(each) for each in zip(*moved, strict=True))
         return self.after_decay(x, lr) - move, AdamState(mean, square, taken)
 
-    def _of_matrix(
+    def _compute_matrix_update(
         self, shape: tuple[int, ...], grad: Tensor, mean: Tensor, square: Tensor, lr: Tensor
     ) -> tuple[Tensor, Tensor, Tensor]:
         """Return a matrix's Muon update, its new momentum, and its unchanged second moment."""

@@ -95,7 +95,7 @@ class CompressedGossip(OwnModels, SendsStartModel):
         return replace(self, step=step)
 
     def describe(self, num_clients: int) -> str:
-        return f"{describe(self.graph, num_clients)}, gossip step {self._step(num_clients):.3g}"
+        return f"{describe(self.graph, num_clients)}, gossip step {self._compute_gamma(num_clients):.3g}"
 
     def links(self, round_index: int, num_clients: int) -> "Links":
         return build_adjacency(self.graph, round_index, num_clients)
@@ -133,14 +133,14 @@ class CompressedGossip(OwnModels, SendsStartModel):
         self, state: PublicCopies, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, PublicCopies]:
         public_copies = state.public_copies.index_add(0, clients, received)
-        step = self._step(len(public_copies))
+        step = self._compute_gamma(len(public_copies))
         move = pull(self.graph, info.round_index, public_copies, step)
         return move - anchor, PublicCopies(public_copies)
 
-    def _step(self, num_clients: int) -> float:
+    def _compute_gamma(self, num_clients: int) -> float:
         """Return the gossip step gamma, computing it from the graph for a `SafeStep`."""
         if isinstance(self.step, SafeStep):
-            return self.step.gamma_on(self.graph, num_clients)
+            return self.step.compute_step_for_graph(self.graph, num_clients)
         return self.step
 
 

@@ -40,15 +40,15 @@ class SafeStep(ABC):
         """Return the rule for a model with these layers."""
         return replace(self, compressor=self.compressor.bind(spec), size=spec.size)
 
-    def gamma_on(self, graph: Graph, num_clients: int) -> float:
+    def compute_step_for_graph(self, graph: Graph, num_clients: int) -> float:
         """Return the gossip step size gamma for `num_clients` clients on `graph`."""
         gap = spectral_gap(graph, num_clients)
         beta = spread(graph, num_clients)
-        return self.of(gap, beta, contraction(self.compressor, self.size))
+        return self.compute_step(gap, beta, contraction(self.compressor, self.size))
 
     @staticmethod
     @abstractmethod
-    def of(gap: float, spread: float, delta: float) -> float:
+    def compute_step(gap: float, spread: float, delta: float) -> float:
         """Return the gossip step size gamma that the convergence theorem prescribes.
 
         Args:
@@ -66,7 +66,7 @@ class ChocoStep(SafeStep):
     """
 
     @staticmethod
-    def of(gap: float, spread: float, delta: float) -> float:
+    def compute_step(gap: float, spread: float, delta: float) -> float:
         denominator = 16 * gap + gap**2 + 4 * spread**2 + 2 * gap * spread**2 - 8 * gap * delta
         return gap**2 * delta / denominator
 
@@ -79,6 +79,6 @@ class SparqStep(SafeStep):
     """
 
     @staticmethod
-    def of(gap: float, spread: float, delta: float) -> float:
+    def compute_step(gap: float, spread: float, delta: float) -> float:
         denominator = 64 * gap + gap**2 + 16 * spread**2 + 8 * gap * spread**2 - 16 * gap * delta
         return 2 * gap * delta / denominator

@@ -94,12 +94,14 @@ class AdaComm(Period):
         if loss is None or lr is None or now is None or not isfinite(loss):
             return state
         if not state.loss:
-            return self._first(state, now, loss, lr)
+            return self._start_first_block(state, now, loss, lr)
         if now - state.start < self.block:
             return state
-        return state._replace(period=self._next(state, loss, lr), start=now, lr_at_choice=lr)
+        return state._replace(
+            period=self._compute_next_period(state, loss, lr), start=now, lr_at_choice=lr
+        )
 
-    def _first(self, state: Block, now: float, loss: float, lr: float) -> Block:
+    def _start_first_block(self, state: Block, now: float, loss: float, lr: float) -> Block:
         """Start the first block, and record the reference loss and learning rate."""
         if not loss > 0:
             raise ValueError(
@@ -108,7 +110,7 @@ class AdaComm(Period):
             )
         return Block(state.period, now, loss, lr, lr)
 
-    def _next(self, state: Block, loss: float, lr: float) -> int:
+    def _compute_next_period(self, state: Block, loss: float, lr: float) -> int:
         """Compute the period of the next block."""
         ratio = (state.lr / lr) ** self.exponent * max(loss, 0.0) / state.loss
         period = ceil(sqrt(ratio) * self.initial_period)

@@ -112,7 +112,7 @@ def test_the_real_compiler_and_engine_on_the_cpu(here, case):
 
 def test_windows_skips_what_it_lacks(monkeypatch):
     monkeypatch.setattr(cases, "is_windows", lambda: True)
-    skipped = [name for name, case in CASES.items() if "Windows" in case.obstacle]
+    skipped = [name for name, case in CASES.items() if "Windows" in case.skip_reason]
     assert skipped == ["spill=. strategy=scaffold", "runtime=flower"]
 
 

@@ -185,7 +185,7 @@ def test_a_named_client_is_held_out():
 
 def test_each_client_keeps_its_sampler():
     clients = build_job("[*map(weigh, split(plain()))]").simulation.clients
-    batches = [clients.draw(k, 1, 4, np.random.default_rng(0))[0] for k in range(3)]
+    batches = [clients.draw_round_batches(k, 1, 4, np.random.default_rng(0))[0] for k in range(3)]
     assert read_rows(clients, batches) == [[0] * 4, [1] * 4, [2] * 4]
 
 
@@ -241,7 +241,9 @@ def test_targets_of_a_hugging_face_dataset_serve_only_the_partition():
     before = build_job("hub('z')", f"{line} partition=iid")
     result = "tag(hub('z'), key='targets')"
     after = build_job(result, f"{line} partition=iid")
-    assert after.digest() == before.digest() and list_rows(after) == list_rows(before)
+    assert after.compute_data_digest() == before.compute_data_digest() and list_rows(
+        after
+    ) == list_rows(before)
     job = build_job(result, f"{line} partition=classes_per_client partition.classes=1")
     assert sorted(list_rows(job)) == sorted(group(np.concatenate(list_rows(before)).tolist()))
 

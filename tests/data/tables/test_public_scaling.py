@@ -33,7 +33,9 @@ def operations(count: int, folder: Path, monkeypatch) -> int:
     with monkeypatch.context() as patch:
         patch.setattr(json, "loads", loads)
         patch.setattr(public, "fnmatchcase", lambda *_: calls.update(["matched"]))
-        made = read_public_file(folder / "public.json").prepares(Path("a.csv"), names, names)
+        made = read_public_file(folder / "public.json").build_preparation(
+            Path("a.csv"), names, names
+        )
     assert len(made.columns) == count
     return calls.total()
 

@@ -35,12 +35,12 @@ def test_runs_with_privacy_have_one(tmp_path):
         rows = "60,1,4,130,0,0,2,150,0,1.0,1,0,3,0\n50,0,3,?,300,?,0,100,1,0,2,1,?,2\n" * 5
         (tmp_path / f"processed.{name}.data").write_text(rows)
     line = f"dataset=heart_disease dataset.path={tmp_path} K=4 rounds=1"
-    assert build(compose(line).cfg).template == ""
+    assert build(compose(line).cfg).public_template == ""
     job = build(compose(f"{line} privacy=client privacy.delta=0.01").cfg)
-    found = json.loads(job.template)["columns"]
+    found = json.loads(job.public_template)["columns"]
     assert (tuple(found), found["age"], found["thal"]) == (COLUMNS, [], [3, 6, 7])
-    (tmp_path / "p.json").write_text(job.template.replace('"age": []', '"age": [20, 90]'))
+    (tmp_path / "p.json").write_text(job.public_template.replace('"age": []', '"age": [20, 90]'))
     known = f"{line} privacy=client privacy.delta=0.01 dataset.preparation={tmp_path}/p.json"
     job = build(compose(known).cfg)
-    assert (job.template, job.simulation.clients.learnt) == ("", ())
+    assert (job.public_template, job.simulation.clients.learnt) == ("", ())
     assert build_public_template(digits()) == ""

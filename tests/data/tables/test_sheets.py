@@ -42,7 +42,7 @@ def workbook(path, **sheets):
 
 
 def lines(sheet):
-    return [sheet.line(row) for row in range(len(sheet.frame))]
+    return [sheet.find_line(row) for row in range(len(sheet.frame))]
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
@@ -84,13 +84,13 @@ def test_rows_of_a_sheet_and_of_parquet(tmp_path):
     ]
     sheet = read_sheet(workbook(tmp_path / "t.xlsx", data=rows))
     assert lines(sheet) == [4, 6, 7]
-    assert sheet.odd["dose"].startswith("'<1' in line 7 ")
+    assert sheet.non_numeric["dose"].startswith("'<1' in line 7 ")
     pytest.importorskip("pyarrow")
     sheet.frame.attrs["by"] = "Ann"
     sheet.frame.to_parquet(tmp_path / "t.parquet")
     sheet = read_sheet(tmp_path / "t.parquet")
     assert (lines(sheet), sheet.frame.attrs) == ([1, 2, 3], {})
-    assert sheet.odd["dose"].startswith("'<1' in line 3 ")
+    assert sheet.non_numeric["dose"].startswith("'<1' in line 3 ")
 
 
 def test_a_layout_stands_in_place_of_all_guesses(tmp_path, monkeypatch):
@@ -141,7 +141,7 @@ def test_units(tmp_path, text, units):
 @pytest.mark.parametrize("first", ["pending,pending,well", "(5.2),(1.5),ill", "5.2-,1.5-,ill"])
 def test_an_example_gives_no_units(tmp_path, first):
     sheet = read_sheet(written(tmp_path, f"a,b,c\n{first}\n" + "1,2,well\n" * 20))
-    assert (len(sheet.frame), sheet.units, [*sheet.odd]) == (21, {}, ["a", "b"])
+    assert (len(sheet.frame), sheet.units, [*sheet.non_numeric]) == (21, {}, ["a", "b"])
 
 
 @pytest.mark.parametrize("width", [0, parsing.WIDE])
@@ -203,8 +203,8 @@ def test_arff_with_a_mark_and_bytes_that_look_like_breaks(tmp_path):
 def test_values_that_are_mostly_below_a_limit_are_named_in_few_columns(tmp_path, caplog):
     rows = "".join(",".join([cell] * 7) + "\n" for cell in ("0.5", "<0.1", "<0.1"))
     sheet = read_sheet(written(tmp_path, "a,b,c,d,e,f,g\n" + rows), header=True)
-    warn_of_non_numeric(sheet.path, sheet.odd)
-    assert [*sheet.odd] == [*"abcdefg"]
+    warn_of_non_numeric(sheet.path, sheet.non_numeric)
+    assert [*sheet.non_numeric] == [*"abcdefg"]
     assert caplog.text.count("'<0.1' in line 3 and 1 more") == 5 and "2 more columns" in caplog.text
 
 

@@ -240,7 +240,7 @@ def test_columns_that_only_test_examples_fill_are_no_inputs(written):
     path = written("size,kind,label\n" + rows)
     whole = csv(path, test_fraction=0)
     assert whole.preparation.left_out == {}
-    part = whole.unprepared.prepared(np.array([k for k in range(40) if k != 3]))
+    part = whole.unprepared.preprocess_splits(np.array([k for k in range(40) if k != 3]))
     assert part.preparation.left_out == {"kind": "one value"}
 
 

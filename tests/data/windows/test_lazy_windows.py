@@ -65,13 +65,13 @@ def read(monkeypatch):
 @pytest.fixture
 def scans(monkeypatch):
     """The number of tokens of each scan."""
-    counts, original = [], TokenStream._scanned
+    counts, original = [], TokenStream._scan_tokens
 
     def counted(stream):
         counts.append(len(stream.tokens))
         return original(stream)
 
-    monkeypatch.setattr(TokenStream, "_scanned", counted)
+    monkeypatch.setattr(TokenStream, "_scan_tokens", counted)
     return counts
 
 
@@ -224,7 +224,7 @@ def test_a_subset_is_lazy_and_contiguous(read):
 def test_extremes_of_any_range(values, data):
     start = data.draw(st.integers(0, len(values) - 1))
     part = values[start : data.draw(st.integers(start + 1, len(values)))]
-    found = TokenStream(np.array(values)).extremes(start, start + len(part))
+    found = TokenStream(np.array(values)).find_token_range(start, start + len(part))
     assert found == (min(part), max(part))
 
 
@@ -254,7 +254,7 @@ def test_few_windows_are_copied_to_a_device_and_many_are_read_on_the_host(monkey
         assert many.device == batch.device == many[:2].clone().device == device
         assert batch.tolist() == expected[ROWS].tolist() and sum(read) == 6
         # A GPU hands the operation its own tensors, where this device hands it those of the host.
-        assert many._table._gathered(ROWS.to(device), range(1, 5)).equal(batch)
+        assert many._table._gather_eagerly(ROWS.to(device), range(1, 5)).equal(batch)
 
 
 def test_too_many_windows_at_once_are_refused_with_a_number_that_fits(monkeypatch):

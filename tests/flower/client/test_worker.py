@@ -363,7 +363,7 @@ def test_node_process_is_the_parent_where_there_is_no_flower():
 def test_process_is_told_from_its_successor():
     own = process(os.getpid())
     assert own is not None and is_process_alive(own)
-    assert not is_process_alive(own._replace(started=own.started - 1))
+    assert not is_process_alive(own._replace(start_ticks=own.start_ticks - 1))
 
 
 def test_what_a_worker_writes_meanwhile_is_shown(tmp_path, capsys):

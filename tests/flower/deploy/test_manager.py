@@ -36,7 +36,7 @@ class Played:
         self.attempts[run_id] = FlowerRun(run_id, submission.folder, "", "")
         return run_id
 
-    def runs(self, run_id=None):
+    def list_runs(self, run_id=None):
         return [one for one in self.attempts.values() if run_id in (None, one.run_id)]
 
     def is_starting(self, run_id):
@@ -49,16 +49,16 @@ class Played:
         run_id = run_id or len(self.attempts)
         self.attempts[run_id] = self.attempts[run_id]._replace(end=end, details=details)
 
-    def log(self, run_id, after):
+    def stream_log(self, run_id, after):
         rounds = "round 1/9  loss 2\nK=2  round 1/9  loss 2\nK=2  round 2/9  8 kB\n"
         text = f"\x1b[92mINFO \x1b[0m:  noise\nattempt {run_id}\n{rounds}"
         return [] if after else [(text, 1.0)]
 
-    def online_keys(self):
+    def list_online_keys(self):
         return self.online
 
-    def look(self):
-        self.manager.look()
+    def poll_submissions(self):
+        self.manager.poll_submissions()
         return load_submissions(self.superlink)[-1]
 
     def complete_rounds(self, count):
@@ -84,28 +84,28 @@ def link(deployment, tmp_path, monkeypatch, capsys):
 
 
 def test_a_submitted_run_is_started_once(link, tmp_path):
-    link.look()
-    submission = link.look()
+    link.poll_submissions()
+    submission = link.poll_submissions()
     assert (submission.state, len(link.attempts)) == ("running", 1)
     assert submission.overrides == ["runtime=flower", "K=2", "name='a b'"]
     assert (submission.folder, submission.directory) == (str(link.folder), str(tmp_path))
 
 
 def test_flower_is_not_asked_about_a_run_that_holds_its_folder(link):
-    link.look()
+    link.poll_submissions()
     link.end("stopped")
     with lock_folder(link.folder):
-        assert link.look().state == "running"
-    assert link.look().state == "stopped"
+        assert link.poll_submissions().state == "running"
+    assert link.poll_submissions().state == "stopped"
 
 
 def test_a_restart_ends_the_earlier_attempt_and_resumes_the_run(link):
-    link.look()
+    link.poll_submissions()
     link.restart()
     with lock_folder(link.folder):
-        assert link.look().state == "queued"
-    assert link.look().state == "running"
-    assert [one.end for one in link.runs()] == ["stopped", ""]
+        assert link.poll_submissions().state == "queued"
+    assert link.poll_submissions().state == "running"
+    assert [one.end for one in link.list_runs()] == ["stopped", ""]
 
 
 @pytest.mark.parametrize(
@@ -120,23 +120,25 @@ def test_a_restart_ends_the_earlier_attempt_and_resumes_the_run(link):
     ],
 )
 def test_which_runs_are_started_again(link, end, details, state, after_restart):
-    link.look()
+    link.poll_submissions()
     link.end(end, details)
-    assert link.look().state == state
+    assert link.poll_submissions().state == state
     link.restart()
-    assert link.look().state == after_restart
+    assert link.poll_submissions().state == after_restart
 
 
 def test_only_attempts_without_a_round_are_limited(link):
     for rounds in range(2 * MOST_STARTS):
         link.complete_rounds(rounds)
-        assert link.look().state == "running"
+        assert link.poll_submissions().state == "running"
         link.end("failed", "killed")
-    while link.look().state == "running":
+    while link.poll_submissions().state == "running":
         link.end("failed", "killed")
     link.restart()
     assert len(link.attempts) == 3 * MOST_STARTS - 1
-    assert link.look().message.endswith("completed no round; the last ended with: killed")
+    assert link.poll_submissions().message.endswith(
+        "completed no round; the last ended with: killed"
+    )
 
 
 @pytest.mark.parametrize(("divergence", "code"), [("", 0), ("the loss is nan", 1)])
@@ -144,7 +146,7 @@ def test_run_follows_every_attempt_and_tells_how_it_ended(
     link, capsys, monkeypatch, divergence, code
 ):
     events = iter([lambda: None, link.restart, lambda: link.finish(divergence)])
-    monkeypatch.setattr(run_commands, "sleep", lambda _: (next(events)(), link.look()))
+    monkeypatch.setattr(run_commands, "sleep", lambda _: (next(events)(), link.poll_submissions()))
     found, output = called(capsys, *link.command)
     assert found == code and "noise" not in output
     assert "attempt 1\nround 1/9  loss 2\nround 2/9  8 kB\n" in output
@@ -153,10 +155,10 @@ def test_run_follows_every_attempt_and_tells_how_it_ended(
 
 
 def test_run_shows_an_error_once(link, capsys, monkeypatch):
-    link.look()
-    link.log = lambda _, after: [] if after else [("ERROR :   there is no key k\n", 1.0)]
+    link.poll_submissions()
+    link.stream_log = lambda _, after: [] if after else [("ERROR :   there is no key k\n", 1.0)]
     link.end("failed", f"{RAISED}there is no key k")
-    monkeypatch.setattr(run_commands, "sleep", lambda _: link.look())
+    monkeypatch.setattr(run_commands, "sleep", lambda _: link.poll_submissions())
     code, output = called(capsys, *link.command)
     assert code == 1 and "ERROR :   there is no key k\n" in output
     assert output.endswith("has failed\n")
@@ -168,28 +170,28 @@ def test_a_folder_takes_one_run_at_a_time(link, capsys):
 
 
 def test_stop_waits_for_the_run_which_can_be_submitted_again(link, capsys, monkeypatch):
-    link.look()
+    link.poll_submissions()
     link.complete_rounds(3)
     # The summary is that of a shorter run, which this one was to extend.
-    monkeypatch.setattr(run_commands, "sleep", lambda _: (link.finish(), link.look()))
+    monkeypatch.setattr(run_commands, "sleep", lambda _: (link.finish(), link.poll_submissions()))
     code, output = called(capsys, "stop", link.superlink)
     assert code == 0 and output.endswith("has stopped after round 3\n")
     assert not (link.folder / STOP).exists()
     called(capsys, *link.command, "--detach")
-    assert link.look().state == "running"
+    assert link.poll_submissions().state == "running"
 
 
 def test_stop_keeps_a_run_that_lacked_sites_from_resuming(link, capsys):
-    link.look()
+    link.poll_submissions()
     link.end("failed", f"{RAISED}{RESUMABLE}")
-    link.look()
+    link.poll_submissions()
     assert "will not resume by itself" in called(capsys, "stop", link.superlink)[1]
     link.restart()
-    assert link.look().state == "failed"
+    assert link.poll_submissions().state == "failed"
 
 
 def test_status_shows_the_run_and_every_site(link, capsys):
-    link.look()
+    link.poll_submissions()
     link.complete_rounds(2)
     (link.folder / "origin.json").write_text('{"config": {"rounds": 7}}')
     sites = [Site("0", version="0.5.0", last_answer="2027-01-02T03:04:05+00:00"), Site("1")]
@@ -218,7 +220,7 @@ def test_a_damaged_submission_is_named_and_does_not_stop_the_others(link, capsys
     damaged = locate_submission(link.superlink, "other") / "submission.json"
     damaged.parent.mkdir()
     damaged.write_text("{")
-    assert link.look().state == "running" and str(damaged) in capsys.readouterr().err
+    assert link.poll_submissions().state == "running" and str(damaged) in capsys.readouterr().err
 
 
 def test_an_app_is_stored_without_environments_and_data(tmp_path):
@@ -248,35 +250,37 @@ def test_a_refused_run_does_not_hide_the_last_answer_of_a_site(link, capsys):
 def test_a_server_app_that_never_starts_is_reported_and_given_up(link, capsys, monkeypatch):
     link.hangs = True
     monkeypatch.setattr(manager, "LAUNCH_SECONDS", -1)
-    link.look()
-    link.look()
+    link.poll_submissions()
+    link.poll_submissions()
     assert (
         "did not start within -1 s (attempt 1 of 5)"
         in called(capsys, "status", link.superlink)[1].split(": running")[1]
     )
-    monkeypatch.setattr(run_commands, "sleep", lambda _: link.look())
+    monkeypatch.setattr(run_commands, "sleep", lambda _: link.poll_submissions())
     code, output = called(capsys, *link.command)
     assert code == 1 and output.count("; the run starts again") == MOST_STARTS - 1
     assert "has failed: 5 attempts completed no round; the last ended with: the ServerApp" in output
-    assert [one.end for one in link.runs()] == ["stopped"] * MOST_STARTS
+    assert [one.end for one in link.list_runs()] == ["stopped"] * MOST_STARTS
     assert (link.folder / "events.log").read_text().count("is queued: the ServerApp") == MOST_STARTS
     assert "the run has failed: 5 attempts" in (link.folder / "events.log").read_text()
 
 
 def test_only_the_start_of_an_attempt_has_a_time_limit(link, monkeypatch):
     link.hangs = True
-    assert [link.look().run_id for _ in range(2)] == [1, 1]
+    assert [link.poll_submissions().run_id for _ in range(2)] == [1, 1]
     monkeypatch.setattr(manager, "LAUNCH_SECONDS", -1)
     link.end("failed", "killed")
-    assert link.look().message == "killed"
+    assert link.poll_submissions().message == "killed"
     link.hangs = False
-    assert (link.look().message, link.look().run_id) == ("", 2)
+    assert (link.poll_submissions().message, link.poll_submissions().run_id) == ("", 2)
 
 
 def test_stop_ends_one_run_and_leaves_the_others(link, capsys, monkeypatch):
     called(capsys, "run", link.superlink, "--folder", "second", "--detach")
-    link.look()
-    monkeypatch.setattr(run_commands, "sleep", lambda _: (link.end("completed"), link.look()))
+    link.poll_submissions()
+    monkeypatch.setattr(
+        run_commands, "sleep", lambda _: (link.end("completed"), link.poll_submissions())
+    )
     code, output = called(capsys, "stop", link.superlink, "--folder", "third")
     assert code == 2 and "no run was submitted with the folder" in output
     assert called(capsys, "stop", link.superlink, "--folder", "second")[0] == 0

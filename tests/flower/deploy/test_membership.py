@@ -142,7 +142,7 @@ def test_a_revoked_key_is_unregistered_when_the_superlink_starts(command):
     assert site_names(LINK) == [file.stem for file in public_keys(LINK)] == NAMES[1:]
     assert "this key was revoked" in command(f"admit {LINK} west/request.json", 2)
     assert "there is no site west" in command(f"revoke {LINK} west", 2)
-    Manager(LINK, SimpleNamespace(update_nodes=lambda *keys: calls.append(keys))).look()
+    Manager(LINK, SimpleNamespace(update_nodes=lambda *keys: calls.append(keys))).poll_submissions()
     assert calls == [([], [ssh_as_pem(key)])]
     command("request again --name west")
     command(f"admit {LINK} again/request.json")

@@ -27,7 +27,7 @@ def test_a_service_with_other_code_needs_a_restart(
         if machine == "superlink":
             return "\n".join(
                 format_superlink_status(
-                    read_superlink_status(folder, SimpleNamespace(online_keys=list))
+                    read_superlink_status(folder, SimpleNamespace(list_online_keys=list))
                 )
             )
         return called(capsys, "status", folder)[1]

@@ -300,7 +300,7 @@ def test_the_manuals_rules_are_valid_and_its_figures_are_dp_accountings(tmp_path
     assert (len(sections), len(rows)) == (3, 6)
     for section in sections:
         (tmp_path / "node.toml").write_text(section.replace("HASH", "a" * 64))
-        assert load_rules(tmp_path).limits.list_keys()
+        assert load_rules(tmp_path).limits.list_active_keys()
     for row in rows:
         budget, count, steps, noise, own = map(float, row.replace(",", "").split("|"))
         order, rest = choose_order(budget, 1e-5), (32 / count, int(steps))

@@ -85,4 +85,4 @@ def test_the_used_share_and_the_price_of_a_changed_budget(tmp_path):
     (tmp_path / "raised").mkdir()
     charge_budget(small := Limits(str(tmp_path / "raised"), 1, 1e-5), "pilot", 100, rate, 1)
     raised = read_budget(replace(small, epsilon=8))
-    assert (raised.count_steps(1.07, rate), raised.find_least_noise(rate, 100)) == (1, 2)
+    assert (raised.count_steps(1.07, rate), raised.find_min_noise(rate, 100)) == (1, 2)

@@ -149,5 +149,5 @@ def test_invalid_limits_are_named(tmp_path, rules, message):
 
 def test_a_node_setting_with_the_name_of_a_limit_warns(tmp_path, capsys):
     (tmp_path / "node.toml").write_text("[allow]\napps = []\n[node-config]\nleast_rows = 20")
-    assert not load_rules(tmp_path).limits.list_keys()
+    assert not load_rules(tmp_path).limits.list_active_keys()
     assert "node-config.least_rows has no effect as a rule" in capsys.readouterr().err

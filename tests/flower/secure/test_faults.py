@@ -103,8 +103,10 @@ def test_a_private_run_resumes_and_is_charged_for_the_repeated_round(lab):
 
 
 def test_masks_that_do_not_cancel_are_noticed(lab, expected, monkeypatch, caplog):
-    pair_keys, wrong = Masker.pair_keys, iter([b"another model"])
-    monkeypatch.setattr(Masker, "pair_keys", lambda *a: pair_keys(*a[:-1], next(wrong, a[-1])))
+    pair_keys, wrong = Masker.derive_pair_keys, iter([b"another model"])
+    monkeypatch.setattr(
+        Masker, "derive_pair_keys", lambda *a: pair_keys(*a[:-1], next(wrong, a[-1]))
+    )
     assert run(lab, RUN) == expected and "the masks do not cancel" in caplog.text
 
 
@@ -156,8 +158,10 @@ def test_a_number_that_cannot_be_masked_ends_the_run(lab, monkeypatch, value, gu
 
 
 def test_a_gradient_that_is_not_finite_ends_the_run(lab, monkeypatch):
-    gradients = Node.gradients
-    monkeypatch.setattr(Node, "gradients", lambda n, *a: gradients(n, *a) / int(n.clients[0]))
+    gradients = Node.compute_gradients
+    monkeypatch.setattr(
+        Node, "compute_gradients", lambda n, *a: gradients(n, *a) / int(n.clients[0])
+    )
     run(lab, "strategy=mime")
     assert "the gradient of client 0 is not finite" in lab.summary()["divergence"]
 

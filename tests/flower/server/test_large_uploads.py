@@ -36,7 +36,7 @@ def large(monkeypatch):
 
 
 def run_in_folder(rig, folder):
-    with rig.grid.running():
+    with rig.grid.use_run_identity():
         sim = rig.over_nodes()
         sim.population.registry.folder = folder
         return sim, *advanced(sim, init_run_state(sim), sim.rounds)

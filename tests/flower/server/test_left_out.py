@@ -115,17 +115,17 @@ def test_a_transient_error_of_a_restarted_site_is_lasting_in_the_third_round(lab
     ids=["refusal", "partition as name", "no name", "other count", "other partition"],
 )
 def test_each_kind_of_objection_stops_a_run_that_asks_the_site(registry, nodes, reply):
-    registry.meet(lambda count: count)
+    registry.wait_for_quorum(lambda count: count)
     nodes[2] = reply
-    registry.dismiss(1)
-    registry.meet(lambda _: 0)
+    registry.require_handshake(1)
+    registry.wait_for_quorum(lambda _: 0)
     registry.check_data_faults([0], {})
     with pytest.raises(NodesMissing, match="site south cannot take part"):
         registry.check_data_faults([0, 1], {}, spare=1)
     with pytest.raises(NodesMissing, match="site south cannot take part"):
-        registry.meet(lambda _: 1)
+        registry.wait_for_quorum(lambda _: 1)
     registry.faults.are_tolerated = True
-    registry.meet(lambda _: 1)
+    registry.wait_for_quorum(lambda _: 1)
     registry.check_data_faults([0, 1], {}, spare=1)
 
 
@@ -137,27 +137,27 @@ def test_a_surplus_node_does_not_stand_for_an_absent_site(registry, nodes, reply
     nodes[3] = reply
     looks = itertools.count()
     registry.grid.get_node_ids = lambda: [1, 2, 3] if next(looks) == 3 else [1, 3]
-    registry.meet(lambda count: count)
-    assert registry.node_of(1) == 2
-    registry.meet(lambda _: 1)
+    registry.wait_for_quorum(lambda count: count)
+    assert registry.get_node_id(1) == 2
+    registry.wait_for_quorum(lambda _: 1)
     registry.check_data_faults([0, 1], {}, spare=1)
-    assert registry.present() == {0}
+    assert registry.poll_connected() == {0}
 
 
 def test_a_second_node_of_a_site_takes_over(registry, nodes):
     nodes[3] = greet("south", 1)
-    registry.meet(lambda count: count)
+    registry.wait_for_quorum(lambda count: count)
     del nodes[2]
-    registry.present()
+    registry.poll_connected()
     registry.check_data_faults([0, 1], {}, spare=1)
-    registry.meet(lambda count: count)
-    assert registry.node_of(1) == 3
+    registry.wait_for_quorum(lambda count: count)
+    assert registry.get_node_id(1) == 3
 
 
 def test_an_unreadable_greeting_does_not_stop_the_run(registry, nodes):
     nodes[2] = add_sender(RecordDict(), "south")
-    registry.meet(lambda _: 1)
-    assert registry.present() == {0}
+    registry.wait_for_quorum(lambda _: 1)
+    assert registry.poll_connected() == {0}
 
 
 def test_a_request_to_stop_precedes_an_objection(registry, nodes, tmp_path):
@@ -165,4 +165,4 @@ def test_a_request_to_stop_precedes_an_objection(registry, nodes, tmp_path):
     registry.folder = tmp_path
     (tmp_path / STOP).touch()
     with pytest.raises(Stopped):
-        registry.meet(lambda _: 1)
+        registry.wait_for_quorum(lambda _: 1)

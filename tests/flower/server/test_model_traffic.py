@@ -117,7 +117,7 @@ def test_all_columns_of_a_state_share_one_fetch_and_equal_the_simulation(lab):
     assert count_by_round(lab, "models") == count_by_round(lab, "scores") == {2: 1, 3: 1}
     assert read_count(lab)["evaluation"] == count_bytes(lab, "models", "scores")
     line = f"{lab.data} {lab.model} H=2 batch_size=8 dtype=float64 runtime=loop {overrides}"
-    sim = build(compose(line).cfg).slots
+    sim = build(compose(line).cfg).strategy_simulation
     expected = run(sim, initial_progress(sim)).history
     for row, simulated in zip(read_rows(lab.folder), expected, strict=True):
         del row["wall_seconds"], simulated["wall_seconds"]

@@ -28,7 +28,7 @@ SAVINGS = {
 
 @pytest.mark.parametrize("strategy", SAVINGS)
 def test_each_kind_of_saving_is_named(strategy):
-    sim = build(compose(f"dataset=synthetic strategy={strategy}").cfg).slots
+    sim = build(compose(f"dataset=synthetic strategy={strategy}").cfg).strategy_simulation
     savings = describe_simulated_savings(sim).partition(": ")[2]
     assert re.fullmatch(SAVINGS[strategy], re.sub(r" \(.*?\)", "", savings))
 

@@ -23,10 +23,10 @@ def test_a_report_has_measured_seconds_and_the_shares(lab, monkeypatch):
     report = build_report([read_run(lab.folder, "6")], ReportOptions())
     write_page(report, lab.home / "page.html")
     page = (lab.home / "page.html").read_text(encoding="utf-8")
-    for text in (page, build_paper_tables(report).results.markdown()):
+    for text in (page, build_paper_tables(report).results.to_markdown()):
         assert text.count("measured seconds") and not text.count("simulated seconds")
         assert text.count("run 6: site north sent 50%, site south sent 50%, site west sent 0%")
-    plot = plot_of(report.groups, "test_loss", "seconds", report.design.names)
+    plot = plot_of(report.groups, "test_loss", "seconds", report.figure_options.names)
     figures = []
     monkeypatch.setattr(curves, "save_picture", lambda figure, path: figures.append(figure))
     curves.draw(report.groups, lab.home / "curves.png")

@@ -69,8 +69,8 @@ def check(name: str, seed: int, side: str) -> int:
         return (message,)
 
     def watched(strategy):
-        apply = strategy._apply
-        strategy._apply = lambda found: (used.append({*found}), apply(found))
+        apply = strategy._aggregate_uploads
+        strategy._aggregate_uploads = lambda found: (used.append({*found}), apply(found))
         return strategy
 
     result = app(METHODS[name], ROUNDS, carry=spoil, wrap=watched)

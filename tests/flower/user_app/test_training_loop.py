@@ -329,10 +329,10 @@ def test_lengths_are_what_a_constant_gradient_makes(options):
         for rate, momentum in ((0.1, 0.9), (0.3, 0.5), (0.2, 0.8)):
             optimiser.param_groups[0].update(lr=rate, momentum=momentum)
             w.grad = 1 + mu * w.detach()
-            log.add(optimiser)
+            log.record_step(optimiser)
             optimiser.step()
         ends.append(-float(w.detach()))
-    assert [sum(log.reaches), log.length] == pytest.approx(ends, rel=1e-14)
+    assert [sum(log.effective_step_sizes), log.proximal_step_sum] == pytest.approx(ends, rel=1e-14)
 
 
 @pytest.mark.parametrize("mu", [0.0, 0.5])

@@ -35,8 +35,8 @@ def run_case(case):
 @pytest.mark.parametrize("name", [*SAMPLE, *OTHERS])
 def test_a_case_has_the_result_of_the_cpu(on_driver, name):
     case = CASES[name]
-    if case.obstacle:
-        pytest.skip(f"{name} {case.obstacle}")
+    if case.skip_reason:
+        pytest.skip(f"{name} {case.skip_reason}")
     outcome = on_driver(run_case, case)
     # The driver cannot run Triton's kernels. The uncompiled step must still equal the CPU's.
     expected = "skipped" if name == "runtime.program=compiled" else "passed"

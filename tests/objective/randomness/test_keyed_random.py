@@ -241,7 +241,7 @@ def test_clients_and_steps_have_draws_of_their_own():
         device="cpu",
         personal=["2"],
     )
-    own = result.client_states.own.personal
+    own = result.client_states.personal.params
     assert float((own[0] - own[1]).abs().max()) > 1e-4
 
 
@@ -288,7 +288,9 @@ def test_laws(name):
 def test_no_draw_is_at_the_end_of_its_range(dtype, monkeypatch):
     """All bits set are the largest uniform number, and none the smallest."""
     for bits in (0, 2**53 - 1):
-        monkeypatch.setattr(Stream, "bits", lambda self, shape, bits=bits: torch.full(shape, bits))
+        monkeypatch.setattr(
+            Stream, "draw_bits", lambda self, shape, bits=bits: torch.full(shape, bits)
+        )
         assert 0 <= drawn(lambda: torch.rand(3, dtype=dtype)).max() < 1
         assert drawn(lambda: torch.randn(3, dtype=dtype)).isfinite().all()
         exponential = drawn(lambda: torch.empty(3, dtype=dtype).exponential_())

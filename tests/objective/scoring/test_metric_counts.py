@@ -28,7 +28,7 @@ def test_parts_give_the_value_or_the_error_of_the_whole(metric, case):
     for part in zip(outputs.split(7), targets.split(7), strict=True):
         counts.add(Evaluated(*part, rule))
     whole = Evaluated(outputs, targets, rule)
-    assert outcome(counts.value, metric) == outcome(value_of, metric, whole)
+    assert outcome(counts.compute, metric) == outcome(value_of, metric, whole)
 
 
 def test_other_metrics_and_subclasses_need_the_whole_set():

@@ -30,20 +30,22 @@ def test_scores():
         "brier": metrics.brier_score_loss(TARGETS, shares),
         "calibration_slope": sm.Logit(TARGETS, sm.add_constant(LOGITS)).fit(disp=0).params[1],
     }
-    ours = {name: of(TARGETS, LOGITS).score(name) for name in classifier.SCORES}
+    ours = {name: of(TARGETS, LOGITS).compute_score(name) for name in classifier.SCORES}
     assert ours == pytest.approx(expected, rel=1e-8)
 
 
 def test_the_variance_of_the_auc():
     wins = (np.sign(LOGITS[TARGETS == 1, None] - LOGITS[TARGETS == 0]) + 1) / 2
     expected = sum(wins.mean(axis).var(ddof=1) / wins.shape[1 - axis] for axis in (0, 1))
-    assert of(TARGETS, LOGITS).auc() == pytest.approx((wins.mean(), expected))
+    assert of(TARGETS, LOGITS).compute_auc() == pytest.approx((wins.mean(), expected))
 
 
 def test_curves():
     tested = of(TARGETS, LOGITS)
-    assert np.trapezoid(tested.roc(), classifier.RATES) == pytest.approx(tested.auc()[0], abs=2e-3)
-    predicted, observed = tested.calibration(5)
+    assert np.trapezoid(tested.compute_roc_curve(), classifier.RATES) == pytest.approx(
+        tested.compute_auc()[0], abs=2e-3
+    )
+    predicted, observed = tested.compute_calibration_curve(5)
     assert (np.diff(predicted) > 0).all() and observed.mean() == pytest.approx(TARGETS.mean())
 
 
@@ -57,9 +59,11 @@ def test_curves():
     ],
 )
 def test_undefined_scores(targets, logits, undefined):
-    assert {one for one in classifier.SCORES if isnan(of(targets, logits).score(one))} == undefined
+    assert {
+        one for one in classifier.SCORES if isnan(of(targets, logits).compute_score(one))
+    } == undefined
 
 
 def test_the_order_of_tied_examples_does_not_bend_the_calibration_curve():
     tested = of(np.repeat([0, 1], 50), np.zeros(100))
-    assert tested.calibration(4).tolist() == [[0.5] * 4] * 2
+    assert tested.compute_calibration_curve(4).tolist() == [[0.5] * 4] * 2

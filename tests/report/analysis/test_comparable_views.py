@@ -32,7 +32,7 @@ def maps(found):
     """Return the values of each heat map by its title."""
     return {
         one.title: [[cell and cell.value for cell in row] for row in one.cells]
-        for one in heat_maps(found.groups, found.heat, found.metric)
+        for one in heat_maps(found.groups, found.heat_map_keys, found.metric)
     }
 
 
@@ -44,7 +44,7 @@ def cheapest(found):
 
 
 def lines_over_periods(found):
-    curves = plot_of(found.shown, "test_accuracy", "H").curves
+    curves = plot_of(found.displayed_groups, "test_accuracy", "H").curves
     return [(curve.settings, curve.series.x, curve.series.mean) for curve in curves]
 
 
@@ -55,7 +55,10 @@ def test_an_extended_schedule_is_kept_apart(tmp_path):
         "scheduled_for = 2 rounds": [[0.9, 0.9], [None, None]],
         "default": [[None, None], [0.8, 0.8]],
     }
-    marked = ["scheduled_for = 2 rounds" in line.name for line in build_line_styles(found.shown)]
+    marked = [
+        "scheduled_for = 2 rounds" in line.name
+        for line in build_line_styles(found.displayed_groups)
+    ]
     assert marked == [True, True, False, False] and cheapest(found) == set()
     assert [one["scheduled_for"] for one, *_ in lines_over_periods(found)] == ["2 rounds", ""]
 
@@ -63,9 +66,9 @@ def test_an_extended_schedule_is_kept_apart(tmp_path):
 def test_given_schedules_are_kept_apart_unless_they_are_compared(tmp_path):
     found = sweep(tmp_path, "ab", lambda method, _: [f"rate.shift={2 if method == 'a' else 3}"])
     assert [*maps(found)] == ["shift = 2", "shift = 3"] and cheapest(found) == set()
-    assert [line.name[-9:] for line in build_line_styles(found.shown)] == 2 * ["shift = 2"] + 2 * [
-        "shift = 3"
-    ]
+    assert [line.name[-9:] for line in build_line_styles(found.displayed_groups)] == 2 * [
+        "shift = 2"
+    ] + 2 * ["shift = 3"]
     compared = report(tmp_path, target=0.8, compared=["strategy", "rate.shift"])
     assert cheapest(compared) == {"a"}
 
@@ -81,14 +84,14 @@ def test_methods_with_their_own_learning_rates_are_compared(tmp_path, is_tuned_b
         return [f"lr={'.abc'.index(method) * (period if is_tuned_by_period else 1)}"]
 
     found = sweep(tmp_path, "abc", rate)
-    assert found.heat == ("strategy", "H") and cheapest(found) == {"a"}
+    assert found.heat_map_keys == ("strategy", "H") and cheapest(found) == {"a"}
     assert maps(found) == {"each with its own lr": [[0.9, 0.9], [0.8, 0.8], [0.85, 0.85]]}
     lines = lines_over_periods(found)
     assert [(x, y) for _, x, y in lines] == [([1, 5], [end, end]) for end in (0.9, 0.8, 0.85)]
     assert all(("lr" in settings) != is_tuned_by_period for settings, *_ in lines)
-    note = plot_of(found.shown, "test_accuracy", "H").note
+    note = plot_of(found.displayed_groups, "test_accuracy", "H").note
     assert ("each point with its own lr" in note) == is_tuned_by_period
-    drawn = build_line_styles(found.shown)
+    drawn = build_line_styles(found.displayed_groups)
     assert len({line.panel for line in drawn}) == 1 and len({line[1:3] for line in drawn}) == 6
 
 
@@ -96,7 +99,9 @@ def test_a_grid_of_learning_rates_stays_a_dimension(tmp_path):
     for method, rate in ((method, rate) for method in "ab" for rate in (1, 2)):
         method_folder(tmp_path, method, f"lr={rate}", accuracies=ACCURACIES[method])
     found = report(tmp_path)
-    assert found.heat == ("strategy", "lr") and maps(found) == {"": [[0.9, 0.9], [0.8, 0.8]]}
+    assert found.heat_map_keys == ("strategy", "lr") and maps(found) == {
+        "": [[0.9, 0.9], [0.8, 0.8]]
+    }
 
 
 @pytest.mark.parametrize(("metric", "best"), [("test_perplexity", 10), ("test_r2", 40)])
@@ -105,7 +110,7 @@ def test_the_best_cell_of_a_heat_map_is_the_brightest(tmp_path, monkeypatch, met
         given = {"accuracies": (0.5,), "columns": {metric: (value,)}}
         run_folder(tmp_path / str(value), f"K={clients}", f"H={period}", **given)
     found, figures = report(tmp_path, metric=metric), []
-    ((_, table),) = render_heat_tables(found)[found.design.names.metric(metric)]
+    ((_, table),) = render_heat_tables(found)[found.figure_options.names.metric(metric)]
     row, column = re.search(rf"row(\d)_col(\d) {{\s*background-color: {BRIGHTEST}", table).groups()
     assert float(cells(table)[int(row) + 1][int(column)]) == best
 

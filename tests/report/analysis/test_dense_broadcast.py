@@ -22,7 +22,7 @@ def write_run(folder, method, target=None, seed=0):
 
 
 def read_notes(folder, **options):
-    return build_report(read_runs([folder]), ReportOptions(**options)).below
+    return build_report(read_runs([folder]), ReportOptions(**options)).run_table_notes
 
 
 def test_every_form_of_table_marks_the_rows_and_has_the_note(tmp_path, capsys, monkeypatch):

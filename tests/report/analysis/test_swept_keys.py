@@ -10,7 +10,7 @@ from tests.support.report.folders import amended, run_folder
 
 
 def read_notes(folder):
-    return build_report(read_runs([folder]), ReportOptions()).below
+    return build_report(read_runs([folder]), ReportOptions()).run_table_notes
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def build_tables(folder, *compared):
 def test_a_condition_separates_rows_wherever_it_was_set(tmp_path, key, settings):
     write_sweep(tmp_path, **settings)
     paper = build_tables(tmp_path)
-    assert paper.contest.conditions == [key] and not paper.results.best.any(axis=None)
+    assert paper.comparison_keys.conditions == [key] and not paper.results.is_bold.any(axis=None)
     assert f"not compared where they differ in {key}: " in paper.results.notes[-1]
     with pytest.raises(ValueError, match=f"agree in {key}"):
         build_tables(tmp_path, "strategy")
@@ -80,14 +80,14 @@ def test_compared_names_show_the_conditions_that_they_select(tmp_path):
 def test_equal_conditions_in_another_spelling_are_compared(tmp_path):
     write_sweep(tmp_path, {"dataset": {"root": "b", "later": 1}}, {"privacy": "none"})
     paper = build_tables(tmp_path, "strategy")
-    assert paper.contest.conditions == [] and "differ in" not in paper.results.markdown()
+    assert paper.comparison_keys.conditions == [] and "differ in" not in paper.results.to_markdown()
 
 
 def test_a_copy_of_the_data_is_equal_but_another_split_is_not(tmp_path):
     for method, fraction in (("a", 0.1), ("b", 0.2)):
         config = {"dataset": {"path": method, "test_fraction": fraction}}
         amended(method_folder(tmp_path, method, config=config), data_sha256="same")
-    assert build_tables(tmp_path).contest.conditions == ["dataset.test_fraction"]
+    assert build_tables(tmp_path).comparison_keys.conditions == ["dataset.test_fraction"]
 
 
 def test_every_form_of_table_has_the_note(tmp_path, capsys, monkeypatch):
@@ -121,7 +121,7 @@ def test_a_difference_with_a_column_needs_no_note(tmp_path):
     typed = ["clip_norm=2", "+per_strategy.fedavg.clip_norm=2"]
     write_sweep(tmp_path, {"clip_norm": 2}, typed=typed)
     table = build_tables(tmp_path).results
-    assert "clip_norm" in table.texts and "differ in" not in table.markdown()
+    assert "clip_norm" in table.texts and "differ in" not in table.to_markdown()
 
 
 class Own(fedlocal.Method):

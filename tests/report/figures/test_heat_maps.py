@@ -83,7 +83,7 @@ def test_a_search_over_real_numbers_is_no_heat_map(tmp_path):
         run_folder(tmp_path / f"runs/{number}", f"lr={number + 0.5}", f"partition.alpha={number}")
     read = read_runs([tmp_path])
     report = build_report(read, ReportOptions())
-    assert report.heat is None
+    assert report.heat_map_keys is None
     assert report.notes == [
         "1 heat maps of 41 x 41 over lr, partition.alpha are too many to look at; at most 40 of"
         " 40 x 40 are drawn"
@@ -108,8 +108,8 @@ def test_the_path_of_an_option_is_no_further_key(tmp_path):
         given = {"overrides": [f"H={steps}", f"loss={loss}", target]}
         (folder / "summary.json").write_text(json.dumps(read_json(folder / "summary.json") | given))
     found = build_report(read_runs([tmp_path]), ReportOptions())
-    assert found.heat is not None and not found.notes
-    (heat,) = heat_maps(found.groups, found.heat, "test_accuracy")
+    assert found.heat_map_keys is not None and not found.notes
+    (heat,) = heat_maps(found.groups, found.heat_map_keys, "test_accuracy")
     assert (heat.title, len(heat.rows) * len(heat.columns)) == ("", 6)
     table = build_paper_tables(found, ["test_accuracy"], ["loss"]).results.texts
     assert [*table] == ["H", "loss = mse", "loss = mae", "loss = own"] and len(table) == 2

@@ -30,7 +30,7 @@ def curves():
 
 
 def figure_of(drawn, x, y, panel=None, markers=False, width=7.0):
-    plot = Plot(drawn, x, y, markers, losses="loss" in y)
+    plot = Plot(drawn, x, y, markers, is_loss="loss" in y)
     return panels.figure_of(plot, Design([panel] if panel else [], width))
 
 

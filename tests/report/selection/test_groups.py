@@ -72,9 +72,9 @@ def test_a_mean_over_runs_of_different_code_is_said(tmp_path):
         run = run_folder(tmp_path / str(seed), f"seed={seed}")
         summary = json.loads((run / "summary.json").read_text())
         (run / "summary.json").write_text(json.dumps(summary | {"code_sha256": "abc"}))
-    assert build_report(read_runs([tmp_path]), ReportOptions()).unequal == []
+    assert build_report(read_runs([tmp_path]), ReportOptions()).comparability_notes == []
     (run / "summary.json").write_text(json.dumps(summary | {"code_sha256": "def"}))
-    (note,) = build_report(read_runs([tmp_path]), ReportOptions()).unequal
+    (note,) = build_report(read_runs([tmp_path]), ReportOptions()).comparability_notes
     assert note == "these are means over runs of different code: all seeds"
 
 

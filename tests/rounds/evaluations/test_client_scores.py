@@ -99,7 +99,7 @@ def test_all_runtimes_have_the_same_scores(strategy, options):
     other = simulation(strategy, Vmapped(), options)
     *_, vmapped = run(other, initial_progress(other)).history
     rig = Rig(sim, 3)
-    with rig.grid.running():
+    with rig.grid.use_run_identity():
         away = rig.over_nodes()
         *_, nodes = run(away, initial_progress(away)).history
     columns = [name for name in here if name.startswith("client_")]

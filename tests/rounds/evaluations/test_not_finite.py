@@ -163,7 +163,7 @@ def test_a_client_without_predictions_leaves_the_clients_without_a_mean():
     ]
     rows = [run(sim, initial_progress(sim)).history[-1] for sim in sims]
     rig = Rig(sims[0], 3)
-    with rig.grid.running():
+    with rig.grid.use_run_identity():
         away = rig.over_nodes()
         rows += run(away, initial_progress(away)).history
     for row in rows:

@@ -135,7 +135,7 @@ def test_evaluations_are_counted_as_they_are_due(every, rounds):
     schedule, run = Evaluate(every=every), SimpleNamespace(rounds=rounds)
     for after, until in ((0, rounds), (2, rounds), (1, 4)):
         due = sum(is_evaluation_due(schedule, done, rounds) for done in range(after + 1, until + 1))
-        assert Duration(schedule)._evaluations(run, after, until) == due
+        assert Duration(schedule)._count_evaluations(run, after, until) == due
 
 
 def test_a_short_run_says_nothing(capsys):

@@ -53,7 +53,7 @@ LONELY = (
 def spoiled(sim, value=np.inf):
     """The run with one value of one client's examples replaced."""
     # Tried with the examples as they were: tests/support/shortcuts/tried_once.py keeps the outcome.
-    assert sim.pads
+    assert sim.can_pad
     x = sim.objective.x.clone()
     x[int(sim.clients.examples(BAD)[0]), 0] = value
     return replace(sim, objective=replace(sim.objective, x=x), train=None)
@@ -65,7 +65,7 @@ def finished(sim):
 
 def over_nodes(sim):
     rig = Rig(sim, 2)
-    with rig.grid.running():
+    with rig.grid.use_run_identity():
         return finished(rig.over_nodes())
 
 

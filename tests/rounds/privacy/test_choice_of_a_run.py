@@ -46,7 +46,7 @@ def test_the_line_stands_under_the_table(tmp_path):
     report = build_report([run(2.5, 0), run(3.25, 1)], ReportOptions())
     write_report(report, tmp_path)
     table, line = (tmp_path / "summary.md").read_text().strip().split("\n\n")
-    assert table.startswith("|") and [line] == report.below and "5.75" in line
+    assert table.startswith("|") and [line] == report.run_table_notes and "5.75" in line
 
 
 @pytest.mark.parametrize("kind", ["md", "tex"])

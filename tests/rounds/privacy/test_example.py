@@ -176,7 +176,7 @@ def test_a_batch_of_one_takes_steps_of_the_length_of_the_clip():
 
 def test_one_example_moves_the_sum_by_no_more_than_the_clip():
     rows = torch.tensor([[3.0, 4.0], [float("nan"), 0.0], [0.0, 1e10], [7.0, 7.0]])
-    mean = PrivateGradients(clip=1, noise=0).mean(
+    mean = PrivateGradients(clip=1, noise=0).compute_noisy_mean(
         rows, torch.tensor([3, 2]), Stream(torch.tensor(0))
     )
     torch.testing.assert_close(mean, torch.tensor([0.3, 0.9]))
@@ -193,7 +193,8 @@ def test_an_example_without_a_finite_loss_does_not_stop_its_client():
 def test_the_noise_has_the_deviation_of_the_formula_in_an_empty_batch_too():
     private, rows = PrivateGradients(clip=2, noise=1.5), torch.ones(4, 40_000)
     first, second = (
-        private.mean(rows, torch.tensor([0, 5]), Stream(torch.tensor(key))) for key in (1, 2)
+        private.compute_noisy_mean(rows, torch.tensor([0, 5]), Stream(torch.tensor(key)))
+        for key in (1, 2)
     )
     assert first.std().item() == pytest.approx(0.6, rel=0.02)
     assert abs(torch.corrcoef(torch.stack([first, second]))[0, 1]) < 0.02

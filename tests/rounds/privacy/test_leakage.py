@@ -95,7 +95,7 @@ def test_one_patient_moves_the_sum_by_no_more_than_the_price_allows(table, tmp_p
 def test_a_file_of_public_knowledge_costs_nothing(table, tmp_path, caplog):
     """It is the beginning that the run writes, filled in."""
     given = "dataset=csv", f"dataset.path={table}", "dataset.client=site", "dataset.target=ill"
-    stated = json.loads(build(compose(" ".join([*PRIVATE, *given])).cfg).template)
+    stated = json.loads(build(compose(" ".join([*PRIVATE, *given])).cfg).public_template)
     stated["columns"]["age"], stated["target"]["ill"] = [0, 100], ["False", "True"]
     (tmp_path / "public.json").write_text(json.dumps(stated))
     caplog.clear()

@@ -67,7 +67,7 @@ def test_a_log_says_that_the_first_round_is_under_way(monkeypatch, capsys):
     monkeypatch.setattr(progress_bar, "QUIET", 0.01)
     log = create_progress_display("K=4", Console(file=StringIO(), force_terminal=False))
     log.on_start(SimpleNamespace(round=0, rounds=7, row={}))
-    log._shown._waiting.join()
+    log._display._first_round_timer.join()
     assert capsys.readouterr().out == "K=4  a round is in progress\n"
 
 

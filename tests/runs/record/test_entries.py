@@ -57,7 +57,7 @@ def test_a_layer_has_the_plain_settings_that_it_uses():
     network = describe_network(Configured(Namespace(rate=0.5, rounds=10)))
     expected = {"class": "Configured", "args.rate": "0.5", "activation": "relu"}
     assert network.layers == {"model": expected}
-    assert network.private == {"model._calls": "0"}
+    assert network.private_attributes == {"model._calls": "0"}
 
 
 def test_the_record_is_independent_of_internal_names(here, request):
@@ -107,7 +107,7 @@ def test_other_layers_only_warn_after_an_upgrade_of_their_library(here, caplog):
 
 def test_a_report_compares_results_from_python(here):
     def list_notes():
-        notes = build_report(read_runs([here]), ReportOptions()).unequal
+        notes = build_report(read_runs([here]), ReportOptions()).comparability_notes
         return [note for note in notes if "pool" in note]
 
     train(fedavg(0.1, 1), seed=0, resume="0").save("0")

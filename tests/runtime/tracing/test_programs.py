@@ -152,7 +152,7 @@ def test_a_step_that_is_not_compiled_does_not_say_so(monkeypatch):
     monkeypatch.setattr(program, "compile_graph", lambda graph, inputs: None)
     finish = program.BackendSelector("compiled", 1)
     assert torch.equal(finish(graph_of(lambda a: a * 2), GIVEN)(*GIVEN)[0], GIVEN[0] * 2)
-    assert not finish.compiles
+    assert not finish.has_compiled
 
 
 def test_a_compiler_that_rounds_otherwise_is_used(caplog):
@@ -197,7 +197,7 @@ def test_convolutions_are_left_to_the_libraries(device, groups, compiles, monkey
     graph = record(lambda x: nn.functional.conv2d(x, weight, groups=groups), (x,))[0]
     finish = program.BackendSelector("auto", 10**12)
     finish(graph, [x])
-    assert finish.compiles == compiles
+    assert finish.has_compiled == compiles
 
 
 class Halved(torch.autograd.Function):

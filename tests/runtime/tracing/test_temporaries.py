@@ -55,8 +55,10 @@ def test_the_same_bits_in_fewer_vectors(function, vectors):
 
 def test_plain_sgd_on_dense_layers_is_that_of_numpy(monkeypatch):
     monkeypatch.setattr(large_updates, "LARGE", 1)
-    calls, write = [], large_updates._Descent._write
-    monkeypatch.setattr(large_updates._Descent, "_write", lambda *a: calls.append(1) or write(*a))
+    calls, write = [], large_updates._Descent._write_results
+    monkeypatch.setattr(
+        large_updates._Descent, "_write_results", lambda *a: calls.append(1) or write(*a)
+    )
     rng = np.random.default_rng(0)
     x, y = rng.normal(size=(6, 4)), rng.normal(size=(6, 3))
     model = nn.Linear(4, 3).double()

@@ -54,7 +54,9 @@ def test_a_run_takes_the_drawn_steps():
 
 def test_privacy_accounting_assumes_the_most_epochs():
     sim = replace(simulation(fedavg(0.1, RANDOM)), batch_size=1)
-    np.testing.assert_array_equal(build_local_batches(sim).taken.after(3), 3 * 4 * np.array(SIZES))
+    np.testing.assert_array_equal(
+        build_local_batches(sim).taken.count_after(3), 3 * 4 * np.array(SIZES)
+    )
 
 
 def test_the_repr_in_a_runs_digest_names_max_epochs_only_if_it_is_set():

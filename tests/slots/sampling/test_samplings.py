@@ -323,7 +323,7 @@ def test_dishonest_candidates_report_the_loss_of_what_they_train_on():
         Environment("loop", "cpu", torch.float64, attack=attack),
         Observation(),
     )
-    found = sim.population.losses(sim, init_run_state(sim), np.arange(3))
+    found = sim.population.compute_losses(sim, init_run_state(sim), np.arange(3))
     model = ragged.small_model().double()
     for client, (x, y) in enumerate(ragged.ragged_clients()[:3]):
         labels = 2 - y if client == 1 else y

@@ -46,11 +46,11 @@ def markers(machine):
 
 def run_agent(superlink, source):
     api = ControlApi(superlink)
-    with api._client() as client:
+    with api._open_client() as client:
         # For a new series, the SuperLink would ask a language model for a title.
         series = next(iter(client.ListRuns(ListRunsRequest()).run_dict.values())).series_id
         app = Fab(content=build_bundle(source))
         run = client.StartRun(StartRunRequest(fab=app, user_prompt="?", series_id=series)).run_id
-    until(lambda: (superlink / "replies").exists() or api.runs(run)[0].end, 240)
-    until(lambda: api.runs(run)[0].end, 60)
+    until(lambda: (superlink / "replies").exists() or api.list_runs(run)[0].end, 240)
+    until(lambda: api.list_runs(run)[0].end, 60)
     return (superlink / "replies").read_text()

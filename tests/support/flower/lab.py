@@ -112,7 +112,7 @@ class Lab:
             ]
 
         grid.get_node_ids = connected
-        with grid.running():
+        with grid.use_run_identity():
             server_app(grid, create_context(grid.run.run_id, SUPERLINK_NODE_ID, {}, config))
 
     def _carry(self, message):

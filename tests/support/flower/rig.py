@@ -73,18 +73,18 @@ class Rig:
         registry = SiteRegistry(
             self.grid, run_spec, self.timeout_seconds, self.patience_seconds, "run"
         )
-        registry.meet(lambda count: count)
+        registry.wait_for_quorum(lambda count: count)
         return replace(self.sim, population=FlowerNodes(registry))
 
     def run(self) -> tuple[Simulation, RunState, Ledger]:
-        with self.grid.running():
+        with self.grid.use_run_identity():
             sim = self.over_nodes()
             state, ledger = advanced(sim, init_run_state(sim), sim.rounds)
             return sim, state, ledger
 
     def models(self, sim: Simulation, state: RunState):
-        with self.grid.running():
-            return sim.population.models(sim, state)
+        with self.grid.use_run_identity():
+            return sim.population.collect_models(sim, state)
 
 
 def advanced(sim: Simulation, state: RunState, rounds: int) -> tuple[RunState, Ledger]:

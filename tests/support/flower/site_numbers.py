@@ -8,7 +8,7 @@ from fedlocal.vectors.trees import leaves
 
 def record_numbers(monkeypatch):
     """Return a list that receives the numbers in the uploads and gradients of in-process sites."""
-    numbers, train, gradients = [], Node.train, Node.gradients
+    numbers, train, gradients = [], Node.train, Node.compute_gradients
 
     def noted(tree):
         for tensor in leaves(tree):
@@ -21,7 +21,7 @@ def record_numbers(monkeypatch):
         return state, noted(uploads)
 
     monkeypatch.setattr(Node, "train", trained)
-    monkeypatch.setattr(Node, "gradients", lambda *arguments: noted(gradients(*arguments)))
+    monkeypatch.setattr(Node, "compute_gradients", lambda *arguments: noted(gradients(*arguments)))
     return numbers
 
 

@@ -95,5 +95,5 @@ def with_options(sim: Simulation, clock=None, diagnostics=(), **options) -> Simu
     """The run with these options of an `Environment` in place of its own."""
     kept = {type(each.options): each.options for each in sim.extensions if hasattr(each, "options")}
     names = {kind.__name__.lower().replace("dropout", "faults"): one for kind, one in kept.items()}
-    given = [*Environment(**names | options).extended, Diagnostics(diagnostics)]
+    given = [*Environment(**names | options).all_extensions, Diagnostics(diagnostics)]
     return attach_extensions(replace(sim, clock=clock or sim.clock), given)

@@ -198,7 +198,7 @@ def _open_images(
         # The stream compares these numbers only with one another.
         numbers = np.unique(labels, return_inverse=True)[1]
         on_disk = ImageFiles([*map(str, files)], numbers, size, stretch, scaling=IMAGENET)
-        return on_disk.stream("on_nodes", workers)
+        return on_disk.open_stream("on_nodes", workers)
     images = read_images("on_nodes", files, size, stretch).numpy()
     check_data_fit("dataset on_nodes", len(files), 4 * images[0].size)
     return standardize_bytes(images, IMAGENET.mean, IMAGENET.std)

@@ -79,11 +79,11 @@ def apply_table_settings(
             " dataset.columns or dataset.preparation; `fedlocal-deploy describe` writes the file"
             " for dataset.columns"
         )
-    target = shared.target_for() if isinstance(shared, Public) else shared.target
+    target = shared.require_target() if isinstance(shared, Public) else shared.target
     names = [column.name for column in shared.columns]
     numeric_columns = [column.name for column in shared.columns if not isinstance(column, Category)]
     if not any("*" in name for name in names):
-        notation = notation.for_columns([*names, target.name])
+        notation = notation.resolve_column_names([*names, target.name])
     if isinstance(shared, Preparation) and shared.learnt:
         _check_statistics(shared, notation, group, reading)
         if reading > 1:
@@ -138,12 +138,12 @@ def describe_raw_tables(test: Preparation | None, num_classes: int | None) -> Pr
 
 def prepared(path: Path, shared: Preparation | Public) -> Dataset:
     """Read a table with the preprocessing that all machines share."""
-    preprocessing = shared.alone() if isinstance(shared, Public) else shared
+    preprocessing = shared.to_preparation() if isinstance(shared, Public) else shared
     target = preprocessing.target.name
     group = preprocessing.group
     keep = [target] if any(name in MISSING for name in preprocessing.target.classes or ()) else []
     sheet = read_with_header_hint(
-        path, [target.lower()], texts=preprocessing.texts, target=target, keep=keep
+        path, [target.lower()], texts=preprocessing.text_columns, target=target, keep=keep
     )
     sheet = match_column_case(
         sheet, [target, *filter(None, [group]), *(c.name for c in preprocessing.columns)]
@@ -151,17 +151,17 @@ def prepared(path: Path, shared: Preparation | Public) -> Dataset:
     check_columns([sheet], [target], "is the target")
     if isinstance(shared, Public):
         names = sheet.frame.columns.tolist()
-        preprocessing = shared.prepares(
+        preprocessing = shared.build_preparation(
             path, names, [name for name in names if name not in (target, group)]
         )
         if preprocessing.left_out:
             log.warning("%s: columns not used as inputs: %s", path, listed(preprocessing.left_out))
-    sheet = preprocessing.adopted(sheet, target)
+    sheet = preprocessing.adapt_sheet(sheet, target)
     if not (has_target := sheet.frame[target].notna()).all():
         log.warning("%s: %d rows without %s are left out", path, (~has_target).sum(), target)
     frame = sheet.frame[has_target]
     with locate_cell_errors([sheet]):
-        x = preprocessing.encoded(frame)
+        x = preprocessing.encode_rows(frame)
         y = torch.from_numpy(preprocessing.target.encode(frame[target]))
     log_schema_warnings(sheet._replace(frame=frame), preprocessing)
     if group is None:
@@ -205,7 +205,7 @@ def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
     """
     sheet = read_with_header_hint(path, _TARGETS)
     frame = sheet.frame
-    warn_of_non_numeric(path, sheet.odd)
+    warn_of_non_numeric(path, sheet.non_numeric)
     names = [str(name) for name in frame]
     target = _target(path, names)
     inputs = [name for name in names if name != target]
@@ -224,7 +224,7 @@ def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
         Target(target), columns, {}, path.name, (), Notation(units=sheet.units)
     )
     with locate_cell_errors([sheet]):
-        x = torch.from_numpy(preprocessing.encoded(frame))
+        x = torch.from_numpy(preprocessing.encode_rows(frame))
     for line in suggest_missing_codes(frame, names):
         log.warning("%s: %s", path, line)
     raw_targets = y.to_numpy() if y.dtype.kind in "fi" else texts_of(y).to_numpy(object)

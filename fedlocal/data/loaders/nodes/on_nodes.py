@@ -139,9 +139,14 @@ def on_nodes(
     shared_spec = read_shared_preprocessing(own or test, shared_spec)
     if (group, positive, indicators) != (None, None, False) or missing or units:
         shared_spec = apply_table_settings(
-            shared_spec, group, Notation.of(missing, units), positive, indicators, reading
+            shared_spec,
+            group,
+            Notation.from_settings(missing, units),
+            positive,
+            indicators,
+            reading,
         )
-    preprocessing = shared_spec.alone() if isinstance(shared_spec, Public) else shared_spec
+    preprocessing = shared_spec.to_preparation() if isinstance(shared_spec, Public) else shared_spec
     if size is not None:
         check_integer("dataset.size", size, 1)
         input_shape = input_shape or (3, size, size)

@@ -80,14 +80,14 @@ def _digest_inputs(x: Tensor, random_set: Any) -> Iterable[int]:
         return _digest_rows(x)
     rows = np.arange(len(x))
     examples = LazyExamples([open_set(random_set, "the site's data")])
-    with examples.locate(Request(rows, np.zeros_like(rows))) as places:
+    with examples.locate_examples(Request(rows, np.zeros_like(rows))) as places:
         return [_digest_example(source.read_item(row, seed)) for source, row, seed in places]
 
 
 class _InputDigests(Request):
     """A data-loading request that returns a digest of each row's inputs instead of a batch."""
 
-    def serve(self, examples: LazyExamples) -> list[int]:
+    def read_from(self, examples: LazyExamples) -> list[int]:
         return [_digest_example(read_single_example(examples, row, seed=0)) for row in self.rows]
 
 

@@ -18,11 +18,11 @@ class SetupError(ValueError):
 class OwnTableError(ValueError):
     """A machine's local table cannot be loaded.
 
-    The message may quote private cell values; `where` locates the error without quoting any.
+    The message may quote private cell values; `location` locates the error without quoting any.
     """
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         """Line and column of the error, as far as they are known."""
         line = re.search(r", line \d+", str(self))
         cell = self.__cause__

@@ -140,7 +140,7 @@ def split_into_requests(rows: IntArray) -> list[IntArray]:
 class _Digests(Request):
     """A data-loading request that returns a digest of each collated row instead of a batch."""
 
-    def serve(self, examples: LazyExamples) -> list[int]:
+    def read_from(self, examples: LazyExamples) -> list[int]:
         batches = [read_single_example(examples, row) for row in self.rows]
         if isinstance(batches[0], Pairs):
             # This refuses an example of another shape.
@@ -156,7 +156,7 @@ def read_single_example(examples: LazyExamples, row: int, seed: int | None = Non
 
     def read_copies(copies: int) -> Any:
         seeds = None if seed is None else np.full(copies, seed)
-        return Request(np.full(copies, row), seeds).serve(examples)
+        return Request(np.full(copies, row), seeds).read_from(examples)
 
     try:
         return read_copies(1)

@@ -47,8 +47,8 @@ class FormReader:
     """Converts the JSON records of one chat or instruction file to conversation turns.
 
     Attributes:
-        unread: Top-level keys that were ignored in the records so far.
-        unread_in_messages: Keys inside messages that were ignored so far.
+        ignored_keys: Top-level keys that were ignored in the records so far.
+        ignored_message_keys: Keys inside messages that were ignored so far.
     """
 
     def __init__(self, fields: Mapping[str, str | None], client: str | None, reading: int) -> None:
@@ -80,38 +80,40 @@ class FormReader:
         if custom_keys.keys() & {"instruction", "output"} and "messages" not in custom_keys:
             self._keys["messages"] = ()
         self._reading = reading
-        self.unread = set[str]()
-        self.unread_in_messages = set[str]()
+        self.ignored_keys = set[str]()
+        self.ignored_message_keys = set[str]()
 
-    def turns(self, location: str, record: Any) -> list[Turn]:
+    def parse_turns(self, location: str, record: Any) -> list[Turn]:
         """Convert a JSON record to turns; `location` is its file and line, for error messages.
 
         Raises:
             ValueError: The example is malformed.
         """
         unparsed = {**record} if isinstance(record, dict) else {}
-        if isinstance(messages := self._take(unparsed, "messages"), list):
-            turns = [self._turn(location, one) for one in messages]
-        elif messages is None and self._key(unparsed, "instruction"):
-            turns = self._of_instruction(location, record, unparsed)
+        if isinstance(messages := self._pop_field(unparsed, "messages"), list):
+            turns = [self._parse_message(location, one) for one in messages]
+        elif messages is None and self._find_key(unparsed, "instruction"):
+            turns = self._parse_instruction(location, record, unparsed)
         else:
             raise FileRefused(
                 f"{location}: an example needs a list of messages, or instruction and output, but"
                 f" this one {described(record)}; {_FIELDS.format('instruction')}"
             )
         has_system = any(turn.message["role"] == "system" for turn in turns)
-        is_text = isinstance(unparsed.get(self._key(unparsed, "system")), str | None)
+        is_text = isinstance(unparsed.get(self._find_key(unparsed, "system")), str | None)
         if not has_system and (messages is None or (self._reading > 1 and is_text)):
-            system = self._text(location, unparsed, "system")
+            system = self._pop_text(location, unparsed, "system")
             if system:
                 turns = [_make_text_turn("system", system), *turns]
-        self.unread |= unparsed.keys()
+        self.ignored_keys |= unparsed.keys()
         return turns
 
-    def _of_instruction(self, location: str, record: Any, unparsed: dict[str, Any]) -> list[Turn]:
+    def _parse_instruction(
+        self, location: str, record: Any, unparsed: dict[str, Any]
+    ) -> list[Turn]:
         """Convert an instruction/output record to turns, removing the used keys from `unparsed`."""
-        instruction_key = self._key(unparsed, "instruction")
-        output_key = self._key(unparsed, "output")
+        instruction_key = self._find_key(unparsed, "instruction")
+        output_key = self._find_key(unparsed, "output")
         if not output_key:
             raise FileRefused(
                 f"{location}: no answer under the key {' or '.join(self._keys['output'])}; this one"
@@ -120,39 +122,44 @@ class FormReader:
         if _are_messages(unparsed[instruction_key]):
             # Answers inside a prompt are context.
             prompt = [
-                Turn(self._turn(location, one).message, False)
+                Turn(self._parse_message(location, one).message, False)
                 for one in unparsed.pop(instruction_key)
             ]
         else:
-            parts = (self._text(location, unparsed, field) for field in ("instruction", "input"))
+            parts = (
+                self._pop_text(location, unparsed, field) for field in ("instruction", "input")
+            )
             prompt = [_make_text_turn("user", "\n\n".join(part for part in parts if part.strip()))]
         if _are_messages(unparsed[output_key]):
-            return [*prompt, *(self._turn(location, one) for one in unparsed.pop(output_key))]
-        return [*prompt, _make_text_turn("assistant", self._text(location, unparsed, "output"))]
+            return [
+                *prompt,
+                *(self._parse_message(location, one) for one in unparsed.pop(output_key)),
+            ]
+        return [*prompt, _make_text_turn("assistant", self._pop_text(location, unparsed, "output"))]
 
-    def _turn(self, location: str, raw_message: Any) -> Turn:
+    def _parse_message(self, location: str, raw_message: Any) -> Turn:
         """Parse and validate one message."""
         unparsed = {**raw_message} if isinstance(raw_message, dict) else {}
-        if not (self._key(unparsed, "role") and self._key(unparsed, "content")):
+        if not (self._find_key(unparsed, "role") and self._find_key(unparsed, "content")):
             raise FileRefused(
                 f"{location}: a message needs the keys role and content, but one message"
                 f" {described(raw_message)}; {_FIELDS.format('role')}"
             )
-        role = _role(location, self._take(unparsed, "role"))
+        role = _role(location, self._pop_field(unparsed, "role"))
         if unparsed.pop("tool_calls", None):
             raise FileRefused(f"{location}: tool_calls are not read; write them into the content")
-        message = {"role": role, "content": self._text(location, unparsed, "content")}
+        message = {"role": role, "content": self._pop_text(location, unparsed, "content")}
         if self._reading == 1:
             allows_training = unparsed.pop("weight", None) not in ("0", "0.0", False)
         else:
             allows_training = _pop_training_flags(unparsed, role)
             if role == "assistant":
                 message |= _pop_reasoning(unparsed)
-        self.unread_in_messages |= {key for key, value in unparsed.items() if value is not None}
+        self.ignored_message_keys |= {key for key, value in unparsed.items() if value is not None}
         has_text = any(message.get(key, "").strip() for key in ("content", *REASONING))
         return Turn(message, role == "assistant" and allows_training and has_text)
 
-    def _key(self, record: Mapping[str, Any], field: str) -> str:
+    def _find_key(self, record: Mapping[str, Any], field: str) -> str:
         """Return the JSON key that holds `field`, preferring a non-null value; "" for none."""
         keys = self._keys[field]
         present = [
@@ -160,14 +167,14 @@ class FormReader:
         ]
         return min(present, key=lambda key: record[key] is None, default="")
 
-    def _take(self, record: dict[str, Any], field: str) -> Any:
+    def _pop_field(self, record: dict[str, Any], field: str) -> Any:
         """Remove and return the value of a field; None if it is absent."""
-        return record.pop(self._key(record, field), None)
+        return record.pop(self._find_key(record, field), None)
 
-    def _text(self, location: str, record: dict[str, Any], field: str) -> str:
+    def _pop_text(self, location: str, record: dict[str, Any], field: str) -> str:
         """Remove and return the text of a field; a list of parts is joined."""
-        key = self._key(record, field)
-        value = self._take(record, field)
+        key = self._find_key(record, field)
+        value = self._pop_field(record, field)
         if not isinstance(value, list) or not all(isinstance(part, dict) for part in value):
             return as_text(location, key, value)
         for part in value:
@@ -176,7 +183,7 @@ class FormReader:
                     f"{location}: only parts with the type text and the key text are read, and"
                     f" {key} has {part!r:.60}; remove it"
                 )
-            self.unread_in_messages |= {k for k in part if part[k] is not None} - {"type", "text"}
+            self.ignored_message_keys |= {k for k in part if part[k] is not None} - {"type", "text"}
         return "".join(as_text(location, "text", part["text"]) for part in value)
 
 

@@ -39,16 +39,16 @@ class Chat:
     Attributes:
         tokenizer: A fast tokenizer, which gives the character offsets of each token.
         template: The Jinja source; None uses the tokenizer's template.
-        name: Name of the template in messages.
-        ends: Tokens that may end an answer.
+        template_name: Name of the template in messages.
+        end_token_ids: Tokens that may end an answer.
     """
 
     tokenizer: Any
     template: str | None
-    name: str
-    ends: frozenset[int]
+    template_name: str
+    end_token_ids: frozenset[int]
 
-    def text(self, messages: list[dict[str, str]]) -> str:
+    def render(self, messages: list[dict[str, str]]) -> str:
         """Render the messages with the chat template."""
         template = self.template
         return self.tokenizer.apply_chat_template(messages, chat_template=template, tokenize=False)
@@ -64,11 +64,13 @@ class Chat:
             ValueError: The template rejects the messages, omits a message, or has no end token
                 after an answer.
         """
-        with explain_parse_errors(Path(example.place), f"messages for {self.name}"):
-            text = self.text(example.messages)
-            spans = answer_spans(self.text, example.messages, example.answers, text)
+        with explain_parse_errors(Path(example.location), f"messages for {self.template_name}"):
+            text = self.render(example.messages)
+            spans = answer_spans(self.render, example.messages, example.answer_indices, text)
             if spans is None:
-                raise self._refusal(example, "does not write the answer as one contiguous text")
+                raise self._build_template_error(
+                    example, "does not write the answer as one contiguous text"
+                )
             # Half an emoji (a lone surrogate) fails here more clearly than in the tokenizer.
             text.encode()
             encoding = self.tokenizer(
@@ -78,11 +80,13 @@ class Chat:
         ids = np.array(encoding["input_ids"])
         token_ends = np.array([end for _, end in encoding["offset_mapping"]])
         positions = [
-            at for span in spans for at in self._places(example, text, ids, token_ends, span)
+            at
+            for span in spans
+            for at in self._find_answer_tokens(example, text, ids, token_ends, span)
         ]
         num_dropped_reasonings = sum(
             extract_reasoning(example.messages[at]) not in text[start:end]
-            for at, (start, end) in zip(example.answers, spans, strict=True)
+            for at, (start, end) in zip(example.answer_indices, spans, strict=True)
         )
         return (
             ids[: max(positions, default=-1) + 1],
@@ -101,9 +105,11 @@ class Chat:
                 offset = text.find(message["content"].strip(), position)
                 position = max(position, offset)
                 if offset < 0 and message["content"].strip() not in text:
-                    raise self._refusal(example, f"leaves out the message of the {message['role']}")
+                    raise self._build_template_error(
+                        example, f"leaves out the message of the {message['role']}"
+                    )
 
-    def _places(
+    def _find_answer_tokens(
         self,
         example: Conversation,
         text: str,
@@ -123,13 +129,15 @@ class Chat:
         start, end = span
         after_whitespace = next(_SPACES.finditer(text, end)).end()
         first, last = np.searchsorted(token_ends, [start, after_whitespace], "right")
-        if last == len(ids) or ids[last] not in self.ends:
-            raise self._refusal(example, "has no special token after an answer to mark its end")
+        if last == len(ids) or ids[last] not in self.end_token_ids:
+            raise self._build_template_error(
+                example, "has no special token after an answer to mark its end"
+            )
         return range(first, last + 1)
 
-    def _refusal(self, example: Conversation, problem: str) -> FileRefused:
+    def _build_template_error(self, example: Conversation, problem: str) -> FileRefused:
         """Build the error for a conversation that the template cannot render correctly."""
-        return FileRefused(f"{example.place}: {self.name} {problem}; {_OTHER}")
+        return FileRefused(f"{example.location}: {self.template_name} {problem}; {_OTHER}")
 
 
 def load_chat_tokenizer(name: str, template: str | None) -> Chat:
@@ -206,9 +214,9 @@ def _check_roles(chat: Chat) -> None:
     def render_with_roles(*roles: str) -> str:
         """Render a question and an answer under these roles."""
         pairs = zip(roles, ("Question", "Answer"), strict=True)
-        return chat.text([{"role": role, "content": text} for role, text in pairs])
+        return chat.render([{"role": role, "content": text} for role, text in pairs])
 
-    with explain_parse_errors(Path(chat.name), "a template", _OTHER):
+    with explain_parse_errors(Path(chat.template_name), "a template", _OTHER):
         usual = render_with_roles("user", "assistant")
         swapped = None
     # A template that refuses this order knows roles.
@@ -216,6 +224,6 @@ def _check_roles(chat: Chat) -> None:
         swapped = render_with_roles("assistant", "user")
     if usual == swapped:
         raise ValueError(
-            f"{chat.name} has no roles: it renders user and assistant messages in the same way,"
+            f"{chat.template_name} has no roles: it renders user and assistant messages in the same way,"
             f" {usual!r:.80}; {_OTHER}"
         )

@@ -21,15 +21,15 @@ class Conversation(NamedTuple):
     """One example of a chat file.
 
     Attributes:
-        place: The file and line, for error messages.
+        location: The file and line, for error messages.
         messages: The messages, each with a role, a content and perhaps reasoning.
-        answers: Indices of the messages to train on.
+        answer_indices: Indices of the messages to train on.
         client: Name of the example's client; "" for none.
     """
 
-    place: str
+    location: str
     messages: list[dict[str, str]]
-    answers: list[int]
+    answer_indices: list[int]
     client: str
 
 
@@ -57,7 +57,7 @@ def read_conversations(
     conversations = list[Conversation]()
     reader = FormReader(fields or {}, client, reading)
     for location, record in read_records(path, _DECODER):
-        turns = reader.turns(location, record)
+        turns = reader.parse_turns(location, record)
         if not any(turn.message["role"] == "assistant" for turn in turns):
             raise FileRefused(f"{location}: no answer; one message needs the role assistant")
         answers = [index for index, turn in enumerate(turns) if turn.is_target]
@@ -68,8 +68,8 @@ def read_conversations(
     if not conversations:
         raise FileRefused(f"{path} has no example; each line is one, in JSON")
     unread = {
-        "keys": reader.unread - {client, label},
-        "keys of messages": reader.unread_in_messages,
+        "keys": reader.ignored_keys - {client, label},
+        "keys of messages": reader.ignored_message_keys,
     }
     for what, keys in unread.items():
         if keys:

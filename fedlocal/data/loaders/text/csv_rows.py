@@ -38,17 +38,17 @@ class _Columns(NamedTuple):
 
     Attributes:
         separator: The column separator.
-        titles: The number of rows above the table.
-        target: The index of the class column.
-        left_out: The indices of the columns that are not read as text, including the class column.
-        name: The name of the class column; empty if it has none.
+        num_title_rows: The number of rows above the table.
+        target_index: The index of the class column.
+        non_text_indices: The indices of the columns that are not read as text, including the class column.
+        target_name: The name of the class column; empty if it has none.
     """
 
     separator: str
-    titles: int
-    target: int = 0
-    left_out: frozenset[int] = frozenset({0})
-    name: str = ""
+    num_title_rows: int
+    target_index: int = 0
+    non_text_indices: frozenset[int] = frozenset({0})
+    target_name: str = ""
 
 
 def read_rows(
@@ -66,7 +66,7 @@ def read_rows(
     limit = csv.field_size_limit(len(content) + 1)
     try:
         layout = _Columns(",", 0) if reading == 1 else _columns(path, content, target, reading)
-        return [*_rows(path, content, layout, first_class, reading)], layout.name or "1"
+        return [*_rows(path, content, layout, first_class, reading)], layout.target_name or "1"
     finally:
         csv.field_size_limit(limit)
 
@@ -213,20 +213,22 @@ def _rows(
     lines_by_warning = defaultdict[str, list[int]](list)
     try:
         for index, (line, row) in enumerate(rows):
-            if index < layout.titles:
+            if index < layout.num_title_rows:
                 lines_by_warning["left out above the table"].append(line)
-            elif not first_row and (layout.name or not _parse_class_number(row[0], reading)):
+            elif not first_row and (layout.target_name or not _parse_class_number(row[0], reading)):
                 first_row = row
-                if not layout.name:
+                if not layout.target_name:
                     lines_by_warning["treated as the header: column 1 has no class number"].append(
                         line
                     )
-            elif reading > 2 and row == first_row and (layout.name or not whole(row[0])):
+            elif reading > 2 and row == first_row and (layout.target_name or not whole(row[0])):
                 lines_by_warning["left out: a repeated header"].append(line)
             else:
                 first_row = first_row or row
                 cell = _class(f"{path}, line {line}", row, first_row, layout, first_class, reading)
-                text = " ".join(each for at, each in enumerate(row) if at not in layout.left_out)
+                text = " ".join(
+                    each for at, each in enumerate(row) if at not in layout.non_text_indices
+                )
                 if layout.separator == "\t" and "\n" in text and "\t" in text:
                     lines_by_warning["quotes join several lines with tabs into one text"].append(
                         line
@@ -262,8 +264,8 @@ def _class(
             f"{where}: {len(row)} columns, and {len(first_row)} in the first row; a class and at"
             " least one text are needed, quoted where it holds commas"
         )
-    cell = row[layout.target]
-    if layout.name:
+    cell = row[layout.target_index]
+    if layout.target_name:
         return cell.strip()
     number = _parse_class_number(cell, reading)
     if (number and int(number) >= first_class) or (reading > 2 and is_missing(cell)):

@@ -133,7 +133,7 @@ def instructions(
         categories=None if categories is None else categories[rows],
         learnt=(),
         set_aside=("test",) if test is None else (),
-        vocabulary=Vocabulary.of_tokenizer(tokenizer, chat.tokenizer.get_vocab()),
+        vocabulary=Vocabulary.from_tokenizer(tokenizer, chat.tokenizer.get_vocab()),
     )
 
 
@@ -211,7 +211,7 @@ def _rows(
             "%s: %s leaves out the reasoning (reasoning_content or <think>) of %s answers, so it is"
             " not trained on; dataset.template=plain keeps a <think> block in the content",
             path,
-            chat.name,
+            chat.template_name,
             f"{dropped_reasonings.sum():,}",
         )
     _warn_of_truncation(path, lengths, (y != NO_TOKEN).any(1), context)

@@ -26,12 +26,12 @@ class Row(NamedTuple):
 
     Attributes:
         line: The number of the line on which the row starts.
-        cell: The class, as written in the file.
+        label: The class, as written in the file.
         text: The text to classify.
     """
 
     line: int
-    cell: str
+    label: str
     text: str
 
 
@@ -70,14 +70,14 @@ def drop_unlabeled_rows(path: Path, rows: list[Row], column: str) -> list[Row]:
 
     NA and null are missing values if the other labels are numbers, and class names otherwise.
     """
-    cells = {row.cell for row in rows}
+    cells = {row.label for row in rows}
     missing = {*filter(is_missing, cells)}
     if cells == missing or not all(whole(cell.removeprefix("-")) for cell in cells - missing):
         missing &= {""}
     for cell in sorted(missing):
-        lines = [row.line for row in rows if row.cell == cell]
+        lines = [row.line for row in rows if row.label == cell]
         warn_of_lines(path, lines, f"left out, as the class is {cell or 'missing'}", column)
-    rows = [row for row in rows if row.cell not in missing]
+    rows = [row for row in rows if row.label not in missing]
     empty = [row.line for row in rows if not row.text.strip()]
     warn_of_lines(path, empty, "the text is empty; it stays an example, without words")
     return rows
@@ -85,10 +85,10 @@ def drop_unlabeled_rows(path: Path, rows: list[Row], column: str) -> list[Row]:
 
 def warn_of_label_typos(path: Path, rows: list[Row], column: str) -> None:
     """Warn about likely typos: variant spellings, names among numbers, single-example classes."""
-    spelling = _unify_spellings([row.cell for row in rows])
+    spelling = _unify_spellings([row.label for row in rows])
     lines = defaultdict[str, list[int]](list)
     for row in rows:
-        lines[spelling[row.cell]].append(row.line)
+        lines[spelling[row.label]].append(row.line)
     is_mostly_numeric = 2 * sum(len(each) for name, each in lines.items() if whole(name)) > len(
         rows
     )
@@ -118,7 +118,7 @@ def warn_of_label_typos(path: Path, rows: list[Row], column: str) -> None:
 
 def check_labels_repeat(path: Path, rows: list[Row]) -> None:
     """Raise ValueError if three or more rows all have distinct labels, as row numbers do."""
-    if 2 < len(rows) == len({row.cell for row in rows}):
+    if 2 < len(rows) == len({row.label for row in rows}):
         raise ValueError(
             f"{path}: each of the {len(rows)} texts has a different class; the first column must"
             " be the class, not a row number; or set dataset.target to the name of the class"

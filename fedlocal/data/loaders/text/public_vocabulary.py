@@ -29,7 +29,7 @@ def read_public_words(
     path = _file(path, name)
     text = read_text(path, zeros_are_text=True)
     texts = Texts([text], reading, split=splits_scripts and is_unsegmented([text]))
-    return texts.most_frequent(np.arange(1), 1, max_words, path)
+    return texts.build_vocabulary(np.arange(1), 1, max_words, path)
 
 
 def read_public_characters(path: str | Path, name: str) -> str:

@@ -59,7 +59,7 @@ def shakespeare(
     """
     check_test_fraction(test_fraction)
     split = load_single_split("shakespeare", ("character_id", "x", "y"), path, revision, download)
-    names, role_ids = split.owners("character_id")
+    names, role_ids = split.read_client_ids("character_id")
     with explain_parse_errors(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
         # A source of windows ends with one more token, which no input contains.
         text = _read_ascii_column(split, "x", _LENGTH, spare=1)

@@ -145,7 +145,7 @@ def text_csv(
     )
     with explain_memory_errors(files[0]):
         texts = Texts(contents, reading, vector_words if reading > 3 else (), split)
-    y, classes = encode_labels(path, [row.cell for row in rows], first_class, reading)
+    y, classes = encode_labels(path, [row.label for row in rows], first_class, reading)
     if path.is_dir():
         train = np.arange(sizes[0])
         test = np.arange(*sizes)
@@ -155,11 +155,11 @@ def text_csv(
     is_public_vocabulary = word_vectors is not None or (preparation is not None and stored is None)
     if stored is not None:
         y, classes = _renumber_labels(y, classes, stored.classes)
-    words = fixed_words or texts.most_frequent(train, min_count, max_words, path)
-    x = texts.tokens(train, words, length)
-    x_test = texts.tokens(test, words, length)
+    words = fixed_words or texts.build_vocabulary(train, min_count, max_words, path)
+    x = texts.encode(train, words, length)
+    x_test = texts.encode(test, words, length)
     warn_of_unknown_words(path, x, x_test, OTHER_VOCABULARY if fixed_words else "")
-    texts.warn_of_cut_words(path, length)
+    texts.warn_of_truncation(path, length)
     return DatasetWithVocabulary(
         "text_csv",
         x,

@@ -49,7 +49,7 @@ def read_streams(
     if tokenizer == "bytes":
         token_arrays = [np.frombuffer(_bytes(path, reads_json), np.uint8) for path in text_paths]
         size = 256
-        vocabulary = Vocabulary.of_tokenizer(tokenizer, {})
+        vocabulary = Vocabulary.from_tokenizer(tokenizer, {})
     elif tokenizer is not None and is_vocabulary_file(tokenizer):
         token_arrays, size, vocabulary = _encode_characters(
             text_paths, most, reads_json, Path(tokenizer)
@@ -152,7 +152,7 @@ def _encode_with_tokenizer(
     if (unknown := _find_unknown_token(tokenizer, indices)) is not None:
         parts = {str(path): stream for path, stream in zip(paths, streams, strict=True)}
         warn_of_unknown_tokens(name, parts, unknown, "choose another dataset.tokenizer, or bytes")
-    return streams, max(indices.values()) + 1, Vocabulary.of_tokenizer(name, indices)
+    return streams, max(indices.values()) + 1, Vocabulary.from_tokenizer(name, indices)
 
 
 def _find_unknown_token(tokenizer: Any, indices: Mapping[str, int]) -> int | None:

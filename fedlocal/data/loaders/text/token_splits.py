@@ -40,17 +40,17 @@ class _Name(NamedTuple):
     """A file name, divided at the word that marks its split, such as "valid" in ptb.valid.txt.
 
     Attributes:
-        word: The last word that marks a split; "" for none.
-        before: The words and numbers before that word.
-        after: The words and numbers after that word, without the extension.
+        split_word: The last word that marks a split; "" for none.
+        words_before: The words and numbers before that word.
+        words_after: The words and numbers after that word, without the extension.
     """
 
-    word: str
-    before: tuple[str, ...]
-    after: tuple[str, ...]
+    split_word: str
+    words_before: tuple[str, ...]
+    words_after: tuple[str, ...]
 
     @classmethod
-    def of(cls, path: Path) -> "_Name":
+    def from_path(cls, path: Path) -> "_Name":
         stem = path.name.removesuffix(_get_file_type(path))
         words = tuple(re.findall(r"[^\W\d_]+|\d+", stem.lower()))
         at = max((at for at, word in enumerate(words) if word in _SPLITS), default=None)
@@ -59,17 +59,17 @@ class _Name(NamedTuple):
     @property
     def split(self) -> str:
         """The file's split: "validation", "test" or, by default, "train"."""
-        return _SPLITS.get(self.word, "train")
+        return _SPLITS.get(self.split_word, "train")
 
     @property
-    def source(self) -> tuple[str, ...]:
+    def source_words(self) -> tuple[str, ...]:
         """The words except the split word, which the files of one client or corpus share."""
-        return (*self.before, *self.after)
+        return (*self.words_before, *self.words_after)
 
     @property
-    def corpus(self) -> tuple[str, ...]:
+    def corpus_words(self) -> tuple[str, ...]:
         """The words except the split word and any shard number after it."""
-        return (*self.before, *(word for word in self.after if not word.isdecimal()))
+        return (*self.words_before, *(word for word in self.words_after if not word.isdecimal()))
 
 
 def find_split_files(path: Path, test: str | Path | None, reading: int) -> SplitFiles:
@@ -101,7 +101,9 @@ def find_split_files(path: Path, test: str | Path | None, reading: int) -> Split
 
 def match_test_files(files: SplitFiles) -> list[int] | None:
     """Return the index of each test file's training file; None unless all names pair up."""
-    train, test = ([_Name.of(file).source for file in each] for each in (files.train, files.test))
+    train, test = (
+        [_Name.from_path(file).source_words for file in each] for each in (files.train, files.test)
+    )
     index = {source: at for at, source in enumerate(train)}
     paired = len(index) == len(train) and index.keys() == {*test}
     return [index[source] for source in test] if paired else None
@@ -158,11 +160,11 @@ def _list_files(folder: Path, endings: tuple[str, ...]) -> list[Path]:
 
 def _group_by_split(files: Sequence[Path]) -> SplitFiles:
     """Assign files to splits by the words in their names; unmarked files are for training."""
-    names = {file: _Name.of(file) for file in files}
-    has_train = any(name.word and name.split == "train" for name in names.values())
+    names = {file: _Name.from_path(file) for file in files}
+    has_train = any(name.split_word and name.split == "train" for name in names.values())
     split_files = SplitFiles([], [], [])
     for file, name in names.items():
-        is_client = name.word in _AMBIGUOUS and not has_train
+        is_client = name.split_word in _AMBIGUOUS and not has_train
         getattr(split_files, "train" if is_client else name.split).append(file)
     return split_files
 
@@ -274,16 +276,18 @@ def _find_val_file(path: Path) -> list[Path]:
 
 def _match_sibling_splits(path: Path) -> SplitFiles:
     """Return a training file with the files whose names differ only in the split word."""
-    train_name = _Name.of(path)
+    train_name = _Name.from_path(path)
     files = _list_same_type_files(path) if train_name.split == "train" else []
-    names = {file: _Name.of(file) for file in files}
+    names = {file: _Name.from_path(file) for file in files}
 
     def find_siblings(split: str) -> list[Path]:
         shards = [
             f
             for f, name in names.items()
-            if (name.split, name.corpus) == (split, train_name.corpus)
+            if (name.split, name.corpus_words) == (split, train_name.corpus_words)
         ]
-        return [file for file in shards if names[file].source == train_name.source] or shards
+        return [
+            file for file in shards if names[file].source_words == train_name.source_words
+        ] or shards
 
     return SplitFiles([path], find_siblings("validation"), find_siblings("test"))

@@ -148,7 +148,7 @@ def tokens(
     num_tokens = (
         vocabulary
         or tokenizer_size
-        or 1 + max(one.extremes(all_positions)[1] for one in sources if one)
+        or 1 + max(one.find_token_range(all_positions)[1] for one in sources if one)
     )
     x_val, y_val = _build_eval_set(validation, test_windows) if validation else (None, None)
     names, client_of_file = _clients(files.train, reading)
@@ -234,7 +234,9 @@ def _find_test_client_ids(
     train_file_indices = match_test_files(files) if files.test else slice(None)
     if train_file_indices is None or not tests:
         return None
-    return client_of_file[train_file_indices][tests.spans_of(_select_eval_rows(tests, max_windows))]
+    return client_of_file[train_file_indices][
+        tests.find_span_indices(_select_eval_rows(tests, max_windows))
+    ]
 
 
 def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None:
@@ -301,7 +303,7 @@ def _check(span: Span, context: int, vocabulary_size: int | None) -> None:
             f"{name} has {len(stream)} tokens, and dataset.context={context} needs {context + 1};"
             " give a smaller context, or more text"
         )
-    low, high = span.stream.extremes(span.start, span.stop)
+    low, high = span.stream.find_token_range(span.start, span.stop)
     if low < 0:
         raise ValueError(f"{name} has the token {low} at {span.find(low)}; tokens count from 0")
     if high >= (vocabulary_size or _MOST_TOKENS):

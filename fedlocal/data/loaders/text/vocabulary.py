@@ -29,7 +29,7 @@ log = get_logger(__name__)
 
 PADDING = 0
 UNKNOWN = 1
-# What `Texts.most_frequent` takes from training examples; see `Dataset.learnt`.
+# What `Texts.build_vocabulary` takes from training examples; see `Dataset.learnt`.
 LEARNT = ("the most frequent words",)
 OTHER_VOCABULARY = "give a vocabulary that covers these texts"
 # Words that are counted at a time.
@@ -54,10 +54,10 @@ class Texts:
             split: Whether scripts without spaces are split into characters.
         """
         self._reading = reading if reading < 3 or _has_escapes(texts) else 2
-        self._index: defaultdict[str, int] = defaultdict()
-        self._index.default_factory = self._index.__len__
-        self._words = array("i")
-        self._ends = array("q", [0])
+        self._id_by_word: defaultdict[str, int] = defaultdict()
+        self._id_by_word.default_factory = self._id_by_word.__len__
+        self._word_ids = array("i")
+        self._text_offsets = array("q", [0])
         unsplit_words = {word.lower() for word in known}
 
         @cache
@@ -68,10 +68,10 @@ class Texts:
         for text in texts:
             words = split_words(text, self._reading)
             split_parts = chain.from_iterable(map(split_word, words)) if known or split else words
-            self._words.extend(map(self._index.__getitem__, split_parts))
-            self._ends.append(len(self._words))
+            self._word_ids.extend(map(self._id_by_word.__getitem__, split_parts))
+            self._text_offsets.append(len(self._word_ids))
 
-    def most_frequent(
+    def build_vocabulary(
         self, rows: IntArray, min_count: int, max_words: int, path: Path
     ) -> list[str]:
         """Return the most frequent words of the texts at `rows`, by descending frequency.
@@ -79,39 +79,41 @@ class Texts:
         Raises:
             ValueError: No word occurs often enough.
         """
-        words, ends = self._arrays()
+        words, ends = self._get_words_and_offsets()
         is_selected = np.zeros(len(ends) - 1, dtype=bool)
         is_selected[rows] = True
         counted = words[np.repeat(is_selected, np.diff(ends))]
-        counts = np.zeros(len(self._index), dtype=np.int64)
+        counts = np.zeros(len(self._id_by_word), dtype=np.int64)
         for first in range(0, len(counted), _BLOCK):
             counts += np.bincount(counted[first : first + _BLOCK], minlength=len(counts))
         frequent = [
             (-count, word)
-            for word, count in zip(self._index, counts.tolist(), strict=True)
+            for word, count in zip(self._id_by_word, counts.tolist(), strict=True)
             if count >= min_count
         ]
         if not frequent:
             raise ValueError(f"{path}: no word occurs {min_count} times; lower dataset.min_count")
         return [word for _, word in sorted(frequent)[:max_words]]
 
-    def tokens(self, rows: IntArray, vocabulary: Sequence[str], length: int) -> Tensor:
+    def encode(self, rows: IntArray, vocabulary: Sequence[str], length: int) -> Tensor:
         """Encode the texts at `rows` as token ids, truncated or left-padded: int64 [n, length]."""
         rank = {word: UNKNOWN + 1 + place for place, word in enumerate(vocabulary)}
         if self._reading > 1:
             # Given vectors may have Paris alone, or before paris: words are in lower case.
             rank = {word.lower(): rank[word] for word in reversed(vocabulary)} | rank
-        token_of_word = np.array([rank.get(word, UNKNOWN) for word in self._index], dtype=np.int64)
-        words, ends = self._arrays()
+        token_of_word = np.array(
+            [rank.get(word, UNKNOWN) for word in self._id_by_word], dtype=np.int64
+        )
+        words, ends = self._get_words_and_offsets()
         x = np.full((len(rows), length), PADDING, dtype=np.int64)
         for tokens, start, end in zip(x, ends[rows].tolist(), ends[rows + 1].tolist(), strict=True):
             word_ids = words[start : min(end, start + length)]
             tokens[length - len(word_ids) :] = token_of_word[word_ids]
         return torch.from_numpy(x)
 
-    def warn_of_cut_words(self, path: Path, length: int) -> None:
+    def warn_of_truncation(self, path: Path, length: int) -> None:
         """Warn if most words lie beyond the first `length` words of their texts."""
-        lengths = np.diff(self._arrays()[1])
+        lengths = np.diff(self._get_words_and_offsets()[1])
         cut = np.maximum(lengths - length, 0).sum()
         if 2 * cut > lengths.sum():
             log.warning(
@@ -122,13 +124,13 @@ class Texts:
                 np.median(lengths),
             )
 
-    def _arrays(self) -> tuple[NDArray[np.int32], IntArray]:
+    def _get_words_and_offsets(self) -> tuple[NDArray[np.int32], IntArray]:
         """Return the concatenated word indices of all texts, and the texts' offsets, [n + 1]."""
-        return np.frombuffer(self._words, np.int32), np.frombuffer(self._ends, np.int64)
+        return np.frombuffer(self._word_ids, np.int32), np.frombuffer(self._text_offsets, np.int64)
 
 
 def warn_of_unknown_words(path: Path, train: Tensor, test: Tensor | None, advice: str = "") -> None:
-    """Warn if a large share of the tokens from `Texts.tokens` is unknown."""
+    """Warn if a large share of the tokens from `Texts.encode` is unknown."""
     sets = {"the training texts": train, "the test texts": test}
     parts = {name: x[x != PADDING].numpy() for name, x in sets.items() if x is not None}
     advice = advice or "lower dataset.min_count or raise dataset.max_words"

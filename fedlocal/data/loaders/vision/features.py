@@ -69,7 +69,7 @@ def _compute_features(
     backbone.eval()
     try:
         batches = (load_inputs(part).to(reference.device) for part in x.split(batch_size))
-        inputs = batches if scale is None else map(scale.numbers, batches)
+        inputs = batches if scale is None else map(scale.normalize, batches)
         parts = [backbone(batch).cpu() for batch in inputs]
     finally:
         backbone.train(was_training)

@@ -63,7 +63,7 @@ def femnist(
     split = load_single_split(
         "femnist", ("image", "writer_id", "character"), path, revision, download
     )
-    names, client_ids = split.owners("writer_id")
+    names, client_ids = split.read_client_ids("writer_id")
     train, test = split_by_position(client_ids, len(client_ids), test_fraction, seed)
     with explain_parse_errors(
         Path(split.source), "FEMNIST", "give an unchanged copy of flwrlabs/femnist"

@@ -50,7 +50,7 @@ class ImageFiles:
         x = torch.from_numpy(fitted).permute(2, 0, 1)[None].contiguous()
         return Pairs(x, torch.tensor(self.labels[row : row + 1]), self.files[row])
 
-    def stream(self, name: str, workers: int) -> Tensor:
+    def open_stream(self, name: str, workers: int) -> Tensor:
         """Return the images as streamed inputs, [n, 3, height, width].
 
         Raises:
@@ -60,7 +60,9 @@ class ImageFiles:
             return torch.empty(0, 3, self.size or 0, self.size or 0)
         source = LazyExamples([LazySet(f"dataset {name}", self, self._collate)])
         labels = torch.tensor(self.labels)
-        return StreamedInputs.of(ExampleStream(source, workers, labels, digest_files(self.files)))
+        return StreamedInputs.from_stream(
+            ExampleStream(source, workers, labels, digest_files(self.files))
+        )
 
     def _collate(self, examples: list[Pairs]) -> Pairs:
         """Stack examples into a batch, and standardize the images if `scaling` is set."""

@@ -96,7 +96,7 @@ def imagefolder(
                 )
     else:
         listing = _list_images(path, clients, reading)
-        train, test = map(listing.rows, stratified_split(listing.y, test_fraction, seed))
+        train, test = map(listing.select_rows, stratified_split(listing.y, test_fraction, seed))
 
     def build_dataset(x_train: Tensor, x_test: Tensor) -> Dataset:
         return DatasetWithVocabulary(
@@ -118,7 +118,7 @@ def imagefolder(
         image_sets = (
             ImageFiles(one.files, one.y, size, stretch, color, scaling) for one in (train, test)
         )
-        return build_dataset(*(files.stream("imagefolder", workers) for files in image_sets))
+        return build_dataset(*(files.open_stream("imagefolder", workers) for files in image_sets))
 
     normalize = "imagenet" if normalize is None else normalize
     if stream:
@@ -150,7 +150,7 @@ class _Listing(NamedTuple):
     classes: list[str]
     clients: list[str]
 
-    def rows(self, rows: NDArray[np.int64]) -> "_Listing":
+    def select_rows(self, rows: NDArray[np.int64]) -> "_Listing":
         """Return the listing of the selected images."""
         files = [self.files[row] for row in rows]
         return self._replace(files=files, y=self.y[rows], client_ids=self.client_ids[rows])

@@ -115,7 +115,7 @@ def _load(
         files = [file for file, _ in images]
         y = _indices(name, classes, images)
         if stream:
-            x = ImageFiles([*map(str, files)], y.numpy(), size, crop).stream(name, workers)
+            x = ImageFiles([*map(str, files)], y.numpy(), size, crop).open_stream(name, workers)
         else:
             x = read_images(name, files, size, crop, cache)
         parts += [x, y]

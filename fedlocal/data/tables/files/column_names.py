@@ -28,7 +28,7 @@ def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, 
         ValueError: A row has too few or too many cells, or the file is truncated.
     """
     width = next((position + 1 for position in frame.columns[::-1] if frame[position].count()), 1)
-    names = layout.names or [f"column {k + 1}" for k in range(min(width, layout.usual))]
+    names = layout.names or [f"column {k + 1}" for k in range(min(width, layout.typical_width))]
     has_extra_column = layout.names and width == len(names) + 1 and names[-1]
     if has_extra_column and not frame[width - 1].hasnans and _is_index_column(frame[0]):
         # R writes no name for the index column.

@@ -22,7 +22,7 @@ _CUT_OFF = "if the file is cut off here, copy it again, else "
 @contextmanager
 def open_table_body(source: Source, layout: Layout) -> Iterator[TextIO]:
     """Open the table as a text stream that starts at the first example."""
-    source.file.seek(layout.start)
+    source.file.seek(layout.body_offset)
     text = io.TextIOWrapper(source.file, layout.encoding, newline="")
     try:
         yield text
@@ -32,7 +32,7 @@ def open_table_body(source: Source, layout: Layout) -> Iterator[TextIO]:
 
 def parts_of(source: Source, layout: Layout) -> Iterator[bytes]:
     """Iterate over the table's bytes in 1 MiB blocks, starting at the first example."""
-    source.file.seek(layout.start)
+    source.file.seek(layout.body_offset)
     return iter(partial(source.file.read, 1 << 20), b"")
 
 
@@ -41,7 +41,7 @@ def lines_of(source: Source, layout: Layout, rows: Collection[int]) -> list[int]
     with open_table_body(source, layout) as text:
         starts = (row.line for row in split(text, layout.separator) if row.cells)
         first_lines = [*islice(starts, max(rows, default=-1) + 1)]
-    return [source.line(layout.lines + first_lines[row]) for row in rows]
+    return [source.to_original_line(layout.skipped_lines + first_lines[row]) for row in rows]
 
 
 def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
@@ -53,7 +53,7 @@ def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
 
     if layout.separator == " " or layout.encoding.startswith(("utf-16", "utf-32")):
         return False
-    expected = max(width, layout.usual) - 1
+    expected = max(width, layout.typical_width) - 1
     pending = 0
     quoted = False
     last_byte = ord("\n")
@@ -82,9 +82,9 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
 
     def make_error(row: Row, expected: int, advice: str) -> FileRefused:
         count = f"{len(row.cells)} cell{'s' * (len(row.cells) > 1)}, and {expected} in other lines"
-        return source.refused(layout.lines + row.line, f"{count}; {advice}")
+        return source.make_line_error(layout.skipped_lines + row.line, f"{count}; {advice}")
 
-    typical_width = max(width, layout.usual)
+    typical_width = max(width, layout.typical_width)
     short_row = None
     with open_table_body(source, layout) as text:
         rows = split(text, layout.separator)
@@ -93,7 +93,7 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
                 raise make_error(row, width, "quote cells that hold the separator")
             if not short_row and len(row.cells) < typical_width and "".join(row.cells).strip():
                 short_row = row
-            if short_row and row.filled > 1:
+            if short_row and row.num_filled > 1:
                 is_last = short_row is row and next(rows, None) is None
                 raise make_error(short_row, typical_width, _CUT_OFF * is_last + _SHORT)
     if short_row and (typical_width == 2 or is_number(short_row.cells[0], layout.decimal or ".")):
@@ -123,6 +123,8 @@ def check_quotes(source: Source, layout: Layout) -> None:
     with open_table_body(source, layout) as text:
         try:
             for row in split(text, layout.separator, strict=True):
-                last = row.last
+                last = row.last_line
         except csv.Error:
-            raise source.refused(layout.lines + last + 1, "a quote is missing") from None
+            raise source.make_line_error(
+                layout.skipped_lines + last + 1, "a quote is missing"
+            ) from None

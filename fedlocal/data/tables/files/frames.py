@@ -40,25 +40,25 @@ class Sheet(NamedTuple):
             ... where the file has none. Missing values are NaN; dates are text.
         notes: One line on how the file differs from an ordinary CSV file.
         units: Unit of each column of numbers whose cells, or a line below the names, state one.
-        odd: For each almost numeric text column, a message that names its first
+        non_numeric: For each almost numeric text column, a message that names its first
             non-numeric cell, the line and the remedy.
         layout: JSON-compatible options with which the file was read. Parquet has `decimal`;
             others also `encoding`, `separator`, lines `above` the table, whether it has a `header`
             and `units`, its rows of `totals` and of notes `below`; a workbook its `sheet`.
             Files of a folder that are one client have its name as `owner`.
-        line: Maps a row of the frame to its first line in the file, or its worksheet row.
+        find_line: Maps a row of the frame to its first line in the file, or its worksheet row.
             A call may reread the file.
-        places: Position of each row below the header, counting empty rows; or None.
+        row_positions: Position of each row below the header, counting empty rows; or None.
     """
 
     path: Path
     frame: Any
     notes: str
     units: Mapping[str, str]
-    odd: Mapping[str, str]
+    non_numeric: Mapping[str, str]
     layout: Mapping[str, Any]
-    line: Callable[[int], int]
-    places: Any = None
+    find_line: Callable[[int], int]
+    row_positions: Any = None
 
 
 def read_sheet(
@@ -112,7 +112,7 @@ def read_sheet(
         if read_magic_bytes(path) == b"PAR1":
             return _read_parquet_sheet(path, options)
         with unpacked(path, options.get("sheet")) as source:
-            return _text(source, {**options, **source.fixed, "keep": keep})
+            return _text(source, {**options, **source.fixed_options, "keep": keep})
 
 
 def warn_of_non_numeric(path: Path, non_numeric: Mapping[str, str]) -> None:
@@ -157,14 +157,20 @@ def _build_sheet(source: Source, layout: Layout, options: Choices) -> Sheet:
     frame, text_positions = _parse_rows(source, layout, options)
     frame, header_names, column_note = columns(source, layout, frame)
     frame, trailing_counts, row_notes = examples(
-        frame, header_names if layout.names else {}, {**options, **layout.chosen}
+        frame, header_names if layout.names else {}, {**options, **layout.options}
     )
     positions = frame.columns.tolist()
     frame.columns = names = unique(header_names.get(place, "") for place in positions)
     name_of = dict(zip(positions, names, strict=True))
     units = {name_of[k]: unit for k, unit in enumerate(layout.units) if unit and k in name_of}
     sheet = Sheet(
-        source.path, frame, "", units, {}, {**source.fixed, **layout.chosen, **trailing_counts}, int
+        source.path,
+        frame,
+        "",
+        units,
+        {},
+        {**source.fixed_options, **layout.options, **trailing_counts},
+        int,
     )
     sheet = _typed(
         sheet, options, {name_of[k] for k in text_positions}, partial(lines_of, source, layout)
@@ -181,8 +187,8 @@ def _build_sheet(source: Source, layout: Layout, options: Choices) -> Sheet:
     return sheet._replace(
         frame=cast_integral_floats(frame.reset_index(drop=True)),
         notes=notes,
-        line=line,
-        places=frame.index,
+        find_line=line,
+        row_positions=frame.index,
     )
 
 
@@ -193,10 +199,10 @@ def _parse_rows(source: Source, layout: Layout, options: Choices) -> tuple[Any, 
         The frame, and the positions of the class or client columns that must stay text, because
         distinct names such as 01234 and 1234 would become the same number.
     """
-    names = unique([""] * layout.shifted + (layout.names or [""] * layout.width))
+    names = unique([""] * layout.has_index_column + (layout.names or [""] * layout.width))
     find = partial(places_of, names)
     # A target of numbers is left to pandas.
-    name_positions = find(options["client"]) | (find(options["target"]) & {*layout.texts})
+    name_positions = find(options["client"]) | (find(options["target"]) & {*layout.text_positions})
     frame = parse(source, layout, name_positions)
     text_positions = []
     for position in sorted(name_positions):
@@ -231,7 +237,7 @@ def _typed(sheet: Sheet, options: Choices, text_columns: set[str], find_lines: A
     non_numeric = describe_non_numeric(
         text_frame.drop(columns=[*forced_text]), decimal or ".", find_lines
     )
-    return sheet._replace(frame=frame, notes=notes, units=units, odd=non_numeric)
+    return sheet._replace(frame=frame, notes=notes, units=units, non_numeric=non_numeric)
 
 
 def _line(path: Path, sheet: str | None, layout: Layout, rows: Any, row: int) -> int:

@@ -34,10 +34,12 @@ def find_header(source: Source, rows: list[Row], options: Choices) -> tuple[int,
     if header is None and (header := _has_header(first, below)) is None:
         doubt = f"cannot tell whether this line is the header or an example ({first})"
         cli_hint = "on the command line dataset.header=true or dataset.header=false"
-        raise source.refused(first.line, f"{doubt}; set header=True or header=False ({cli_hint})")
+        raise source.make_line_error(
+            first.line, f"{doubt}; set header=True or header=False ({cli_hint})"
+        )
     if num_titles and not header:
         cause = f"not a row of the table ({rows[0]}), and no header follows"
-        raise source.refused(
+        raise source.make_line_error(
             rows[0].line, f"{cause}; delete it, or write the column names below it"
         )
     if (units := header and options.get("units")) is None:
@@ -53,13 +55,13 @@ def _count_titles(rows: list[Row]) -> int:
             return index + 1
         if (
             not row.cells[0]
-            and row.filled == width - 1
+            and row.num_filled == width - 1
             and not _has_full_header(rows[index + 1 :], width)
         ):
             # R and pandas leave the first name out.
             return index
-        has_text = any(cell and not is_numeric(cell) for cell in row.some)
-        if not has_text or 2 * row.filled > width or width == 1:
+        has_text = any(cell and not is_numeric(cell) for cell in row.sampled_cells)
+        if not has_text or 2 * row.num_filled > width or width == 1:
             return index
     return 0
 
@@ -68,12 +70,14 @@ def _has_full_header(rows: list[Row], width: int) -> bool:
     """Return whether the first row names each column, and the second is an example."""
     if len(rows) < 2 or len(rows[0].cells) != width or any(map(is_missing, rows[0].cells)):
         return False
-    return not any(map(is_numeric, rows[0].some)) and any(map(is_numeric, rows[1].some))
+    return not any(map(is_numeric, rows[0].sampled_cells)) and any(
+        map(is_numeric, rows[1].sampled_cells)
+    )
 
 
 def _select_example_rows(first: Row, rows: list[Row]) -> list[Row]:
     """Return the rows below `first`, without repeated headers, trailing totals or footnotes."""
-    if not any(map(is_numeric, first.some)):
+    if not any(map(is_numeric, first.sampled_cells)):
         rows = rows[:1] + [row for row in rows[1:] if row.cells != first.cells]
     while len(rows) > 1:
         cell, *others = filter(None, rows[-1].cells)
@@ -85,11 +89,13 @@ def _select_example_rows(first: Row, rows: list[Row]) -> list[Row]:
 
 def _has_header(row: Row, rows: list[Row]) -> bool | None:
     """Return whether a row is a header, judging by the cells below it; None if in doubt."""
-    first = row.some
+    first = row.sampled_cells
     num_numbered = _count(row.cells)
-    is_all_text = not any(map(is_numeric, row.some))
+    is_all_text = not any(map(is_numeric, row.sampled_cells))
     below = [
-        each.some for each in rows[_has_units(rows) :] if each.some != first or not is_all_text
+        each.sampled_cells
+        for each in rows[_has_units(rows) :]
+        if each.sampled_cells != first or not is_all_text
     ]
     header_votes = 0
     data_votes = 0
@@ -125,9 +131,9 @@ def _has_units(rows: list[Row]) -> bool:
     Such a row has no numbers, and its cells are bracketed or stand above two numeric columns. A row
     with a date, a time of day, `<5` or a value that recurs in its column is an example instead.
     """
-    if len(rows) < 2 or any(map(is_numeric, first := rows[0].some)):
+    if len(rows) < 2 or any(map(is_numeric, first := rows[0].sampled_cells)):
         return False
-    below = [row.some for row in rows[1:] if len(row.cells) == len(rows[0].cells)]
+    below = [row.sampled_cells for row in rows[1:] if len(row.cells) == len(rows[0].cells)]
     columns = [(cell, _present(below, place)) for place, cell in enumerate(first)]
     units = [cell for cell, column in columns if column and all(map(is_numeric, column))]
     known = [cell for cell in units if not is_missing(cell)]

@@ -35,30 +35,30 @@ class Layout(NamedTuple):
         encoding: Text encoding.
         separator: Delimiter between cells; a space means any run of white space.
         decimal: Decimal separator; None if no number shows it.
-        start: Number of bytes before the first example.
-        lines: Number of lines before the first example.
+        body_offset: Number of bytes before the first example.
+        skipped_lines: Number of lines before the first example.
         names: Column names; None without a header.
-        shifted: Whether rows have one more cell than the header, as R writes them.
+        has_index_column: Whether rows have one more cell than the header, as R writes them.
         units: Unit of each column, from a line below the header.
         width: Largest number of cells in a row of the sample.
-        usual: Most common number of cells in the sample's examples.
-        texts: Positions of the columns that have only text in the sample.
-        chosen: The options that reproduce this layout; see `Sheet.layout`.
+        typical_width: Most common number of cells in the sample's examples.
+        text_positions: Positions of the columns that have only text in the sample.
+        options: The options that reproduce this layout; see `Sheet.layout`.
         notes: Log notes on how the file differs from an ordinary CSV file.
     """
 
     encoding: str
     separator: str
     decimal: str | None
-    start: int
-    lines: int
+    body_offset: int
+    skipped_lines: int
     names: list[str] | None
-    shifted: bool
+    has_index_column: bool
     units: list[str]
     width: int
-    usual: int
-    texts: list[int]
-    chosen: dict[str, Any]
+    typical_width: int
+    text_positions: list[int]
+    options: dict[str, Any]
     notes: list[str]
 
 
@@ -92,25 +92,25 @@ def find_layout(source: Source, bom_length: int, encoding: str, options: Choices
         options["decimal"] if "decimal" in options else _detect_decimal_sign(examples, separator)
     )
     last = rows[num_titles + units]
-    skipped_lines = last.last if header else first.line - 1
+    skipped_lines = last.last_line if header else first.line - 1
     dialect: dict[str, Any] = {"encoding": encoding, "separator": separator, "decimal": decimal}
     return Layout(
         **dialect,
-        start=bom_length + len("".join(lines[:skipped_lines]).encode(encoding)),
-        lines=skipped_lines,
+        body_offset=bom_length + len("".join(lines[:skipped_lines]).encode(encoding)),
+        skipped_lines=skipped_lines,
         names=first.cells if header else None,
-        shifted=header and any(examples[0].cells[len(first.cells) :]),
+        has_index_column=header and any(examples[0].cells[len(first.cells) :]),
         units=[*map(parse_unit, last.cells)] if units else [],
         width=max(len(row.cells) for row in (first, *rows[num_titles + header :])),
-        usual=usual(examples),
-        texts=_find_text_columns(examples),
-        chosen=dialect | {"above": first.line - 1, "header": header, "units": units},
+        typical_width=usual(examples),
+        text_positions=_find_text_columns(examples),
+        options=dialect | {"above": first.line - 1, "header": header, "units": units},
         notes=[
             f"encoding {encoding}" * (encoding != "utf-8"),
             f"separated by {SEPARATORS.get(separator, separator)}" * (separator != ","),
             "decimal commas" * (decimal == ","),
             counted(num_titles, "line", "above the header left out"),
-            f"line {source.line(last.line)} ({last}) left out" * units,
+            f"line {source.to_original_line(last.line)} ({last}) left out" * units,
             "no header" * (not header),
         ],
     )
@@ -146,7 +146,7 @@ def _check_width(source: Source, lines: list[str]) -> None:
 
 def _detect_decimal_sign(rows: list[Row], separator: str) -> str | None:
     """Infer the decimal separator; if no cell shows it, "." for comma-separated rows, else None."""
-    sign = decimal_sign(cell for row in rows for cell in row.some)
+    sign = decimal_sign(cell for row in rows for cell in row.sampled_cells)
     sign = sign or decimal_sign(cell for row in rows for cell in row.cells)
     return sign or ("." if separator == "," else None)
 

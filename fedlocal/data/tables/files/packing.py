@@ -28,19 +28,19 @@ class Source(NamedTuple):
         path: The original file.
         file: The table as a stream of delimited text.
         note: Log note on the original format, such as "ARFF".
-        fixed: Layout options that the original format determines; see `Sheet.layout`.
-        line: Maps a line of `file` to the original file's line or worksheet row.
+        fixed_options: Layout options that the original format determines; see `Sheet.layout`.
+        to_original_line: Maps a line of `file` to the original file's line or worksheet row.
     """
 
     path: Path
     file: BinaryIO
     note: str = ""
-    fixed: Mapping[str, Any] = {}
-    line: Callable[[int], int] = int
+    fixed_options: Mapping[str, Any] = {}
+    to_original_line: Callable[[int], int] = int
 
-    def refused(self, line: int, cause: str) -> FileRefused:
+    def make_line_error(self, line: int, cause: str) -> FileRefused:
         """Build an error about a line of the unpacked text, citing the original file and line."""
-        return FileRefused(f"{self.path}, line {self.line(line)}: {cause}")
+        return FileRefused(f"{self.path}, line {self.to_original_line(line)}: {cause}")
 
 
 class _Gzip(gzip.GzipFile):

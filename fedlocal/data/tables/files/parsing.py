@@ -58,7 +58,7 @@ def parse(source: Source, layout: Layout, verbatim_positions: Collection[int]) -
         }
     texts = [
         k
-        for k in (*layout.texts, *verbatim_positions)
+        for k in (*layout.text_positions, *verbatim_positions)
         if in_chunks and not (is_wide and k in verbatim_positions)
     ]
     try:
@@ -92,7 +92,7 @@ def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any
     """Run `pandas.read_csv` on the table body; columns at `texts` are read as text."""
     import pandas as pd
 
-    source.file.seek(layout.start)
+    source.file.seek(layout.body_offset)
     if layout.encoding == "utf-8":
         # pandas decodes UTF-8 faster itself.
         opened = nullcontext(source.file)
@@ -117,7 +117,7 @@ def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any
         reason = " ".join(str(error).split())
         if "inside string" in reason:
             check_quotes(source, layout)
-        check_row_widths(source, layout, layout.usual)
+        check_row_widths(source, layout, layout.typical_width)
         raise FileRefused(f"{source.path}: {reason}; is a quote missing?") from None
     # A copy holds all columns of a type in one array, so that no later step takes them one by one.
     return frame.copy() if layout.width > WIDE else frame

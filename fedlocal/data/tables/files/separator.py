@@ -21,25 +21,25 @@ class Row(NamedTuple):
     Attributes:
         cells: The row's cells; empty for a blank line.
         line: Number of the row's first line, from 1.
-        last: Number of the row's last line.
+        last_line: Number of the row's last line.
     """
 
     cells: list[str]
     line: int
-    last: int
+    last_line: int
 
     @property
-    def filled(self) -> int:
+    def num_filled(self) -> int:
         """Number of non-empty cells."""
         return len(self.cells) - self.cells.count("")
 
     @property
-    def some(self) -> list[str]:
+    def sampled_cells(self) -> list[str]:
         """The first and last `ENDS` cells, from which the layout is inferred."""
         return self.cells[:ENDS] + self.cells[ENDS:][-ENDS:]
 
     def __str__(self) -> str:
-        return " ".join(", ".join(self.some).splitlines())[:80]
+        return " ".join(", ".join(self.sampled_cells).splitlines())[:80]
 
 
 def split(lines: Iterable[str], separator: str, strict: bool = False) -> Iterator[Row]:
@@ -86,7 +86,7 @@ def find_separator(lines: list[str]) -> str:
     if best == " ":
         # Cells may have spaces: 20 mg,m
         other = max([*SEPARATORS][:-1], key=lambda each: regularity[each])
-        words = [cell for row in rows[" "] for cell in row.some if " " not in cell]
+        words = [cell for row in rows[" "] for cell in row.sampled_cells if " " not in cell]
         joined = [word for word in words if other in word and not is_numeric(word)]
         if 2 * len(joined) > len(rows[" "]):
             if _count_leading_numbers(rows[other]) >= _count_leading_numbers(rows[" "]):
@@ -110,7 +110,7 @@ def is_prose(text: str) -> bool:
 
 def _count_leading_numbers(rows: list[Row]) -> int:
     """Return how many cells begin with a number, which a unit may follow."""
-    return sum(is_numeric(cell.split(" ")[0]) for row in rows for cell in row.some)
+    return sum(is_numeric(cell.split(" ")[0]) for row in rows for cell in row.sampled_cells)
 
 
 def _score_regularity(rows: list[Row]) -> tuple[float, float]:
@@ -118,6 +118,6 @@ def _score_regularity(rows: list[Row]) -> tuple[float, float]:
     filled = [row for row in rows if any(row.cells)]
     if not filled or (width := usual(filled)) == 1:
         return 0, 0
-    cells = [cell for row in filled for cell in row.some]
+    cells = [cell for row in filled for cell in row.sampled_cells]
     regular = sum(len(row.cells) == width for row in filled)
     return regular / len(filled), sum(map(is_numeric, cells)) / len(cells)

@@ -82,7 +82,7 @@ def described(
 
     path = Path(path).expanduser()
     expected = [] if target is None else [target.lower()]
-    roles = Roles(target, None, drop, keep, group, None, Notation.of(missing, units))
+    roles = Roles(target, None, drop, keep, group, None, Notation.from_settings(missing, units))
     rows = read_rows(
         path, roles, lambda r: [read_with_header_hint(path, expected, target=r.target, keep=keep)]
     )
@@ -114,7 +114,7 @@ def described(
                 target_column, person_ids, least, local_target.classes is not None
             ),
             "columns": [_describe_column(frame[name], person_ids, least) for name in inputs],
-            "left_out": {**rows.lost, **left_out},
+            "left_out": {**rows.dropped_rows, **left_out},
             "notation": vars(notation),
             "group": rows.roles.group,
             "groups": None if ties is None else ties.count,
@@ -251,7 +251,7 @@ def lines(description: Mapping[str, Any]) -> list[str]:
         "statistics withheld, as fewer than --least rows differ from the most common value": [
             part["name"] for part in parts if is_withheld(part)
         ],
-    } | Notation.of(**description["notation"]).lines()
+    } | Notation.from_settings(**description["notation"]).summarize_settings()
     headline = (
         f"{description['source']}: {description['rows']} rows, the target is {parts[0]['name']}"
     )
@@ -280,5 +280,5 @@ def read_description(path: Path) -> dict[str, Any]:
         for part in (stored["target"], *stored["columns"]):
             for key in ("name", "known", *TOLD[part["kind"]]):
                 part[key]
-        Notation.of(**stored.get("notation", {}))
+        Notation.from_settings(**stored.get("notation", {}))
     return stored

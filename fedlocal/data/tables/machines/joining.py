@@ -136,7 +136,8 @@ def _merge_setting(setting: str, machine_values: Iterable[str | None]) -> str | 
 def _merge_notations(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
     """Unite all machines' missing-value codes and conversions; check that their units agree."""
     notations = {
-        file: Notation.of(**each.get("notation", {})) for file, each in descriptions.items()
+        file: Notation.from_settings(**each.get("notation", {}))
+        for file, each in descriptions.items()
     }
     if len({frozenset(each.missing) for each in notations.values()}) > 1:
         log.warning(

@@ -56,7 +56,7 @@ def check_task(task: Task, rules: Rules) -> None:
 
 def _check_limited_app(bundle: Bundle, limits: Limits) -> None:
     """Raise NotAllowed if the app could bypass the site's limits or its privacy budget."""
-    if (keys := limits.list_keys()) and bundle.client_app != CLIENT_APP:
+    if (keys := limits.list_active_keys()) and bundle.client_app != CLIENT_APP:
         raise NotAllowed(keys[0], f"only the ClientApp {CLIENT_APP} enforces this rule")
     if limits.epsilon and bundle.files.keys() - _FILES_OF_EVERY_APP:
         raise NotAllowed("epsilon", "a budget admits only built-in components; run without --app")

@@ -47,7 +47,7 @@ class Rules:
         apps = ", ".join(app[:12] for app in sorted(self.apps)) or "none"
         masks = "required" if self.secure_aggregation else "not required"
         scores = "allowed" if self.scores else "refused"
-        values = {key: getattr(self.limits, key) for key in self.limits.list_keys()}
+        values = {key: getattr(self.limits, key) for key in self.limits.list_active_keys()}
         limits = "".join(f"; {k} {json.dumps(v, ensure_ascii=False)}" for k, v in values.items())
         return f"apps {apps}; secure aggregation {masks}; scores in secure runs {scores}{limits}"
 

@@ -61,7 +61,7 @@ class Dispatcher:
         self._pending = dict[int, PendingReply]()
         self._file: EventFile | None = None
         self._start_time = 0.0
-        self._last_look = -inf
+        self._last_site_poll = -inf
         self._round_index = -1
         # The outcomes of the current round's requests, by the names of their sites.
         self._answered = set[str]()
@@ -77,13 +77,13 @@ class Dispatcher:
             Stopped: The operator has asked the run to stop.
         """
         position = count_events(state)
-        file = self._file or self._open_file(position)
+        file = self._file or self._open_event_file(position)
         if state.round_index != self._round_index:
             self._begin_round(state.round_index)
         while position == len(file.events):
-            if monotonic() - self._last_look >= _LOOK_SECONDS:
-                self._look_for_sites()
-            if not self._act(sim, state, write):
+            if monotonic() - self._last_site_poll >= _LOOK_SECONDS:
+                self._poll_sites()
+            if not self._advance_one_request(sim, state, write):
                 if self._readiness.is_paused:
                     self._registry.check_stop()
                 sleep(_PAUSE_SECONDS)
@@ -98,13 +98,13 @@ class Dispatcher:
         began = monotonic()
         while self._pending:
             if monotonic() - began >= _GRACE_SECONDS:
-                self._check_final_stop()
+                self._abandon_if_stopped()
             for site, reply in [*self._pending.items()]:
                 if reply.poll():
                     self._release_site(site)
             sleep(_PAUSE_SECONDS)
 
-    def _check_final_stop(self) -> None:
+    def _abandon_if_stopped(self) -> None:
         """If the operator has asked to stop, abandon the open requests and raise Stopped."""
         try:
             self._registry.check_stop()
@@ -115,7 +115,7 @@ class Dispatcher:
                 self._release_site(site)
             raise
 
-    def _open_file(self, num_applied: int) -> EventFile:
+    def _open_event_file(self, num_applied: int) -> EventFile:
         """Open `arrivals.csv`, of which the checkpoint contains `num_applied` events.
 
         This happens at the first event, when this process holds the folder's lock.
@@ -129,21 +129,21 @@ class Dispatcher:
         """Check for a stop request, refresh the sites, and count the last round's failures."""
         self._round_index = round_index
         self._registry.check_stop()
-        self._look_for_sites()
+        self._poll_sites()
         if self._answered:
             self._registry.faults.count_round(self._answered, self._refusals, gradients_only=False)
         self._answered.clear()
         self._refusals.clear()
 
-    def _look_for_sites(self) -> None:
+    def _poll_sites(self) -> None:
         """Update which sites are connected; raise NodesMissing if a fault stops the run."""
         registry = self._registry
-        registry.greet_in_background()
-        registry.present()
-        registry.check_data_faults(range(len(registry.sites)), {}, self._readiness.spare)
-        self._last_look = monotonic()
+        registry.enable_background_handshakes()
+        registry.poll_connected()
+        registry.check_data_faults(range(len(registry.sites)), {}, self._readiness.num_spare_sites)
+        self._last_site_poll = monotonic()
 
-    def _act(self, sim: Simulation, state: RunState, write: WriteRequests) -> bool:
+    def _advance_one_request(self, sim: Simulation, state: RunState, write: WriteRequests) -> bool:
         """Abandon, send or complete one request, by that priority; return False if idle."""
         for site in list_busy_clients(state):
             if site not in self._pending:
@@ -156,8 +156,8 @@ class Dispatcher:
                 self._dispatch(sim, state, site, write)
                 return True
         for site, reply in self._pending.items():
-            if reply.poll() or reply.node != self._registry.node_of(site):
-                self._settle(sim, state, site)
+            if reply.poll() or reply.node != self._registry.get_node_id(site):
+                self._complete_request(sim, state, site)
                 return True
         return False
 
@@ -169,7 +169,7 @@ class Dispatcher:
         content = write(sim, request_state, {site: Request(plan, whole=True)})[site]
         message = Message(
             prepare_content(registry, site, content),
-            registry.node_of(site),
+            registry.get_node_id(site),
             "train",
             ttl=registry.timeout_seconds,
             group_id=str(state.round_index),
@@ -184,11 +184,11 @@ class Dispatcher:
         if reply.content is None:
             reason = reply.failure or "its node has disconnected"
             log.warning("site %s has not answered: %s", registry.sites[site].name, reason)
-            if reply.node == registry.node_of(site):
-                registry.dismiss(site)
+            if reply.node == registry.get_node_id(site):
+                registry.require_handshake(site)
         return reply.content
 
-    def _settle(self, sim: Simulation, state: RunState, site: int) -> None:
+    def _complete_request(self, sim: Simulation, state: RunState, site: int) -> None:
         """Close a request that was answered, has timed out or has lost its node."""
         content = self._release_site(site)
         kind = EventKind.ABANDON if content is None else self._read_reply(sim, state, site, content)
@@ -211,7 +211,9 @@ class Dispatcher:
         _, plan = build_request(state, site)
         is_fresh = state.clients.counted[site] == FRESH
         # Warnings name the round of this plan.
-        request = Request(plan._replace(round_index=state.round_index), whole=True, afresh=is_fresh)
+        request = Request(
+            plan._replace(round_index=state.round_index), whole=True, resets_state=is_fresh
+        )
         read = create_payload_reader(sim, plan)
         processed = process_replies(sim, {site: request}, replies, read, registry.sites)
         if processed.values:
@@ -219,10 +221,12 @@ class Dispatcher:
             self._store.save(state, plan, processed.values)
             return EventKind.ARRIVAL
         self._refusals[name] = content
-        registry.check_data_faults(range(len(registry.sites)), replies, self._readiness.spare)
+        registry.check_data_faults(
+            range(len(registry.sites)), replies, self._readiness.num_spare_sites
+        )
         if read_refusal_cause(content) in CHANGES:
-            registry.dismiss(site)
-        needs_reset = processed.again[site].afresh and not is_fresh
+            registry.require_handshake(site)
+        needs_reset = processed.retries[site].resets_state and not is_fresh
         return EventKind.RESET if needs_reset else EventKind.ABANDON
 
     def _close_request(self, state: RunState, site: int, kind: EventKind) -> None:

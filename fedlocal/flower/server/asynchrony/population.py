@@ -42,7 +42,7 @@ class AsynchronousNodes(FlowerNodes):
     ) -> tuple[RemoteClients, Answers]:
         """Train the plan's members; return (new server-side client state, their answers)."""
         uploads = self._obtain_uploads(sim, state, plan)
-        remote = state.clients._replace(machines=self.registry.machines())
+        remote = state.clients._replace(machines=self.registry.list_machines())
         return commit_uploads(sim, remote, plan, uploads, plan.invited)
 
     def _obtain_uploads(
@@ -58,8 +58,8 @@ class AsynchronousNodes(FlowerNodes):
         self.store.save(state, plan, payloads)
         return _unpack_uploads(sim, plan, payloads)
 
-    def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
-        entries = super()._summary(sim, ledger)
+    def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+        entries = super()._summarize_sites(sim, ledger)
         counts = count_updates(ledger.records, len(sim.clients), len(self.registry.sites))
         for entry, count in zip(entries["sites"], counts, strict=True):
             entry["updates"] = count
@@ -74,13 +74,15 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
     dispatcher: Dispatcher
 
     def await_event(self, sim: Simulation, state: RunState) -> Event:
-        with self.count_training(sim.evaluate.every):
+        with self.count_training_bytes(sim.evaluate.every):
             return self.dispatcher.await_event(sim, state, self.write_requests)
 
-    def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
+    def compute_scores(
+        self, sim: Simulation, state: RunState, ids: IntArray
+    ) -> dict[int, ClientScore]:
         """Wait for the open training requests, then return these clients' evaluation scores."""
         self.dispatcher.drain()
-        scores = super().scores(sim, state, ids)
+        scores = super().compute_scores(sim, state, ids)
         if missing := [self.registry.sites[site] for site in ids.tolist() if site not in scores]:
             log.warning("the final scores do not include %s", named(missing))
         return scores

@@ -20,7 +20,7 @@ class Readiness:
     """Tracks the responsive sites: those that are connected and have not timed out since.
 
     Attributes:
-        spare: Number of sites that the run can do without.
+        num_spare_sites: Number of sites that the run can do without.
     """
 
     def __init__(self, registry: SiteRegistry, min_nodes: int) -> None:
@@ -30,7 +30,7 @@ class Readiness:
         self._retry_times = dict[int, float]()
         self._last_quorum = monotonic()
         self._awaited = list[int]()
-        self.spare = len(registry.sites) - min_nodes
+        self.num_spare_sites = len(registry.sites) - min_nodes
 
     @property
     def is_paused(self) -> bool:
@@ -61,7 +61,7 @@ class Readiness:
         # A failing site may still finish the request that it has.
         extra = registry.timeout_seconds if busy - answering else 0
         if is_paused and monotonic() - self._last_quorum >= registry.patience_seconds + extra:
-            raise registry.missing_error(sites, self._min_nodes)
+            raise registry.build_timeout_error(sites, self._min_nodes)
 
     def list_ready(self) -> list[int]:
         """Return the sites that may get work; during a pause, only failing sites are retried."""
@@ -75,7 +75,7 @@ class Readiness:
     def record_update(self, site: int) -> None:
         """Record that a site has sent a usable update, which resets its failure count."""
         del self._failures[site]
-        self._registry.sites[site].note_answer()
+        self._registry.sites[site].record_reply_time()
 
     def record_failure(self, site: int) -> None:
         """Record a failed request to a site, and back off before the next one."""

@@ -144,32 +144,36 @@ def compute_geometric_median(
     objective = _Total(
         points / scale, distances / scale, to_float64(weights).cpu()[is_finite], radius
     )
-    point = objective.nearest()
-    return weighted_mean(rows, objective.shares(point).to(rows)) if point.any() else start
+    point = objective.minimize()
+    return (
+        weighted_mean(rows, objective.compute_point_weights(point).to(rows))
+        if point.any()
+        else start
+    )
 
 
 @dataclass(frozen=True)
 class _Total:
-    """The objective of the geometric median: the weighted sum of distances to the `places`.
+    """The objective of the geometric median: the weighted sum of distances to the `points`.
 
     Attributes:
-        places: The clients' updates, embedded in D dimensions, [S, D].
-        apart: Distance of each embedded update from the origin, [S].
+        points: The clients' updates, embedded in D dimensions, [S, D].
+        norms: Distance of each embedded update from the origin, [S].
         weights: Weight of each update, [S].
-        least: Length below which a distance is smoothed, so that it grows quadratically.
+        smoothing: Length below which a distance is smoothed, so that it grows quadratically.
     """
 
-    places: Tensor
-    apart: Tensor
+    points: Tensor
+    norms: Tensor
     weights: Tensor
-    least: float
+    smoothing: float
 
-    def nearest(self) -> Tensor:
+    def minimize(self) -> Tensor:
         """Return the minimizer of the objective, [D]; the origin if no step improves on it."""
-        point = torch.zeros_like(self.places[0])
-        best_value = self.excess(point)
+        point = torch.zeros_like(self.points[0])
+        best_value = self.evaluate(point)
         for _ in range(STEPS):
-            trials = [(self.excess(trial), trial) for trial in self.steps(point)]
+            trials = [(self.evaluate(trial), trial) for trial in self.propose_iterates(point)]
             value, candidate = min(trials, key=itemgetter(0))
             if not value < best_value:
                 break
@@ -177,31 +181,31 @@ class _Total:
             best_value = value
         return point
 
-    def excess(self, point: Tensor) -> float:
+    def evaluate(self, point: Tensor) -> float:
         """Return the objective at `point` minus that at the origin, accurate for distant points."""
-        distances = (self.places - point).norm(dim=1)
-        square_increases = (point - 2 * self.places) @ point
-        increases = square_increases / (distances + self.apart).clamp(min=self.least)
-        smoothing_terms = (self.least - distances).relu().square() / 2 / self.least
+        distances = (self.points - point).norm(dim=1)
+        square_increases = (point - 2 * self.points) @ point
+        increases = square_increases / (distances + self.norms).clamp(min=self.smoothing)
+        smoothing_terms = (self.smoothing - distances).relu().square() / 2 / self.smoothing
         return float(self.weights @ (increases + smoothing_terms))
 
-    def shares(self, point: Tensor) -> Tensor:
-        """Return the weights [S] that express the minimizer `point` as a mean of `places`."""
-        pulls = self.weights / (self.places - point).norm(dim=1).clamp(min=self.least)
+    def compute_point_weights(self, point: Tensor) -> Tensor:
+        """Return the weights [S] that express the minimizer `point` as a mean of `points`."""
+        pulls = self.weights / (self.points - point).norm(dim=1).clamp(min=self.smoothing)
         return pulls / pulls.sum()
 
-    def steps(self, point: Tensor) -> tuple[Tensor, ...]:
+    def propose_iterates(self, point: Tensor) -> tuple[Tensor, ...]:
         """Return three candidates: a Newton step, a Weiszfeld step, and the nearest update."""
-        offsets = self.places - point
+        offsets = self.points - point
         distances = offsets.norm(dim=1)
-        pulls = self.weights / distances.clamp(min=self.least)
-        radial_terms = torch.where(distances > self.least, pulls / distances.square(), 0.0)
+        pulls = self.weights / distances.clamp(min=self.smoothing)
+        radial_terms = torch.where(distances > self.smoothing, pulls / distances.square(), 0.0)
         pull = pulls @ offsets
         total_pull = pulls.sum()
         curvature = (offsets.T * -radial_terms) @ offsets
         curvature.diagonal().add_((1 + FLAT) * total_pull)
         newton = torch.linalg.solve(curvature, pull)
-        return point + newton, point + pull / total_pull, self.places[distances.argmin()]
+        return point + newton, point + pull / total_pull, self.points[distances.argmin()]
 
 
 def _places(start: Tensor, rows: Tensor) -> Tensor:

@@ -62,12 +62,12 @@ class TrimmedMean(RobustRule):
         return (rows - 1) // 2
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
-        return self._trimmed(changes, info.weights), state
+        return self._trim_and_average(changes, info.weights), state
 
     def rule_of_reports(self, reports: Tensor, info: Round) -> Tensor:
-        return self._trimmed(reports, info.weights)
+        return self._trim_and_average(reports, info.weights)
 
-    def _trimmed(self, rows: Tensor, weights: Tensor) -> Tensor:
+    def _trim_and_average(self, rows: Tensor, weights: Tensor) -> Tensor:
         """Return the mean after trimming the weight of the f heaviest rows from each end."""
         shares = to_float64(weights)
         heaviest = shares.topk(self.dishonest(len(rows))).values.sum() / shares.sum()

@@ -165,8 +165,10 @@ def test_a_template_may_rewrite_answers(targets):
 
 @pytest.mark.parametrize("template", [TURNS, TRIMMING, THINKING])
 def test_the_template_writes_each_message_a_fixed_number_of_times(template, monkeypatch):
-    written, render = [], Chat.text
-    monkeypatch.setattr(Chat, "text", lambda self, said: written.extend(said) or render(self, said))
+    written, render = [], Chat.render
+    monkeypatch.setattr(
+        Chat, "render", lambda self, said: written.extend(said) or render(self, said)
+    )
     read(chat(*["q", f" {THOUGHT}\n"] * 200), template=template)
     # Four more for the check that the template has roles.
     assert len(written) == 3 * 400 + 4

@@ -62,8 +62,8 @@ def test_another_tokenizer_is_named(caplog):
     assert "tokens of bytes, but this run has char" in differences(tokens("bc.txt", 2), caplog)[0]
     with pytest.raises(ValueError, match="has no characters"):
         tokens("bc.txt", 2, tokenizer=VOCABULARY)
-    one, other = (Vocabulary.of_tokenizer("t", {"a": at, "b": 1 - at}) for at in (0, 1))
-    assert one != other and one == Vocabulary.of_tokenizer("t", {"b": 1, "a": 0})
+    one, other = (Vocabulary.from_tokenizer("t", {"a": at, "b": 1 - at}) for at in (0, 1))
+    assert one != other and one == Vocabulary.from_tokenizer("t", {"b": 1, "a": 0})
 
 
 def test_words_and_classes_of_a_run_are_compared_and_reused(caplog):

@@ -61,7 +61,7 @@ def test_tiny_imagenet_as_published(tiny):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_numbers_are_those_of_standardised_pictures(tiny, dtype):
     data = tiny_imagenet(tiny[0], size=8)
-    found = data.pixels.scale(torch.zeros(1, dtype=dtype)).numbers(data.x_train)
+    found = data.pixels.scale(torch.zeros(1, dtype=dtype)).normalize(data.x_train)
     expected = standardize_bytes(data.x_train.numpy(), data.pixels.mean, data.pixels.std)
     assert found.dtype == dtype
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-6 if dtype != torch.float32 else 0)

@@ -80,7 +80,7 @@ def write_leaf(folder, x_train, x_test):
 def assert_scaled(data, constants, train=TRAIN, test=TEST):
     mean, std = (np.broadcast_to(each, train.shape[-1]) for each in constants)
     for x, images in ((data.x_train, train), (data.x_test, test)):
-        seen = x if data.pixels is None else data.pixels.scale(torch.zeros(1)).numbers(x)
+        seen = x if data.pixels is None else data.pixels.scale(torch.zeros(1)).normalize(x)
         expected = ((images / 255 - mean) / std).transpose(0, 3, 1, 2)
         np.testing.assert_allclose(seen, expected, atol=2e-6)
     scaling = get_image_scaling(data)
