@@ -19,11 +19,11 @@ from torch import Tensor
 from benchmarks.timing import about, heading, line
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.rounds.evaluations.evaluated_model import consensus
+from fedlocal.rounds.evaluations.evaluated_model import compute_consensus_model
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.identity import identify_run
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 
 RUNS = {
     "local SGD": "strategy=local_sgd",
@@ -39,18 +39,18 @@ RUNS = {
 def final(overrides: str) -> Tensor:
     """Return the final consensus model, [P]."""
     sim = build(compose(overrides).cfg).simulation
-    return consensus(sim, run(sim, initial_progress(sim)).state)
+    return compute_consensus_model(sim, run_to_completion(sim, initial_progress(sim)).state)
 
 
 def resumed(overrides: str) -> Tensor:
     """Return the same of a run that stopped half-way and went on from its checkpoint."""
     sim = build(compose(overrides).cfg).simulation
-    half = run(replace(sim, rounds=sim.rounds // 2), initial_progress(sim))
+    half = run_to_completion(replace(sim, rounds=sim.rounds // 2), initial_progress(sim))
     with TemporaryDirectory() as folder:
         save_checkpoint(Path(folder), Checkpoint(identify_run(sim), half))
         saved = load_checkpoint(Path(folder), sim.start.device)
     assert saved is not None
-    return consensus(sim, run(sim, saved.progress).state)
+    return compute_consensus_model(sim, run_to_completion(sim, saved.progress).state)
 
 
 def with_threads(count: int) -> Callable[[str], Tensor]:

@@ -65,7 +65,7 @@ def run_on_ranks(runs: dict[Path, Case]) -> None:
     """Take part in all runs as one rank."""
     from fedlocal.config.build import build
     from fedlocal.config.compose import compose, describe_run
-    from fedlocal.jobs.run import run_job, run_without_files
+    from fedlocal.jobs.run import run_follower_rank, run_job
     from fedlocal.tracking import NoTracker
 
     class Stopwatch(NoTracker):
@@ -76,7 +76,7 @@ def run_on_ranks(runs: dict[Path, Case]) -> None:
         composed = compose(f"runtime=distributed {case.overrides}")
         job = build(composed.cfg)
         if int(os.environ["RANK"]):
-            run_without_files(job)
+            run_follower_rank(job)
             continue
         limit_link(case.mbit)
         folder.mkdir(parents=True, exist_ok=True)

@@ -10,7 +10,7 @@ from benchmarks.timing import about, heading, line
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.progress import Progress, initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 
 PAGE = 4096
 
@@ -36,7 +36,7 @@ def main() -> None:
         if done in (10, 100) or done % 2000 == 0:
             print(line([done, megabytes()]), flush=True)
 
-    run(sim, initial_progress(sim), show)
+    run_to_completion(sim, initial_progress(sim), show)
 
 
 if __name__ == "__main__":

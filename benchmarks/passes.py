@@ -22,17 +22,17 @@ GROUPED = Case("lenet5", (1, 28, 28), 8, 10, 16, 20)
 LARGE = Case("mlp_8m", (784,), 2, 10, 10, 12, "diloco", 1e-3)
 # For each pass: the module that calls it, its case, and settings of the runtime.
 PASSES: dict[str, tuple[str, Case, dict[str, Any]]] = {
-    "simplify": ("trace", SMALL, {}),
-    "fold": ("backends", SMALL, {}),
-    "bind": ("backends", SMALL, {}),
-    "in_parts": ("backends", SMALL._replace(clients=64), {"program": "compiled"}),
-    "lay_out": ("backends", GROUPED, {}),
-    "pool_together": ("graph_passes", GROUPED, {}),
-    "_write_nothing_new": ("graph_passes", CASES["resnet18_bn"]._replace(rounds=6), {}),
-    "convolve_by_products": ("backends", CASES["resnet18_bn"]._replace(rounds=6), {}),
-    "convolve_by_winograd": ("backends", CASES["resnet18_gn"]._replace(rounds=6), {}),
+    "simplify_graph": ("trace", SMALL, {}),
+    "fold_constants": ("backends", SMALL, {}),
+    "substitute_fast_functions": ("backends", SMALL, {}),
+    "hoist_ops_before_concats": ("backends", SMALL._replace(clients=64), {"program": "compiled"}),
+    "optimize_cpu_layouts": ("backends", GROUPED, {}),
+    "merge_client_poolings": ("graph_passes", GROUPED, {}),
+    "_functionalize_in_place_ops": ("graph_passes", CASES["resnet18_bn"]._replace(rounds=6), {}),
+    "use_matmul_convolutions": ("backends", CASES["resnet18_bn"]._replace(rounds=6), {}),
+    "use_winograd_convolutions": ("backends", CASES["resnet18_gn"]._replace(rounds=6), {}),
     "update_in_blocks": ("backends", LARGE, {}),
-    "reuse_state": ("backends", LARGE, {}),
+    "enable_in_place_updates": ("backends", LARGE, {}),
     "reuse_temporaries": ("backends", CASES["scaffold_100"]._replace(rounds=12), {}),
 }
 

@@ -19,7 +19,7 @@ from fedlocal.objective.losses import cross_entropy
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.rounds.simulation import Simulation, init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.strategy import Strategy
 from strategies import local_sgd, vrl_sgd
@@ -53,7 +53,7 @@ def ours(
 
     def one_round() -> None:
         nonlocal state
-        state, _, _ = advance(sim, state)
+        state, _, _ = run_single_round(sim, state)
 
     return one_round
 

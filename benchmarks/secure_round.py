@@ -25,7 +25,7 @@ from fedlocal.flower.server.masked_population import add_secure_aggregation
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import create_registry, wait_for_sites
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 
 SITES = 3
 
@@ -45,7 +45,7 @@ def rounds(width: int, masked: bool, keys: str) -> Iterator[tuple[float, int, in
     while True:
         began = process_time()
         with grid.use_run_identity():
-            state, _, record = advance(sim, state)
+            state, _, record = run_single_round(sim, state)
         yield process_time() - began, record.uplink_bytes[0], record.downlink_bytes[0]
 
 

@@ -5,9 +5,9 @@ from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from fedlocal._compat.import_hooks import forward_former_names
-from fedlocal._compat.package_shadowing import PACKAGES, find_own_packages
-from fedlocal.utils.lazy_imports import lazy
+from fedlocal._compat.import_hooks import install_legacy_name_finder
+from fedlocal._compat.package_shadowing import PACKAGES, install_shadowed_package_finder
+from fedlocal.utils.lazy_imports import create_lazy_exports
 
 if TYPE_CHECKING:
     from fedlocal.api import simulate
@@ -268,7 +268,7 @@ HOMES = {
 }
 
 # The name inside that module, where two modules use the same name for different things.
-RENAMED = {
+ORIGINAL_NAMES = {
     "MeanAbsoluteError": "MAE",
     "MeanSquaredError": "MSE",
     "TopKAccuracy": "TopK",
@@ -276,13 +276,13 @@ RENAMED = {
     "read_step_times": "read_trace",
 }
 
-_load, __dir__ = lazy(__name__, HOMES)
+_load, __dir__ = create_lazy_exports(__name__, HOMES)
 
 
 def __getattr__(name: str) -> Any:
     """Import a public name or a subpackage on first access."""
-    if name in RENAMED:
-        return getattr(import_module(f"{__name__}.{HOMES[name]}"), RENAMED[name])
+    if name in ORIGINAL_NAMES:
+        return getattr(import_module(f"{__name__}.{HOMES[name]}"), ORIGINAL_NAMES[name])
     if name in PACKAGES:
         return import_module(f"{__name__}.{name}")
     return _load(name)
@@ -301,5 +301,5 @@ class _Package(ModuleType):
 
 
 sys.modules[__name__].__class__ = _Package
-forward_former_names()
-find_own_packages()
+install_legacy_name_finder()
+install_shadowed_package_finder()

@@ -16,13 +16,13 @@ class ConfDetector(SearchPathPlugin):
         """Extend Hydra if fedlocal's conf/ is the main path; runs before the loader is created."""
         entries = (one.path for one in search_path.get_path() if one.provider == "main")
         # Hydra also finds this plugin if a checkout of an earlier version comes first on the path.
-        if any(map(_is_conf, entries)) and find_spec("fedlocal.config.hydra_state"):
+        if any(map(_is_bundled_conf, entries)) and find_spec("fedlocal.config.hydra_state"):
             from fedlocal.config.hydra_state import extend_hydra
 
             extend_hydra()
 
 
-def _is_conf(entry: str) -> bool:
+def _is_bundled_conf(entry: str) -> bool:
     """Return whether an entry of the search path is fedlocal's folder conf/."""
     if entry == "pkg://conf":
         # An application may have its own package of this name.

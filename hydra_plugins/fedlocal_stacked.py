@@ -41,7 +41,7 @@ class StackedLauncher(LocalLauncher):
         from fedlocal.utils.interrupt import defer_signals
 
         if signals is None:
-            with _no_progress_bars(), defer_signals() as signals:
+            with _disable_progress_bars(), defer_signals() as signals:
                 return self._run_jobs(jobs, signals)
         setup_globals()
         # The flags belong to the process: a job that ends must leave them to the running jobs.
@@ -94,7 +94,7 @@ class StackedLauncher(LocalLauncher):
 
 
 @contextmanager
-def _no_progress_bars() -> Iterator[None]:
+def _disable_progress_bars() -> Iterator[None]:
     """Turn off rich's progress bars: many would overwrite each other."""
     before = os.environ.get("TTY_COMPATIBLE")
     os.environ["TTY_COMPATIBLE"] = "0"

@@ -24,15 +24,17 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 # A setting whose value is a plain number.
-NUMBER = re.compile(r"(?!hydra\.)([a-zA-Z_]\w*(?:\.\w+)*=)(-?(?:0|[1-9]\d*)(\.\d+)?(e-?\d+)?)")
-BASELINES = "baselines=true"
+NUMERIC_OVERRIDE = re.compile(
+    r"(?!hydra\.)([a-zA-Z_]\w*(?:\.\w+)*=)(-?(?:0|[1-9]\d*)(\.\d+)?(e-?\d+)?)"
+)
+BASELINES_OVERRIDE = "baselines=true"
 # Beginning of the override that gives a job its folder.
-FOLDER = "hydra.sweep.subdir="
+SUBDIR_PREFIX = "hydra.sweep.subdir="
 # The first placeholder for a job's numbers, chosen so that no real setting has this value.
-FIRST_MARK = 731_904_682_517_000
+FIRST_PLACEHOLDER = 731_904_682_517_000
 
 
-class JobLoader:
+class CachingConfigLoader:
     """Wraps Hydra's config loader to compose jobs that differ only in numbers just once.
 
     Composing takes 0.2 s, and filling in the numbers 2 ms.
@@ -54,8 +56,8 @@ class JobLoader:
     def load_sweep_config(self, master_config: DictConfig, sweep_overrides: list[str]) -> Any:
         """Return a job's config, by filling its numbers into a cached template if possible."""
         all_overrides = sweep_overrides
-        folder, sweep_overrides = _apart(sweep_overrides)
-        marked, numbers = _mark(sweep_overrides)
+        folder, sweep_overrides = _split_folder_override(sweep_overrides)
+        marked, numbers = _insert_placeholders(sweep_overrides)
         if marked not in self._templates:
             self._templates[marked] = self._compose_template(master_config, marked, numbers)
         template = self._templates[marked]
@@ -74,7 +76,10 @@ class JobLoader:
         if folder is not None:
             config.hydra.sweep.subdir = folder
         # Composing may add overrides.
-        config.hydra.overrides.task = [*sweep_overrides, *_task(config)[len(marked) :]]
+        config.hydra.overrides.task = [
+            *sweep_overrides,
+            *_get_task_overrides(config)[len(marked) :],
+        ]
         return config
 
     def _compose_template(
@@ -82,9 +87,9 @@ class JobLoader:
     ) -> bytes | None:
         """Compose and pickle a config with placeholders for numbers; None if it is not reusable.
 
-        `marked` and `numbers` are the two results of `_mark`.
+        `marked` and `numbers` are the two results of `_insert_placeholders`.
         """
-        from fedlocal.config.protocol import RECORD
+        from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
 
         try:
             config = self._loader.load_sweep_config(master, [*marked])
@@ -96,7 +101,7 @@ class JobLoader:
         )
         # Numbers other than the seed decide which published results a recipe's run has.
         only_seed = all(key == "seed" for key, _ in numbers.values())
-        is_reusable = is_reusable and (only_seed or RECORD not in config.keys())
+        is_reusable = is_reusable and (only_seed or PUBLISHED_RECORD_KEY not in config.keys())
         # The data at the dataset's path determine the partition.
         data = config.get("dataset") or {}
         is_reusable = is_reusable and not (
@@ -104,24 +109,26 @@ class JobLoader:
         )
         return (
             pickle.dumps(config)
-            if is_reusable and _task(config)[: len(marked)] == [*marked]
+            if is_reusable and _get_task_overrides(config)[: len(marked)] == [*marked]
             else None
         )
 
 
-def _apart(overrides: Sequence[str]) -> tuple[int | None, list[str]]:
+def _split_folder_override(overrides: Sequence[str]) -> tuple[int | None, list[str]]:
     """Return the number in a final `hydra.sweep.subdir=` (or None), and the other overrides."""
     *others, last = overrides or [""]
-    has_folder = last.startswith(FOLDER) and last.removeprefix(FOLDER).isdecimal()
-    return (int(last.removeprefix(FOLDER)), others) if has_folder else (None, [*overrides])
+    has_folder = last.startswith(SUBDIR_PREFIX) and last.removeprefix(SUBDIR_PREFIX).isdecimal()
+    return (int(last.removeprefix(SUBDIR_PREFIX)), others) if has_folder else (None, [*overrides])
 
 
-def _task(config: DictConfig) -> Any:
+def _get_task_overrides(config: DictConfig) -> Any:
     """Return a job's task overrides, without resolving interpolations."""
     return OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
 
 
-def _mark(overrides: Sequence[str]) -> tuple[tuple[str, ...], dict[int, tuple[str, str]]]:
+def _insert_placeholders(
+    overrides: Sequence[str],
+) -> tuple[tuple[str, ...], dict[int, tuple[str, str]]]:
     """Replace the numeric values of overrides by placeholder integers.
 
     Returns:
@@ -130,9 +137,9 @@ def _mark(overrides: Sequence[str]) -> tuple[tuple[str, ...], dict[int, tuple[st
     marked = [*overrides]
     numbers = dict[int, tuple[str, str]]()
     for index, override in enumerate(overrides):
-        if match := NUMBER.fullmatch(override):
-            numbers[FIRST_MARK + index] = match[1][:-1], match[2]
-            marked[index] = f"{match[1]}{FIRST_MARK + index}"
+        if match := NUMERIC_OVERRIDE.fullmatch(override):
+            numbers[FIRST_PLACEHOLDER + index] = match[1][:-1], match[2]
+            marked[index] = f"{match[1]}{FIRST_PLACEHOLDER + index}"
     return tuple(marked), numbers
 
 
@@ -141,22 +148,22 @@ class GridSweeper(BasicSweeper):
 
     def setup(self, *, hydra_context: HydraContext, **others: Any) -> None:
         """Set up Hydra's sweeper with a caching config loader."""
-        loader: Any = JobLoader(hydra_context.config_loader)
+        loader: Any = CachingConfigLoader(hydra_context.config_loader)
         super().setup(hydra_context=HydraContext(loader, hydra_context.callbacks), **others)
         self._checked_overrides = set[str]()
         self._pending_messages = list[str]()
 
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """Expand a sweep into job batches: add baselines, drop duplicates and assign folders."""
-        from fedlocal.cli.sweep_jobs import list_kept_overrides, placed
+        from fedlocal.cli.sweep_jobs import assign_job_folders, list_kept_overrides
         from fedlocal.cli.sweep_keys import KeyRouter
         from fedlocal.cli.sweep_ranges import round_ranges
         from fedlocal.cli.sweep_size import check_sweep_size
         from fedlocal.config.arguments import route_custom_targets
         from fedlocal.config.early_warnings import COMMAND_WARNINGS
         from fedlocal.config.per_strategy import has_per_strategy_reference, route_strategy_settings
-        from fedlocal.utils.escaping import visible
-        from fedlocal.utils.run_warnings import LOGGED
+        from fedlocal.utils.escaping import escape_controls
+        from fedlocal.utils.run_warnings import LOG_CATEGORY
 
         assert self.config is not None
         check_sweep_size(overrides)
@@ -176,22 +183,22 @@ class GridSweeper(BasicSweeper):
             # It imports torch.
             from fedlocal.cli.baseline_jobs import add_baselines
 
-            jobs = [[x for x in job if x.lower() != BASELINES] for job in jobs]
+            jobs = [[x for x in job if x.lower() != BASELINES_OVERRIDE] for job in jobs]
             jobs, notes = add_baselines(jobs, self.config, self._try_compose_job)
         lines = list[str]()
         unused = list[str]()
         if not has_per_strategy_reference(OmegaConf.to_container(self.config)):
             jobs, unused = route_strategy_settings(jobs)
-            COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOGGED))
+            COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOG_CATEGORY))
         # Folders that the user names stay as they are named.
         if is_numbered:
-            numbered, lines = placed(jobs, folder, self._try_compose_job)
+            numbered, lines = assign_job_folders(jobs, folder, self._try_compose_job)
             pairs = enumerate(numbered.items())
-            jobs = [[*job, *[f"{FOLDER}{n}"] * (n != at)] for at, (n, job) in pairs]
+            jobs = [[*job, *[f"{SUBDIR_PREFIX}{n}"] * (n != at)] for at, (n, job) in pairs]
         shared = [one.lstrip("+") for one in jobs[0] if all(one in job for job in jobs)]
         if len(jobs) > 1:
             lines.insert(0, f"{len(jobs)} jobs" + f", all with {' '.join(shared)}" * bool(shared))
-        self._pending_messages = [*map(visible, [*lines, *skipped, *notes, *unused])]
+        self._pending_messages = [*map(escape_controls, [*lines, *skipped, *notes, *unused])]
         return [*BasicSweeper.split_overrides_to_chunks(jobs, max_batch_size)]
 
     def _list_planned_jobs(self, overrides: Any) -> list[list[str]]:
@@ -235,13 +242,13 @@ class GridSweeper(BasicSweeper):
 
         assert self.config is not None
         for overrides in batch:
-            settings, _ = _mark(_apart(overrides)[1])
+            settings, _ = _insert_placeholders(_split_folder_override(overrides)[1])
             if not self._checked_overrides.issuperset(settings):
                 try:
                     super().validate_batch_is_legal([overrides])
                 except (HydraException, OmegaConfBaseException) as error:
                     job_settings = format_varying_settings(
-                        self.config.hydra.sweep.dir, _apart(overrides)[1]
+                        self.config.hydra.sweep.dir, _split_folder_override(overrides)[1]
                     )
                     prefix = f"{job_settings}: " if job_settings else ""
                     raise ConfigError(f"{prefix}{format_error_line(error)}") from error
@@ -328,7 +335,9 @@ class LocalLauncher(BasicLauncher):
         from fedlocal.config.known_keys import read_top_level_names
 
         assert self.config is not None
-        swept_keys = {one.partition("=")[0] for one in job[1] if one not in _task(self.config)}
+        swept_keys = {
+            one.partition("=")[0] for one in job[1] if one not in _get_task_overrides(self.config)
+        }
         # Another option of a group may have the key that this one lacks.
         if job[0] == 0 and self.n_jobs == 1 and swept_keys.isdisjoint(read_top_level_names()[1]):
             # No setting has been checked: this is a search, and no later job would be better.
@@ -349,7 +358,7 @@ class LocalLauncher(BasicLauncher):
         from fedlocal.cli.failures import record_failed_job
 
         assert self.config is not None
-        folder, overrides = _apart(job[1])
+        folder, overrides = _split_folder_override(job[1])
         number = job[0] if folder is None else folder
         record_failed_job(self.config.hydra.sweep.dir, number, overrides, exit_code, reason)
         return JobReturn(status=JobStatus.COMPLETED)

@@ -31,12 +31,12 @@ def split_proportionally(totals: ArrayLike, shares: NDArray[np.float64]) -> IntA
     return np.diff(cuts, axis=-1, prepend=0).astype(np.int64)
 
 
-def level_down(caps: IntArray, total: int) -> IntArray:
+def split_evenly_with_caps(caps: IntArray, total: int) -> IntArray:
     """Split `total` into whole numbers as evenly as possible, each at most its entry of `caps`.
 
     The largest entries are lowered to one common level; `total` must not exceed the sum of caps.
 
-    >>> level_down(np.array([9, 1, 5]), 10).tolist()
+    >>> split_evenly_with_caps(np.array([9, 1, 5]), 10).tolist()
     [5, 1, 4]
     """
     low = 0

@@ -12,7 +12,7 @@ from .partition import IntArray
 BLOCK = 1 << 18
 
 
-def blocks(count: int) -> Iterator[slice]:
+def iter_block_slices(count: int) -> Iterator[slice]:
     """Yield consecutive slices of `BLOCK` indices that cover 0..count-1."""
     return (slice(first, first + BLOCK) for first in range(0, count, BLOCK))
 
@@ -23,7 +23,10 @@ def count_distinct(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     >>> [each.tolist() for each in count_distinct(np.array([7, 5, 7]))]
     [[5, 7], [1, 2]]
     """
-    parts = [np.unique(column[part], return_counts=True) for part in blocks(max(len(column), 1))]
+    parts = [
+        np.unique(column[part], return_counts=True)
+        for part in iter_block_slices(max(len(column), 1))
+    ]
     block_values, counts = map(np.concatenate, zip(*parts, strict=True))
     values, value_indices = np.unique(block_values, return_inverse=True)
     totals = np.zeros(len(values), dtype=np.int64)
@@ -39,18 +42,18 @@ def encode_classes(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     """
     values, sizes = count_distinct(column)
     codes = np.empty(len(column), np.min_scalar_type(len(values)))
-    for part in blocks(len(column)):
+    for part in iter_block_slices(len(column)):
         codes[part] = values.searchsorted(column[part])
     return codes, sizes
 
 
-def random_order(count: int, rng: np.random.Generator) -> NDArray[Any]:
+def draw_permutation(count: int, rng: np.random.Generator) -> NDArray[Any]:
     """Return `rng.permutation(count)`, as int32 where that suffices."""
     order = np.arange(count, dtype=np.int32 if count < 2**31 else np.int64)
     rng.shuffle(order)
     return order
 
 
-def client_numbers(num_clients: int) -> NDArray[Any]:
+def build_client_ids(num_clients: int) -> NDArray[Any]:
     """Return 0..num_clients-1 in a small integer type, for arrays with one entry per example."""
     return np.arange(num_clients, dtype=np.min_scalar_type(-int(num_clients)))

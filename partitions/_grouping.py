@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ._counting import client_numbers, random_order
+from ._counting import build_client_ids, draw_permutation
 from .partition import IntArray
 
 
@@ -15,19 +15,19 @@ def shuffle_within_groups(keys: NDArray[Any], rng: np.random.Generator) -> IntAr
     >>> shuffle_within_groups(np.array([1, 0, 1, 0]), np.random.default_rng(0)).tolist()
     [1, 3, 2, 0]
     """
-    shuffled = random_order(len(keys), rng)
+    shuffled = draw_permutation(len(keys), rng)
     return shuffled[np.argsort(keys[shuffled], kind="stable")]
 
 
-def deal_at_random(sizes: IntArray, rng: np.random.Generator) -> NDArray[Any]:
+def assign_by_client_sizes(sizes: IntArray, rng: np.random.Generator) -> NDArray[Any]:
     """Assign examples at random to clients of these sizes [K]; return each one's client, [n]."""
-    in_order = np.repeat(client_numbers(len(sizes)), sizes)
+    in_order = np.repeat(build_client_ids(len(sizes)), sizes)
     owners = np.empty_like(in_order)
     owners[rng.permutation(len(owners))] = in_order
     return owners
 
 
-def deal(codes: IntArray, counts: IntArray, rng: np.random.Generator) -> IntArray:
+def assign_by_class_counts(codes: IntArray, counts: IntArray, rng: np.random.Generator) -> IntArray:
     """Assign examples at random so that each client gets its count of every class.
 
     Args:
@@ -40,7 +40,7 @@ def deal(codes: IntArray, counts: IntArray, rng: np.random.Generator) -> IntArra
     """
     num_classes, num_clients = counts.shape
     order = shuffle_within_groups(codes, rng)
-    clients = np.tile(client_numbers(num_clients), num_classes)
+    clients = np.tile(build_client_ids(num_clients), num_classes)
     owners = np.empty(len(codes), dtype=clients.dtype)
     owners[order] = np.repeat(clients, counts.ravel())
     return owners

@@ -6,13 +6,13 @@ end. Moving a few examples always succeeds, and changes nothing where no client 
 
 import numpy as np
 
-from ._apportion import level_down
+from ._apportion import split_evenly_with_caps
 from ._grouping import shuffle_within_groups
 from ._validation import check_at_least
 from .partition import IntArray, Partition
 
 
-def repair(
+def enforce_min_size(
     owners: IntArray, num_clients: int, min_size: int, rng: np.random.Generator
 ) -> Partition:
     """Return a partition in which every client holds at least `min_size` examples.
@@ -32,7 +32,7 @@ def repair(
     Raises:
         ValueError: min_size is not a non-negative integer.
 
-    >>> repair(np.zeros(9, dtype=np.int64), 2, 3, np.random.default_rng(0))
+    >>> enforce_min_size(np.zeros(9, dtype=np.int64), 2, 3, np.random.default_rng(0))
     Partition(2 clients, sizes 3 to 6)
     """
     check_at_least("min_size", min_size, 0)
@@ -40,7 +40,7 @@ def repair(
     missing = np.maximum(min(min_size, len(owners) // num_clients) - sizes, 0)
     if not missing.any():
         return Partition.from_owners(owners, num_clients)
-    new_sizes = level_down(sizes, len(owners) - missing.sum())
+    new_sizes = split_evenly_with_caps(sizes, len(owners) - missing.sum())
     moved = _draw_surplus_examples(owners, sizes, new_sizes, rng)
     owners = owners.copy()
     owners[rng.permutation(moved)] = np.repeat(np.arange(num_clients), missing)

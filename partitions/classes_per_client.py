@@ -9,10 +9,10 @@ import logging
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._apportion import level_down, split_evenly
+from ._apportion import split_evenly, split_evenly_with_caps
 from ._counting import encode_classes
-from ._grouping import deal
-from ._repair import repair
+from ._grouping import assign_by_class_counts
+from ._repair import enforce_min_size
 from ._validation import check_arguments, check_at_least
 from .partition import IntArray, Partition
 from .statistics import label_histogram
@@ -59,7 +59,9 @@ def classes_per_client(
     for label, size in enumerate(class_sizes):
         holders = rng.permutation(np.flatnonzero(assignment[label]))
         counts[label, holders] = split_evenly(int(size), len(holders))
-    partition = repair(deal(codes, counts, rng), num_clients, min_size, rng)
+    partition = enforce_min_size(
+        assign_by_class_counts(codes, counts, rng), num_clients, min_size, rng
+    )
     class_counts = np.count_nonzero(label_histogram(partition, codes), axis=1)
     if (class_counts != classes).any():
         log.warning(
@@ -99,7 +101,7 @@ def _assign_classes(
     total = min(max(num_clients * classes, len(max_holders)), int(max_holders.sum()))
     order = rng.permutation(len(max_holders))
     free_places = np.empty_like(max_holders)
-    free_places[order] = level_down(max_holders[order], total)
+    free_places[order] = split_evenly_with_caps(max_holders[order], total)
     assignment = np.zeros((len(max_holders), num_clients), dtype=bool)
     for client, quota in enumerate(split_evenly(total, num_clients)):
         # Taking the classes with the most free places always succeeds (Gale and Ryser, 1957).

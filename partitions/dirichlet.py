@@ -14,8 +14,8 @@ from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import draw_dirichlet_shares, split_proportionally
 from ._counting import encode_classes
-from ._grouping import deal
-from ._repair import repair
+from ._grouping import assign_by_class_counts
+from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
 from .partition import IntArray, Partition
 
@@ -57,13 +57,13 @@ def dirichlet(
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
     codes, class_sizes = encode_classes(column)
-    draw_counts = _capped_counts if self_balancing else _counts
+    draw_counts = _draw_self_balanced_counts if self_balancing else _draw_class_counts
     counts = draw_counts(class_sizes, np.full(num_clients, float(alpha)), rng)
     # Examples are shuffled within a class, since files are often sorted within a class.
-    return repair(deal(codes, counts, rng), num_clients, min_size, rng)
+    return enforce_min_size(assign_by_class_counts(codes, counts, rng), num_clients, min_size, rng)
 
 
-def _counts(
+def _draw_class_counts(
     class_sizes: IntArray, alphas: NDArray[np.float64], rng: np.random.Generator
 ) -> IntArray:
     """Draw the number of examples of each class at each client, [C, K].
@@ -73,12 +73,12 @@ def _counts(
     return split_proportionally(class_sizes, draw_dirichlet_shares(rng, alphas, len(class_sizes)))
 
 
-def _capped_counts(
+def _draw_self_balanced_counts(
     class_sizes: IntArray, alphas: NDArray[np.float64], rng: np.random.Generator
 ) -> IntArray:
     """Draw the number of examples of each class at each client, [C, K], with self-balancing.
 
-    The classes are split one after another as in `_counts`, each among
+    The classes are split one after another as in `_draw_class_counts`, each among
     only the clients that are still below the mean size.
     """
     counts = np.zeros((len(class_sizes), len(alphas)), dtype=np.int64)
@@ -88,6 +88,6 @@ def _capped_counts(
         # A renormalized part of a Dirichlet vector is again a Dirichlet vector. Drawing that part
         # directly avoids 0 / 0 when a tiny alpha gives the whole class to a full client.
         has_room = client_sizes < mean_size
-        row[has_room] = _counts(class_sizes[[code]], alphas[has_room], rng)[0]
+        row[has_room] = _draw_class_counts(class_sizes[[code]], alphas[has_room], rng)[0]
         client_sizes += row
     return counts

@@ -10,8 +10,8 @@ from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import draw_dirichlet_shares, split_evenly
 from ._counting import encode_classes
-from ._grouping import deal
-from ._repair import repair
+from ._grouping import assign_by_class_counts
+from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
 from .partition import IntArray, Partition
 
@@ -56,14 +56,14 @@ def dirichlet_prior(
     codes, remaining = encode_classes(column)
     priors = draw_dirichlet_shares(rng, float(alpha) * (remaining / len(codes)), num_clients)
     counts = np.empty((len(remaining), num_clients), dtype=np.int64)
-    draw = _draw_examples if per_example else _draw
+    draw = _draw_example_weighted_counts if per_example else _draw_class_weighted_counts
     for client, size in enumerate(split_evenly(len(codes), num_clients)):
         counts[:, client] = draw(int(size), priors[client], remaining, rng)
         remaining = remaining - counts[:, client]
-    return repair(deal(codes, counts, rng), num_clients, min_size, rng)
+    return enforce_min_size(assign_by_class_counts(codes, counts, rng), num_clients, min_size, rng)
 
 
-def _draw(
+def _draw_class_weighted_counts(
     size: int, prior: NDArray[np.float64], remaining: IntArray, rng: np.random.Generator
 ) -> IntArray:
     """Draw the class counts [C] of one client with `size` examples from its class `prior` [C].
@@ -82,7 +82,7 @@ def _draw(
     return counts
 
 
-def _draw_examples(
+def _draw_example_weighted_counts(
     size: int, prior: NDArray[np.float64], remaining: IntArray, rng: np.random.Generator
 ) -> IntArray:
     """Draw `size` unassigned examples for one client, and return their class counts [C].

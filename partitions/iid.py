@@ -6,8 +6,8 @@ Every client holds a uniformly random subset of the data, so clients differ only
 from numpy.typing import ArrayLike
 
 from ._apportion import split_evenly
-from ._grouping import deal_at_random
-from ._repair import repair
+from ._grouping import assign_by_client_sizes
+from ._repair import enforce_min_size
 from ._validation import check_arguments
 from .partition import Partition
 
@@ -34,5 +34,5 @@ def iid(labels: ArrayLike, num_clients: int, seed: int, min_size: int = 10) -> P
     Partition(2 clients, sizes 3 to 4)
     """
     column, rng = check_arguments(labels, num_clients, seed)
-    owners = deal_at_random(split_evenly(len(column), num_clients), rng)
-    return repair(owners, num_clients, min_size, rng)
+    owners = assign_by_client_sizes(split_evenly(len(column), num_clients), rng)
+    return enforce_min_size(owners, num_clients, min_size, rng)

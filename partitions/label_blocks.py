@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._apportion import split_evenly
-from ._counting import client_numbers
-from ._repair import repair
+from ._counting import build_client_ids
+from ._repair import enforce_min_size
 from ._validation import check_arguments
 from .partition import Partition
 
@@ -36,7 +36,7 @@ def label_blocks(labels: ArrayLike, num_clients: int, seed: int, min_size: int =
     [[1, 3, 4], [0, 2]]
     """
     column, rng = check_arguments(labels, num_clients, seed)
-    blocks = np.repeat(client_numbers(num_clients), split_evenly(len(column), num_clients))
+    blocks = np.repeat(build_client_ids(num_clients), split_evenly(len(column), num_clients))
     owners = np.empty_like(blocks)
     owners[np.argsort(column, kind="stable")] = blocks
-    return repair(owners, num_clients, min_size, rng)
+    return enforce_min_size(owners, num_clients, min_size, rng)

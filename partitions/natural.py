@@ -9,7 +9,7 @@ import heapq
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._counting import blocks, client_numbers, count_distinct
+from ._counting import build_client_ids, count_distinct, iter_block_slices
 from ._validation import check_arguments, check_at_least
 from .partition import IntArray, Partition
 
@@ -47,9 +47,9 @@ def natural(client_ids: ArrayLike, num_clients: int, seed: int, min_size: int = 
             f"{len(id_sizes)} ids; use fewer clients or a scheme that splits by label:"
             f" num_clients={len(id_sizes)} gives each id a client"
         )
-    client_of_id = client_numbers(num_clients)[_assign_ids_to_clients(id_sizes, num_clients, rng)]
+    client_of_id = build_client_ids(num_clients)[_assign_ids_to_clients(id_sizes, num_clients, rng)]
     owners = np.empty(len(column), dtype=client_of_id.dtype)
-    for part in blocks(len(column)):
+    for part in iter_block_slices(len(column)):
         owners[part] = client_of_id[ids.searchsorted(column[part])]
     return Partition.from_owners(owners, num_clients)
 

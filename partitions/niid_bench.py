@@ -7,8 +7,8 @@ with `self_balancing` draws other splits of the same kind.
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._counting import client_numbers, encode_classes
-from ._repair import repair
+from ._counting import build_client_ids, encode_classes
+from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
 from .partition import Partition
 
@@ -42,7 +42,7 @@ def niid_bench(
     check_alpha(alpha)
     codes, class_sizes = encode_classes(column)
     legacy_rng = np.random.RandomState(int(seed) % 2**32)
-    clients = client_numbers(num_clients)
+    clients = build_client_ids(num_clients)
     owners = np.empty(len(column), clients.dtype)
     client_sizes = np.zeros(num_clients, np.int64)
     for members in np.split(np.argsort(codes, kind="stable"), class_sizes.cumsum()[:-1]):
@@ -56,4 +56,4 @@ def niid_bench(
         counts = np.diff(cuts, prepend=0, append=len(members))
         owners[members] = clients.repeat(counts)
         client_sizes += counts
-    return repair(owners, num_clients, min_size, rng)
+    return enforce_min_size(owners, num_clients, min_size, rng)

@@ -6,8 +6,8 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import draw_dirichlet_shares, split_proportionally
-from ._grouping import deal_at_random
-from ._repair import repair
+from ._grouping import assign_by_client_sizes
+from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
 from .partition import Partition
 
@@ -48,12 +48,12 @@ def quantity(
     Partition(4 clients, sizes 25 to 25)
     """
     column, rng = check_arguments(labels, num_clients, seed)
-    shares = _shares(law, alpha, sigma, num_clients, rng)
-    owners = deal_at_random(split_proportionally(len(column), shares), rng)
-    return repair(owners, num_clients, min_size, rng)
+    shares = _draw_relative_sizes(law, alpha, sigma, num_clients, rng)
+    owners = assign_by_client_sizes(split_proportionally(len(column), shares), rng)
+    return enforce_min_size(owners, num_clients, min_size, rng)
 
 
-def _shares(
+def _draw_relative_sizes(
     law: str, alpha: float, sigma: float, num_clients: int, rng: np.random.Generator
 ) -> NDArray[np.float64]:
     """Draw the clients' relative sizes [K] from a Dirichlet or lognormal distribution."""

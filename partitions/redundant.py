@@ -23,7 +23,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._apportion import level_down
+from ._apportion import split_evenly_with_caps
 from ._validation import check_at_least
 from .iid import iid
 from .partition import IntArray, Partition
@@ -85,7 +85,9 @@ def redundant(
     # 0.29 * 100 is less than 29 in floating point; mu < 1 must not be rounded up to 1.
     copies = min(int(mu * num_clients + 1e-9), num_clients - 1)
     extra = _count_extra_examples(base_partition, mu, copies)
-    client_chunks = [_take(base_partition, client, extra, rng) for client in range(num_clients)]
+    client_chunks = [
+        _collect_client_chunks(base_partition, client, extra, rng) for client in range(num_clients)
+    ]
     balanced_chunks = _balance_copies(client_chunks, base_partition, copies, rng)
     return Partition.from_chunks(
         _merge_small_last_chunk(groups, total, num_clients) for groups in balanced_chunks
@@ -104,10 +106,10 @@ def _count_extra_examples(base_partition: Partition, mu: float, copies: int) -> 
     """
     sizes = np.array([len(chunk) for chunk in base_partition], dtype=np.int64)
     total = int(sizes.sum())
-    return max(round(mu * total), int(level_down(total - sizes, copies * total).max()))
+    return max(round(mu * total), int(split_evenly_with_caps(total - sizes, copies * total).max()))
 
 
-def _take(
+def _collect_client_chunks(
     base_partition: Partition, client: int, extra: int, rng: np.random.Generator
 ) -> list[IntArray]:
     """Return a client's chunk and up to `extra` examples from the following clients' chunks."""
@@ -140,7 +142,7 @@ def _balance_copies(
     lacking = np.flatnonzero(counts < copies)
     balanced_chunks = []
     for groups in client_chunks:
-        balanced_chunks.append(_exchange(groups, lacking, counts, copies, rng))
+        balanced_chunks.append(_replace_surplus_copies(groups, lacking, counts, copies, rng))
         lacking = lacking[counts[lacking] < copies]
     return balanced_chunks
 
@@ -158,7 +160,7 @@ def _count_copies(clients: list[list[IntArray]], base_partition: Partition) -> I
     return counts
 
 
-def _exchange(
+def _replace_surplus_copies(
     groups: list[IntArray],
     lacking: IntArray,
     counts: IntArray,

@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._apportion import split_evenly
-from ._counting import client_numbers
-from ._repair import repair
+from ._counting import build_client_ids
+from ._repair import enforce_min_size
 from ._validation import check_arguments, check_at_least
 from .partition import Partition
 
@@ -50,7 +50,7 @@ def shards(
     # Cutting each client's size, not n, into shards spreads the remainder evenly over clients.
     sizes = split_evenly(client_sizes[:, None], shards_per_client)
     order = rng.permutation(sizes.size)
-    clients = client_numbers(num_clients)[order // shards_per_client]
+    clients = build_client_ids(num_clients)[order // shards_per_client]
     owners = np.empty(len(column), dtype=clients.dtype)
     owners[np.argsort(column, kind="stable")] = np.repeat(clients, sizes.ravel()[order])
-    return repair(owners, num_clients, min_size, rng)
+    return enforce_min_size(owners, num_clients, min_size, rng)

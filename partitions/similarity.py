@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._apportion import split_evenly
-from ._counting import client_numbers, encode_classes, random_order
-from ._repair import repair
+from ._counting import build_client_ids, draw_permutation, encode_classes
+from ._repair import enforce_min_size
 from ._validation import check_arguments
 from .partition import Partition
 
@@ -44,14 +44,14 @@ def similarity(
             f"similarity must be a fraction in [0, 1], got {similarity}; divide a percentage by 100"
         )
     num_shared = round(similarity * len(column))
-    order = random_order(len(column), rng)
+    order = draw_permutation(len(column), rng)
     # The examples after the shared ones are sorted by class in place.
     rest = order[num_shared:]
     rest.sort()
     rest[:] = rest[np.argsort(encode_classes(column)[0][rest], kind="stable")]
     shared_sizes = split_evenly(num_shared, num_clients)
     block_sizes = split_evenly(len(column), num_clients) - shared_sizes
-    clients = np.tile(client_numbers(num_clients), 2)
+    clients = np.tile(build_client_ids(num_clients), 2)
     owners = np.empty(len(column), dtype=clients.dtype)
     owners[order] = np.repeat(clients, np.r_[shared_sizes, block_sizes])
-    return repair(owners, num_clients, min_size, rng)
+    return enforce_min_size(owners, num_clients, min_size, rng)

@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._counting import BLOCK, blocks, count_distinct
+from ._counting import BLOCK, count_distinct, iter_block_slices
 from .partition import IntArray, Partition
 
 # Examples per matrix product; counts of that size are exact in float32, which is fast.
-_BLOCK = 8192
+_EXAMPLES_PER_PRODUCT = 8192
 
 
 def sizes(partition: Partition) -> IntArray:
@@ -49,7 +49,7 @@ def label_histogram(partition: Partition, labels: ArrayLike) -> IntArray:
             "pass the labels it was made from"
         )
     counts = np.zeros(len(partition) * len(values), dtype=np.int64)
-    for clients, indices in _examples(partition):
+    for clients, indices in _iter_example_blocks(partition):
         np.add.at(counts, clients * len(values) + values.searchsorted(column[indices]), 1)
     return counts.reshape(len(partition), len(values))
 
@@ -66,10 +66,10 @@ def earth_movers_distance(partition: Partition, labels: ArrayLike) -> NDArray[np
     >>> earth_movers_distance(Partition([[0, 1], [2, 3]]), [0, 0, 1, 1]).tolist()
     [1.0, 1.0]
     """
-    return distances(label_histogram(partition, labels), labels)
+    return compute_histogram_distances(label_histogram(partition, labels), labels)
 
 
-def distances(counts: IntArray, labels: ArrayLike) -> NDArray[np.float64]:
+def compute_histogram_distances(counts: IntArray, labels: ArrayLike) -> NDArray[np.float64]:
     """Return each client's `earth_movers_distance` [K] from the label histogram `counts` [K, C]."""
     _, class_sizes = count_distinct(np.asarray(labels))
     totals = counts.sum(axis=1, keepdims=True)
@@ -96,14 +96,14 @@ def overlap_matrix(partition: Partition) -> IntArray:
     # Counting one pair costs about as much as 500 multiplications of the product.
     is_sparse = holders.mean() * int(holders.max()) * 500 < len(partition) ** 2
     if is_sparse:
-        overlap = _count_by_pairs(shared, holders)
+        overlap = _count_overlap_by_pairs(shared, holders)
     else:
-        overlap = _count_by_product(shared, len(holders))
+        overlap = _count_overlap_by_product(shared, len(holders))
     np.fill_diagonal(overlap, sizes(partition))
     return overlap
 
 
-def _count_by_product(shared: list[NDArray[Any]], count: int) -> IntArray:
+def _count_overlap_by_product(shared: list[NDArray[Any]], count: int) -> IntArray:
     """Count the examples that each pair of clients shares, [K, K], by a matrix product.
 
     Args:
@@ -112,17 +112,17 @@ def _count_by_product(shared: list[NDArray[Any]], count: int) -> IntArray:
         count: Number of examples that have several holders.
     """
     overlap = np.zeros((len(shared), len(shared)), dtype=np.int64)
-    for start in range(0, count, _BLOCK):
-        block = np.zeros((len(shared), _BLOCK), dtype=np.float32)
+    for start in range(0, count, _EXAMPLES_PER_PRODUCT):
+        block = np.zeros((len(shared), _EXAMPLES_PER_PRODUCT), dtype=np.float32)
         for row, positions in zip(block, shared, strict=True):
-            bounds = np.array([start, min(start + _BLOCK, count)], positions.dtype)
+            bounds = np.array([start, min(start + _EXAMPLES_PER_PRODUCT, count)], positions.dtype)
             low, high = positions.searchsorted(bounds)
             row[positions[low:high] - start] = 1
         overlap += (block @ block.T).astype(np.int64)
     return overlap
 
 
-def _count_by_pairs(shared: list[NDArray[Any]], holders: IntArray) -> IntArray:
+def _count_overlap_by_pairs(shared: list[NDArray[Any]], holders: IntArray) -> IntArray:
     """Count the examples that each pair of clients shares, [K, K], by enumerating the pairs.
 
     This is fast if every example has few holders. The diagonal is 0.
@@ -164,7 +164,7 @@ def multiplicity(partition: Partition) -> IntArray:
 def _count_holders(partition: Partition) -> NDArray[Any]:
     """Return the number of clients that hold each example, in a small unsigned integer type."""
     holders = np.zeros(_infer_dataset_size(partition), dtype=np.min_scalar_type(len(partition)))
-    for _, indices in _examples(partition):
+    for _, indices in _iter_example_blocks(partition):
         np.add.at(holders, indices, holders.dtype.type(1))
     return holders
 
@@ -189,7 +189,7 @@ def _infer_dataset_size(partition: Partition) -> int:
     return 1 + int(max(map(itemgetter(-1), filter(len, partition)), default=-1))
 
 
-def _examples(partition: Partition) -> Iterator[tuple[IntArray, IntArray]]:
+def _iter_example_blocks(partition: Partition) -> Iterator[tuple[IntArray, IntArray]]:
     """Yield the clients' examples in blocks, as pairs of client ids [m] and indices [m].
 
     One client at a time would be slow for a million of them. All at once, or all of a large client,
@@ -200,7 +200,7 @@ def _examples(partition: Partition) -> Iterator[tuple[IntArray, IntArray]]:
     # Only the first client of a part can have more examples than a block.
     cuts = np.flatnonzero(np.diff(part, prepend=-1, append=-1))
     for low, high in pairwise(cuts.tolist()):
-        for indices in (partition[low][block] for block in blocks(client_sizes[low])):
+        for indices in (partition[low][block] for block in iter_block_slices(client_sizes[low])):
             yield np.full(len(indices), low), indices
         if others := partition[low + 1 : high]:
             clients = np.repeat(np.arange(low + 1, high), client_sizes[low + 1 : high])

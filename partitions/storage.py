@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 
 from .partition import IntArray, Partition
 from .statistics import (
-    distances,
+    compute_histogram_distances,
     label_histogram,
     multiplicity,
     overlap_matrix,
@@ -23,7 +23,7 @@ from .statistics import (
 # File format version, the same as in `fedlocal.utils.formats`.
 FORMAT = 7
 # Number of clients above which a matrix of all pairs is large.
-_MANY = 1000
+_MAX_CLIENTS_FOR_DIAGONAL_OVERLAP = 1000
 
 
 def digest(partition: Partition) -> str:
@@ -53,7 +53,7 @@ def save_npz(
             more than 1000 clients share nothing, since it would be large and diagonal.
     """
     chunk_counts, chunk_sizes = _measure_chunks(partition)
-    statistics = {} if labels is None else _statistics(partition, labels)
+    statistics = {} if labels is None else _compute_statistics(partition, labels)
     indices = np.concatenate([np.empty(0, dtype=np.int64), *_list_chunks(partition)])
     with open(path, "wb") as file:
         np.savez(
@@ -87,15 +87,18 @@ def load_npz(path: str | PathLike[str]) -> Partition:
     return Partition.from_chunks(chunks[low:high] for low, high in pairwise(client_offsets))
 
 
-def _statistics(partition: Partition, labels: ArrayLike) -> dict[str, Any]:
+def _compute_statistics(partition: Partition, labels: ArrayLike) -> dict[str, Any]:
     """Compute the statistics that `save_npz` stores with a partition."""
     counts = label_histogram(partition, labels)
     statistics: dict[str, Any] = {
         "sizes": sizes(partition),
         "label_histogram": counts,
-        "earth_movers_distance": distances(counts, labels),
+        "earth_movers_distance": compute_histogram_distances(counts, labels),
     }
-    if len(partition) > _MANY and multiplicity(partition).max(initial=0) <= 1:
+    if (
+        len(partition) > _MAX_CLIENTS_FOR_DIAGONAL_OVERLAP
+        and multiplicity(partition).max(initial=0) <= 1
+    ):
         return statistics
     return statistics | {"overlap_matrix": overlap_matrix(partition)}
 

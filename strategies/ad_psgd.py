@@ -31,7 +31,7 @@ from fedlocal.slots.mixing import Graph, RandomPairs, as_graph, check_graph, des
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 
 class PairState(NamedTuple):
@@ -82,7 +82,7 @@ class PairAverage(Mixing):
         return PairState(links.to(x.device, torch.int64))
 
     def exchanged_rows(self, state: PairState, client: int, info: Round) -> Tensor:
-        draw = generator(self.seed, Purpose.NEIGHBOUR, client, info.round_index).random()
+        draw = create_generator(self.seed, Purpose.NEIGHBOUR, client, info.round_index).random()
         neighbors = state.links[client].nonzero().reshape(-1)
         client_row = torch.tensor([client], device=neighbors.device)
         return torch.cat([client_row, neighbors[int(draw * len(neighbors))].reshape(1)])

@@ -21,8 +21,8 @@ Differences from the paper: the weight decay is multiplied by the learning rate,
 from dataclasses import replace
 
 from fedlocal.slots import Rate
-from fedlocal.slots.inner.adamw import AdamW, Decayed, decaying
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.adamw import AdamW, DecayedParameters, restrict_weight_decay
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing.gradient_step import GradientStep
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
@@ -33,7 +33,7 @@ def adamw(
     weight_decay: float = 0.1,
     betas: tuple[float, float] = (0.9, 0.95),
     eps: float = 1e-8,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
     momentum: float = 0.0,
     nesterov: bool = False,
 ) -> Strategy:
@@ -50,8 +50,10 @@ def adamw(
         nesterov: Must be False, because AdamW has no Nesterov momentum.
     """
     reason = "AdamW's momentum is the first of betas. Set betas instead"
-    check_without("adamw", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("adamw", reason, momentum=momentum, nesterov=nesterov)
     # Clients use this optimizer only for their personal parameters.
-    inner = decaying(AdamW(lr, "keep", (betas[0], betas[1]), eps, weight_decay), decayed)
+    inner = restrict_weight_decay(
+        AdamW(lr, "keep", (betas[0], betas[1]), eps, weight_decay), decayed
+    )
     server = GradientStep(replace(inner, lr=1.0))
     return Strategy(inner=inner, period=ConstantPeriod(1), mixing=server)

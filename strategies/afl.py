@@ -80,7 +80,7 @@ class WorstMixture(Mixing, ReadsSums):
         return MixtureState(x.new_full((num_clients,), 1 / num_clients))
 
     def sum_weights(self, state: MixtureState, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return (_shares(state.weights[clients]),)
+        return (_normalize_weights(state.weights[clients]),)
 
     def mix(
         self, state: MixtureState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
@@ -88,24 +88,28 @@ class WorstMixture(Mixing, ReadsSums):
         old_weights = state.weights[clients]
         gain = self.gamma * info.losses
         if self.ascent == "projected":
-            new_weights = onto_simplex(old_weights + gain)
+            new_weights = project_onto_simplex(old_weights + gain)
         else:
-            new_weights = old_weights.sum() * _shares(old_weights * torch.exp(gain - gain.max()))
+            new_weights = old_weights.sum() * _normalize_weights(
+                old_weights * torch.exp(gain - gain.max())
+            )
         weights = state.weights.index_copy(0, clients, new_weights)
-        return weighted_mean(received, _shares(old_weights)).unsqueeze(0), MixtureState(weights)
+        return weighted_mean(received, _normalize_weights(old_weights)).unsqueeze(0), MixtureState(
+            weights
+        )
 
 
-def _shares(weights: Tensor) -> Tensor:
+def _normalize_weights(weights: Tensor) -> Tensor:
     """Return the weights [S] normalized to sum to 1; zeros if all weights are zero."""
     return weights / weights.sum().clamp(min=torch.finfo(weights.dtype).tiny)
 
 
-def onto_simplex(point: Tensor) -> Tensor:
+def project_onto_simplex(point: Tensor) -> Tensor:
     """Project a point [K] onto the probability simplex: entries at least 0 that sum to 1.
 
     Reference: Duchi, Shalev-Shwartz, Singer, Chandra. 2008. https://doi.org/10.1145/1390156.1390191
 
-    >>> onto_simplex(torch.tensor([2.5, 0.5]))
+    >>> project_onto_simplex(torch.tensor([2.5, 0.5]))
     tensor([1., 0.])
     """
     descending = point.sort(descending=True).values

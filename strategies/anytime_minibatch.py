@@ -30,11 +30,11 @@ from torch import Tensor
 from fedlocal.slots import Correction, Guarantee, Mixing, OuterOptimiser, ReadsSums, Round, View
 from fedlocal.slots.correction import with_decay
 from fedlocal.slots.inner.base import SGD, check_weight_decay
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.period import FixedTime
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.quotients import Quotients
+from fedlocal.vectors.quotients import QuotientWeights
 from fedlocal.vectors.trees import Tree
 
 
@@ -76,12 +76,12 @@ class MeanGradient(Mixing, ReadsSums):
         return steps / steps.sum()
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return (Quotients.from_divisors(info.weights, info.step_sums).weights,)
+        return (QuotientWeights.from_divisors(info.weights, info.step_sums).weights,)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        return Quotients.from_divisors(info.weights, info.step_sums).sum(received).unsqueeze(
+        return QuotientWeights.from_divisors(info.weights, info.step_sums).sum(received).unsqueeze(
             0
         ), state
 
@@ -152,7 +152,7 @@ def anytime_minibatch(
         weight_decay: Weight decay (L2 penalty), which is added to every gradient.
     """
     reason = "its mean counts every gradient once. Leave it out, or take local_sgd"
-    check_without("anytime_minibatch", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("anytime_minibatch", reason, momentum=momentum, nesterov=nesterov)
     return Strategy(
         inner=SGD(lr),
         correction=with_decay(weight_decay, GradientAtStart()),

@@ -32,10 +32,10 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 from .fedavg import fedavg
 
-PLAIN = SGD(1.0)
+PLAIN_SGD = SGD(1.0)
 
 
-class OwnShare(NamedTuple):
+class InterpolationState(NamedTuple):
     """Per-client state of `Mixture`: the local model and its interpolation weight.
 
     Attributes:
@@ -67,7 +67,7 @@ class Mixture(Companion):
     share: float = 0.25
     learns: bool = False
     weight_decay: float = 0.0
-    inner: InnerOptimiser = PLAIN
+    inner: InnerOptimiser = PLAIN_SGD
     batched_fields: ClassVar[tuple[str, ...]] = ("share",)
 
     def __post_init__(self) -> None:
@@ -81,26 +81,30 @@ class Mixture(Companion):
     def bind(self, spec: ParamSpec) -> "Mixture":
         return replace(self, inner=self.inner.bind(spec))
 
-    def init(self, x: Tensor) -> OwnShare:
+    def init(self, x: Tensor) -> InterpolationState:
         zero = x.new_zeros(())
-        return OwnShare(x, self.inner.init(x), zero + self.share, zero)
+        return InterpolationState(x, self.inner.init(x), zero + self.share, zero)
 
-    def begin(self, state: OwnShare, received: Tensor, gradient: Tree) -> OwnShare:
+    def begin(
+        self, state: InterpolationState, received: Tensor, gradient: Tree
+    ) -> InterpolationState:
         is_first = torch.full_like(state.is_first, float(self.learns))
         return state._replace(buffers=self.inner.begin(state.buffers, ()), is_first=is_first)
 
-    def step(self, grad: Tensor, x: Tensor, state: OwnShare, view: View) -> OwnShare:
+    def step(
+        self, grad: Tensor, x: Tensor, state: InterpolationState, view: View
+    ) -> InterpolationState:
         local_model, optimizer_state, share, is_first = state
         mixture = self.model(state, x)
         mixture_grad = view.gradient(mixture) + self.weight_decay * mixture
         new_share = torch.clamp(share - view.lr * torch.dot(local_model - x, mixture_grad), 0, 1)
-        return OwnShare(
+        return InterpolationState(
             *self.inner.step(local_model, share * mixture_grad, optimizer_state, view.lr),
             share=torch.where(is_first > 0, new_share, share),
             is_first=torch.zeros_like(is_first),
         )
 
-    def model(self, state: OwnShare, received: Tensor) -> Tensor:
+    def model(self, state: InterpolationState, received: Tensor) -> Tensor:
         return state.share * state.own + (1 - state.share) * received
 
 

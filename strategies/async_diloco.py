@@ -26,8 +26,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Guarantee, OuterOptimiser, Period, Rate, Round, Timing
-from fedlocal.slots.inner.adamw import Decayed
-from fedlocal.slots.inner.sgd import check_momentum, check_without
+from fedlocal.slots.inner.adamw import DecayedParameters
+from fedlocal.slots.inner.sgd import check_momentum, reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import BySpeed, Grace
 from fedlocal.slots.strategy import Strategy
@@ -51,7 +51,7 @@ class EachArrival(WeightedMean):
         return frozenset({Guarantee.PLAIN_MEAN})
 
 
-class DelayedState(NamedTuple):
+class DelayedNesterovState(NamedTuple):
     """State of the server optimizer `DelayedNesterov`.
 
     Attributes:
@@ -89,18 +89,18 @@ class DelayedNesterov(OuterOptimiser):
         if self.size is not None:
             check_integer("buffer_size", self.size, 1, "; null (None) takes K")
 
-    def init(self, anchor: Tensor) -> DelayedState:
+    def init(self, anchor: Tensor) -> DelayedNesterovState:
         summed = anchor.new_zeros((), dtype=torch.int64)
-        return DelayedState(torch.zeros_like(anchor), torch.zeros_like(anchor), summed)
+        return DelayedNesterovState(torch.zeros_like(anchor), torch.zeros_like(anchor), summed)
 
     def step(
-        self, pseudo_grad: Tensor, state: DelayedState, info: Round
-    ) -> tuple[Tensor, DelayedState]:
+        self, pseudo_grad: Tensor, state: DelayedNesterovState, info: Round
+    ) -> tuple[Tensor, DelayedNesterovState]:
         return self.move(pseudo_grad, state, round(1 / info.fraction))
 
     def move(
-        self, pseudo_grad: Tensor, state: DelayedState, senders: int = 1
-    ) -> tuple[Tensor, DelayedState]:
+        self, pseudo_grad: Tensor, state: DelayedNesterovState, senders: int = 1
+    ) -> tuple[Tensor, DelayedNesterovState]:
         """Take one optimizer step; return the model update and the next optimizer state.
 
         Args:
@@ -118,7 +118,7 @@ class DelayedNesterov(OuterOptimiser):
             raise ValueError(
                 f"activation must be at most 1 / buffer_size = {1 / size:g}, got {share}; lower it"
             )
-        state = DelayedState(state.velocity, state.total + pseudo_grad, state.summed + 1)
+        state = DelayedNesterovState(state.velocity, state.total + pseudo_grad, state.summed + 1)
         if state.summed == size:
             velocity = self.momentum * state.velocity + state.total / size
             state = self.init(velocity)._replace(velocity=velocity)
@@ -139,7 +139,7 @@ def async_diloco(
     betas: tuple[float, float] = (0.9, 0.95),
     momentum: float = 0.0,
     nesterov: bool = False,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
 ) -> Strategy:
     """Return asynchronous DiLoCo: AdamW on the clients and Delayed Nesterov on the server.
 
@@ -168,7 +168,7 @@ def async_diloco(
     reason = (
         "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
     )
-    check_without("async_diloco", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("async_diloco", reason, momentum=momentum, nesterov=nesterov)
     base = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     return replace(
         base,

@@ -31,7 +31,7 @@ from fedlocal.slots.compress import ScaledSign
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph, check_graph
 from fedlocal.slots.mixing.gossip import build_gossip_compressor
-from fedlocal.slots.mixing.graph import GraphLike, pull
+from fedlocal.slots.mixing.graph import GraphLike, compute_gossip_update
 from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
 from fedlocal.slots.mixing.on_graph import (
     EncodedOnGraph,
@@ -45,10 +45,10 @@ from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec, Tree, map_rows, repeat
 
-SIGN = ScaledSign()
+DEFAULT_UPLINK = ScaledSign()
 
 
-class Copies(NamedTuple):
+class PublicCopyState(NamedTuple):
     """Public copies of the clients' vectors, as their neighbors reconstruct them from messages.
 
     Attributes:
@@ -60,7 +60,7 @@ class Copies(NamedTuple):
     links: Tree
 
 
-class Tracked(NamedTuple):
+class TrackingState(NamedTuple):
     """State of BEER's gradient tracking (`CompressedTracking`) for all clients.
 
     Attributes:
@@ -69,8 +69,8 @@ class Tracked(NamedTuple):
         correction: The next gradient estimates V minus the next gradients, [K, P].
     """
 
-    models: Copies
-    trackers: Copies
+    models: PublicCopyState
+    trackers: PublicCopyState
     correction: Tensor
 
 
@@ -102,7 +102,7 @@ class CompressedTracking(EncodedOnGraph):
     def layout(self, size: int) -> Tree:
         return (self.compressor.layout(size),) * 2
 
-    def init(self, x: Tensor, num_clients: int) -> Tracked:
+    def init(self, x: Tensor, num_clients: int) -> TrackingState:
         check_static_graph(self.graph, num_clients, "beer")
         check_graph(self.graph, num_clients, symmetric=True, nonnegative=True)
         if _has_optional_field(self.layout(len(x))):
@@ -110,27 +110,36 @@ class CompressedTracking(EncodedOnGraph):
                 f"{self.compressor} skips messages; give beer the compressor that it wraps"
             )
         zeros = x.new_zeros(num_clients, len(x))
-        copies = Copies(zeros, repeat(self.compressor.init(x), num_clients))
-        return Tracked(copies, copies, zeros)
+        copies = PublicCopyState(zeros, repeat(self.compressor.init(x), num_clients))
+        return TrackingState(copies, copies, zeros)
 
     def move(
-        self, state: Tracked, models: Tensor, changes: Tensor, info: Round
-    ) -> tuple[Tensor, Tracked]:
+        self, state: TrackingState, models: Tensor, changes: Tensor, info: Round
+    ) -> tuple[Tensor, TrackingState]:
         t = info.round_index
         size = self.compressor.noise_size(models.shape[1])
         noise = draw_shared_uniforms((2, len(models), size), info, models)
         trackers = recover_direction(changes, info.lr) + state.correction
-        move = pull(self.graph, t, state.models.values, self.step) - info.lr * trackers
+        move = (
+            compute_gossip_update(self.graph, t, state.models.values, self.step)
+            - info.lr * trackers
+        )
         model_copies = self._update_public_copies(state.models, models + move, noise[0])
         tracker_copies = self._update_public_copies(state.trackers, trackers, noise[1])
-        correction = state.correction + pull(self.graph, t, tracker_copies.values, self.step)
-        return move, Tracked(model_copies, tracker_copies, correction)
+        correction = state.correction + compute_gossip_update(
+            self.graph, t, tracker_copies.values, self.step
+        )
+        return move, TrackingState(model_copies, tracker_copies, correction)
 
-    def _update_public_copies(self, copies: Copies, exact: Tensor, noise: Tensor) -> Copies:
+    def _update_public_copies(
+        self, copies: PublicCopyState, exact: Tensor, noise: Tensor
+    ) -> PublicCopyState:
         """Update the public copies by their compressed differences from `exact` [K, P]."""
         link = self.compressor
         messages, links = map_rows(link.encode)(exact - copies.values, copies.links, noise)
-        return Copies(copies.values + link.decode_rows(messages, noise, exact.shape[1]), links)
+        return PublicCopyState(
+            copies.values + link.decode_rows(messages, noise, exact.shape[1]), links
+        )
 
 
 @dataclass(frozen=True)
@@ -146,8 +155,10 @@ class _DifferencePair(Compressor):
     def bind(self, spec: ParamSpec) -> Self:
         return replace(self, compressor=self.compressor.bind(spec))
 
-    def init(self, x: Tensor) -> Copies:
-        return Copies(x.new_zeros(2, len(x)), (self.compressor.init(x), self.compressor.init(x)))
+    def init(self, x: Tensor) -> PublicCopyState:
+        return PublicCopyState(
+            x.new_zeros(2, len(x)), (self.compressor.init(x), self.compressor.init(x))
+        )
 
     def noise_size(self, size: int) -> int:
         return 2 * self.compressor.noise_size(size)
@@ -155,11 +166,13 @@ class _DifferencePair(Compressor):
     def layout(self, size: int) -> Tree:
         return (self.compressor.layout(size),) * 2
 
-    def encode(self, v: Tensor, state: Copies, noise: Tensor) -> tuple[Tree, Copies]:
+    def encode(
+        self, v: Tensor, state: PublicCopyState, noise: Tensor
+    ) -> tuple[Tree, PublicCopyState]:
         encoded = map(self.compressor.encode, v - state.values, state.links, noise.tensor_split(2))
         message, links = zip(*encoded, strict=True)
         differences = self.decode(message, noise, v.shape[-1])
-        return message, Copies(state.values + differences.view(2, -1), links)
+        return message, PublicCopyState(state.values + differences.view(2, -1), links)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         halves = zip(message, noise.tensor_split(2), strict=True)
@@ -182,14 +195,14 @@ class TrackingOnClients(OnClients):
     def build_uplink(self) -> Compressor:
         return _DifferencePair(self.rule.compressor)
 
-    def init(self, x: Tensor, num_clients: int) -> Tracked:
+    def init(self, x: Tensor, num_clients: int) -> TrackingState:
         zeros = self.rule.init(x, num_clients).correction
-        return Tracked(Copies(zeros, ()), Copies(zeros, ()), zeros)
+        return TrackingState(PublicCopyState(zeros, ()), PublicCopyState(zeros, ()), zeros)
 
     def begin(self, memory: NodeMemory, incoming: Tensor) -> tuple[Tensor, Tensor]:
         return memory.model, incoming
 
-    def compute_controls(self, state: Tracked, anchor: Tensor, round_index: int) -> PerClient:
+    def compute_controls(self, state: TrackingState, anchor: Tensor, round_index: int) -> PerClient:
         return PerClient(state.correction)
 
     def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
@@ -198,14 +211,18 @@ class TrackingOnClients(OnClients):
         return torch.stack([model, tracker]), NodeMemory(model)
 
     def mix(
-        self, state: Tracked, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Tracked]:
+        self, state: TrackingState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, TrackingState]:
         model_differences, tracker_differences = received.chunk(2, dim=1)
         models = state.models.values.index_add(0, clients, model_differences)
         trackers = state.trackers.values.index_add(0, clients, tracker_differences)
-        replies = pull(self.graph, info.round_index, models, self.rule.step)
-        correction = state.correction + pull(self.graph, info.round_index, trackers, self.rule.step)
-        return replies - anchor, Tracked(Copies(models, ()), Copies(trackers, ()), correction)
+        replies = compute_gossip_update(self.graph, info.round_index, models, self.rule.step)
+        correction = state.correction + compute_gossip_update(
+            self.graph, info.round_index, trackers, self.rule.step
+        )
+        return replies - anchor, TrackingState(
+            PublicCopyState(models, ()), PublicCopyState(trackers, ()), correction
+        )
 
 
 def _has_optional_field(layout: Tree) -> bool:
@@ -218,7 +235,7 @@ def beer(
     lr: float | Rate = 0.1,
     graph: GraphLike = "ring",
     gossip_step: float = 0.5,
-    uplink: Compressor = SIGN,
+    uplink: Compressor = DEFAULT_UPLINK,
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,

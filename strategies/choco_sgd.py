@@ -38,7 +38,7 @@ from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
-SIGN = ScaledSign()
+DEFAULT_COMPRESSOR = ScaledSign()
 
 
 def choco_sgd(
@@ -46,7 +46,7 @@ def choco_sgd(
     period: int | Period = 1,
     graph: GraphLike = "ring",
     gossip_step: GossipStep = 0.5,
-    compressor: Compressor = SIGN,
+    compressor: Compressor = DEFAULT_COMPRESSOR,
     order: Order = "mix_first",
     momentum: float = 0.0,
     nesterov: bool = False,

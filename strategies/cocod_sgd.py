@@ -42,7 +42,7 @@ from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 
-class OwnProgress(NamedTuple):
+class LastLocalUpdate(NamedTuple):
     """A client's update of the last round, which it adds to the next mean model.
 
     Attributes:
@@ -61,17 +61,17 @@ class MeanOfStarts(OwnModels, ReadsSums, SendsStartModel):
 
     switches: ClassVar[Switches] = Switches(waits=False)
 
-    def memory(self, x: Tensor) -> OwnProgress:
-        return OwnProgress(zeros_like(x))
+    def memory(self, x: Tensor) -> LastLocalUpdate:
+        return LastLocalUpdate(zeros_like(x))
 
-    def begin(self, memory: OwnProgress, incoming: Tensor) -> tuple[Tensor, Tensor]:
+    def begin(self, memory: LastLocalUpdate, incoming: Tensor) -> tuple[Tensor, Tensor]:
         return incoming + memory.progress, incoming
 
     def transmitted_model(self, start: Tensor, x: Tensor) -> Tensor:
         return start
 
-    def end(self, memory: OwnProgress, x: Tensor, public_copy: Tensor) -> OwnProgress:
-        return OwnProgress(x - public_copy)
+    def end(self, memory: LastLocalUpdate, x: Tensor, public_copy: Tensor) -> LastLocalUpdate:
+        return LastLocalUpdate(x - public_copy)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

@@ -25,17 +25,17 @@ from torch import Tensor
 from fedlocal.slots import Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph, check_graph
-from fedlocal.slots.mixing.graph import GraphLike, pull, spread
+from fedlocal.slots.mixing.graph import GraphLike, compute_gossip_update, compute_laplacian_norm
 from fedlocal.slots.mixing.on_graph import OnGraph, check_static_graph
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
 # A mixing matrix W with an eigenvalue this low is replaced by (W + I) / 2. The value leaves a
 # margin to -1/3, near which noise is amplified without bound.
-LEAST_EIGENVALUE = -0.3
+LAZY_EIGENVALUE_THRESHOLD = -0.3
 
 
-class Diffused(NamedTuple):
+class DiffusionState(NamedTuple):
     """State of `ExactDiffusion`: the correction that each client adds before gossip.
 
     Attributes:
@@ -58,26 +58,28 @@ class ExactDiffusion(OnGraph):
 
         The lazy matrix keeps the rule stable if the smallest eigenvalue of W is too negative.
         """
-        return 1 - spread(self.graph, num_clients) <= LEAST_EIGENVALUE
+        return 1 - compute_laplacian_norm(self.graph, num_clients) <= LAZY_EIGENVALUE_THRESHOLD
 
     def describe(self, num_clients: int) -> str:
         lazy = "; gossip uses (W + I) / 2" if self.is_lazy(num_clients) else ""
         return super().describe(num_clients) + lazy
 
-    def init(self, x: Tensor, num_clients: int) -> Diffused:
+    def init(self, x: Tensor, num_clients: int) -> DiffusionState:
         check_static_graph(self.graph, num_clients, "d2")
         check_graph(self.graph, num_clients, symmetric=True)
-        return Diffused(x.new_zeros(num_clients, len(x)))
+        return DiffusionState(x.new_zeros(num_clients, len(x)))
 
     def move(
-        self, state: Diffused, models: Tensor, changes: Tensor, info: Round
-    ) -> tuple[Tensor, Diffused]:
+        self, state: DiffusionState, models: Tensor, changes: Tensor, info: Round
+    ) -> tuple[Tensor, DiffusionState]:
         sent = models + changes + state.correction
         gossip_step = 0.5 if self.is_lazy(len(models)) else 1
-        correction = state.correction + pull(self.graph, info.round_index, sent, gossip_step)
+        correction = state.correction + compute_gossip_update(
+            self.graph, info.round_index, sent, gossip_step
+        )
         # Rounding errors in the sum would stay, and act as a constant gradient.
         correction = correction - correction.mean(0)
-        return changes + correction, Diffused(correction)
+        return changes + correction, DiffusionState(correction)
 
 
 def d2(

@@ -31,18 +31,18 @@ from torch import Tensor
 from fedlocal.slots import Compressor, Guarantee, Rate, ReadsSums, Round
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.compress.masked import Fragments
-from fedlocal.slots.inner.adamw import Decayed
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.adamw import DecayedParameters
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing.partial import PartialMean
 from fedlocal.slots.period import Quorum
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import ParamSpec, weighted_mean
 
 from .streaming_diloco import streaming_diloco
 
 
-class Unmerged(NamedTuple):
+class StepsSinceMerge(NamedTuple):
     """Server state of `MeanByTokens`: the step counts behind the aggregation weights.
 
     Attributes:
@@ -69,21 +69,25 @@ class MeanByTokens(PartialMean, ReadsSums):
         """Also break `EQUAL_WEIGHTS`: clients are weighted by their token counts."""
         return super().breaks | {Guarantee.EQUAL_WEIGHTS}
 
-    def init(self, x: Tensor, num_clients: int) -> Unmerged:
-        return Unmerged(x.new_zeros(self.mask.count, num_clients))
+    def init(self, x: Tensor, num_clients: int) -> StepsSinceMerge:
+        return StepsSinceMerge(x.new_zeros(self.mask.count, num_clients))
 
-    def sum_weights(self, state: Unmerged, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+    def sum_weights(
+        self, state: StepsSinceMerge, clients: Tensor, info: Round
+    ) -> tuple[Tensor, ...]:
         return (self._compute_token_weights(state, clients, info),)
 
     def mix(
-        self, state: Unmerged, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Unmerged]:
+        self, state: StepsSinceMerge, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, StepsSinceMerge]:
         weights = self._compute_token_weights(state, clients, info)
         steps = state.steps.index_add(1, clients, info.steps.expand(self.mask.count, -1))
         steps[info.round_index % self.mask.count] = 0
-        return weighted_mean(received, weights).unsqueeze(0), Unmerged(steps)
+        return weighted_mean(received, weights).unsqueeze(0), StepsSinceMerge(steps)
 
-    def _compute_token_weights(self, state: Unmerged, clients: Tensor, info: Round) -> Tensor:
+    def _compute_token_weights(
+        self, state: StepsSinceMerge, clients: Tensor, info: Round
+    ) -> Tensor:
         """Return the clients' token-based aggregation weights [S] for the round's fragment."""
         unmerged = state.steps[info.round_index % self.mask.count, clients]
         shares = (unmerged + (info.steps - self.delay).clamp(min=0)) * info.batch_sizes**2
@@ -107,8 +111,8 @@ class LengthAndDirection(MeanByTokens):
         return replace(self, spec=spec)
 
     def mix(
-        self, state: Unmerged, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Unmerged]:
+        self, state: StepsSinceMerge, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, StepsSinceMerge]:
         _, new_state = super().mix(state, anchor, received, clients, info)
         return self._merge_updates(
             received, self._compute_token_weights(state, clients, info)
@@ -121,17 +125,17 @@ class LengthAndDirection(MeanByTokens):
         embedded = layers.repeat_interleave(torch.tensor(self.spec.sizes)).to(received.device)
         others = received.masked_fill(embedded, 0)
         direction = _normalize_rows(weighted_mean(_normalize_rows(others), weights))
-        merged = (weights @ length(others)) * direction
+        merged = (weights @ l2_norm(others)) * direction
         return torch.where(embedded, weighted_mean(received, weights), merged)
 
 
 def _normalize_rows(rows: Tensor) -> Tensor:
     """Scale the rows [..., P] to an L2 norm of 1; a row of zeros stays zero."""
-    lengths = length(rows).unsqueeze(-1)
+    lengths = l2_norm(rows).unsqueeze(-1)
     return rows / torch.where(lengths > 0, lengths, 1.0)
 
 
-MERGES = {"mean": MeanByTokens, "length_direction": LengthAndDirection}
+MERGE_RULES = {"mean": MeanByTokens, "length_direction": LengthAndDirection}
 
 
 def decoupled_diloco(
@@ -148,7 +152,7 @@ def decoupled_diloco(
     betas: tuple[float, float] = (0.9, 0.95),
     momentum: float = 0.0,
     nesterov: bool = False,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
     merge: Literal["mean", "length_direction"] = "mean",
@@ -184,12 +188,12 @@ def decoupled_diloco(
             paper's rule, averages their norms and their directions separately, except for
             embeddings.
     """
-    if merge not in MERGES:
+    if merge not in MERGE_RULES:
         raise ValueError(f"merge must be mean or length_direction, got {merge!r}")
     reason = (
         "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
     )
-    check_without("decoupled_diloco", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("decoupled_diloco", reason, momentum=momentum, nesterov=nesterov)
     streaming = streaming_diloco(
         lr=lr,
         period=period,
@@ -208,5 +212,5 @@ def decoupled_diloco(
     return replace(
         streaming,
         period=Quorum(streaming.period, clients=quorum, grace=grace),
-        mixing=MERGES[merge](mask=Fragments(fragments, stripes), delay=delay),
+        mixing=MERGE_RULES[merge](mask=Fragments(fragments, stripes), delay=delay),
     )

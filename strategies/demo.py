@@ -32,13 +32,13 @@ from fedlocal.slots.compress import DCT, ChunkedTopK, decayed_feedback
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.compress.chunks import invert_dct, recover_coefficients
 from fedlocal.slots.inner.base import SGD, check_weight_decay
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing.senders import MeanOver, average_over_senders, check_mean_over
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
-STRONGEST = DCT(ChunkedTopK(k=32))
+DEFAULT_UPLINK = DCT(ChunkedTopK(k=32))
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class SignOfSendersMean(SignOfMean):
 def demo(
     lr: float | Rate = 1e-3,
     error_decay: float = 0.999,
-    uplink: Compressor = STRONGEST,
+    uplink: Compressor = DEFAULT_UPLINK,
     downlink: Compressor = Identity(),
     weight_decay: float = 0.0,
     momentum: float = 0.0,
@@ -112,7 +112,7 @@ def demo(
         mean_over: "clients" averages each coefficient over all clients. "senders" averages it over
             the clients that sent it, as the authors' code does, and needs a DCT `uplink`.
     """
-    check_without(
+    reject_unsupported_options(
         "demo",
         "error_decay acts as its momentum. Set error_decay instead",
         momentum=momentum,

@@ -26,9 +26,9 @@ Differences from the paper:
 """
 
 from fedlocal.slots import Period, Rate
-from fedlocal.slots.inner.adamw import AdamW, Decayed, decaying
+from fedlocal.slots.inner.adamw import AdamW, DecayedParameters, restrict_weight_decay
 from fedlocal.slots.inner.desynced import Desynced
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -43,7 +43,7 @@ def des_loc(
     betas: tuple[float, float] = (0.9, 0.999),
     eps: float = 1e-4,
     weight_decay: float = 0.0,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
     weights: Weights = "uniform",
     momentum: float = 0.0,
     nesterov: bool = False,
@@ -67,10 +67,12 @@ def des_loc(
         nesterov: Must be False, because the clients do not use SGD.
     """
     reason = "Adam's momentum is the first of betas. Set betas instead"
-    check_without("des_loc", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("des_loc", reason, momentum=momentum, nesterov=nesterov)
     check_integer("first_every", first_every, 1, "; it counts rounds, and the paper uses 3")
     check_integer("second_every", second_every, 1, "; it counts rounds, and the paper uses 6")
-    adam = decaying(AdamW(lr, "keep", (betas[0], betas[1]), eps, weight_decay), decayed)
+    adam = restrict_weight_decay(
+        AdamW(lr, "keep", (betas[0], betas[1]), eps, weight_decay), decayed
+    )
     # The step count is averaged with the second moment, whose bias lasts longer.
     inner = Desynced(adam, (first_every, second_every, second_every))
     return Strategy(inner=inner, period=period_of(period), mixing=WeightedMean(weights))

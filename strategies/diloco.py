@@ -16,9 +16,9 @@ decoupled from the gradient. The inner momentum is the first of `betas`, so sett
 
 from fedlocal.slots import Compressor, Period, Rate
 from fedlocal.slots.compress.base import Identity
-from fedlocal.slots.inner.adamw import AdamW, Decayed, decaying
+from fedlocal.slots.inner.adamw import AdamW, DecayedParameters, restrict_weight_decay
 from fedlocal.slots.inner.base import Buffers
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.outer.scheduled import build_outer_sgd
 from fedlocal.slots.period import period_of
@@ -36,7 +36,7 @@ def diloco(
     weights: Weights = "uniform",
     momentum: float = 0.0,
     nesterov: bool = False,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
 ) -> Strategy:
@@ -64,10 +64,10 @@ def diloco(
     reason = (
         "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
     )
-    check_without("diloco", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("diloco", reason, momentum=momentum, nesterov=nesterov)
     adam = AdamW(lr, buffers, (betas[0], betas[1]), weight_decay=weight_decay)
     return Strategy(
-        inner=decaying(adam, decayed),
+        inner=restrict_weight_decay(adam, decayed),
         period=period_of(period),
         uplink=uplink,
         downlink=downlink,

@@ -27,10 +27,10 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 from .fedavg import fedavg
 
-PLAIN = SGD(1.0)
+PLAIN_SGD = SGD(1.0)
 
 
-class OwnModel(NamedTuple):
+class DittoState(NamedTuple):
     """Per-client state of `Ditto`.
 
     Attributes:
@@ -57,7 +57,7 @@ class Ditto(Companion):
 
     pull: float = 1.0
     lr: float | None = None
-    inner: InnerOptimiser = PLAIN
+    inner: InnerOptimiser = PLAIN_SGD
     batched_fields: ClassVar[tuple[str, ...]] = ("pull",)
 
     def __post_init__(self) -> None:
@@ -69,19 +69,19 @@ class Ditto(Companion):
     def bind(self, spec: ParamSpec) -> "Ditto":
         return replace(self, inner=self.inner.bind(spec))
 
-    def init(self, x: Tensor) -> OwnModel:
-        return OwnModel(x, self.inner.init(x))
+    def init(self, x: Tensor) -> DittoState:
+        return DittoState(x, self.inner.init(x))
 
-    def begin(self, state: OwnModel, received: Tensor, gradient: Tree) -> OwnModel:
+    def begin(self, state: DittoState, received: Tensor, gradient: Tree) -> DittoState:
         return state._replace(buffers=self.inner.begin(state.buffers, ()))
 
-    def step(self, grad: Tensor, x: Tensor, state: OwnModel, view: View) -> OwnModel:
+    def step(self, grad: Tensor, x: Tensor, state: DittoState, view: View) -> DittoState:
         personal_model, optimizer_state = state
         direction = view.gradient(personal_model) + self.pull * (personal_model - view.start)
         lr = view.lr if self.lr is None else torch.full_like(view.lr, self.lr)
-        return OwnModel(*self.inner.step(personal_model, direction, optimizer_state, lr))
+        return DittoState(*self.inner.step(personal_model, direction, optimizer_state, lr))
 
-    def model(self, state: OwnModel, received: Tensor) -> Tensor:
+    def model(self, state: DittoState, received: Tensor) -> Tensor:
         return state.model
 
 

@@ -27,8 +27,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import OuterOptimiser, Period, Rate, Round, Switches, Timing
-from fedlocal.slots.inner.adamw import Decayed
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.adamw import DecayedParameters
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import OwnModels
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.strategy import Strategy
@@ -85,7 +85,7 @@ def eager_diloco(
     betas: tuple[float, float] = (0.9, 0.95),
     momentum: float = 0.0,
     nesterov: bool = False,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
 ) -> Strategy:
     """Return DiLoCo with eager updates, which overlaps communication with computation.
 
@@ -109,6 +109,6 @@ def eager_diloco(
         "AdamW's momentum is the first of betas, the outer momentum is outer_momentum. Set one of"
         " these"
     )
-    check_without("eager_diloco", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("eager_diloco", reason, momentum=momentum, nesterov=nesterov)
     base = diloco(lr, period, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)
     return replace(base, mixing=EagerMean(base.outer), outer=OuterSGD(), timing=Timing.OVERLAPPED)

@@ -33,7 +33,7 @@ from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
 
 
-class OwnModel(NamedTuple):
+class LocalModel(NamedTuple):
     """The local model that an EASGD client keeps between rounds.
 
     Attributes:
@@ -77,8 +77,8 @@ class ElasticAveraging(Mixing):
         """Require a lossless downlink: server and client both track the client's local model."""
         return frozenset({Guarantee.LOSSLESS_DOWNLINK})
 
-    def memory(self, x: Tensor) -> OwnModel:
-        return OwnModel(x)
+    def memory(self, x: Tensor) -> LocalModel:
+        return LocalModel(x)
 
     def init(self, x: Tensor, num_clients: int) -> ElasticState:
         if self.alpha >= 2 / (num_clients + 1):
@@ -92,13 +92,13 @@ class ElasticAveraging(Mixing):
         # `anchor` is the center before the last exchange.
         return state.centre
 
-    def begin(self, memory: OwnModel, incoming: Tensor) -> tuple[Tensor, Tensor]:
+    def begin(self, memory: LocalModel, incoming: Tensor) -> tuple[Tensor, Tensor]:
         start = memory.own + self.alpha * (incoming - memory.own)
         return start, start
 
-    def end(self, memory: OwnModel, x: Tensor, public_copy: Tensor) -> OwnModel:
+    def end(self, memory: LocalModel, x: Tensor, public_copy: Tensor) -> LocalModel:
         # The public copy and not x: with a lossy uplink both sides must hold the same model.
-        return OwnModel(public_copy)
+        return LocalModel(public_copy)
 
     def mix(
         self, state: ElasticState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

@@ -42,13 +42,13 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 from .fedavg import fedavg
 
 # Fraction of a client's examples on which the blending weights are learned.
-_SAMPLE_SHARE = 0.8
+_SAMPLE_FRACTION = 0.8
 _LOSS_WINDOW = 10
 _LOSS_TOLERANCE = 0.1
 _MAX_PASSES = 100
 
 
-class LastAndWeights(NamedTuple):
+class LearnedStartState(NamedTuple):
     """Per-client state of `LearnedStart`: the last local model and the blending weights.
 
     Attributes:
@@ -91,15 +91,15 @@ class LearnedStart(Companion):
     def bind(self, spec: ParamSpec) -> Self:
         return replace(self, first=sum(spec.sizes[: -self.last_tensors or 0]))
 
-    def init(self, x: Tensor) -> LastAndWeights:
-        return LastAndWeights(x, torch.ones_like(x))
+    def init(self, x: Tensor) -> LearnedStartState:
+        return LearnedStartState(x, torch.ones_like(x))
 
     def begin(
         self,
-        state: LastAndWeights,
+        state: LearnedStartState,
         received: Tensor,
         gradient: Callable[[Tensor], Tensor] | None,
-    ) -> LastAndWeights:
+    ) -> LearnedStartState:
         assert gradient is not None
         is_learned = torch.arange(len(received), device=received.device) >= self.first
         for _ in range(self.steps):
@@ -110,14 +110,14 @@ class LearnedStart(Companion):
             state = state._replace(weights=torch.where(is_learned, weights, state.weights))
         return state
 
-    def start(self, state: LastAndWeights, received: Tensor) -> Tensor:
+    def start(self, state: LearnedStartState, received: Tensor) -> Tensor:
         # In this form a weight of 1 gives exactly the received model.
         return received + (1 - state.weights) * (state.last - received)
 
-    def end(self, state: LastAndWeights, x: Tensor) -> LastAndWeights:
+    def end(self, state: LearnedStartState, x: Tensor) -> LearnedStartState:
         return state._replace(last=x)
 
-    def model(self, state: LastAndWeights, received: Tensor) -> Tensor:
+    def model(self, state: LearnedStartState, received: Tensor) -> Tensor:
         return self.start(state, received)
 
 
@@ -147,7 +147,7 @@ class MiniBatchStart(LearnedStart, LearnsOnReceipt, ReplacesDefault):
     def learn(self, state: BlendState, received: Tensor, draw_batches: DrawBatches) -> BlendState:
         if (rounds := int(state.rounds)) == 0:
             return state
-        batches = draw_batches(_SAMPLE_SHARE)
+        batches = draw_batches(_SAMPLE_FRACTION)
         losses = list[float]()
         copied = received[: self.first]
         blended = received[self.first :]

@@ -25,7 +25,7 @@ from fedlocal.vectors.trees import Tree
 
 Staleness = Literal["constant", "hinge", "polynomial"]
 # The paper's value of the parameter `a` for each staleness function.
-DECAY = {"constant": 0.0, "hinge": 10.0, "polynomial": 0.5}
+DEFAULT_STALENESS_DECAY = {"constant": 0.0, "hinge": 10.0, "polynomial": 0.5}
 
 
 @dataclass(frozen=True)
@@ -108,12 +108,14 @@ def fedasync(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    if staleness not in DECAY:
+    if staleness not in DEFAULT_STALENESS_DECAY:
         raise ValueError(f"staleness must be constant, hinge or polynomial, got {staleness!r}")
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         correction=Proximal(mu),
         period=period_of(period, epochs),
-        mixing=ModelMixing(alpha, staleness, DECAY[staleness] if a is None else a, b),
+        mixing=ModelMixing(
+            alpha, staleness, DEFAULT_STALENESS_DECAY[staleness] if a is None else a, b
+        ),
         timing=Timing.ASYNCHRONOUS,
     )

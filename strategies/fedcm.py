@@ -28,7 +28,7 @@ from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.quotients import Quotients
+from fedlocal.vectors.quotients import QuotientWeights
 from fedlocal.vectors.trees import Tree
 
 
@@ -71,14 +71,14 @@ class ClientLevelMomentum(Correction, ReadsSums):
         return self.alpha * grad + (1 - self.alpha) * view.control.direction
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return (Quotients.from_divisors(info.weights, info.step_sums).weights,)
+        return (QuotientWeights.from_divisors(info.weights, info.step_sums).weights,)
 
     def combine(
         self, control: ServerDirection, reports: Tree, received: Tensor, info: Round
     ) -> ServerDirection:
         # A client with learning rate 0 reveals no direction, so it repeats the last direction.
         idle_weight = torch.where(info.step_sums > 0, 0.0, info.weights).sum()
-        per_step = Quotients.from_divisors(info.weights, info.step_sums).sum(received)
+        per_step = QuotientWeights.from_divisors(info.weights, info.step_sums).sum(received)
         return ServerDirection(idle_weight * control.direction - per_step)
 
 

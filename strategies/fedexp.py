@@ -26,11 +26,11 @@ from fedlocal.slots.period import period_of
 from fedlocal.slots.reads_sums import ReadsMeanSquare
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import weighted_mean
 
 
-class LastAnchor(NamedTuple):
+class PreviousGlobalModel(NamedTuple):
     """The previous global model, which FedExP averages with the current model for evaluation.
 
     Attributes:
@@ -69,19 +69,24 @@ class Extrapolation(WeightedMean, ReadsSums, ReadsMeanSquare):
         """Leave no guarantee undeclared: this rule rejects none of the clients' updates."""
         return frozenset()
 
-    def init(self, x: Tensor, num_clients: int) -> LastAnchor:
-        return LastAnchor(x)
+    def init(self, x: Tensor, num_clients: int) -> PreviousGlobalModel:
+        return PreviousGlobalModel(x)
 
-    def consensus(self, state: LastAnchor, anchor: Tensor) -> Tensor:
+    def consensus(self, state: PreviousGlobalModel, anchor: Tensor) -> Tensor:
         return (state.last + anchor[0]) / 2
 
     def mix(
-        self, state: LastAnchor, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, LastAnchor]:
+        self,
+        state: PreviousGlobalModel,
+        anchor: Tensor,
+        received: Tensor,
+        clients: Tensor,
+        info: Round,
+    ) -> tuple[Tensor, PreviousGlobalModel]:
         mean = weighted_mean(received, info.weights)
-        mean_squared_norm = weighted_mean(length(received).square(), info.weights)
+        mean_squared_norm = weighted_mean(l2_norm(received).square(), info.weights)
         factor = mean_squared_norm / (2 * (mean.square().sum() + self.eps))
-        return (factor.clamp(min=1) * mean).unsqueeze(0), LastAnchor(anchor[0])
+        return (factor.clamp(min=1) * mean).unsqueeze(0), PreviousGlobalModel(anchor[0])
 
 
 def fedexp(

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, View
 from fedlocal.slots.correction import SharpnessAware, with_decay
-from fedlocal.slots.correction.sharpness import compute_perturbed_gradient, unit
+from fedlocal.slots.correction.sharpness import compute_perturbed_gradient, normalize_vector
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
@@ -35,7 +35,7 @@ from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree
 
 
-class LastReceived(NamedTuple):
+class LastReceivedModel(NamedTuple):
     """The previous global model that a client received, which defines its SAM perturbation.
 
     Attributes:
@@ -63,21 +63,23 @@ class GloballySharpnessAware(SharpnessAware):
         """Return False: the perturbation may be chained with a learned drift correction."""
         return False
 
-    def init(self, x: Tensor) -> LastReceived:
-        return LastReceived(x)
+    def init(self, x: Tensor) -> LastReceivedModel:
+        return LastReceivedModel(x)
 
-    def correct(self, grad: Tensor, x: Tensor, state: LastReceived, view: View) -> Tensor:
-        return compute_perturbed_gradient(view, x, self.rho * unit(state.last - view.start))
+    def correct(self, grad: Tensor, x: Tensor, state: LastReceivedModel, view: View) -> Tensor:
+        return compute_perturbed_gradient(
+            view, x, self.rho * normalize_vector(state.last - view.start)
+        )
 
     def end(
         self,
-        state: LastReceived,
+        state: LastReceivedModel,
         start: Tensor,
         public_copy: Tensor,
         step_sum: Tensor,
         control: Tree,
-    ) -> tuple[LastReceived, Tree]:
-        return LastReceived(start), ()
+    ) -> tuple[LastReceivedModel, Tree]:
+        return LastReceivedModel(start), ()
 
 
 def fedlesam(

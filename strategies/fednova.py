@@ -39,7 +39,7 @@ from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.outer import SlowMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.quotients import Quotients
+from fedlocal.vectors.quotients import QuotientWeights
 from fedlocal.vectors.trees import Tree, is_absent
 
 
@@ -83,14 +83,14 @@ class NormalisedMean(WeightedMean, ReadsSums):
         move = self._normalize_weights(info).sum(received) * (info.weights @ info.step_sums)
         return move.unsqueeze(0), state
 
-    def _normalize_weights(self, info: Round) -> Quotients:
+    def _normalize_weights(self, info: Round) -> QuotientWeights:
         """Return the aggregation weights, each divided by its client's local work."""
         lengths = info.lengths
         if is_absent(lengths):
             rates = info.step_sums / self.reach(info.steps, torch.zeros_like(info.steps))
             lengths = rates * self.reach(info.steps, self.mu * rates)
         # A client whose steps have size 0 has not moved.
-        return Quotients.from_divisors(info.weights, torch.where(lengths > 0, lengths, 1.0))
+        return QuotientWeights.from_divisors(info.weights, torch.where(lengths > 0, lengths, 1.0))
 
     def reach(self, steps: Tensor, pull: Tensor) -> Tensor:
         """Compute |a_i|_1, [S], the distance of local steps along a constant gradient of 1.
@@ -119,7 +119,7 @@ class ConvexNormalizedMean(NormalisedMean, ReadsSums):
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
         weights = self._normalize_weights(info).weights
-        return Quotients(weights, weights.sum()).sum(received).unsqueeze(0), state
+        return QuotientWeights(weights, weights.sum()).sum(received).unsqueeze(0), state
 
 
 def fednova(

@@ -37,7 +37,7 @@ Rule = Literal["adam", "yogi", "adagrad"]
 
 # Defaults; the paper tunes eta for every task. With 1, FedAvgM without momentum is plain averaging.
 # Steps of Adam and Yogi have size eta in every coordinate; those of Adagrad start there and shrink.
-SERVER_LR = {"sgd": 1.0, "adam": 0.03, "yogi": 0.03, "adagrad": 0.1}
+DEFAULT_SERVER_LR = {"sgd": 1.0, "adam": 0.03, "yogi": 0.03, "adagrad": 0.1}
 
 
 class AdaptiveState(NamedTuple):
@@ -178,7 +178,7 @@ def fedopt(
             sqrt(1 - beta2^t) / (1 - beta1^t), as in the authors' code. Only "adam" and "yogi"
             use it.
     """
-    server_lr = SERVER_LR.get(optimiser, 1.0) if server_lr is None else server_lr
+    server_lr = DEFAULT_SERVER_LR.get(optimiser, 1.0) if server_lr is None else server_lr
     if beta1 is None:
         beta1 = 0.0 if optimiser == "adagrad" else 0.9
     check_number("tau", tau)

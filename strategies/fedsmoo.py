@@ -25,7 +25,7 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.correction import Chain, SharpnessAware, with_decay
-from fedlocal.slots.correction.sharpness import compute_perturbed_gradient, unit
+from fedlocal.slots.correction.sharpness import compute_perturbed_gradient, normalize_vector
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.base import add_weight_decay
 from fedlocal.slots.period import period_of
@@ -35,7 +35,7 @@ from fedlocal.vectors.trees import weighted_mean
 from .feddyn import CorrectedMean, DynamicRegulariser
 
 
-class Disagreement(NamedTuple):
+class DualVariable(NamedTuple):
     """A client's dual variable for its SAM perturbation, which it keeps and also uploads.
 
     Attributes:
@@ -78,34 +78,34 @@ class JointlySharpnessAware(SharpnessAware, ReadsSums):
         """Return False: the perturbation may be chained with a learned drift correction."""
         return False
 
-    def init(self, x: Tensor) -> Disagreement:
-        return Disagreement(torch.zeros_like(x))
+    def init(self, x: Tensor) -> DualVariable:
+        return DualVariable(torch.zeros_like(x))
 
     def control(self, x: Tensor) -> Perturbation:
         return Perturbation(torch.zeros_like(x))
 
     def correct(  # type: ignore[override]
-        self, grad: Tensor, x: Tensor, state: Disagreement, view: View
-    ) -> tuple[Tensor, Disagreement]:
+        self, grad: Tensor, x: Tensor, state: DualVariable, view: View
+    ) -> tuple[Tensor, DualVariable]:
         grad = add_weight_decay(grad, x, view.weight_decay)
         shared = view.control.shared
-        shift = self.rho * unit(grad - state.dual - shared)
-        return compute_perturbed_gradient(view, x, shift), Disagreement(state.dual + shift - shared)
+        shift = self.rho * normalize_vector(grad - state.dual - shared)
+        return compute_perturbed_gradient(view, x, shift), DualVariable(state.dual + shift - shared)
 
     def end(
         self,
-        state: Disagreement,
+        state: DualVariable,
         start: Tensor,
         public_copy: Tensor,
         step_sum: Tensor,
         control: Perturbation,
-    ) -> tuple[Disagreement, Disagreement]:
+    ) -> tuple[DualVariable, DualVariable]:
         return state, state
 
     def combine(
-        self, control: Perturbation, reports: Disagreement, received: Tensor, info: Round
+        self, control: Perturbation, reports: DualVariable, received: Tensor, info: Round
     ) -> Perturbation:
-        return Perturbation(self.rho * unit(weighted_mean(reports.dual, info.weights)))
+        return Perturbation(self.rho * normalize_vector(weighted_mean(reports.dual, info.weights)))
 
 
 def fedsmoo(

@@ -38,7 +38,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.lora import Adapter, find_tied_names
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 
@@ -116,7 +116,7 @@ class NewAdapters(Adapters):
         assert self.spec is not None
         rows = rows.clone()
         for row, client in zip(rows, clients.tolist(), strict=True):
-            rng = generator(seed, Purpose.MODEL, client, round_index)
+            rng = create_generator(seed, Purpose.MODEL, client, round_index)
             named = self.spec.named(row)
             for a in (named[adapter.a] for adapter in self.spec.adapters):
                 # Use peft's initialization of A.

@@ -33,15 +33,15 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Period, Rate, Round, Timing
-from fedlocal.slots.inner.adamw import Decayed
-from fedlocal.slots.inner.sgd import check_momentum, check_without
+from fedlocal.slots.inner.adamw import DecayedParameters
+from fedlocal.slots.inner.sgd import check_momentum, reject_unsupported_options
 from fedlocal.slots.mixing.regions import AsynchronousRegions
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import BySpeed
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer, check_number
 
-from .async_diloco import DelayedNesterov, DelayedState
+from .async_diloco import DelayedNesterov, DelayedNesterovState
 from .diloco import diloco
 
 
@@ -57,14 +57,14 @@ class RegionServer(NamedTuple):
         sent: Number of messages sent so far, [].
     """
 
-    momentum: DelayedState
+    momentum: DelayedNesterovState
     merged: Tensor
     message: Tensor
     updates: Tensor
     sent: Tensor
 
 
-class Servers(NamedTuple):
+class HierarchyState(NamedTuple):
     """State of the regional servers and the global server in `MergedOnArrival`.
 
     Attributes:
@@ -77,9 +77,9 @@ class Servers(NamedTuple):
     regions: Tensor
     servers: tuple[RegionServer, ...]
     model: Tensor
-    momentum: DelayedState
+    momentum: DelayedNesterovState
 
-    def having(self, region: int, **fields: Any) -> "Servers":
+    def having(self, region: int, **fields: Any) -> "HierarchyState":
         """Return a copy in which the given `RegionServer` fields of one region are replaced."""
         servers = [*self.servers]
         servers[region] = servers[region]._replace(**fields)
@@ -112,24 +112,24 @@ class MergedOnArrival(AsynchronousRegions):
         if not 0 <= self.merge <= 1:
             raise ValueError(f"merge must be in [0, 1], got {self.merge}; 1 takes the global model")
 
-    def init(self, x: Tensor, num_clients: int) -> Servers:
+    def init(self, x: Tensor, num_clients: int) -> HierarchyState:
         regions = torch.as_tensor(self.of_clients(num_clients), device=x.device)
         zero = regions.new_zeros(())
         server = RegionServer(self.inside.init(x), x, torch.zeros_like(x), zero, zero)
-        return Servers(regions, (server,) * len(regions.unique()), x, self.across.init(x))
+        return HierarchyState(regions, (server,) * len(regions.unique()), x, self.across.init(x))
 
-    def sent(self, state: Servers) -> Tensor:
+    def sent(self, state: HierarchyState) -> Tensor:
         return torch.stack([server.sent for server in state.servers])
 
-    def consensus(self, state: Servers, anchor: Tensor) -> Tensor:
+    def consensus(self, state: HierarchyState, anchor: Tensor) -> Tensor:
         return state.model
 
-    def exchanged_rows(self, state: Servers, client: int, info: Round) -> Tensor:
+    def exchanged_rows(self, state: HierarchyState, client: int, info: Round) -> Tensor:
         return (state.regions == state.regions[client]).nonzero()[:, 0]
 
     def mix(
-        self, state: Servers, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Servers]:
+        self, state: HierarchyState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, HierarchyState]:
         region = int(state.regions[clients[0]])
         server = state.servers[region]
         move, momentum = self.inside.move(-received[0], server.momentum)
@@ -139,12 +139,14 @@ class MergedOnArrival(AsynchronousRegions):
             state = state.having(region, message=message, sent=server.sent + 1)
         return move.expand_as(anchor), state
 
-    def at_global_server(self, state: Servers, region: int) -> Servers:
+    def at_global_server(self, state: HierarchyState, region: int) -> HierarchyState:
         move, momentum = self.across.move(state.servers[region].message, state.momentum)
         model = state.model + move
         return state.having(region, message=model)._replace(model=model, momentum=momentum)
 
-    def at_region(self, state: Servers, region: int, model: Tensor) -> tuple[Tensor, Servers]:
+    def at_region(
+        self, state: HierarchyState, region: int, model: Tensor
+    ) -> tuple[Tensor, HierarchyState]:
         server = state.servers[region]
         merged = torch.lerp(model, server.message, self.merge)
         return merged, state.having(region, merged=merged, updates=torch.zeros_like(server.updates))
@@ -184,7 +186,7 @@ def halos(
     betas: tuple[float, float] = (0.9, 0.95),
     momentum: float = 0.0,
     nesterov: bool = False,
-    decayed: Decayed = "matrices",
+    decayed: DecayedParameters = "matrices",
 ) -> Strategy:
     """Build HALoS: asynchronous DiLoCo within regions, and between regions and a global server.
 
@@ -222,7 +224,7 @@ def halos(
         "AdamW's momentum is the first of betas, the servers' are region_momentum and"
         " outer_momentum"
     )
-    check_without("halos", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("halos", reason, momentum=momentum, nesterov=nesterov)
     base = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     mixing = MergedOnArrival(
         cast(Any, regions),

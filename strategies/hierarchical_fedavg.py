@@ -32,12 +32,12 @@ from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.mixing.regions import InRegions, MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer
-from fedlocal.vectors.trees import weighted_sums
+from fedlocal.vectors.trees import compute_weighted_sums
 
 from .fedavg import fedavg
 
 
-class Shares(NamedTuple):
+class RegionsState(NamedTuple):
     """Server state of `MeansOfRegions`, for K clients in G regions.
 
     Attributes:
@@ -75,32 +75,34 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
     def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:
         return self.mean.weigh(counts, steps)
 
-    def init(self, x: Tensor, num_clients: int) -> Shares:
+    def init(self, x: Tensor, num_clients: int) -> RegionsState:
         regions = torch.as_tensor(self.of_clients(num_clients), device=x.device)
         rows = (regions == regions.unique()[:, None]).int().argmax(1)
-        return Shares(regions, rows, x.new_zeros(len(rows)), regions.new_zeros(()), x)
+        return RegionsState(regions, rows, x.new_zeros(len(rows)), regions.new_zeros(()), x)
 
-    def sent(self, state: Shares) -> Tensor:
+    def sent(self, state: RegionsState) -> Tensor:
         return (state.rounds // self.every).repeat(len(state.rows))
 
-    def consensus(self, state: Shares, anchor: Tensor) -> Tensor:
+    def consensus(self, state: RegionsState, anchor: Tensor) -> Tensor:
         return state.model if len(state.rows) > 1 else anchor[0]
 
-    def sum_weights(self, state: Shares, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+    def sum_weights(self, state: RegionsState, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
         return _split_weights_by_region(state, clients, info).unbind()
 
     def mix(
-        self, state: Shares, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Shares]:
+        self, state: RegionsState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, RegionsState]:
         moves, state = self.mix_regions(state, anchor[state.rows], received, clients, info)
         return moves[state.regions], state
 
     def mix_regions(
-        self, state: Shares, models: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Shares]:
+        self, state: RegionsState, models: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, RegionsState]:
         weights = _split_weights_by_region(state, clients, info)
         totals = weights.sum(1)
-        moves = weighted_sums(received, weights / torch.where(totals > 0, totals, 1.0)[:, None])
+        moves = compute_weighted_sums(
+            received, weights / torch.where(totals > 0, totals, 1.0)[:, None]
+        )
         state = state._replace(weights=state.weights + totals, rounds=state.rounds + 1)
         if state.rounds % self.every:
             return moves, state
@@ -110,7 +112,7 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
         return moves, state._replace(weights=torch.zeros_like(totals), model=global_model)
 
 
-def _split_weights_by_region(state: Shares, clients: Tensor, info: Round) -> Tensor:
+def _split_weights_by_region(state: RegionsState, clients: Tensor, info: Round) -> Tensor:
     """Return each sampled client's weight per region, [G, S]; 0 outside the client's region."""
     return (state.regions[clients] == state.regions[state.rows][:, None]) * info.weights
 

@@ -30,11 +30,11 @@ from fedlocal.slots.mixing.groups import cluster_by_direction
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer, check_number
-from fedlocal.vectors.rng import Purpose, generator
-from fedlocal.vectors.trees import weighted_sums
+from fedlocal.vectors.rng import Purpose, create_generator
+from fedlocal.vectors.trees import compute_weighted_sums
 
 
-class Choices(NamedTuple):
+class ClusterChoices(NamedTuple):
     """Server state of `ClusterMeans`: the cluster assignment of each client.
 
     Attributes:
@@ -106,40 +106,42 @@ class ClusterMeans(WeightedMean, ReadsSums):
         # Scale the noise per parameter, as layers differ in scale; use 1 for an all-zero model.
         scale = self.spread * (x.abs() if x.any() else torch.ones_like(x))
         for j in range(1, self.clusters):
-            noise = generator(self.seed, Purpose.MODEL, client=j).standard_normal(len(x))
+            noise = create_generator(self.seed, Purpose.MODEL, client=j).standard_normal(len(x))
             rows[j] += scale * torch.from_numpy(noise).to(x)
         return rows
 
-    def init(self, x: Tensor, num_clients: int) -> Choices:
-        return Choices(torch.full((num_clients,), -1, device=x.device))
+    def init(self, x: Tensor, num_clients: int) -> ClusterChoices:
+        return ClusterChoices(torch.full((num_clients,), -1, device=x.device))
 
-    def consensus(self, state: Choices, anchor: Tensor) -> Tensor:
-        return anchor[_members(state.last, len(anchor)).sum(1).argmax()]
+    def consensus(self, state: ClusterChoices, anchor: Tensor) -> Tensor:
+        return anchor[_build_cluster_mask(state.last, len(anchor)).sum(1).argmax()]
 
     def needs_stack(self) -> bool:
         # The first round then groups the changes by their direction.
         return self.clients_choose and self.spread is None
 
-    def sum_weights(self, state: Choices, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
+    def sum_weights(
+        self, state: ClusterChoices, clients: Tensor, info: Round
+    ) -> tuple[Tensor, ...]:
         if not self.clients_choose:
             return (info.weights,)
-        return (_members(info.choices, self.clusters) * info.weights).unbind()
+        return (_build_cluster_mask(info.choices, self.clusters) * info.weights).unbind()
 
     def mix(
-        self, state: Choices, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Choices]:
+        self, state: ClusterChoices, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, ClusterChoices]:
         if not self.clients_choose:
             return super().mix(state, anchor, received, clients, info)
         choices = info.choices
         if self.spread is None and bool((state.last < 0).all()):
             choices = cluster_by_direction(received, self.clusters)
-        weights = _members(choices, len(anchor)) * info.weights
+        weights = _build_cluster_mask(choices, len(anchor)) * info.weights
         shares = weights / weights.sum(1, keepdim=True).clamp(min=torch.finfo(weights.dtype).tiny)
-        moves = weighted_sums(received, shares)
-        return moves, Choices(state.last.index_copy(0, clients, choices))
+        moves = compute_weighted_sums(received, shares)
+        return moves, ClusterChoices(state.last.index_copy(0, clients, choices))
 
 
-def _members(choices: Tensor, num_models: int) -> Tensor:
+def _build_cluster_mask(choices: Tensor, num_models: int) -> Tensor:
     """Return a mask [J, S] that is True where client s chose model j of the `num_models` models."""
     return choices == torch.arange(num_models, device=choices.device)[:, None]
 

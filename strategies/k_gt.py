@@ -29,8 +29,8 @@ from torch import Tensor
 from fedlocal.slots import Correction, Guarantee, Period, Rate, Round, View
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Cooperative, Graph, as_graph
-from fedlocal.slots.mixing.cooperative import Auxiliary
-from fedlocal.slots.mixing.graph import GraphLike, pull
+from fedlocal.slots.mixing.cooperative import AuxiliaryModels
+from fedlocal.slots.mixing.graph import GraphLike, compute_gossip_update
 from fedlocal.slots.mixing.own_controls import PerClient
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -70,7 +70,9 @@ class GradientTracking(Correction):
     def combine(
         self, control: PerClient, reports: Tensor, received: Tensor, info: Round
     ) -> PerClient:
-        return PerClient(control.value + pull(self.graph, info.round_index, reports))
+        return PerClient(
+            control.value + compute_gossip_update(self.graph, info.round_index, reports)
+        )
 
 
 @dataclass(frozen=True)
@@ -88,8 +90,8 @@ class ScaledGossip(Cooperative):
         check_number("server_lr", self.lr, "; 1 mixes the models as they are", above=0)
 
     def mix(
-        self, state: Auxiliary, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Auxiliary]:
+        self, state: AuxiliaryModels, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, AuxiliaryModels]:
         return super().mix(state, anchor, self.lr * received, clients, info)
 
 

@@ -24,8 +24,14 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Period, Rate
-from fedlocal.slots.inner.adamw import AdamState, AdamW, Decayed, LayeredAdamW, decaying
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.adamw import (
+    AdamState,
+    AdamW,
+    DecayedParameters,
+    LayeredAdamW,
+    restrict_weight_decay,
+)
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -54,7 +60,7 @@ def local_adam(
     betas: tuple[float, float] = (0.9, 0.999),
     eps: float = 1e-4,
     weight_decay: float = 0.0,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
     weights: Weights = "uniform",
     momentum: float = 0.0,
     nesterov: bool = False,
@@ -78,10 +84,10 @@ def local_adam(
             paper's step, which also moves `eps`, squared, inside the square root.
     """
     reason = "Adam's momentum is the first of betas. Set betas instead"
-    check_without("local_adam", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("local_adam", reason, momentum=momentum, nesterov=nesterov)
     betas = (betas[0], betas[1])
     if bias_correction:
-        inner = decaying(AdamW(lr, "average", betas, eps, weight_decay), decayed)
+        inner = restrict_weight_decay(AdamW(lr, "average", betas, eps, weight_decay), decayed)
     else:
         inner = UncorrectedAdam(lr, "average", betas, eps, weight_decay, decayed=decayed)
     return Strategy(inner=inner, period=period_of(period), mixing=WeightedMean(weights))

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.mixing.topology import linked
+from fedlocal.slots.mixing.topology import build_links
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree
@@ -49,7 +49,7 @@ class Alone(Mixing):
 
     def links(self, round_index: int, num_clients: int) -> "Links":
         nobody = np.zeros(0, dtype=np.int64)
-        return linked(num_clients, nobody, nobody)
+        return build_links(num_clients, nobody, nobody)
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:
         return x.repeat(num_clients, 1)

@@ -34,14 +34,14 @@ from torch import Tensor
 
 from fedlocal.slots import Compressor, Correction, Field, Guarantee, Rate, ReadsSums, Round, View
 from fedlocal.slots.compress import QSGD, OptionalField
-from fedlocal.slots.compress.shifted import ShiftState, check_optional_fraction, unbiased
-from fedlocal.slots.compress.steered import Order, Steered
+from fedlocal.slots.compress.shifted import ShiftState, check_optional_fraction, require_unbiased
+from fedlocal.slots.compress.steered import Steered, UplinkControl
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing.shifted_mean import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import ParamSpec, Tree, select, tree_map
 
 
@@ -77,7 +77,7 @@ class FullOrCompressed(Steered):
         return OptionalField(flag, Field(size)), OptionalField(flag, super().layout(size))
 
 
-class Points(NamedTuple):
+class MarinaState(NamedTuple):
     """Per-client state of `GradientChange`: the previous model and the full gradient.
 
     Attributes:
@@ -116,31 +116,40 @@ class GradientChange(Correction, ReadsSums):
         omega = self.compressor.bind(spec).variance(spec.size)
         return replace(self, probability=self.probability or 1 / (1 + omega))
 
-    def init(self, x: Tensor) -> Points:
-        return Points(x)
+    def init(self, x: Tensor) -> MarinaState:
+        return MarinaState(x)
 
-    def control(self, x: Tensor) -> Order:
-        return Order(x.new_ones(()))
+    def control(self, x: Tensor) -> UplinkControl:
+        return UplinkControl(x.new_ones(()))
 
-    def begin(self, state: Points, start: Tensor, control: Tree, full_gradient: Tree) -> Points:
-        return Points(state.previous, full_gradient)
+    def begin(
+        self, state: MarinaState, start: Tensor, control: Tree, full_gradient: Tree
+    ) -> MarinaState:
+        return MarinaState(state.previous, full_gradient)
 
-    def correct(self, grad: Tensor, x: Tensor, state: Points, view: View) -> Tensor:
+    def correct(self, grad: Tensor, x: Tensor, state: MarinaState, view: View) -> Tensor:
         # The optimizer adds the weight decay at x.
         previous_grad = view.gradient(state.previous) + view.weight_decay * state.previous
         return torch.where(view.control.value > 0, state.full, grad - previous_grad)
 
     def end(
-        self, state: Points, start: Tensor, public_copy: Tensor, step_sum: Tensor, control: Tree
-    ) -> tuple[Points, Tree]:
+        self,
+        state: MarinaState,
+        start: Tensor,
+        public_copy: Tensor,
+        step_sum: Tensor,
+        control: Tree,
+    ) -> tuple[MarinaState, Tree]:
         # A step at learning rate 0 gives the server no gradient.
-        return Points(torch.where(step_sum > 0, start, state.previous)), ()
+        return MarinaState(torch.where(step_sum > 0, start, state.previous)), ()
 
-    def combine(self, control: Order, reports: Tree, received: Tensor, info: Round) -> Order:
+    def combine(
+        self, control: UplinkControl, reports: Tree, received: Tensor, info: Round
+    ) -> UplinkControl:
         assert self.probability is not None
-        coin = generator(info.seed, Purpose.COIN, 0, info.round_index + 1).random()
+        coin = create_generator(info.seed, Purpose.COIN, 0, info.round_index + 1).random()
         drawn = torch.full_like(control.value, coin < self.probability)
-        return Order(torch.where(info.lr > 0, drawn, control.value))
+        return UplinkControl(torch.where(info.lr > 0, drawn, control.value))
 
 
 def marina(
@@ -165,9 +174,11 @@ def marina(
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    check_without("marina", "diana supports momentum", momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options(
+        "marina", "diana supports momentum", momentum=momentum, nesterov=nesterov
+    )
     check_optional_fraction("probability", probability)
-    link = FullOrCompressed(unbiased("marina", uplink), 1.0)
+    link = FullOrCompressed(require_unbiased("marina", uplink), 1.0)
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),
         period=ConstantPeriod(1),

@@ -32,7 +32,7 @@ from torch import Tensor
 
 from fedlocal.slots import Correction, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.inner.base import SGD, check_weight_decay
-from fedlocal.slots.inner.sgd import check_momentum, check_without
+from fedlocal.slots.inner.sgd import check_momentum, reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import period_of
@@ -167,7 +167,7 @@ def mime(
         weight_decay: Weight decay of the clients' optimizer.
     """
     reason = "its momentum is constant during local steps. Leave it out, or take slowmo"
-    check_without("mime", reason, nesterov=nesterov)
+    reject_unsupported_options("mime", reason, nesterov=nesterov)
     correction_class = FrozenMomentum if lite else VarianceReducedFrozenMomentum
     return Strategy(
         inner=SGD(lr),

@@ -33,7 +33,7 @@ from fedlocal.slots.mixing import Graph, as_graph, check_graph
 from fedlocal.slots.mixing.graph import GraphLike, get_sparse_matrix
 from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
 from fedlocal.slots.mixing.on_graph import (
-    MESSAGES,
+    MESSAGE_STREAM,
     EncodedOnGraph,
     check_gossip_step,
     draw_shared_uniforms,
@@ -43,11 +43,11 @@ from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import warn
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import Tree
 
 Rounding = Literal["stochastic", "nearest"]
-MOST_BITS = 16
+MAX_BITS = 16
 
 
 @dataclass(frozen=True)
@@ -77,8 +77,8 @@ class ModuloGossip(EncodedOnGraph):
             raise ValueError(f"rounding must be stochastic or nearest, got {self.rounding!r}")
         min_bits = 1 if self.rounding == "nearest" else 2
         check_integer("bits", self.bits, min_bits, "; one bit needs rounding=nearest")
-        if self.bits > MOST_BITS:
-            raise ValueError(f"bits must be at most {MOST_BITS}, got {self.bits}; or use d_psgd")
+        if self.bits > MAX_BITS:
+            raise ValueError(f"bits must be at most {MAX_BITS}, got {self.bits}; or use d_psgd")
 
     @property
     def span(self) -> float:
@@ -128,7 +128,7 @@ class _LowBits(Compressor, SharesNoise):
         return size
 
     def shared_noise(self, seed: int, round_index: int, size: int) -> FloatArray:
-        return generator(seed, Purpose.NEIGHBOUR, MESSAGES, round_index).random(size)
+        return create_generator(seed, Purpose.NEIGHBOUR, MESSAGE_STREAM, round_index).random(size)
 
     def layout(self, size: int) -> Field:
         return Field(size, self.bits)

@@ -29,7 +29,7 @@ from dataclasses import replace
 from fedlocal.slots import Compressor, Period, Rate
 from fedlocal.slots.compress import BinMeans, PerLayer, decayed_feedback
 from fedlocal.slots.compress.base import Identity
-from fedlocal.slots.inner.adamw import Decayed
+from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.base import Buffers
 from fedlocal.slots.inner.muon import Muon
 from fedlocal.slots.mixing import Weights
@@ -37,7 +37,7 @@ from fedlocal.slots.strategy import Strategy
 
 from .diloco import diloco
 
-TWO_BITS = PerLayer(BinMeans())
+DEFAULT_UPLINK = PerLayer(BinMeans())
 
 
 def muloco(
@@ -46,7 +46,7 @@ def muloco(
     outer_lr: float | Rate = 0.7,
     outer_momentum: float = 0.9,
     error_decay: float = 0.9,
-    uplink: Compressor = TWO_BITS,
+    uplink: Compressor = DEFAULT_UPLINK,
     downlink: Compressor = Identity(),
     momentum: float = 0.9,
     nesterov: bool = False,
@@ -55,7 +55,7 @@ def muloco(
     betas: tuple[float, float] = (0.9, 0.95),
     buffers: Buffers = "keep",
     weights: Weights = "uniform",
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
 ) -> Strategy:
     """Build MuLoCo: DiLoCo with Muon on the clients and quantized updates with error feedback.
 

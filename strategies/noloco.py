@@ -25,10 +25,10 @@ from torch import Tensor
 from fedlocal.slots import Compressor, Period, Rate, Round
 from fedlocal.slots.capabilities import LocalRound
 from fedlocal.slots.compress import Identity, Triggered
-from fedlocal.slots.inner.adamw import Decayed
-from fedlocal.slots.inner.sgd import check_momentum, check_without
+from fedlocal.slots.inner.adamw import DecayedParameters
+from fedlocal.slots.inner.sgd import check_momentum, reject_unsupported_options
 from fedlocal.slots.mixing import RandomPairs, check_graph
-from fedlocal.slots.mixing.graph import build_adjacency, pull
+from fedlocal.slots.mixing.graph import build_adjacency, compute_gossip_update
 from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
 from fedlocal.slots.mixing.on_graph import OnGraph
 from fedlocal.slots.mixing.own_controls import PerClient
@@ -73,7 +73,9 @@ class GossipMomentum(OnGraph):
         self, state: OuterState, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, OuterState]:
         scaled_updates = self.lr * changes
-        gossip_term = pull(self.graph, info.round_index, scaled_updates + self.pull * models)
+        gossip_term = compute_gossip_update(
+            self.graph, info.round_index, scaled_updates + self.pull * models
+        )
         velocity = self.momentum * state.velocity + scaled_updates + gossip_term
         return velocity, OuterState(velocity)
 
@@ -116,7 +118,7 @@ class MomentumOnClients(OnClients):
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
         messages = received[clients.argsort()]
-        return pull(self.graph, info.round_index, messages) - anchor, state
+        return compute_gossip_update(self.graph, info.round_index, messages) - anchor, state
 
 
 def noloco(
@@ -130,7 +132,7 @@ def noloco(
     betas: tuple[float, float] = (0.9, 0.95),
     momentum: float = 0.0,
     nesterov: bool = False,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
     on_clients: bool = False,
 ) -> Strategy:
     """Build NoLoCo: DiLoCo without a server, in which clients synchronize in random pairs.
@@ -157,7 +159,7 @@ def noloco(
         "AdamW's momentum is the first of betas, the outer momentum is outer_momentum. Set one of"
         " these"
     )
-    check_without("noloco", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("noloco", reason, momentum=momentum, nesterov=nesterov)
     base = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     mixing = GossipMomentum(RandomPairs(seed), outer_lr, outer_momentum, pull)
     strategy = replace(base, mixing=mixing, outer=OuterSGD())

@@ -41,7 +41,7 @@ from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
 
 
-class OwnAndPublicCopy(NamedTuple):
+class ModelAndPublicCopy(NamedTuple):
     """A client's local model and the server's copy of it, which the client keeps between rounds.
 
     Attributes:
@@ -89,20 +89,20 @@ class LateAnchor(OwnModels, SendsStartModel):
                 " and 1 discards the local steps"
             )
 
-    def memory(self, x: Tensor) -> OwnAndPublicCopy:
-        return OwnAndPublicCopy(x, x)
+    def memory(self, x: Tensor) -> ModelAndPublicCopy:
+        return ModelAndPublicCopy(x, x)
 
     def init(self, x: Tensor, num_clients: int) -> AnchorState:
         return AnchorState(x.repeat(num_clients, 1), torch.zeros_like(x))
 
-    def begin(self, memory: OwnAndPublicCopy, incoming: Tensor) -> tuple[Tensor, Tensor]:
+    def begin(self, memory: ModelAndPublicCopy, incoming: Tensor) -> tuple[Tensor, Tensor]:
         return (1 - self.alpha) * memory.own + self.alpha * incoming, memory.public_copy
 
     def transmitted_model(self, start: Tensor, x: Tensor) -> Tensor:
         return start
 
-    def end(self, memory: OwnAndPublicCopy, x: Tensor, public_copy: Tensor) -> OwnAndPublicCopy:
-        return OwnAndPublicCopy(x, public_copy)
+    def end(self, memory: ModelAndPublicCopy, x: Tensor, public_copy: Tensor) -> ModelAndPublicCopy:
+        return ModelAndPublicCopy(x, public_copy)
 
     def mix(
         self, state: AnchorState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

@@ -25,11 +25,11 @@ from fedlocal.slots.inner import sgd
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 # Added to each loss, as the authors do: a power of 0 may be infinite.
-SMALLEST = 1e-10
+LOSS_EPSILON = 1e-10
 
 
 @dataclass(frozen=True)
@@ -59,15 +59,15 @@ class FairMean(Mixing, ReadsSums):
         return frozenset({Guarantee.PLAIN_MEAN})
 
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return (self._compute_loss_weights(info.losses + SMALLEST),)
+        return (self._compute_loss_weights(info.losses + LOSS_EPSILON),)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        losses = info.losses + SMALLEST
+        losses = info.losses + LOSS_EPSILON
         powers = self._compute_loss_weights(losses)
         # At learning rate 0 no client has moved.
-        squared_norms = torch.where(info.lr > 0, length(received).square() / info.lr, 0.0)
+        squared_norms = torch.where(info.lr > 0, l2_norm(received).square() / info.lr, 0.0)
         total = (powers * (1 + self.q * squared_norms / losses)).sum()
         return (weighted_mean(received, powers) / total).unsqueeze(0), state
 

@@ -24,7 +24,7 @@ from fedlocal.slots import Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import check_momentum, check_nesterov
 from fedlocal.slots.mixing import as_graph, check_graph
-from fedlocal.slots.mixing.graph import GraphLike, pull
+from fedlocal.slots.mixing.graph import GraphLike, compute_gossip_update
 from fedlocal.slots.mixing.on_graph import OnGraph, recover_direction
 from fedlocal.slots.outer.base import OuterState
 from fedlocal.slots.period import period_of
@@ -59,7 +59,7 @@ class QuasiGlobalMomentum(OnGraph):
         steps = changes - info.lr * beta * state.velocity
         if self.nesterov:
             steps = changes + beta * steps
-        move = steps + pull(self.graph, info.round_index, models + steps)
+        move = steps + compute_gossip_update(self.graph, info.round_index, models + steps)
         velocity = beta * state.velocity + (1 - beta) * recover_direction(move, info.lr)
         return move, OuterState(velocity)
 

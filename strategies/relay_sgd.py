@@ -29,7 +29,7 @@ from torch import Tensor
 from fedlocal.slots import Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, as_graph, check_graph
-from fedlocal.slots.mixing.graph import GraphLike, build_adjacency, product
+from fedlocal.slots.mixing.graph import GraphLike, apply_mixing_matrix, build_adjacency
 from fedlocal.slots.mixing.on_graph import OnGraph, check_static_graph
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from scipy.sparse import csr_array
 
 
-class Relayed(NamedTuple):
+class RelayState(NamedTuple):
     """State of `RelaySum`: the last message along each directed edge of the tree.
 
     Attributes:
@@ -65,7 +65,7 @@ class RelaySum(OnGraph):
         most = build_adjacency(self.graph, 0, num_clients).sum(1).max()
         return f"{self.graph} of {num_clients}: sums are relayed, a client talks to at most {most}"
 
-    def init(self, x: Tensor, num_clients: int) -> Relayed:
+    def init(self, x: Tensor, num_clients: int) -> RelayState:
         check_static_graph(self.graph, num_clients, "relay_sgd")
         check_graph(self.graph, num_clients, symmetric=True)
         senders, _ = _build_message_routes(self.graph, num_clients)
@@ -74,18 +74,20 @@ class RelaySum(OnGraph):
                 f"graph={self.graph} has a cycle, around which a relayed model would count again"
                 " and again; use a tree: binary_tree, chain or star"
             )
-        return Relayed(x, x.new_zeros(len(senders), len(x)))
+        return RelayState(x, x.new_zeros(len(senders), len(x)))
 
     def move(
-        self, state: Relayed, models: Tensor, changes: Tensor, info: Round
-    ) -> tuple[Tensor, Relayed]:
+        self, state: RelayState, models: Tensor, changes: Tensor, info: Round
+    ) -> tuple[Tensor, RelayState]:
         senders, inbox = _build_message_routes(self.graph, len(models))
         old_offsets = models - state.start
         offsets = old_offsets + changes
-        sender_sums = (offsets + product(inbox, state.messages))[senders.to(models.device)]
+        sender_sums = (offsets + apply_mixing_matrix(inbox, state.messages))[
+            senders.to(models.device)
+        ]
         messages = sender_sums - state.messages.roll(len(models) - 1, 0)
-        mean = (offsets + product(inbox, messages)) / len(models)
-        return mean - old_offsets, Relayed(state.start, messages)
+        mean = (offsets + apply_mixing_matrix(inbox, messages)) / len(models)
+        return mean - old_offsets, RelayState(state.start, messages)
 
 
 @lru_cache(maxsize=4)

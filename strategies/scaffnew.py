@@ -30,7 +30,7 @@ from torch import Tensor
 
 from fedlocal.slots import Rate, View
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import GeometricPeriod
 from fedlocal.slots.strategy import Strategy
@@ -99,7 +99,9 @@ def scaffnew(
         weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
             numbers of training examples, and "batch_size" by their batch sizes.
     """
-    check_without("scaffnew", "vrl_sgd supports momentum", momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options(
+        "scaffnew", "vrl_sgd supports momentum", momentum=momentum, nesterov=nesterov
+    )
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),
         period=GeometricPeriod(period, seed),

@@ -25,10 +25,10 @@ from torch import Tensor
 
 from fedlocal.slots import Compressor, Correction, Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.compress import QSGD
-from fedlocal.slots.compress.shifted import ShiftState, unbiased
-from fedlocal.slots.compress.steered import Order, Steered
+from fedlocal.slots.compress.shifted import ShiftState, require_unbiased
+from fedlocal.slots.compress.steered import Steered, UplinkControl
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing.shifted_mean import ShiftedMean
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -78,8 +78,8 @@ class SentVariates(Correction, ReadsSums):
     def init(self, x: Tensor) -> Tensor:
         return torch.zeros_like(x)
 
-    def control(self, x: Tensor) -> Order:
-        return Order(torch.zeros_like(x))
+    def control(self, x: Tensor) -> UplinkControl:
+        return UplinkControl(torch.zeros_like(x))
 
     def correct(self, grad: Tensor, x: Tensor, state: Tensor, view: View) -> Tensor:
         return grad - state + view.control.value
@@ -92,8 +92,10 @@ class SentVariates(Correction, ReadsSums):
     def sum_weights(self, state: Tree, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
         return (torch.ones_like(info.weights),)
 
-    def combine(self, control: Order, reports: Tree, received: Tensor, info: Round) -> Order:
-        return Order(control.value - info.fraction * received.mean(0))
+    def combine(
+        self, control: UplinkControl, reports: Tree, received: Tensor, info: Round
+    ) -> UplinkControl:
+        return UplinkControl(control.value - info.fraction * received.mean(0))
 
 
 def scallion(
@@ -119,8 +121,10 @@ def scallion(
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    check_without("scallion", "scaffold supports momentum", momentum=momentum, nesterov=nesterov)
-    link = Increments(unbiased("scallion", uplink), alpha)
+    reject_unsupported_options(
+        "scallion", "scaffold supports momentum", momentum=momentum, nesterov=nesterov
+    )
+    link = Increments(require_unbiased("scallion", uplink), alpha)
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),
         period=period_of(period),

@@ -26,7 +26,12 @@ from torch import Tensor
 from fedlocal.slots import Guarantee, Period, Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, OwnModels, as_graph, check_graph, describe
-from fedlocal.slots.mixing.graph import GraphLike, build_adjacency, get_sparse_matrix, product
+from fedlocal.slots.mixing.graph import (
+    GraphLike,
+    apply_mixing_matrix,
+    build_adjacency,
+    get_sparse_matrix,
+)
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
@@ -85,8 +90,8 @@ class PushSum(OwnModels):
         self, state: PushSumState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, PushSumState]:
         shares = get_sparse_matrix(self.graph, info.round_index, len(anchor))
-        numerators = product(shares, state.numerators.index_add(0, clients, received))
-        weights = product(shares, state.weights[:, None])[:, 0]
+        numerators = apply_mixing_matrix(shares, state.numerators.index_add(0, clients, received))
+        weights = apply_mixing_matrix(shares, state.weights[:, None])[:, 0]
         return numerators / weights.unsqueeze(1) - anchor, PushSumState(numerators, weights)
 
 

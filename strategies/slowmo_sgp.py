@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from fedlocal.slots.mixing.topology import Links
 
 
-class InPeriod(NamedTuple):
+class AveragedPushSumState(NamedTuple):
     """State of `AveragedPushSum` during a period, the rounds between two exact averages.
 
     Attributes:
@@ -75,13 +75,13 @@ class AveragedPushSum(OnGraph):
     def links(self, round_index: int, num_clients: int) -> "Links | None":
         return super().links(round_index, num_clients) if (round_index + 1) % self.period else None
 
-    def init(self, x: Tensor, num_clients: int) -> InPeriod:
+    def init(self, x: Tensor, num_clients: int) -> AveragedPushSumState:
         gossip = PushSum(self.graph).init(x, num_clients)
-        return InPeriod(gossip, x[None], x.new_zeros(()), self.outer.init(x[None]))
+        return AveragedPushSumState(gossip, x[None], x.new_zeros(()), self.outer.init(x[None]))
 
     def move(
-        self, state: InPeriod, models: Tensor, changes: Tensor, info: Round
-    ) -> tuple[Tensor, InPeriod]:
+        self, state: AveragedPushSumState, models: Tensor, changes: Tensor, info: Round
+    ) -> tuple[Tensor, AveragedPushSumState]:
         step_sum = state.step_sum + info.lr
         count = len(models)
         if (info.round_index + 1) % self.period:
@@ -95,10 +95,12 @@ class AveragedPushSum(OnGraph):
         move, outer = self.outer.step(pseudo_grad, state.outer, period_info)
         start = state.start + move
         gossip = PushSumState(start.repeat(count, 1), start.new_ones(count))
-        return start - models, InPeriod(gossip, start, torch.zeros_like(step_sum), outer)
+        return start - models, AveragedPushSumState(
+            gossip, start, torch.zeros_like(step_sum), outer
+        )
 
 
-class Counted(NamedTuple):
+class RestartedMomentumState(NamedTuple):
     """State of the client optimizer `RestartedMomentum`.
 
     Attributes:
@@ -117,11 +119,11 @@ class RestartedMomentum(Momentum):
     period: int = 1
 
     def init(self, x: Tensor) -> Tree:
-        return Counted(torch.zeros_like(x), x.new_zeros(()))
+        return RestartedMomentumState(torch.zeros_like(x), x.new_zeros(()))
 
-    def begin(self, state: Counted, control: Tree) -> Counted:
+    def begin(self, state: RestartedMomentumState, control: Tree) -> RestartedMomentumState:
         velocity = torch.where(state.rounds > 0, state.velocity, 0.0)
-        return Counted(velocity, (state.rounds + 1) % self.period)
+        return RestartedMomentumState(velocity, (state.rounds + 1) % self.period)
 
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
         x, momentum_state = super().step(x, direction, state, lr)

@@ -24,16 +24,16 @@ from dataclasses import replace
 from fedlocal.slots import Compressor, Period, Rate
 from fedlocal.slots.compress import BinMeans, ChunkedTopK, decayed_feedback
 from fedlocal.slots.compress.base import Identity
-from fedlocal.slots.inner.adamw import Decayed
+from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.base import Buffers
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.mixing.senders import MeanOver, MeanOverSenders, check_mean_over
 from fedlocal.slots.strategy import Strategy
 
 from .diloco import diloco
 
-SPARSE = ChunkedTopK(1 / 32, quantiser=BinMeans())
+DEFAULT_UPLINK = ChunkedTopK(1 / 32, quantiser=BinMeans())
 
 
 def sparse_loco(
@@ -41,7 +41,7 @@ def sparse_loco(
     period: int | Period = 15,
     outer_lr: float | Rate = 1.0,
     error_decay: float = 0.95,
-    uplink: Compressor = SPARSE,
+    uplink: Compressor = DEFAULT_UPLINK,
     downlink: Compressor = Identity(),
     weight_decay: float = 0.1,
     betas: tuple[float, float] = (0.9, 0.95),
@@ -49,7 +49,7 @@ def sparse_loco(
     weights: Weights = "uniform",
     momentum: float = 0.0,
     nesterov: bool = False,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
     mean_over: MeanOver = "clients",
 ) -> Strategy:
     """Build SparseLoCo: DiLoCo with sparse, quantized updates and decaying error feedback.
@@ -83,7 +83,7 @@ def sparse_loco(
         "AdamW's momentum is the first of betas, and error_decay acts as the server's momentum."
         " Set one of these"
     )
-    check_without("sparse_loco", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("sparse_loco", reason, momentum=momentum, nesterov=nesterov)
     check_mean_over(mean_over)
     dense = diloco(
         lr, period, outer_lr, 0.0, weight_decay, betas, buffers, weights, decayed=decayed

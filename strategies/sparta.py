@@ -20,9 +20,9 @@ from dataclasses import replace
 from fedlocal.slots import Compressor, Period, Rate
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.compress.masked import RandomMask
-from fedlocal.slots.inner.adamw import Decayed
-from fedlocal.slots.inner.sgd import check_without
-from fedlocal.slots.mixing.partial import PartialMean, in_parts
+from fedlocal.slots.inner.adamw import DecayedParameters
+from fedlocal.slots.inner.sgd import reject_unsupported_options
+from fedlocal.slots.mixing.partial import PartialMean, restrict_to_mask
 from fedlocal.slots.strategy import Strategy
 
 from .diloco import diloco
@@ -36,7 +36,7 @@ def sparta(
     betas: tuple[float, float] = (0.9, 0.95),
     momentum: float = 0.0,
     nesterov: bool = False,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
 ) -> Strategy:
@@ -55,9 +55,9 @@ def sparta(
         uplink: Compressor of the clients' messages, applied to the selected parameters.
         downlink: Compressor of the server's broadcast, applied to the selected parameters.
     """
-    check_without(
+    reject_unsupported_options(
         "sparta", "AdamW's momentum is the first of betas", momentum=momentum, nesterov=nesterov
     )
     base = diloco(lr, period, 1.0, 0.0, weight_decay, betas, decayed=decayed)
     mixing = PartialMean(mask=RandomMask(ratio), evaluates_anchor=False)
-    return in_parts(replace(base, uplink=uplink, downlink=downlink), mixing)
+    return restrict_to_mask(replace(base, uplink=uplink, downlink=downlink), mixing)

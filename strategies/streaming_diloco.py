@@ -22,10 +22,10 @@ from dataclasses import replace
 from fedlocal.slots import Compressor, Rate
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.compress.masked import Fragments
-from fedlocal.slots.inner.adamw import Decayed
-from fedlocal.slots.inner.sgd import check_without
+from fedlocal.slots.inner.adamw import DecayedParameters
+from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import Weights
-from fedlocal.slots.mixing.partial import PartialMean, in_parts
+from fedlocal.slots.mixing.partial import PartialMean, restrict_to_mask
 from fedlocal.slots.period.divided import Divided
 from fedlocal.slots.strategy import Strategy
 
@@ -46,7 +46,7 @@ def streaming_diloco(
     weights: Weights = "uniform",
     momentum: float = 0.0,
     nesterov: bool = False,
-    decayed: Decayed = "all",
+    decayed: DecayedParameters = "all",
     uplink: Compressor = Identity(),
     downlink: Compressor = Identity(),
 ) -> Strategy:
@@ -88,7 +88,7 @@ def streaming_diloco(
     reason = (
         "AdamW's momentum is the first of betas, the server's is outer_momentum. Set one of these"
     )
-    check_without("streaming_diloco", reason, momentum=momentum, nesterov=nesterov)
+    reject_unsupported_options("streaming_diloco", reason, momentum=momentum, nesterov=nesterov)
     base = diloco(lr, 1, outer_lr, outer_momentum, weight_decay, betas, decayed=decayed)
     mixing = PartialMean(weights, mask=Fragments(fragments, stripes), kept=mix, delay=delay)
     rounds = Divided(period, fragments)
@@ -97,4 +97,4 @@ def streaming_diloco(
             f"delay must be at most {max_delay} with {fragments} fragments and the period {period},"
             f" got {delay}; lower it, or take a longer period (H)"
         )
-    return in_parts(replace(base, period=rounds, uplink=uplink, downlink=downlink), mixing)
+    return restrict_to_mask(replace(base, period=rounds, uplink=uplink, downlink=downlink), mixing)

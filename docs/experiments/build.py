@@ -33,8 +33,8 @@ from tuning import ranks
 from verdicts import describe_criterion, format_value
 
 from fedlocal.report.analysis.series import COSTS
-from fedlocal.report.printing import name_of
-from fedlocal.report.tabular.paper_table import paper_table
+from fedlocal.report.printing import get_metric_label
+from fedlocal.report.tabular.paper_table import build_table_from_means
 
 # The marker names the experiment, unless the page has the same name.
 PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
@@ -53,11 +53,11 @@ def part(name: str, results: pd.DataFrame) -> str:
         *(f"    {command}" for command in first),
         f"    {last}    # {best.attrs['runs']} runs\n",
         *(
-            f"![{name_of(metric)} by {by}](figures/{file.name})\n"
+            f"![{get_metric_label(metric)} by {by}](figures/{file.name})\n"
             for metric, file in figures(name).items()
         ),
         *(
-            f"![{name_of(experiment.y)} by {COSTS[cost]}](figures/{name}_{cost}.svg)\n"
+            f"![{get_metric_label(experiment.y)} by {COSTS[cost]}](figures/{name}_{cost}.svg)\n"
             for cost in experiment.against
         ),
         experiment.caption.format(results.seeds.max()) + "\n",
@@ -128,7 +128,7 @@ def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd
     }
     # Bold rests on unpaired intervals, which could contradict the paired findings.
     unranked = experiment.columns if "values" in rows[0] else experiment.unmeasured
-    return paper_table(settings, values, unranked).to_markdown()
+    return build_table_from_means(settings, values, unranked).to_markdown()
 
 
 def tabulate_findings(name: str, results: pd.DataFrame) -> list[str]:

@@ -5,8 +5,8 @@ from typing import Any
 
 import pandas as pd
 
-from fedlocal.report.printing import name_of
-from fedlocal.report.tabular.paper_table import paper_table
+from fedlocal.report.printing import get_metric_label
+from fedlocal.report.tabular.paper_table import build_table_from_means
 
 
 def crossed_table(ends: pd.DataFrame, rows: list[str], columns: list[str], metric: str) -> str:
@@ -23,9 +23,9 @@ def crossed_table(ends: pd.DataFrame, rows: list[str], columns: list[str], metri
     values = {}
     for found, part in shown.groupby(columns, sort=False):
         part = settings.merge(part, how="left", on=rows)
-        name = f"{name_of(metric)}, {', '.join(found)}"
+        name = f"{get_metric_label(metric)}, {', '.join(found)}"
         values[name] = list(zip(part["mean"], part.deviation, part.seeds, strict=True))
-    return paper_table(settings.to_dict("records"), values).to_markdown()
+    return build_table_from_means(settings.to_dict("records"), values).to_markdown()
 
 
 def draw_crossed(
@@ -59,7 +59,7 @@ def draw_crossed(
         plot.tick_params(labelsize="small")
         plot.grid(alpha=0.3)
     for plot in grid[-1]:
-        plot.set_xlabel(name_of(metric))
+        plot.set_xlabel(get_metric_label(metric))
     figure.legend(*grid[0, 0].get_legend_handles_labels(), loc="outside lower center", ncols=2)
     # The same results give the same file.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none"}):

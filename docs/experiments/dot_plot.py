@@ -6,7 +6,7 @@ import pandas as pd
 
 from fedlocal.report.figures.axes import set_scale
 from fedlocal.report.figures.lines import PALETTE
-from fedlocal.report.printing import PLAIN, name_of
+from fedlocal.report.printing import DEFAULT_NAMES, get_metric_label
 
 
 def draw_dots(results: pd.DataFrame, path: Path, metric: str, keys: list[str]) -> None:
@@ -15,11 +15,11 @@ def draw_dots(results: pd.DataFrame, path: Path, metric: str, keys: list[str]) -
     from matplotlib.figure import Figure
 
     rows = results[results.metric == metric].sort_values("mean", ascending=False)
-    labels = PLAIN.format_labels(rows[keys].replace("-", "").to_dict("records"))
+    labels = DEFAULT_NAMES.format_labels(rows[keys].replace("-", "").to_dict("records"))
     figure = Figure(figsize=(9, 3), layout="constrained")
     plot = figure.subplots()
     plot.errorbar(rows["mean"], labels, xerr=rows.deviation, fmt="o", color=PALETTE[0])
-    plot.set(xlabel=name_of(metric))
+    plot.set(xlabel=get_metric_label(metric))
     set_scale(plot, "x", rows["mean"].tolist(), wide=8, inches=5)
     plot.grid(alpha=0.3, which="both")
     # The same results give the same file.

@@ -11,9 +11,9 @@ from result_table import ABSENT, AXIS, HERE, TO_TARGET, chosen, last_points, set
 from tuning import draw_ranking
 
 from fedlocal.report.analysis.series import COSTS, Series
-from fedlocal.report.figures.lines import Design
+from fedlocal.report.figures.lines import FigureOptions
 from fedlocal.report.figures.panels import Curve, Plot, draw_panels, join_points
-from fedlocal.report.printing import name_of
+from fedlocal.report.printing import get_metric_label
 
 
 def figures(name: str) -> dict[str, Path]:
@@ -64,8 +64,8 @@ def draw_against(results: pd.DataFrame, cost: str, experiment: Experiment, file:
         x = np.interp(shown.x, [0, *spent.x], [0, *spent["mean"]]).tolist()
         curve = Series(x, shown["mean"].tolist(), shown.deviation.tolist())
         curves.append(Curve(dict(zip(keys, settings, strict=True)), curve))
-    plot = Plot(curves, COSTS[cost], name_of(experiment.y), is_loss=True)
-    draw_panels(plot, file, Design([experiment.panel] if experiment.panel else []))
+    plot = Plot(curves, COSTS[cost], get_metric_label(experiment.y), is_loss=True)
+    draw_panels(plot, file, FigureOptions([experiment.panel] if experiment.panel else []))
 
 
 def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file: Path) -> None:
@@ -87,7 +87,9 @@ def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file
             for _, row in shown.iterrows()
         ]
         curves = join_points(points, x)
-    plot = Plot(curves, label_of(x), name_of(metric), x not in AXIS, is_loss="loss" in metric)
+    plot = Plot(
+        curves, label_of(x), get_metric_label(metric), x not in AXIS, is_loss="loss" in metric
+    )
     if metric in TO_TARGET and shown["mean"].isna().any():
         plot = plot._replace(note="no point where a run missed its target")
-    draw_panels(plot, file, Design([experiment.panel] if experiment.panel else []))
+    draw_panels(plot, file, FigureOptions([experiment.panel] if experiment.panel else []))

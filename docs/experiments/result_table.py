@@ -13,7 +13,13 @@ from seed_values import summarize_seeds
 from tuning import at_best
 from verdicts import Outcome, judge_finding
 
-from fedlocal.report.analysis.series import AXES, COSTS, collect_metric_names, last_value, series
+from fedlocal.report.analysis.series import (
+    AXES,
+    COSTS,
+    collect_metric_names,
+    compute_series,
+    get_last_value,
+)
 from fedlocal.report.runs import FinishedRun, Group, read_runs
 from fedlocal.report.selection.groups import group_runs, list_varied_settings
 
@@ -63,14 +69,14 @@ def collect(folder: Path) -> pd.DataFrame:
 
 def get_final(run: FinishedRun, metric: str) -> float | None:
     """Return a run's last value of a metric; None for the cost of a target that it missed."""
-    return run.summary[metric] if metric in TO_TARGET else last_value(run, metric)
+    return run.summary[metric] if metric in TO_TARGET else get_last_value(run, metric)
 
 
 def sample_curve(group: Group, metric: str, axis: str) -> list[dict[str, float]]:
     """Return evenly spaced points of a curve, and its last one; none if there is no curve."""
     if axis not in AXIS:
         return []
-    curve = series(group, metric, AXIS[axis])
+    curve = compute_series(group, metric, AXIS[axis])
     deviations = curve.deviation or [0.0] * len(curve.x)
     points = [
         {"x": x, "mean": mean, "deviation": deviation}

@@ -10,7 +10,7 @@ from seed_values import parse_seeds, summarize_seeds
 
 from fedlocal.report.figures.axes import set_scale, set_value_ticks
 from fedlocal.report.figures.lines import PALETTE
-from fedlocal.report.printing import PLAIN
+from fedlocal.report.printing import DEFAULT_NAMES
 
 # A period keeps the error if that is at most this multiple of the synchronous error.
 TOLERANCE = 2
@@ -85,7 +85,7 @@ def draw_growth(results: pd.DataFrame, path: Path, label: str, steps: int | None
     ceiling = [steps or size for size in sizes]
     plot.plot(sizes, ceiling, color="0.5", label="synchronous SGD: T rounds")
     for color, (strategy, rows) in zip(PALETTE, measured.groupby("strategy"), strict=False):
-        name = PLAIN.format_value("strategy", strategy)
+        name = DEFAULT_NAMES.format_value("strategy", strategy)
         plot.errorbar(sizes, rows["mean"], rows.deviation, color=color, marker="o", label=name)
         bound = rows["mean"].iloc[0] * (sizes / sizes[0]) ** bounds[strategy]
         plot.plot(sizes, bound, ":", color=color, label=f"{name}, bound: slope {bounds[strategy]}")

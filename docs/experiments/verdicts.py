@@ -9,7 +9,7 @@ import pandas as pd
 from experiment import Finding
 from seed_values import parse_seeds
 
-from fedlocal.report.analysis.uncertainty import Sample, compare_paired
+from fedlocal.report.analysis.uncertainty import MetricSample, compare_paired
 from fedlocal.report.runs import Repeat
 
 YES = "yes"
@@ -57,7 +57,7 @@ def judge_finding(finding: Finding, lower: pd.Series, higher: pd.Series) -> Outc
 def compute_interval(first: pd.Series, second: pd.Series) -> tuple[float, float, float]:
     """Return the mean difference of two values by seed, and the ends of its 95 % t interval."""
     samples = [
-        Sample(side.mean(), values={Repeat(seed, -1): value for seed, value in side.items()})
+        MetricSample(side.mean(), values={Repeat(seed, -1): value for seed, value in side.items()})
         for side in (first, second)
     ]
     paired = compare_paired(*samples)

@@ -105,23 +105,23 @@ PASSED_IF_REQUIRED = {
 }
 
 
-def added_keys(option: str, table: dict[str, str]) -> list[str]:
+def list_added_keys(option: str, table: dict[str, str]) -> list[str]:
     """Return the dotted config keys that `table` lists for a Hydra option ("group/name").
 
-    >>> added_keys("model/cnn", PASSED_IF_REQUIRED)
+    >>> list_added_keys("model/cnn", PASSED_IF_REQUIRED)
     ['model.padding']
     """
     return [f"{option.partition('/')[0]}.{key}" for key in table.get(option, "").split()]
 
 
-_ALL = frozenset(
+_ALL_ADDED_KEYS = frozenset(
     key
     for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED)
     for option in table
-    for key in added_keys(option, table)
+    for key in list_added_keys(option, table)
 )
 
 
 def is_added_key(key: str) -> bool:
     """Return whether a key, such as `model.padding`, was added after its option's release."""
-    return key in _ALL
+    return key in _ALL_ADDED_KEYS

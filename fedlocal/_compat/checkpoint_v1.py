@@ -11,9 +11,9 @@ import numpy as np
 import torch
 
 # Functions that rebuild numpy's arrays. Everything else in a file stays a name.
-NUMPY = "numpy."
-TABLE = "fedlocal.client_table.ClientTable"
-TABLE_FIELDS = ("fresh", "blocks", "block", "row")
+NUMPY_PREFIX = "numpy."
+CLIENT_TABLE_CLASS = "fedlocal.client_table.ClientTable"
+CLIENT_TABLE_FIELDS = ("fresh", "blocks", "block", "row")
 
 
 def is_pickled(path: Path) -> bool:
@@ -26,7 +26,9 @@ def read_pickled(path: Path) -> Any:
     names = torch.serialization.get_unsafe_globals_in_checkpoint(path)
     allowed = [
         (
-            _resolve_numpy_global(name) if name.startswith(NUMPY) else _make_stand_in_class(name),
+            _resolve_numpy_global(name)
+            if name.startswith(NUMPY_PREFIX)
+            else _make_stand_in_class(name),
             name,
         )
         for name in names
@@ -70,8 +72,8 @@ def _list_allowed_dtypes() -> list[np.dtype[Any]]:
 def _to_plain(value: Any) -> Any:
     """Convert an unpickled value recursively to the [type tag, content] lists of later formats."""
     if isinstance(value, _StandIn):
-        if value.path == TABLE:
-            return ["clients", [_to_plain(vars(value)[key]) for key in TABLE_FIELDS]]
+        if value.path == CLIENT_TABLE_CLASS:
+            return ["clients", [_to_plain(vars(value)[key]) for key in CLIENT_TABLE_FIELDS]]
         module, _, name = value.path.rpartition(".")
         return [f"{module}:{name}", [_to_plain(each) for each in value]]
     if isinstance(value, tuple | list):

@@ -16,13 +16,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fedlocal._compat.member_clashes import defines
+from fedlocal._compat.member_clashes import has_direct_override
 from fedlocal._compat.renames import ARGUMENTS, MEMBERS, MODULES, NAMES
 from fedlocal.utils.run_warnings import record_warning, warn
 
 PACKAGES = ("fedlocal", "partitions", "strategies")
 # Warnings that this process has given.
-SAID = set[str]()
+ISSUED_WARNINGS = set[str]()
 
 
 def present_name(legacy_name: str) -> str | None:
@@ -43,14 +43,14 @@ def present_name(legacy_name: str) -> str | None:
 
 
 # Current modules that legacy names are added to.
-EXTENDED = {
+MODULES_WITH_ALIASES = {
     *(module for name in NAMES if not present_name(module := name.rpartition(".")[0])),
     *(name.rpartition(".")[0] for name in MEMBERS),
     *(name.rsplit(".", 2)[0] for name in ARGUMENTS),
 }
 
 
-class Forwarding(MetaPathFinder):
+class LegacyNameFinder(MetaPathFinder):
     """Import finder for legacy module names, and for current modules that keep legacy names.
 
     This finder precedes the other finders. Otherwise the submodules of a legacy package would be
@@ -63,19 +63,19 @@ class Forwarding(MetaPathFinder):
         """See `importlib.abc.MetaPathFinder`."""
         if name.partition(".")[0] not in PACKAGES:
             return None
-        if name in EXTENDED:
+        if name in MODULES_WITH_ALIASES:
             spec = PathFinder.find_spec(name, path)
             if spec and isinstance(spec.loader, SourceFileLoader):
-                spec.loader = ExtendedLoader(spec.loader.name, spec.loader.path)
+                spec.loader = AliasAddingLoader(spec.loader.name, spec.loader.path)
             return spec
         current_name = present_name(name)
-        current_spec = None if current_name is None else _spec(current_name)
+        current_spec = None if current_name is None else _find_module_spec(current_name)
         if current_spec is None:
             return None
-        return ModuleSpec(name, FormerLoader(), origin=current_spec.origin, is_package=True)
+        return ModuleSpec(name, LegacyModuleLoader(), origin=current_spec.origin, is_package=True)
 
 
-class FormerLoader(Loader):
+class LegacyModuleLoader(Loader):
     """Loader of a legacy module that only forwards the names of one or several current modules."""
 
     def create_module(self, spec: ModuleSpec) -> None:
@@ -86,7 +86,7 @@ class FormerLoader(Loader):
         vars(module)["__getattr__"] = _make_module_getattr(module.__name__)
 
 
-class ExtendedLoader(SourceFileLoader):
+class AliasAddingLoader(SourceFileLoader):
     """Module loader that adds deprecated aliases of renamed objects, members and arguments."""
 
     def exec_module(self, module: ModuleType) -> None:
@@ -101,7 +101,7 @@ class ExtendedLoader(SourceFileLoader):
             # A user's own package may have the name of a bundled package.
             if name.rpartition(".")[0] == module.__name__ and kind is not None:
                 for legacy_name, current_name in members.items():
-                    setattr(kind, legacy_name, FormerMember(legacy_name, current_name))
+                    setattr(kind, legacy_name, LegacyMember(legacy_name, current_name))
                 if hasattr(kind, "_fields"):
                     _accept_legacy_arguments(kind, "__new__", members)
         for name, arguments in ARGUMENTS.items():
@@ -110,7 +110,7 @@ class ExtendedLoader(SourceFileLoader):
                 _accept_legacy_arguments(namespace[kind], method, arguments)
 
 
-class FormerMember:
+class LegacyMember:
     """Descriptor that forwards a class member's legacy name to its current name, with a warning."""
 
     def __init__(self, legacy_name: str, current_name: str) -> None:
@@ -125,20 +125,22 @@ class FormerMember:
         ]
         if overriders and instance is not None:
             return getattr(super(overriders[-1], instance), self._current_name)
-        _warn(f"{owner.__name__}.{self._legacy_name}", self._current_name)
+        _warn_renamed(f"{owner.__name__}.{self._legacy_name}", self._current_name)
         if "." in self._current_name:
-            return _method(_import_object(self._current_name), instance)
+            return _bind_as_method(_import_object(self._current_name), instance)
         return getattr(owner if instance is None else instance, self._current_name)
 
 
-def adopt_overrides(kind: type) -> None:
+def adopt_legacy_overrides(kind: type) -> None:
     """Register a subclass's overrides of legacy member names under the current names too."""
     for base in kind.__mro__[1:]:
         names = MEMBERS.get(f"{base.__module__}.{base.__qualname__}", {})
         for legacy_name, current_name in names.items():
             # A user's unrelated helper or field may have the legacy name.
-            if defines(kind, legacy_name, vars(base)[current_name], by_name=False):
-                _warn(f"{kind.__name__}.{legacy_name}", current_name, "rename it", stacklevel=5)
+            if has_direct_override(kind, legacy_name, vars(base)[current_name], by_name=False):
+                _warn_renamed(
+                    f"{kind.__name__}.{legacy_name}", current_name, "rename it", stacklevel=5
+                )
                 if current_name not in vars(kind):
                     setattr(kind, current_name, vars(kind)[legacy_name])
 
@@ -158,7 +160,7 @@ def _make_module_getattr(
         if original_getattr is not None and legacy_name not in NAMES:
             return original_getattr(name)
         if name == "__all__" and (current_name := present_name(module)):
-            return _public(module, current_name)
+            return _list_public_names(module, current_name)
         if name == "__file__" and (current_name := present_name(module)):
             # `inspect` reads this of all modules, also in the middle of an import of torch.
             path = Path(__file__).parents[2].joinpath(*current_name.split("."))
@@ -170,13 +172,13 @@ def _make_module_getattr(
             raise AttributeError(f"module {module!r} has no attribute {name!r}", name=name)
         if not name.startswith("__"):
             changed = legacy_name if legacy_name in NAMES else module
-            _warn(changed, present_name(changed))
+            _warn_renamed(changed, present_name(changed))
         return value
 
     return get
 
 
-def _public(legacy_name: str, current_name: str) -> list[str]:
+def _list_public_names(legacy_name: str, current_name: str) -> list[str]:
     """Return the `__all__` of a legacy module: the current module's names and their aliases."""
     module = import_module(current_name)
     names = getattr(module, "__all__", [name for name in vars(module) if name[0] != "_"])
@@ -184,7 +186,7 @@ def _public(legacy_name: str, current_name: str) -> list[str]:
     return sorted({*names, *(name.rpartition(".")[2] for name in changed)})
 
 
-def _spec(name: str) -> ModuleSpec | None:
+def _find_module_spec(name: str) -> ModuleSpec | None:
     """Return the import spec of a module; None if there is no such module."""
     try:
         return find_spec(name)
@@ -200,10 +202,10 @@ def _import_object(name: str) -> Any:
     """
     module, _, last = name.rpartition(".")
     attribute = getattr(import_module(module), last, None)
-    return import_module(name) if attribute is None and _spec(name) else attribute
+    return import_module(name) if attribute is None and _find_module_spec(name) else attribute
 
 
-def _method(function: Callable[..., Any], instance: Any) -> Callable[..., Any]:
+def _bind_as_method(function: Callable[..., Any], instance: Any) -> Callable[..., Any]:
     """Bind `instance` to the function's argument that is named after the instance's class."""
     if instance is None:
         return function
@@ -226,7 +228,7 @@ def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) 
     @wraps(function)
     def call(*args: Any, **named: Any) -> Any:
         for legacy_name in names.keys() & named.keys():
-            _warn(f"{function.__qualname__}({legacy_name}=)", f"{names[legacy_name]}=")
+            _warn_renamed(f"{function.__qualname__}({legacy_name}=)", f"{names[legacy_name]}=")
             named[names[legacy_name]] = named.pop(legacy_name)
         return function(*args, **named)
 
@@ -234,20 +236,20 @@ def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) 
     setattr(kind, method, call if function is raw else type(raw)(call))
 
 
-def _warn(
+def _warn_renamed(
     legacy_name: str, current_name: str | None, advice: str = "", stacklevel: int = 3
 ) -> None:
     """Issue a FutureWarning about a renamed object once per process; only record repetitions."""
     message = f"{legacy_name} is now {current_name}; {advice or 'use that'}"
     # Hydra looks up a name several times, at several places.
-    if message in SAID:
+    if message in ISSUED_WARNINGS:
         record_warning(message, FutureWarning)
     else:
-        SAID.add(message)
+        ISSUED_WARNINGS.add(message)
         warn(message, FutureWarning, stacklevel=stacklevel)
 
 
-def forward_former_names() -> None:
+def install_legacy_name_finder() -> None:
     """Install the import finder that forwards legacy names."""
-    if not any(isinstance(finder, Forwarding) for finder in sys.meta_path):
-        sys.meta_path.insert(0, Forwarding())
+    if not any(isinstance(finder, LegacyNameFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, LegacyNameFinder())

@@ -26,7 +26,7 @@ _IS_SHARED = "_fedlocal_shares_fields"
 # Attribute of a subclass: the redeclared fields that only 0.6 replaced by these defaults.
 _RESTORED = "_fedlocal_restored_fields"
 # Generated functions that mention all fields: those of a dataclass, and Python 3.14's annotations.
-_GENERATED = (
+_GENERATED_METHODS = (
     "__init__",
     "__repr__",
     "__eq__",
@@ -57,11 +57,11 @@ class LaterFields:
 
     def is_repurposed(self, kind: type, name: str) -> bool:
         """Return whether a subclass uses the name of a later field for its own purpose."""
-        return name in _find_taken_names(self, kind)
+        return name in _find_repurposed_names(self, kind)
 
     def adapt_subclass(self, kind: type) -> None:
         """Keep the later fields from hiding or reordering the members of a new subclass."""
-        repurposed = _find_taken_names(self, kind)
+        repurposed = _find_repurposed_names(self, kind)
         annotated = list_declared_fields(kind)
         if repurposed:
             setattr(kind, _HAS_CLASH, True)
@@ -132,12 +132,12 @@ class _ProtectedMember:
 
 
 @cache
-def _find_taken_names(later: LaterFields, kind: type) -> frozenset[str]:
+def _find_repurposed_names(later: LaterFields, kind: type) -> frozenset[str]:
     """Return the later fields that a subclass redeclares for a purpose of its own.
 
     A field counts if the subclass also reads it, or gives its name to a method or property.
     """
-    subclasses = _list_subclasses(later.base, kind)
+    subclasses = _list_derived_classes(later.base, kind)
     return frozenset(
         name
         for name in _find_redeclared_names(later, kind)
@@ -150,13 +150,13 @@ def _find_redeclared_names(later: LaterFields, kind: type) -> frozenset[str]:
 
     A field counts only if a class that overrides one of `later.methods` defines or uses it.
     """
-    subclasses = _list_subclasses(later.base, kind)
+    subclasses = _list_derived_classes(later.base, kind)
     overriders = [one for one in subclasses if vars(one).keys() & {*later.methods}]
     return frozenset(
         name
         for name in _list_later_fields(later.base)
         if any(_defines_name(one, name) for one in subclasses)
-        and any(_defines_name(one, name) or _names(one, name) for one in overriders)
+        and any(_defines_name(one, name) or _has_method_using(one, name) for one in overriders)
     )
 
 
@@ -165,7 +165,7 @@ def _list_later_fields(base: type) -> list[str]:
     return [one.name for one in fields(base) if one.kw_only]
 
 
-def _list_subclasses(base: type, kind: type) -> list[type]:
+def _list_derived_classes(base: type, kind: type) -> list[type]:
     """Return the classes in the MRO of `kind` that are neither `base` nor its ancestors."""
     return [one for one in kind.__mro__ if one not in base.__mro__]
 
@@ -179,7 +179,7 @@ def _is_descriptor(kind: type, name: str) -> bool:
     return hasattr(vars(kind).get(name), "__get__") and name not in list_declared_fields(kind)
 
 
-def _names(kind: type, name: str) -> bool:
+def _has_method_using(kind: type, name: str) -> bool:
     """Return whether a non-dunder method of the class uses the attribute `name`."""
     methods = (one for key, one in vars(kind).items() if isfunction(one) and key[:2] != "__")
     return any(name in one.__code__.co_names for one in methods)
@@ -187,7 +187,7 @@ def _names(kind: type, name: str) -> bool:
 
 def _reads_attribute(kind: type, name: str) -> bool:
     """Return whether a class mentions an attribute anywhere, or a function that it calls does."""
-    members = (one for key, one in vars(kind).items() if key not in _GENERATED)
+    members = (one for key, one in vars(kind).items() if key not in _GENERATED_METHODS)
     functions = (unwrap(getattr(one, "fget", getattr(one, "func", one))) for one in members)
     for method in filter(isfunction, functions):
         words = {*_list_names_and_strings(method.__code__)}

@@ -2,7 +2,7 @@
 
 A field or a helper of a user's class stays the user's: their code finds it by its name, while a run
 uses the base class's member of that name. Runs therefore read the members that were added later
-through `ours`.
+through `view_as_base`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -17,10 +17,10 @@ from fedlocal._compat.renames import FIRST_MEMBERS, MEMBERS
 T = TypeVar("T")
 
 if TYPE_CHECKING:
-    replaceable = property
+    replaceable_property = property
 else:
 
-    class replaceable:
+    class replaceable_property:
         """A property that a subclass's field or instance attribute of the same name can shadow."""
 
         def __init__(self, fget: Callable[[Any], Any]) -> None:
@@ -32,7 +32,7 @@ else:
             return self if instance is None else self.fget(instance)
 
 
-class Ours:
+class BaseMemberView:
     """A view of a component that shows the base classes' members, not a user's clashing names."""
 
     def __init__(self, component: Any) -> None:
@@ -43,38 +43,42 @@ class Ours:
         if name.startswith("_"):
             raise AttributeError(name)
         kind = type(self._component)
-        if name not in later_members(kind):
+        if name not in find_later_members(kind):
             return getattr(self._component, name)
-        member = meant(kind, name)
+        member = resolve_member(kind, name)
         return member.__get__(self._component, kind) if hasattr(member, "__get__") else member
 
 
-def ours(component: T) -> T:
+def view_as_base(component: T) -> T:
     """Return a view of the component that hides a user's clashing fields and helpers.
 
     >>> from fedlocal.slots.mixing import WeightedMean
     >>> class Mine(WeightedMean):
     ...     def screen(self, received):
     ...         return received.clamp(-1, 1)
-    >>> ours(Mine()).screen((), "updates", None)
+    >>> view_as_base(Mine()).screen((), "updates", None)
     ('updates', ())
     """
     # Read in every local step.
-    if _is_plain(type(component)):
+    if _is_clash_free(type(component)):
         return component
-    return cast(T, Ours(component))
+    return cast(T, BaseMemberView(component))
 
 
 @cache
-def later_members(kind: type) -> frozenset[str]:
+def find_later_members(kind: type) -> frozenset[str]:
     """Return the public members added to a class's fedlocal bases after their first release."""
     bases = _list_released_bases(kind)
-    known = {name for base in bases for name in (*_first(base), *_former(base))}
+    known = {
+        name
+        for base in bases
+        for name in (*_list_original_members(base), *_get_renamed_members(base))
+    }
     return frozenset(n for base in bases for n in vars(base) if n[0] != "_" and n not in known)
 
 
 @cache
-def meant(kind: type, name: str) -> Any:
+def resolve_member(kind: type, name: str) -> Any:
     """Look up a member along the MRO, skipping user fields and helpers that only share its name."""
     base_member = _get_base_member(kind, name)
     return next(
@@ -89,9 +93,9 @@ def meant(kind: type, name: str) -> Any:
 def list_name_clash_warnings(component: Any) -> Iterator[str]:
     """Yield a warning for each clashing user member that may have been intended as an override."""
     kind = type(component)
-    if _is_plain(kind):
+    if _is_clash_free(kind):
         return
-    for name in sorted(later_members(kind)):
+    for name in sorted(find_later_members(kind)):
         user_member = getattr_static(kind, name)
         base_member = _get_base_member(kind, name)
         if isfunction(base_member):
@@ -103,7 +107,7 @@ def list_name_clash_warnings(component: Any) -> Iterator[str]:
                     f"{kind.__name__}: {name} is treated as a helper of this class, not as an"
                     f" override; an override needs the signature {name}({call})"
                 )
-        elif getattr(component, name) is True and getattr(ours(component), name) is False:
+        elif getattr(component, name) is True and getattr(view_as_base(component), name) is False:
             yield (
                 f"{kind.__name__}: {name} is treated as a field of this class, not as a flag; to"
                 " set the flag, use a plain class attribute"
@@ -156,7 +160,7 @@ def _accepts_arguments(value: Any, base_names: list[str], by_name: bool) -> bool
     return shares_name or not by_name or any(one.kind is one.VAR_POSITIONAL for one in parameters)
 
 
-def defines(kind: type, name: str, base_member: Any, by_name: bool = True) -> bool:
+def has_direct_override(kind: type, name: str, base_member: Any, by_name: bool = True) -> bool:
     """Return whether the body of the class `kind` overrides the base class's member `name`.
 
     See `is_override` for the arguments.
@@ -172,20 +176,23 @@ def allow_clashing_fields(kind: type) -> None:
     Otherwise a field without a default would take the base class's member as its default, and a
     property of the base class would refuse the field's value.
     """
-    for name in later_members(kind) & vars(kind).keys():
+    for name in find_later_members(kind) & vars(kind).keys():
         if isinstance(member := vars(kind)[name], property):
-            setattr(kind, name, replaceable(member.fget))
-    reserved_names = later_members(kind).union(*map(_former, _list_released_bases(kind)))
+            setattr(kind, name, replaceable_property(member.fget))
+    reserved_names = find_later_members(kind).union(
+        *map(_get_renamed_members, _list_released_bases(kind))
+    )
     for name in reserved_names.intersection(list_declared_fields(kind)) - vars(kind).keys():
         setattr(kind, name, field())
 
 
 @cache
-def _is_plain(kind: type) -> bool:
+def _is_clash_free(kind: type) -> bool:
     """Return whether no instance of a class can clash with a later base-class member."""
-    members = {name: getattr_static(kind, name) for name in later_members(kind)}
+    members = {name: getattr_static(kind, name) for name in find_later_members(kind)}
     has_clash = any(
-        _is_field(kind, name) or one is not meant(kind, name) for name, one in members.items()
+        _is_field(kind, name) or one is not resolve_member(kind, name)
+        for name, one in members.items()
     )
     # A custom `__init__` may set any attribute.
     return not has_clash and signature(kind).parameters.keys() == {
@@ -206,19 +213,19 @@ def _is_field(kind: type, name: str) -> bool:
 
 def _list_released_bases(kind: type) -> list[type]:
     """Return the fedlocal classes in the MRO whose original members `FIRST_MEMBERS` lists."""
-    return [base for base in kind.__mro__ if _path(base) in FIRST_MEMBERS]
+    return [base for base in kind.__mro__ if _get_qualified_name(base) in FIRST_MEMBERS]
 
 
-def _first(kind: type) -> list[str]:
+def _list_original_members(kind: type) -> list[str]:
     """Return the member names that a base class had in its first release."""
-    return FIRST_MEMBERS[_path(kind)].split()
+    return FIRST_MEMBERS[_get_qualified_name(kind)].split()
 
 
-def _former(kind: type) -> Mapping[str, str]:
+def _get_renamed_members(kind: type) -> Mapping[str, str]:
     """Return a mapping from a class's legacy member names to the current ones."""
-    return MEMBERS.get(_path(kind), {})
+    return MEMBERS.get(_get_qualified_name(kind), {})
 
 
-def _path(kind: type) -> str:
+def _get_qualified_name(kind: type) -> str:
     """Return the fully qualified name of a class."""
     return f"{kind.__module__}.{kind.__qualname__}"

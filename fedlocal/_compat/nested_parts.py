@@ -6,7 +6,7 @@ from copy import copy
 from typing import Any
 
 # Packages whose objects hold no components.
-_OPAQUE = frozenset({"numpy", "pandas", "scipy", "torch", *sys.stdlib_module_names})
+_OPAQUE_PACKAGES = frozenset({"numpy", "pandas", "scipy", "torch", *sys.stdlib_module_names})
 
 
 def map_nested(function: Callable[[Any], Any], root: Any) -> Any:
@@ -35,7 +35,7 @@ def map_children(function: Callable[[Any], Any], owner: Any) -> Any:
         children = dict(enumerate(owner))
     elif isinstance(owner, dict):
         children = owner
-    elif type(owner).__module__.partition(".")[0] in _OPAQUE or isinstance(owner, type):
+    elif type(owner).__module__.partition(".")[0] in _OPAQUE_PACKAGES or isinstance(owner, type):
         return owner
     else:
         children = getattr(owner, "__dict__", {})

@@ -18,13 +18,13 @@ from time import time_ns
 from types import ModuleType
 from typing import Any
 
-HOME = Path(__file__).parents[2]
+INSTALL_ROOT = Path(__file__).parents[2]
 # Nanoseconds since the epoch; `import fedlocal` imports this module.
 IMPORTED_AT = time_ns()
 PACKAGES = ("strategies", "partitions", "conf")
 
 
-class OwnPackages(MetaPathFinder):
+class ShadowedPackageFinder(MetaPathFinder):
     """Import finder for `strategies`, `partitions` and `conf`, which a user's modules may shadow.
 
     The user's module gets the plain name; the bundled package is always `fedlocal.<package>`.
@@ -41,7 +41,7 @@ class OwnPackages(MetaPathFinder):
         if submodules:
             return _make_alias_spec(name, f"fedlocal.{name}")
         if isinstance(user_spec.loader, SourceFileLoader):
-            user_spec.loader = WithOurs(user_spec.loader.name, user_spec.loader.path)
+            user_spec.loader = ShadowingModuleLoader(user_spec.loader.name, user_spec.loader.path)
         return user_spec
 
     def _find_bundled_spec(
@@ -55,7 +55,7 @@ class OwnPackages(MetaPathFinder):
         if len(submodules) > 1:
             # In the folder of the package, which the next finder searches.
             return None
-        folder = HOME / submodules[0]
+        folder = INSTALL_ROOT / submodules[0]
         return spec_from_file_location(
             name, folder / "__init__.py", submodule_search_locations=[str(folder)]
         )
@@ -63,21 +63,21 @@ class OwnPackages(MetaPathFinder):
 
 def _make_alias_spec(name: str, target: str) -> ModuleSpec | None:
     """Return a spec that imports the module `target` under `name`; None if it does not exist."""
-    return ModuleSpec(name, SameModule(target)) if find_spec(target) else None
+    return ModuleSpec(name, ModuleAliasLoader(target)) if find_spec(target) else None
 
 
-class WithOurs(SourceFileLoader):
+class ShadowingModuleLoader(SourceFileLoader):
     """Loader that makes a user's module fall back on the bundled package that it shadows."""
 
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
         super().exec_module(module)
         # Python imports submodules only from a module that has `__path__`.
-        defaults = {"__getattr__": partial(_of_ours, module.__name__), "__path__": []}
+        defaults = {"__getattr__": partial(_get_bundled_attribute, module.__name__), "__path__": []}
         vars(module).update(defaults | vars(module))
 
 
-def _of_ours(package: str, name: str) -> Any:
+def _get_bundled_attribute(package: str, name: str) -> Any:
     """Return an attribute of the bundled package that a user's module shadows."""
     bundled = import_module(f"fedlocal.{package}")
     if name.startswith("__") or not hasattr(bundled, name):
@@ -85,7 +85,7 @@ def _of_ours(package: str, name: str) -> Any:
     return getattr(bundled, name)
 
 
-class SameModule(Loader):
+class ModuleAliasLoader(Loader):
     """Loader that makes an existing module importable under a second name."""
 
     def __init__(self, name: str) -> None:
@@ -107,18 +107,18 @@ def find_shadowing_module(name: str) -> ModuleSpec | None:
     if name in sys.modules:
         spec = sys.modules[name].__spec__
     else:
-        others = [entry for entry in sys.path if Path(entry).resolve() != HOME]
+        others = [entry for entry in sys.path if Path(entry).resolve() != INSTALL_ROOT]
         spec = PathFinder.find_spec(name, others)
     # A folder without code has no origin.
     if spec is None or spec.origin is None:
         return None
     # The usual case needs no access to the file system.
-    if spec.origin == os.path.join(HOME, name, "__init__.py"):
+    if spec.origin == os.path.join(INSTALL_ROOT, name, "__init__.py"):
         return None
     file = Path(spec.origin).resolve()
     home = file.parents[1 if spec.submodule_search_locations else 0]
     # Another copy of fedlocal may be on the path.
-    return None if home == HOME or (home / "fedlocal/utils").is_dir() else spec
+    return None if home == INSTALL_ROOT or (home / "fedlocal/utils").is_dir() else spec
 
 
 def qualify_target(target: str) -> str:
@@ -146,7 +146,7 @@ def qualify_targets(config: Any) -> Any:
     }
 
 
-def find_own_packages() -> None:
+def install_shadowed_package_finder() -> None:
     """Install the import finder that keeps bundled packages importable when they are shadowed."""
-    if not any(isinstance(finder, OwnPackages) for finder in sys.meta_path):
-        sys.meta_path.insert(0, OwnPackages())
+    if not any(isinstance(finder, ShadowedPackageFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, ShadowedPackageFinder())

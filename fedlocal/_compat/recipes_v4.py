@@ -5,11 +5,11 @@
 
 import re
 
-_NAMES = "(fl_simulator_cifar10|pfl_cifar10|stich_speedup)"
-_REPAIRED = re.compile(rf"(?<![\w/]){_NAMES}\b")
+_RECIPE_NAMES = "(fl_simulator_cifar10|pfl_cifar10|stich_speedup)"
+_CHANGED_RECIPE = re.compile(rf"(?<![\w/]){_RECIPE_NAMES}\b")
 # The override with which a user's files extend the earlier versions. No run keeps its key.
 LEGACY_KEY = "_recipes_"
-LEGACY = f"+{LEGACY_KEY}=legacy"
+LEGACY_RECIPES_OVERRIDE = f"+{LEGACY_KEY}=legacy"
 
 
 def to_legacy_override(override: str) -> str:
@@ -18,10 +18,14 @@ def to_legacy_override(override: str) -> str:
     >>> to_legacy_override("experiment=pfl_cifar10"), to_legacy_override("name=pfl_cifar10")
     ('experiment=legacy/pfl_cifar10', 'name=pfl_cifar10')
     """
-    return _REPAIRED.sub(r"legacy/\1", override) if is_experiment_override(override) else override
+    return (
+        _CHANGED_RECIPE.sub(r"legacy/\1", override)
+        if is_experiment_override(override)
+        else override
+    )
 
 
-def restore_selection(override: str, release: tuple[int, ...]) -> str:
+def restore_recipe_selection(override: str, release: tuple[int, ...]) -> str:
     """Translate a stored override so that it selects the same recipe as in its release."""
     repaired_in = (0, 6) if override.endswith("=stich_speedup") else (0, 5)
     return to_legacy_override(override) if release < repaired_in else override
@@ -33,7 +37,7 @@ def to_legacy_path(path: str) -> str:
     >>> to_legacy_path("experiment/pfl_cifar10")
     'experiment/legacy/pfl_cifar10'
     """
-    return re.sub(rf"^/?experiment/{_NAMES}(\.yaml)?$", r"experiment/legacy/\1", path)
+    return re.sub(rf"^/?experiment/{_RECIPE_NAMES}(\.yaml)?$", r"experiment/legacy/\1", path)
 
 
 def is_legacy_override(override: str) -> bool:
@@ -43,7 +47,8 @@ def is_legacy_override(override: str) -> bool:
     [True, False]
     """
     return (
-        is_experiment_override(override) and re.search(rf"legacy/{_NAMES}\b", override) is not None
+        is_experiment_override(override)
+        and re.search(rf"legacy/{_RECIPE_NAMES}\b", override) is not None
     )
 
 

@@ -303,9 +303,15 @@ NAMES = {
     "fedlocal.compress.contractive.remembers": "fedlocal.slots.compress.has_error_feedback",
     "fedlocal.compress.remembers": "fedlocal.slots.compress.has_error_feedback",
     "fedlocal.course.Course": "fedlocal.rounds.progress.Progress",
-    "fedlocal.course.run": "fedlocal.runs.slot_trainer.run",
+    "fedlocal.course.run": "fedlocal.runs.slot_trainer.run_to_completion",
     "fedlocal.data.examples.placed": "fedlocal.data.examples.place_examples",
     "fedlocal.data.files.read_text": "fedlocal.utils.reading.read_text",
+    "fedlocal.data.loaders.nodes.local_files.load_local": (
+        "fedlocal.data.loaders.nodes.local_files.load_local_tensors"
+    ),
+    "fedlocal.data.loaders.nodes.local_files.read_local": (
+        "fedlocal.data.loaders.nodes.local_files.read_local_dataset"
+    ),
     "fedlocal.deadline.FixedTime": "fedlocal.slots.period.FixedTime",
     "fedlocal.flower.gpu_shares.placed": "fedlocal.flower.gpu_shares.assign_gpus",
     "fedlocal.flower.sites.STOP": "fedlocal.utils.run_layout.STOP",
@@ -314,21 +320,60 @@ NAMES = {
     "fedlocal.inner.MomentumState": "fedlocal.slots.inner.sgd.MomentumState",
     "fedlocal.inner.check_momentum": "fedlocal.slots.inner.sgd.check_momentum",
     "fedlocal.inner.check_weight_decay": "fedlocal.slots.inner.base.check_weight_decay",
-    "fedlocal.jobs.provenance.given": "fedlocal.jobs.provenance.select_bound_overrides",
+    "fedlocal.jobs.provenance.check_same": "fedlocal.jobs.provenance.check_same_run",
+    "fedlocal.jobs.provenance.code_sha256": "fedlocal.jobs.provenance.compute_code_sha256",
+    "fedlocal.jobs.provenance.given": "fedlocal.jobs.provenance.select_fixed_overrides",
+    "fedlocal.jobs.provenance.is_bound": "fedlocal.jobs.provenance.is_fixed_on_resume",
+    "fedlocal.jobs.provenance.origin_of": "fedlocal.jobs.provenance.create_origin",
+    "fedlocal.jobs.provenance.other_code": "fedlocal.jobs.provenance.list_code_changes",
+    "fedlocal.jobs.provenance.other_settings": "fedlocal.jobs.provenance.list_setting_changes",
+    "fedlocal.jobs.provenance.same_part": "fedlocal.jobs.provenance.is_same_target",
+    "fedlocal.jobs.provenance.select_bound_overrides": (
+        "fedlocal.jobs.provenance.select_fixed_overrides"
+    ),
     "fedlocal.mixing.gossip.Beliefs": "fedlocal.slots.mixing.gossip.PublicCopies",
-    "fedlocal.mixing.gossip.OwnAndBelief": "fedlocal.slots.mixing.gossip.OwnAndPublicCopy",
+    "fedlocal.mixing.gossip.OwnAndBelief": "fedlocal.slots.mixing.gossip.GossipClientState",
     "fedlocal.objective.Start": "fedlocal.objective.BuiltObjective",
+    "fedlocal.objective.accuracy.Count": "fedlocal.objective.accuracy.AccuracyCounts",
+    "fedlocal.objective.accuracy.Rule": "fedlocal.objective.accuracy.PredictionRule",
+    "fedlocal.objective.check_test": "fedlocal.objective.construction.check_test_set",
+    "fedlocal.objective.class_means.with_class_means": (
+        "fedlocal.objective.class_means.add_class_means"
+    ),
+    "fedlocal.objective.class_means.without_class_means": (
+        "fedlocal.objective.class_means.remove_class_means"
+    ),
     "fedlocal.objective.clipped": "fedlocal.objective.clip_to_norm",
     "fedlocal.objective.construction.Start": "fedlocal.objective.construction.BuiltObjective",
+    "fedlocal.objective.construction.check_test": "fedlocal.objective.construction.check_test_set",
+    "fedlocal.objective.construction.objective_of": (
+        "fedlocal.objective.construction.build_objective"
+    ),
+    "fedlocal.objective.context_argument.name_of": (
+        "fedlocal.objective.context_argument.get_loss_name"
+    ),
+    "fedlocal.objective.context_argument.without_context": (
+        "fedlocal.objective.context_argument.drop_context_argument"
+    ),
+    "fedlocal.objective.criteria.equal_shapes": "fedlocal.objective.criteria.suggest_shape_fix",
     "fedlocal.objective.loss_context.Known": "fedlocal.objective.loss_context.ClientContext",
-    "fedlocal.objective.loss_context.name_of": "fedlocal.objective.context_argument.name_of",
+    "fedlocal.objective.loss_context.Layer": "fedlocal.objective.loss_context.LayerCall",
+    "fedlocal.objective.loss_context.layers_of": "fedlocal.objective.loss_context.record_layers",
+    "fedlocal.objective.loss_context.loss_in_trials": (
+        "fedlocal.objective.loss_context.bind_trial_context"
+    ),
+    "fedlocal.objective.loss_context.name_of": "fedlocal.objective.context_argument.get_loss_name",
+    "fedlocal.objective.loss_context.num_classes": (
+        "fedlocal.objective.loss_context.infer_num_classes"
+    ),
     "fedlocal.objective.loss_context.takes_context": (
         "fedlocal.objective.context_argument.takes_context"
     ),
     "fedlocal.objective.loss_context.without_context": (
-        "fedlocal.objective.context_argument.without_context"
+        "fedlocal.objective.context_argument.drop_context_argument"
     ),
-    "fedlocal.objective.objective.products_in": "fedlocal.objective.precision.products_in",
+    "fedlocal.objective.objective.products_in": "fedlocal.objective.precision.use_product_precision",
+    "fedlocal.objective.objective_of": "fedlocal.objective.construction.build_objective",
     "fedlocal.pieces.Legs": "fedlocal.slots.MessageCounts",
     "fedlocal.pieces.Optional": "fedlocal.slots.OptionalField",
     "fedlocal.pieces.Piece": "fedlocal.slots.Component",
@@ -341,7 +386,8 @@ NAMES = {
     "fedlocal.report.analysis.comparison_keys.Contest": (
         "fedlocal.report.analysis.comparison_keys.ComparisonKeys"
     ),
-    "fedlocal.rounds.client.broadcast_rows": "fedlocal.rounds.run_state.broadcast_rows",
+    "fedlocal.report.runs.unfinished_notes": "fedlocal.report.runs.note_unfinished_runs",
+    "fedlocal.rounds.client.broadcast_rows": "fedlocal.rounds.run_state.select_global_models",
     "fedlocal.rounds.client.init_client": "fedlocal.rounds.client_init.init_client",
     "fedlocal.rounds.extensions.attack.Dishonest": (
         "fedlocal.rounds.extensions.attack.ByzantineAttack"
@@ -349,25 +395,59 @@ NAMES = {
     "fedlocal.rounds.extensions.availability.ComeAndGo": (
         "fedlocal.rounds.extensions.availability.AvailabilityFilter"
     ),
+    "fedlocal.rounds.extensions.availability.availability_of": (
+        "fedlocal.rounds.extensions.availability.get_availability"
+    ),
     "fedlocal.rounds.extensions.base.Points": "fedlocal.rounds.extensions.base.RoundHooks",
+    "fedlocal.rounds.extensions.deadline.StillBusy": (
+        "fedlocal.rounds.extensions.deadline.BusyClientFilter"
+    ),
+    "fedlocal.rounds.extensions.deadline.WithinDeadline": (
+        "fedlocal.rounds.extensions.deadline.DeadlineCutoff"
+    ),
+    "fedlocal.rounds.extensions.diagnostics.names_of": (
+        "fedlocal.rounds.extensions.diagnostics.resolve_diagnostic_names"
+    ),
     "fedlocal.rounds.extensions.guard.EndsDiverged": (
         "fedlocal.rounds.extensions.guard.StopOnDivergence"
     ),
+    "fedlocal.rounds.extensions.guard.Guarded": "fedlocal.rounds.extensions.guard.GuardExtension",
     "fedlocal.rounds.extensions.guard.LeavesOut": "fedlocal.rounds.extensions.guard.SkipBadUpdates",
+    "fedlocal.rounds.extensions.implicit.EnoughUpdates": (
+        "fedlocal.rounds.extensions.implicit.MinimumUpdateCheck"
+    ),
+    "fedlocal.rounds.extensions.implicit.Epsilon": (
+        "fedlocal.rounds.extensions.implicit.EpsilonColumn"
+    ),
     "fedlocal.rounds.extensions.implicit.Observes": (
         "fedlocal.rounds.extensions.implicit.SamplerFeedback"
+    ),
+    "fedlocal.rounds.extensions.implicit.Polls": (
+        "fedlocal.rounds.extensions.implicit.LossPollTraffic"
+    ),
+    "fedlocal.rounds.extensions.quorum.AtQuorum": "fedlocal.rounds.extensions.quorum.QuorumCutoff",
+    "fedlocal.rounds.extensions.server_training.ServerTrains": (
+        "fedlocal.rounds.extensions.server_training.ServerTraining"
+    ),
+    "fedlocal.rounds.extensions.stacks.SentStacks": (
+        "fedlocal.rounds.extensions.stacks.AdapterStackTraffic"
     ),
     "fedlocal.rounds.flight.Flight": "fedlocal.rounds.in_flight.InFlight",
     "fedlocal.rounds.late.Late": "fedlocal.rounds.server.LateUpdates",
     "fedlocal.rounds.late.Pile": "fedlocal.rounds.server.ReceivedUpdates",
+    "fedlocal.rounds.ledger.by_round": "fedlocal.rounds.ledger.build_round_columns",
     "fedlocal.rounds.population.Block": "fedlocal.rounds.client_table.Block",
     "fedlocal.rounds.population.MAX_BLOCKS": "fedlocal.rounds.client_table.MAX_BLOCKS",
     "fedlocal.rounds.privacy.accounting.Learnt": "fedlocal.rounds.privacy.accounting.PrivacyCost",
-    "fedlocal.rounds.run_loop.Best": "fedlocal.rounds.progress.Best",
+    "fedlocal.rounds.progress.Best": "fedlocal.rounds.progress.BestRound",
+    "fedlocal.rounds.run_loop.Best": "fedlocal.rounds.progress.BestRound",
     "fedlocal.rounds.run_loop.Progress": "fedlocal.rounds.progress.Progress",
     "fedlocal.rounds.run_loop.initial_progress": "fedlocal.rounds.progress.initial_progress",
-    "fedlocal.rounds.run_loop.run": "fedlocal.runs.slot_trainer.run",
+    "fedlocal.rounds.run_loop.run": "fedlocal.runs.slot_trainer.run_to_completion",
     "fedlocal.rounds.synchronous.Invitation": "fedlocal.rounds.synchronous.CohortSelection",
+    "fedlocal.runs.results.retimed.clock_decided": (
+        "fedlocal.runs.results.retimed.explain_clock_dependence"
+    ),
     "fedlocal.runtime.Ahead": "fedlocal.rounds.runtime_interface.RunSize",
     "fedlocal.runtime.Plan": "fedlocal.rounds.runtime_interface.CohortWork",
     "fedlocal.runtime.Runner": "fedlocal.rounds.runtime_interface.Runner",
@@ -375,7 +455,10 @@ NAMES = {
     "fedlocal.runtime.flower_nodes.Remote": "fedlocal.flower.server.round_requests.RemoteClients",
     "fedlocal.runtime.runtime.Ahead": "fedlocal.rounds.runtime_interface.RunSize",
     "fedlocal.runtime.runtime.Plan": "fedlocal.rounds.runtime_interface.CohortWork",
-    "fedlocal.runtime.tracing.trace.Traced": "fedlocal.runtime.tracing.traced_function.Traced",
+    "fedlocal.runtime.runtime_of": "fedlocal.runtime.resolve_runtime",
+    "fedlocal.runtime.tracing.trace.Traced": (
+        "fedlocal.runtime.tracing.traced_function.TracedFunction"
+    ),
     "fedlocal.slots.Legs": "fedlocal.slots.MessageCounts",
     "fedlocal.slots.Optional": "fedlocal.slots.OptionalField",
     "fedlocal.slots.Piece": "fedlocal.slots.Component",
@@ -383,6 +466,15 @@ NAMES = {
         "fedlocal.slots.adapters.stacks.AdapterOnlyOptimizer"
     ),
     "fedlocal.slots.compress.Optional": "fedlocal.slots.compress.OptionalField",
+    "fedlocal.slots.compress.bins.Binned": "fedlocal.slots.compress.bins.BinnedMessage",
+    "fedlocal.slots.compress.casts.Format": "fedlocal.slots.compress.casts.FloatFormat",
+    "fedlocal.slots.compress.quantise.Quantised": (
+        "fedlocal.slots.compress.quantise.QuantizedMessage"
+    ),
+    "fedlocal.slots.compress.shifted.Stepped": "fedlocal.slots.compress.shifted.ShiftedMessage",
+    "fedlocal.slots.compress.shifted.Tracked": "fedlocal.slots.compress.shifted.ReceiverState",
+    "fedlocal.slots.compress.sparse.Values": "fedlocal.slots.compress.sparse.RandomKMessage",
+    "fedlocal.slots.compress.steered.Order": "fedlocal.slots.compress.steered.UplinkControl",
     "fedlocal.slots.compress.wrappers.Around": "fedlocal.slots.compress.wrappers.CompressorWrapper",
     "fedlocal.slots.compress.wrappers.DecayedFeedback": (
         "fedlocal.slots.compress.feedback.DecayedFeedback"
@@ -413,36 +505,81 @@ NAMES = {
         "fedlocal.slots.compress.feedback.has_error_feedback"
     ),
     "fedlocal.slots.compress.wrappers.link": "fedlocal.slots.compress.link_options.link",
+    "fedlocal.slots.inner.adamw.Decayed": "fedlocal.slots.inner.adamw.DecayedParameters",
+    "fedlocal.slots.inner.adamw.adam_move": "fedlocal.slots.inner.adamw.compute_adam_update",
+    "fedlocal.slots.inner.adamw.decaying": "fedlocal.slots.inner.adamw.restrict_weight_decay",
     "fedlocal.slots.inner.around.Around": "fedlocal.slots.inner.around.OptimizerWrapper",
+    "fedlocal.slots.inner.sgd.check_without": "fedlocal.slots.inner.sgd.reject_unsupported_options",
+    "fedlocal.slots.mixing.cooperative.Auxiliary": (
+        "fedlocal.slots.mixing.cooperative.AuxiliaryModels"
+    ),
+    "fedlocal.slots.mixing.gossip.OwnAndPublicCopy": (
+        "fedlocal.slots.mixing.gossip.GossipClientState"
+    ),
     "fedlocal.slots.mixing.own_controls.Own": "fedlocal.slots.mixing.own_controls.PerClient",
+    "fedlocal.slots.mixing.partial.OwnModel": "fedlocal.slots.mixing.partial.PartialClientState",
+    "fedlocal.slots.mixing.partial.in_parts": "fedlocal.slots.mixing.partial.restrict_to_mask",
+    "fedlocal.slots.mixing.robust.centered_clipping.Centre": (
+        "fedlocal.slots.mixing.robust.centered_clipping.ClippingCenter"
+    ),
+    "fedlocal.slots.period.adacomm.Block": "fedlocal.slots.period.adacomm.AdaCommState",
     "fedlocal.slots.period.around.Around": "fedlocal.slots.period.around.PeriodWrapper",
+    "fedlocal.slots.sampling.oort.Known": "fedlocal.slots.sampling.oort.OortState",
     "fedlocal.tracking.CsvTracker": "fedlocal.runs.callbacks.MetricsFile",
     "fedlocal.tracking.Guarded": "fedlocal.tracking.TrackerGroup",
     "fedlocal.tracking.csv.CsvTracker": "fedlocal.runs.callbacks.MetricsFile",
     "fedlocal.tracking.guarded.Guarded": "fedlocal.tracking.TrackerGroup",
     "fedlocal.trees.each_row": "fedlocal.vectors.trees.map_rows",
     "fedlocal.utils.memory.use_one_heap": "fedlocal.utils.memory.keep_one_heap",
+    "partitions._apportion.level_down": "partitions._apportion.split_evenly_with_caps",
+    "partitions._grouping.deal": "partitions._grouping.assign_by_class_counts",
+    "partitions._repair.repair": "partitions._repair.enforce_min_size",
     "partitions.apportion.dirichlet_shares": "partitions._apportion.draw_dirichlet_shares",
     "partitions.apportion.evenly": "partitions._apportion.split_evenly",
-    "partitions.apportion.level_off": "partitions._apportion.level_down",
+    "partitions.apportion.level_off": "partitions._apportion.split_evenly_with_caps",
     "partitions.apportion.proportionally": "partitions._apportion.split_proportionally",
     "partitions.grouping.shuffled_groups": "partitions._grouping.shuffle_within_groups",
-    "partitions.repair.repaired": "partitions._repair.repair",
+    "partitions.repair.repaired": "partitions._repair.enforce_min_size",
+    "partitions.statistics.distances": "partitions.statistics.compute_histogram_distances",
     "partitions.validation.checked": "partitions._validation.check_arguments",
     "strategies.ad_psgd.Neighbours": "strategies.ad_psgd.PairState",
-    "strategies.cocod_sgd.Progress": "strategies.cocod_sgd.OwnProgress",
+    "strategies.afl.onto_simplex": "strategies.afl.project_onto_simplex",
+    "strategies.apfl.OwnShare": "strategies.apfl.InterpolationState",
+    "strategies.async_diloco.DelayedState": "strategies.async_diloco.DelayedNesterovState",
+    "strategies.beer.Copies": "strategies.beer.PublicCopyState",
+    "strategies.beer.Tracked": "strategies.beer.TrackingState",
+    "strategies.cocod_sgd.OwnProgress": "strategies.cocod_sgd.LastLocalUpdate",
+    "strategies.cocod_sgd.Progress": "strategies.cocod_sgd.LastLocalUpdate",
+    "strategies.d2.Diffused": "strategies.d2.DiffusionState",
+    "strategies.decoupled_diloco.Unmerged": "strategies.decoupled_diloco.StepsSinceMerge",
+    "strategies.ditto.OwnModel": "strategies.ditto.DittoState",
+    "strategies.easgd.OwnModel": "strategies.easgd.LocalModel",
+    "strategies.fedala.LastAndWeights": "strategies.fedala.LearnedStartState",
     "strategies.feddyn.Lead": "strategies.feddyn.ServerState",
     "strategies.feddyn.Leading": "strategies.feddyn.CorrectedMean",
     "strategies.feddyn.Own": "strategies.feddyn.ClientState",
+    "strategies.fedexp.LastAnchor": "strategies.fedexp.PreviousGlobalModel",
+    "strategies.fedlesam.LastReceived": "strategies.fedlesam.LastReceivedModel",
+    "strategies.fedsmoo.Disagreement": "strategies.fedsmoo.DualVariable",
+    "strategies.halos.Servers": "strategies.halos.HierarchyState",
+    "strategies.hierarchical_fedavg.Shares": "strategies.hierarchical_fedavg.RegionsState",
+    "strategies.ifca.Choices": "strategies.ifca.ClusterChoices",
+    "strategies.marina.Points": "strategies.marina.MarinaState",
     "strategies.mime.Frozen": "strategies.mime.ServerStatistics",
     "strategies.mime.FrozenMomentumReducedVariance": (
         "strategies.mime.VarianceReducedFrozenMomentum"
     ),
-    "strategies.overlap_local_sgd.OwnAndBelief": "strategies.overlap_local_sgd.OwnAndPublicCopy",
+    "strategies.overlap_local_sgd.OwnAndBelief": "strategies.overlap_local_sgd.ModelAndPublicCopy",
+    "strategies.overlap_local_sgd.OwnAndPublicCopy": (
+        "strategies.overlap_local_sgd.ModelAndPublicCopy"
+    ),
+    "strategies.relay_sgd.Relayed": "strategies.relay_sgd.RelayState",
     "strategies.scaffold.Mean": "strategies.scaffold.ServerState",
     "strategies.scaffold.Own": "strategies.scaffold.ClientState",
     "strategies.scaffold.Renewed": "strategies.scaffold.FullGradientState",
     "strategies.sgp.Pushed": "strategies.sgp.PushSumState",
+    "strategies.slowmo_sgp.Counted": "strategies.slowmo_sgp.RestartedMomentumState",
+    "strategies.slowmo_sgp.InPeriod": "strategies.slowmo_sgp.AveragedPushSumState",
 }
 
 # Members of present classes; a present name with dots is a function of the object. Those of a
@@ -470,7 +607,7 @@ MEMBERS = {
     },
     "strategies.feddyn.ServerState": {"lead": "scaled_h"},
     "strategies.overlap_local_sgd.AnchorState": {"beliefs": "public_copies"},
-    "strategies.overlap_local_sgd.OwnAndPublicCopy": {"belief": "public_copy"},
+    "strategies.overlap_local_sgd.ModelAndPublicCopy": {"belief": "public_copy"},
 }
 
 # Arguments of methods of present classes.

@@ -2,12 +2,12 @@
 
 from fedlocal.api.definition import Algorithm, Environment, Problem
 from fedlocal.api.run_data import RunData
-from fedlocal.data.clients.batch_sizes import BatchSize, get_client_size
+from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.objective import Loss
 from fedlocal.objective.augment import NoAugment
-from fedlocal.objective.context_argument import name_of, takes_context
+from fedlocal.objective.context_argument import get_loss_name, takes_context
 from fedlocal.objective.network.forward import Task
 from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.privacy.example import ExamplePrivacy
@@ -16,13 +16,13 @@ from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
 
 
-def check_batch_needs(
+def check_batch_compatibility(
     problem: Problem, algorithm: Algorithm, environment: Environment, data: RunData
 ) -> None:
     """Raise ValueError if a setting is incompatible with the user's DataLoaders or batches."""
     is_strategy = isinstance(algorithm.strategy, Strategy)
     if is_strategy and isinstance(data.batch_sizes, tuple):
-        _check_unequal_sizes(algorithm)
+        _check_per_client_batch_sizes(algorithm)
     if is_strategy and isinstance(data.clients, LoaderClients):
         _check_loader_sampling(algorithm, data.clients, data.batch_sizes)
     if algorithm.batch_order == "replacement" and isinstance(data.clients, LoaderClients):
@@ -46,7 +46,7 @@ def check_loss_labels(task: Task, loss: Loss) -> None:
     """Raise ValueError if the loss takes a `LossContext`, but labels are unknown in advance."""
     if takes_context(loss) and not task.has_labels:
         raise ValueError(
-            f"loss={name_of(loss)} reads a context, which needs each example's target in advance:"
+            f"loss={get_loss_name(loss)} reads a context, which needs each example's target in advance:"
             " the last entry of its tuple, or the Dataset's attribute `targets`"
         )
 
@@ -65,7 +65,7 @@ def _list_pair_only_settings(algorithm: Algorithm, data: RunData) -> dict[str, b
     }
 
 
-def _check_unequal_sizes(algorithm: Algorithm) -> None:
+def _check_per_client_batch_sizes(algorithm: Algorithm) -> None:
     """Raise ValueError if a setting does not support per-client batch sizes."""
     strategy = algorithm.full_strategy
     mixing = type(algorithm.full_strategy.mixing).__name__
@@ -109,7 +109,7 @@ def _check_loader_sampling(
                 f"{setting} reads all examples with equal weights, and cannot follow the sampler of"
                 f" client {client}; give its DataLoader no sampler that weights or repeats examples"
             )
-        run_batch_size = get_client_size(batch_size, client) or len(clients.x)
+        run_batch_size = get_client_batch_size(batch_size, client) or len(clients.x)
         if options.batch_size != run_batch_size and draws_itself:
             raise ValueError(
                 f"{setting} needs one batch size, and the DataLoader of client {client} has"

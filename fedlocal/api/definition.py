@@ -25,9 +25,9 @@ from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.availability import Availability, AvailabilityFilter
 from fedlocal.rounds.extensions.base import Extension
-from fedlocal.rounds.extensions.deadline import Deadline, WithinDeadline
+from fedlocal.rounds.extensions.deadline import Deadline, DeadlineCutoff
 from fedlocal.rounds.extensions.faults import DropOut, Failures, check_participation
-from fedlocal.rounds.extensions.guard import Guard, guarded
+from fedlocal.rounds.extensions.guard import Guard, create_guard_extension
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import CLIENT_ACCURACY
 from fedlocal.rounds.privacy import Privacy
@@ -195,8 +195,8 @@ class Environment:
         """The extensions for faults, deadline, guard and availability, followed by custom ones."""
         return [
             Failures(self.faults or DropOut()),
-            WithinDeadline(self.deadline or Deadline()),
-            guarded(self.guard or Guard()),
+            DeadlineCutoff(self.deadline or Deadline()),
+            create_guard_extension(self.guard or Guard()),
             AvailabilityFilter(self.availability or Availability()),
             *self.extensions,
         ]

@@ -7,12 +7,12 @@ from torch import Tensor
 from fedlocal.api.run_data import RunData
 from fedlocal.data.arrays import place_like
 from fedlocal.data.clients import Clients
-from fedlocal.data.examples import check_single_set, examples, place_examples
+from fedlocal.data.examples import check_single_test_set, convert_examples, place_examples
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import Source
-from fedlocal.data.memory_check import explain_full_device
-from fedlocal.objective import BuiltObjective, check_test
+from fedlocal.data.memory_check import suggest_streaming_on_oom
+from fedlocal.objective import BuiltObjective, check_test_set
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.extensions.server_training import split_root_dataset
 from fedlocal.utils.run_warnings import get_logger
@@ -36,7 +36,9 @@ class EvaluationSets(NamedTuple):
     root: Examples | None
 
 
-def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> EvaluationSets:
+def place_evaluation_sets(
+    data: RunData, root: Any, built: BuiltObjective, seed: int
+) -> EvaluationSets:
     """Return the evaluation sets on the run's device, after checking the model on each.
 
     Args:
@@ -82,7 +84,7 @@ def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dic
                 name,
                 like.dtype,
             )
-        with explain_full_device(x.nbytes + y.nbytes):
+        with suggest_streaming_on_oom(x.nbytes + y.nbytes):
             x = place_like(x, like, f"{name}: x")
             y = place_like(y, like, f"{name}: y")
         is_column = has_columns and name not in data.origin.lazy and y.is_floating_point()
@@ -97,7 +99,7 @@ def _place_client_test(held_out: HeldOut, clients: Clients, built: BuiltObjectiv
         # The examples are on other machines.
         return held_out._replace(x=objective.x, y=objective.y)
     x, y = place_examples(held_out.x, held_out.y, objective.x, objective.y, "client_test")
-    check_test(built, x, y, "client_test")
+    check_test_set(built, x, y, "client_test")
     return held_out._replace(x=x, y=y)
 
 
@@ -107,7 +109,7 @@ def _place_set(dataset: Any, clients: Clients, built: BuiltObjective, name: str)
         return None
     x = built.objective.x
     y = built.objective.y
-    check_single_set(dataset, x, name)
-    inputs, targets = place_examples(*examples(dataset, name, clients.pixels), x, y, name)
-    check_test(built, inputs, targets, name)
+    check_single_test_set(dataset, x, name)
+    inputs, targets = place_examples(*convert_examples(dataset, name, clients.pixels), x, y, name)
+    check_test_set(built, inputs, targets, name)
     return Examples(inputs, targets)

@@ -9,27 +9,27 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
-from fedlocal.objective.checks.accumulation_check import why_not_accumulated
-from fedlocal.objective.checks.trial_memory import limit_gradient_trial, run_check
+from fedlocal.objective.checks.accumulation_check import find_accumulation_obstacle
+from fedlocal.objective.checks.trial_memory import compute_gradient_trial_limit, run_check
 from fedlocal.objective.steps.accumulation import needs_micro_batches
 from fedlocal.objective.steps.target_weights import has_known_weights
-from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
-from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE
+from fedlocal.rounds.extensions.diagnostics import GRADIENT_COLUMNS, Diagnostics
+from fedlocal.rounds.runtime_interface import FULL_BATCH_CHUNK_SIZE
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Distributed, Loop, Vmapped
-from fedlocal.utils.memory import free_memory
+from fedlocal.utils.memory import read_available_memory
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # A micro-batch has at most this many tokens and this many logits.
-_TOKENS = 1 << 16
-_LOGITS = 1 << 26
+_MAX_TOKENS = 1 << 16
+_MAX_LOGITS = 1 << 26
 # A step holds the logits and their gradient, in float32 or a wider type.
 _BYTES_PER_LOGIT = 8
 _TRIAL_WINDOWS = 4
 # Input bytes per step at or above which clients train in smaller groups.
-_LARGE_INPUTS = 1 << 20
+_LARGE_INPUT_BYTES = 1 << 20
 
 
 def fit_runtime_to_batches(
@@ -41,7 +41,7 @@ def fit_runtime_to_batches(
     clients are faster one at a time.
     """
     batch_numel = int(clients.widths(batch_size or None).max()) * objective.x.shape[1:].numel()
-    if objective.x.dim() < 4 or 4 * batch_numel < _LARGE_INPUTS:
+    if objective.x.dim() < 4 or 4 * batch_numel < _LARGE_INPUT_BYTES:
         return runtime
     if isinstance(runtime, Distributed):
         return replace(
@@ -63,13 +63,13 @@ def split_large_batches(sim: Simulation) -> Simulation:
         return sim
     context = objective.y.shape[1]
     vocabulary = int(objective.y.max()) + 1
-    micro_batch_size = max(1, min(_TOKENS, _LOGITS // vocabulary) // context)
+    micro_batch_size = max(1, min(_MAX_TOKENS, _MAX_LOGITS // vocabulary) // context)
     windows = int(sim.clients.sizes.max())
     if not needs_micro_batches(windows, micro_batch_size):
         return sim
     if not (
         cause := _find_large_batch_cause(
-            sim, needs_micro_batches(EXAMPLES_AT_ONCE, micro_batch_size)
+            sim, needs_micro_batches(FULL_BATCH_CHUNK_SIZE, micro_batch_size)
         )
     ):
         return sim
@@ -82,7 +82,11 @@ def split_large_batches(sim: Simulation) -> Simulation:
         f" times that. The batch is not split into micro-batches: {reason}"
     )
     # A custom loss may do without logits.
-    if sim.start.is_cpu and has_known_weights(objective.loss) and logit_bytes > free_memory():
+    if (
+        sim.start.is_cpu
+        and has_known_weights(objective.loss)
+        and logit_bytes > read_available_memory()
+    ):
         raise ValueError(f"{message}. Set a smaller dataset.max_tokens")
     log.warning("%s", message)
     return sim
@@ -99,7 +103,9 @@ def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
         return "batch_size=0"
     strategy = sim.strategy
     diagnostics = sim.find(Diagnostics)
-    measures_gradients = diagnostics is not None and not OF_GRADIENTS.isdisjoint(diagnostics.names)
+    measures_gradients = diagnostics is not None and not GRADIENT_COLUMNS.isdisjoint(
+        diagnostics.names
+    )
     if not (
         strategy.reads_all_data or strategy.correction.needs_gradient_exchange or measures_gradients
     ):
@@ -127,8 +133,10 @@ def _find_split_obstacle(sim: Simulation) -> str:
     rows = torch.arange(_TRIAL_WINDOWS, device=sim.start.device) % len(objective.y)
     return run_check(
         "that micro-batches give the gradient of the whole batch; this is assumed",
-        lambda size: why_not_accumulated(objective, sim.start, sim.initial_parts, rows[:size]),
-        min(_TRIAL_WINDOWS, limit_gradient_trial(int(sim.widths.max()))),
+        lambda size: find_accumulation_obstacle(
+            objective, sim.start, sim.initial_parts, rows[:size]
+        ),
+        min(_TRIAL_WINDOWS, compute_gradient_trial_limit(int(sim.widths.max()))),
         least=2,
         fallback="",
     )

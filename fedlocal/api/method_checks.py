@@ -7,36 +7,38 @@ from torch import nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.methods.hooks import HOOKS
-from fedlocal.methods.method import Method, has_model_replies, overrides
+from fedlocal.methods.method import Method, has_model_replies, overrides_hook
 from fedlocal.methods.protocol import is_update_attack
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.runtime import Distributed, runtime_of
+from fedlocal.runtime import Distributed, resolve_runtime
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.custom_checks import find_misnamed_hook
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
 from fedlocal.utils.run_warnings import warn
 
-_IN_TRAIN = "its train hook takes the local steps; write this there"
-_OF_PERSONAL = "its hooks choose what stays on a client; use keeps_models = True or client.state"
-_OF_SLOTS = "compose the method from slots (docs/slots.md)"
-_OF_UPDATES = (
+_TRAIN_HOOK_ADVICE = "its train hook takes the local steps; write this there"
+_PERSONAL_STATE_ADVICE = (
+    "its hooks choose what stays on a client; use keeps_models = True or client.state"
+)
+_SLOTS_ADVICE = "compose the method from slots (docs/slots.md)"
+_UPDATES_ADVICE = (
     "its replies need not be model updates; keep the default broadcast, the default train or"
     " aggregate, and one model for all clients"
 )
-_SAMPLINGS = type(None), UniformSampling, Fixed, RoundRobin, PoissonSampling
+_SUPPORTED_SAMPLINGS = type(None), UniformSampling, Fixed, RoundRobin, PoissonSampling
 # Why each setting cannot apply, and the remedy.
 _REASONS = {
-    **dict.fromkeys(("correction", "accumulate"), _IN_TRAIN),
+    **dict.fromkeys(("correction", "accumulate"), _TRAIN_HOOK_ADVICE),
     "inner": "client.optimizer() has sgd, adam and adamw; create another optimizer in train",
     "precision": "its train hook takes the local steps; use torch.autocast there",
     "model.l2": "its train hook computes the loss; add the term there, or use weight decay",
-    "uplink": f"{_OF_UPDATES}, or compress them in train",
-    "attack": f"{_OF_UPDATES}, or use attack=label_flip or a backdoor with attack.boost=1",
+    "uplink": f"{_UPDATES_ADVICE}, or compress them in train",
+    "attack": f"{_UPDATES_ADVICE}, or use attack=label_flip or a backdoor with attack.boost=1",
     "downlink": "its broadcast hook defines the messages; compress them there",
-    **dict.fromkeys(("companion", "model.personal", "model.buffers"), _OF_PERSONAL),
-    "sampling": f"use sampling=uniform, fixed, round_robin or poisson, or {_OF_SLOTS}",
-    **dict.fromkeys(("deadline", "extensions", "spill"), _OF_SLOTS),
+    **dict.fromkeys(("companion", "model.personal", "model.buffers"), _PERSONAL_STATE_ADVICE),
+    "sampling": f"use sampling=uniform, fixed, round_robin or poisson, or {_SLOTS_ADVICE}",
+    **dict.fromkeys(("deadline", "extensions", "spill"), _SLOTS_ADVICE),
     "diagnostics": "its hooks know its updates; record their values with server.log()",
     **dict.fromkeys(("guard=clip", "guard.factor"), "limit the replies' norms in aggregate"),
     "outer_rate": "its aggregate hook takes the server's step; compute the rate from server.round",
@@ -47,7 +49,7 @@ _REASONS = {
     ),
     "privacy": (
         "fedlocal cannot bound what its training code reveals, so no epsilon would hold;"
-        f" {_OF_SLOTS}"
+        f" {_SLOTS_ADVICE}"
     ),
     "evaluate.fine_tune_steps": (
         "its train hook takes the local steps; fine-tune there, with keeps_models = True"
@@ -56,7 +58,7 @@ _REASONS = {
     "runtime=distributed": "its clients run in one process, or on Flower with runtime=flower",
     "runtime.secure_aggregation": (
         "its aggregate hook reads each client's reply, and masks leave the server only their sum;"
-        f" {_OF_SLOTS}"
+        f" {_SLOTS_ADVICE}"
     ),
 }
 
@@ -71,7 +73,7 @@ def check_method(method: Method) -> None:
         )
     classes = type(method).__mro__
     for kind in classes[: classes.index(Method)]:
-        for key in {"lr", "period", "epochs"} & {*vars(kind)} - {*_list_fields(kind)}:
+        for key in {"lr", "period", "epochs"} & {*vars(kind)} - {*_list_dataclass_fields(kind)}:
             if vars(kind)[key] != getattr(method, key):
                 warn(
                     f"the class attribute {kind.__name__}.{key} has no effect, and the run uses"
@@ -93,7 +95,7 @@ def check_settings_apply(
     observation: Observation,
 ) -> None:
     """Raise one ValueError for all settings that the method's hooks would ignore."""
-    if keys := [*_list_given_settings(method, problem, algorithm, environment, observation)]:
+    if keys := [*_list_unsupported_settings(method, problem, algorithm, environment, observation)]:
         others = "".join(f". Nor can {key}: {_REASONS[key]}" for key in keys[1:])
         raise ValueError(
             f"{keys[0]} cannot apply to the fedlocal.Method {type(method).__name__}:"
@@ -112,12 +114,12 @@ def _check_signature(method: Method, hook: str) -> None:
         ) from None
 
 
-def _list_fields(kind: type) -> list[str]:
+def _list_dataclass_fields(kind: type) -> list[str]:
     """Return a class's dataclass field names; empty unless the class itself is a dataclass."""
     return [*vars(kind).get("__dataclass_fields__", ())]
 
 
-def _list_given_settings(
+def _list_unsupported_settings(
     method: Method,
     problem: Problem,
     algorithm: Algorithm,
@@ -135,9 +137,9 @@ def _list_given_settings(
         "uplink": lacks_updates and algorithm.protocol.uplink != Identity(),
         "privacy": algorithm.privacy is not None,
         "mixing": algorithm.mixing is not None,
-        "sampling": type(algorithm.sampling) not in _SAMPLINGS,
+        "sampling": type(algorithm.sampling) not in _SUPPORTED_SAMPLINGS,
         "companion": algorithm.companion is not None or "companion" in algorithm.protocol.refused,
-        "accumulate": steps.accumulate > 1 and overrides(method, "train"),
+        "accumulate": steps.accumulate > 1 and overrides_hook(method, "train"),
         "precision": steps.precision != "full",
         "model.personal": options.personal,
         "model.buffers": options.buffers != "average",
@@ -149,7 +151,7 @@ def _list_given_settings(
         "spill": environment.spill is not None,
         "guard=clip": guard is not None and guard.mode == "clip",
         "guard.factor": guard is not None and guard.factor is not None,
-        "runtime=distributed": isinstance(runtime_of(environment.runtime), Distributed),
+        "runtime=distributed": isinstance(resolve_runtime(environment.runtime), Distributed),
         "diagnostics": observation.diagnostics,
         "evaluate.fine_tune_steps": evaluate is not None and evaluate.fine_tune_steps,
     }

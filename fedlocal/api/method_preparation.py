@@ -10,11 +10,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.api.batch_needs import check_batch_needs
+from fedlocal.api.batch_needs import check_batch_compatibility
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.evaluation_sets import place_sources
 from fedlocal.api.method_checks import check_method, check_settings_apply
-from fedlocal.api.method_protocol import apply_data_attack, complete_protocol, create_link
+from fedlocal.api.method_protocol import apply_data_attack, complete_protocol, create_update_link
 from fedlocal.api.model_warnings import (
     warn_of_ignored_hooks,
     warn_of_lost_eval_mode,
@@ -23,7 +23,7 @@ from fedlocal.api.model_warnings import (
 from fedlocal.api.run_checks import bind_fitted_clock, check_clock
 from fedlocal.api.run_data import open_data
 from fedlocal.api.scoring_trial import ScoringTrial
-from fedlocal.api.task_trial import create_template_tensor, try_task
+from fedlocal.api.task_trial import create_template_tensor, infer_task_and_loss
 from fedlocal.data.arrays import as_tensor, place_like
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.collated import CollatedInputs
@@ -32,21 +32,26 @@ from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import find_direction
-from fedlocal.methods.method import Method, overrides
+from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.checks.micro_batch_check import ACCUMULATION_CHECK, check_micro_batches
-from fedlocal.objective.checks.set_sample import select_batch
+from fedlocal.objective.checks.set_sample import select_batch_rows
 from fedlocal.objective.checks.trial_examples import select_diverse_batch
 from fedlocal.objective.checks.trial_memory import run_check
 from fedlocal.objective.dense_targets import detect_dense_targets
-from fedlocal.objective.network.model import check_model, freeze, parse_dtype, place_model
+from fedlocal.objective.network.model import (
+    check_model,
+    freeze_parameters,
+    parse_dtype,
+    place_model,
+)
 from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.attacks import Attack, DataAttack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.rounds.evaluations.client_scores import select_evaluated_clients
-from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
+from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.rounds.evaluations.scoring import Evaluate, select_train_rows
 from fedlocal.rounds.extensions.attack import find_honest_rows, select_honest
 from fedlocal.rounds.extensions.faults import DropOut
@@ -60,7 +65,7 @@ from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.global_rng import seed_globals
 
 # Hooks that may change how batches and targets are passed to the model.
-_HOOKS_OF_TASK = ("train", "evaluate", "setup_server", "setup_client")
+_BATCH_HANDLING_HOOKS = ("train", "evaluate", "setup_server", "setup_client")
 # Enough for two micro-batches of different sizes.
 _TRIAL_EXAMPLES = 3
 
@@ -92,7 +97,7 @@ def prepare_method(
 
     poisons_data = isinstance(environment.attack, DataAttack)
     data = open_data(problem, algorithm, observation, needs_pairs=poisons_data)
-    check_batch_needs(problem, algorithm, environment, data)
+    check_batch_compatibility(problem, algorithm, environment, data)
     clients = data.clients
     evaluate = data.evaluate
     protocol = complete_protocol(algorithm, environment, clients)
@@ -106,10 +111,10 @@ def prepare_method(
     }
 
     has_shared_model = isinstance(problem.model, nn.Module)
-    has_hooks = not has_shared_model or overrides(method, *_HOOKS_OF_TASK)
+    has_hooks = not has_shared_model or overrides_hook(method, *_BATCH_HANDLING_HOOKS)
     if not has_hooks:
         warn_of_lost_eval_mode(first_model, lambda: create_model(like.dtype, 0).train())
-    task, loss = try_task(
+    task, loss = infer_task_and_loss(
         first_model,
         sets=sources,
         data=data,
@@ -137,7 +142,7 @@ def prepare_method(
             task=task,
             period=protocol.period or period_of(method.period, method.epochs),
             augment=augment,
-            dense=_check_augment(augment, source, loss),
+            dense=_resolve_dense_targets(augment, source, loss),
         ),
         train=_select_train_set(
             clients, attack=protocol.attack, source=source, evaluate=evaluate, seed=seed
@@ -147,7 +152,7 @@ def prepare_method(
         client_test=data.client_test,
         client_test_source=sources.get("client_test", source),
         client_ids=select_honest(evaluated_ids, protocol.attack),
-        public=_place_public(problem.public, like, source),
+        public=_place_public_inputs(problem.public, like, source),
         rounds=algorithm.rounds,
         max_steps=algorithm.max_steps,
         participation=algorithm.participation,
@@ -157,13 +162,13 @@ def prepare_method(
         faults=environment.faults or DropOut(),
         guard=environment.guard or Guard(),
         evaluate=evaluate,
-        metrics=OwnMetrics(observation.metrics, evaluate.strict),
+        metrics=CustomMetrics(observation.metrics, evaluate.strict),
         goal=observation.goal or Goal(),
         keep_best=None,
         origin=data.origin,
         protocol=protocol,
         batch_order=algorithm.batch_order,
-        link=create_link(protocol, first_model, like, seed),
+        link=create_update_link(protocol, first_model, like, seed),
         decision=scoring_trial.decide(observation.scoring),
     )
     _check_accumulation(sim)
@@ -190,7 +195,7 @@ def _check_accumulation(sim: MethodSimulation) -> None:
     run_check(ACCUMULATION_CHECK, try_examples, size, least=2)
 
 
-def _place_public(public: Any, like: Tensor, source: Source) -> Any:
+def _place_public_inputs(public: Any, like: Tensor, source: Source) -> Any:
     """Return an array of public inputs as a tensor on the device; anything else as it is."""
     if not isinstance(public, Tensor | np.ndarray):
         return public
@@ -218,7 +223,7 @@ def _create_model(
     if device.type == "cpu":
         check_model_fits(sum(one.nbytes for one in module.parameters() if not is_quantized(one)))
     placed = place_model(module, device, dtype)
-    freeze(placed, problem.options.frozen)
+    freeze_parameters(placed, problem.options.frozen)
     placed.zero_grad()
     return placed
 
@@ -233,7 +238,7 @@ def _check_model_factory(function: Callable[..., Any]) -> None:
         ) from None
 
 
-def _check_augment(augment: Augment, source: Source, loss: Any) -> DenseTargets | None:
+def _resolve_dense_targets(augment: Augment, source: Source, loss: Any) -> DenseTargets | None:
     """Return how the augmentation transforms per-pixel targets; None if targets stay unchanged.
 
     Raises:
@@ -241,7 +246,7 @@ def _check_augment(augment: Augment, source: Source, loss: Any) -> DenseTargets 
     """
     if augment == NoAugment():
         return None
-    sample = source.read(select_batch(source, 2))
+    sample = source.read(select_batch_rows(source, 2))
     is_pair = isinstance(sample, tuple | list) and len(sample) == 2
     if not (is_pair and all(isinstance(part, Tensor) for part in sample)):
         raise ValueError(

@@ -12,7 +12,7 @@ from fedlocal.api.run_checks import check_cohorts
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.batches import Poison
-from fedlocal.methods.method import Method, overrides
+from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.methods.protocol import OPTIMIZERS, RunProtocol, is_update_attack
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.updates import UpdateLink
@@ -29,7 +29,7 @@ from fedlocal.utils.checks import check_types
 from fedlocal.utils.run_warnings import warn
 
 
-def apply_components(
+def apply_optimizer_and_uplink(
     algorithm: Algorithm, inner: InnerOptimiser | None, uplink: Compressor | None
 ) -> Algorithm:
     """Return the algorithm with the client optimizer `inner` and the compressor `uplink` applied.
@@ -52,7 +52,7 @@ def apply_components(
             return algorithm
         return replace(algorithm, strategy=_replace_components(strategy, optimizer, uplink))
     protocol = RunProtocol(uplink=uplink or Identity())
-    if type(mean := algorithm.mixing) is WeightedMean and not overrides(strategy, "aggregate"):
+    if type(mean := algorithm.mixing) is WeightedMean and not overrides_hook(strategy, "aggregate"):
         protocol = replace(protocol, weights=mean.weights)
         algorithm = replace(algorithm, mixing=None)
     if inner is not None:
@@ -88,7 +88,7 @@ def complete_protocol(
     return replace(protocol, attack=attack)
 
 
-def create_link(
+def create_update_link(
     protocol: RunProtocol, model: nn.Module, like: Tensor, seed: int
 ) -> UpdateLink | None:
     """Return the link that compresses or attacks client updates; None if the run does neither."""

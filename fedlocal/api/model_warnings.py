@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 from torch import nn
 
-from fedlocal.methods.method import Method, overrides
+from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.network.writes import get_writes
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.record.mentions import find_mentions
+from fedlocal.runs.record.mentions import find_mentioned_names
 from fedlocal.slots.correction.weight_decay import decay_of
 from fedlocal.slots.custom import walk_fields
 from fedlocal.utils.run_warnings import get_logger, warn
@@ -16,7 +16,7 @@ from fedlocal.utils.run_warnings import get_logger, warn
 log = get_logger(__name__)
 
 # The hooks of a Lightning module that decide its training, and what takes their place.
-_MODEL_HOOKS = {
+_LIGHTNING_HOOKS = {
     "training_step": "the run's loss and forward define the loss",
     "configure_optimizers": "the method chooses the optimizer",
 }
@@ -86,12 +86,12 @@ def warn_of_lost_eval_mode(user_model: object, get_training_model: Callable[[], 
 def warn_of_ignored_hooks(model: object, forward: object, strategy: object) -> None:
     """Warn if the model has Lightning hooks that neither `forward` nor the strategy mentions."""
     classes = [kind for kind in type(model).__mro__ if kind.__name__ != "LightningModule"]
-    hooks = [name for name in _MODEL_HOOKS if any(name in vars(kind) for kind in classes)]
+    hooks = [name for name in _LIGHTNING_HOOKS if any(name in vars(kind) for kind in classes)]
     if not hooks:
         return
-    used = find_mentions(forward) | {getattr(forward, "__name__", "")}
-    if isinstance(strategy, Method) and overrides(strategy, "train"):
-        mentions = find_mentions(type(strategy))
+    used = find_mentioned_names(forward) | {getattr(forward, "__name__", "")}
+    if isinstance(strategy, Method) and overrides_hook(strategy, "train"):
+        mentions = find_mentioned_names(type(strategy))
         # Without any mention, the source is unknown.
         used |= {*hooks} if "fit" in mentions or not mentions else mentions
     if ignored := [name for name in hooks if name not in used]:
@@ -99,5 +99,5 @@ def warn_of_ignored_hooks(model: object, forward: object, strategy: object) -> N
             "the run does not call the model's %s: %s. To train with Lightning, call its Trainer in"
             " a fedlocal.Method; see docs/training-code.md",
             " and ".join(ignored),
-            "; ".join(_MODEL_HOOKS[name] for name in ignored),
+            "; ".join(_LIGHTNING_HOOKS[name] for name in ignored),
         )

@@ -11,10 +11,10 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.evaluation_sets import EvaluationSets, place_sources
 from fedlocal.api.run_data import RunData
 from fedlocal.api.scoring_trial import ScoringTrial
-from fedlocal.api.task_trial import create_template_tensor, try_task
+from fedlocal.api.task_trial import create_template_tensor, infer_task_and_loss
 from fedlocal.data.lazy.sources import Source
-from fedlocal.objective import BuiltObjective, Loss, Objective, objective_of
-from fedlocal.objective.checks.trimming_check import reads_padding
+from fedlocal.objective import BuiltObjective, Loss, Objective, build_objective
+from fedlocal.objective.checks.trimming_check import is_sensitive_to_padding
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import check_model, parse_dtype, place_model
 from fedlocal.objective.scoring.settings import Scoring
@@ -37,11 +37,11 @@ def build_run_objective(
     task = None
     loss = problem.loss
     if problem.forward is not None or data.is_collated:
-        task, loss = _try_task(problem, environment, observation, data)
+        task, loss = _infer_task_on_device(problem, environment, observation, data)
         check_loss_labels(task, loss)
     if isinstance(problem.model, nn.Module) and pick_device(environment.device).type == "cpu":
         _configure_allocator(problem.model, len(data.clients))
-    return objective_of(
+    return build_objective(
         model=cast(nn.Module, problem.model),
         loss=loss,
         clients=data.clients,
@@ -66,22 +66,24 @@ def _configure_allocator(model: nn.Module, num_clients: int) -> None:
     reuse_large_blocks(model_bytes, num_clients, lambda: 4 * num_clients * model_bytes)
 
 
-def _try_task(
+def _infer_task_on_device(
     problem: Problem, environment: Environment, observation: Observation, data: RunData
 ) -> tuple[Task, Loss]:
-    """Copy the model to the run's device, and return the task and the loss from `try_task`."""
+    """Copy the model to the run's device, and return the task and the loss from `infer_task_and_loss`."""
     user_model = cast(nn.Module, problem.model)
     device = pick_device(environment.device)
     check_model(user_model)
     model = place_model(user_model, device, parse_dtype(environment.dtype), user_model.parameters())
     sources = place_sources(data, create_template_tensor(model, device))
-    return try_task(model, sets=sources, data=data, problem=problem, observation=observation)
+    return infer_task_and_loss(
+        model, sets=sources, data=data, problem=problem, observation=observation
+    )
 
 
 def drop_unsafe_trimming(objective: Objective, sets: EvaluationSets) -> Objective:
     """Disable the removal of padding if the model's output depends on the padding of any set."""
     pairs = [(part.x, part.y) for part in (objective, *sets) if part is not None]
-    if objective.trimming and reads_padding(objective.model, objective.trimming, pairs):
+    if objective.trimming and is_sensitive_to_padding(objective.model, objective.trimming, pairs):
         return replace(objective, trimming=None)
     return objective
 

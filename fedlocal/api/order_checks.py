@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.clock.arrivals import EventKind, RealClock, StoredClock, is_live
+from fedlocal.rounds.clock.arrivals import EventKind, RealClock, StoredClock, has_live_arrivals
 from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.base import list_overridden_hooks
 from fedlocal.rounds.extensions.order import list_custom_extensions
@@ -12,7 +12,7 @@ from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import GroupsArrivals, ScalesSteps
-from fedlocal.slots.period.around import layer_of
+from fedlocal.slots.period.around import find_period
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
@@ -20,7 +20,7 @@ from fedlocal.vectors.trees import leaves
 log = get_logger(__name__)
 
 
-def fit_to_real_order(sim: AnySimulation) -> AnySimulation:
+def adapt_to_real_arrivals(sim: AnySimulation) -> AnySimulation:
     """Validate a run with real arrival times, and cap its rounds to the recording, if any.
 
     Raises:
@@ -28,12 +28,12 @@ def fit_to_real_order(sim: AnySimulation) -> AnySimulation:
     """
     if not isinstance(sim.clock, RealClock):
         return sim
-    key = "runtime.arrivals=real" if is_live(sim.clock) else "clock=arrivals"
+    key = "runtime.arrivals=real" if has_live_arrivals(sim.clock) else "clock=arrivals"
     if not isinstance(sim, Simulation) or sim.strategy.timing is not Timing.ASYNCHRONOUS:
         raise ValueError(
             f"{key} needs an asynchronous strategy, such as async_local_sgd, fedasync or fedbuff"
         )
-    if obstacle := next(_list_obstacles(sim), None):
+    if obstacle := next(_list_unsupported_features(sim), None):
         raise ValueError(f"{key} does not support {obstacle}")
     if isinstance(sim.clock, StoredClock):
         return _limit_rounds(sim, sim.clock)
@@ -41,13 +41,13 @@ def fit_to_real_order(sim: AnySimulation) -> AnySimulation:
     return sim
 
 
-def _list_obstacles(sim: Simulation) -> Iterator[str]:
+def _list_unsupported_features(sim: Simulation) -> Iterator[str]:
     """Yield a description of each feature of the run that real arrival times do not support."""
     strategy = sim.strategy
     if sim.find(RegionLinks):
         yield "regions, whose servers exist only on the simulated clock"
     for kind in (GroupsArrivals, ScalesSteps):
-        if (layer := layer_of(strategy.period, kind)) is not None:
+        if (layer := find_period(strategy.period, kind)) is not None:
             yield f"period={type(layer).__name__}, which reads the simulated times of the clients"
     if strategy.companion is not None:
         yield "a personalized model beside the global model (companion)"
@@ -94,7 +94,7 @@ def _limit_rounds(sim: Simulation, clock: StoredClock) -> Simulation:
     if silent := sorted(set(range(num_clients)) - set(senders[: rounds * num_clients])):
         log.warning("the stored order has no update of the clients %s; check K", silent)
     is_too_short = rounds < sim.rounds
-    # A run with a goal may not need the missing rounds; `OrderCheck` warns if it does.
+    # A run with a goal may not need the missing rounds; `ArrivalOrderCheck` warns if it does.
     if is_too_short and not (sim.goal.ends_run or sim.max_steps):
         log.warning("the run ends with its stored order, after %s", format_count(rounds, "round"))
     return replace(sim, rounds=rounds, clock=replace(clock, is_too_short=is_too_short))

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.api.method_protocol import apply_components
-from fedlocal.api.preparation import prepare_any
+from fedlocal.api.method_protocol import apply_optimizer_and_uplink
+from fedlocal.api.preparation import prepare_simulation
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.sequences import BatchOrder
 from fedlocal.methods.method import Method
@@ -36,12 +36,12 @@ from fedlocal.rounds.privacy import Privacy
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks import OnRound, check_callbacks
-from fedlocal.runs.callbacks.progress_checks import ChangeCheck
+from fedlocal.runs.callbacks.progress_checks import ValueChangeCheck
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.local_run import run_to_result
 from fedlocal.runs.record.layers import describe_network
 from fedlocal.runs.results.result import Result
-from fedlocal.runtime.changed_values import Changes
+from fedlocal.runtime.changed_values import ChangeDetector
 from fedlocal.slots import Companion, Compressor, InnerOptimiser, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.determinism import use_cudnn_mode
@@ -235,7 +235,7 @@ def simulate(
         collect_warnings(take_pending_warnings(), privacy is not None),
         use_cudnn_mode(deterministic),
     ):
-        _check_callback(on_round)
+        _check_on_round(on_round)
         user_callbacks = check_callbacks(callbacks)
         if on_round is not None:
             user_callbacks = [*user_callbacks, OnRound(on_round)]
@@ -275,7 +275,7 @@ def simulate(
             copies_frozen=frozen_dtype is None,
             forward=forward,
         )
-        algorithm = apply_components(algorithm, inner, uplink)
+        algorithm = apply_optimizer_and_uplink(algorithm, inner, uplink)
         environment = Environment(
             runtime=runtime,
             device=device,
@@ -297,11 +297,11 @@ def simulate(
             checkpoint=checkpoint,
             scoring=scoring,
         )
-        sim = prepare_any(problem, algorithm, environment, observation)
+        sim = prepare_simulation(problem, algorithm, environment, observation)
         if user_callbacks and isinstance(sim, Simulation):
             assert isinstance(model, nn.Module)
             watched_loss = sim.objective.loss if loss is None else loss
-            user_callbacks.append(ChangeCheck(Changes(sim, model, watched_loss)))
+            user_callbacks.append(ValueChangeCheck(ChangeDetector(sim, model, watched_loss)))
         if not isinstance(sim, Simulation) and sim.model is None:
             network = describe_network(sim.create_model(0))
             network.definitions.append(model)
@@ -322,7 +322,7 @@ def _configure_model_memory(model: Any, *options: Any) -> Any:
     return apply_memory_options(model, *options)
 
 
-def _check_callback(on_round: Any) -> None:
+def _check_on_round(on_round: Any) -> None:
     """Raise ValueError unless `on_round` is None or can be called with a row of metrics."""
     if on_round is None:
         return

@@ -3,14 +3,14 @@
 from dataclasses import fields, replace
 from typing import TypeVar
 
-from fedlocal._compat.member_clashes import ours
+from fedlocal._compat.member_clashes import view_as_base
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.objective.context_argument import name_of
+from fedlocal.objective.context_argument import get_loss_name
 from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.clock import Clock, FittedClock, Law
 from fedlocal.rounds.clock.workload import read_workload
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
-from fedlocal.rounds.extensions.diagnostics import OF_UPDATES, Diagnostics
+from fedlocal.rounds.extensions.diagnostics import UPDATE_COLUMNS, Diagnostics
 from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.workload import summarize_workload
@@ -32,13 +32,13 @@ def check_run(sim: Simulation) -> None:
     _check_buffers(sim)
     _check_loss_context(sim)
     _warn_of_identical_batches(sim)
-    _check_client_rule(sim)
+    _check_client_side_aggregation(sim)
 
 
 def check_clock(clock: Clock, num_clients: int) -> None:
     """Raise ValueError if the step time distribution does not fit this number of clients."""
     if isinstance(clock.law, Law):
-        ours(clock.law).check(num_clients)
+        view_as_base(clock.law).check(num_clients)
 
 
 def bind_fitted_clock(sim: Run) -> Run:
@@ -103,7 +103,7 @@ def check_private_accumulation(sim: Simulation) -> None:
         )
 
 
-def check_private_order(sim: Simulation) -> None:
+def check_private_batch_order(sim: Simulation) -> None:
     """Raise ValueError if `batch_order` would invalidate the privacy accounting."""
     if sim.batch_order == "round":
         return
@@ -126,7 +126,7 @@ def _check_loss_context(sim: Simulation) -> None:
     correction = sim.strategy.correction
     if loss is not None and correction.needs_gradient_exchange:
         raise ValueError(
-            f"loss={name_of(loss)} reads client context that exists only during local steps, and"
+            f"loss={get_loss_name(loss)} reads client context that exists only during local steps, and"
             f" correction={type(correction).__name__} exchanges gradients before them; use another"
             " strategy, such as scaffold, or a loss of output and target alone"
         )
@@ -148,7 +148,7 @@ def _warn_of_identical_batches(sim: Simulation) -> None:
         )
 
 
-def _check_client_rule(sim: Simulation) -> None:
+def _check_client_side_aggregation(sim: Simulation) -> None:
     """Reject settings that need client updates if the aggregation rule runs on the clients."""
     strategy = sim.strategy
     mixing = strategy.mixing
@@ -160,7 +160,9 @@ def _check_client_rule(sim: Simulation) -> None:
     if get_guard(sim).factor is not None:
         refused.append("guard.factor")
     if diagnostics := sim.find(Diagnostics):
-        refused += [f"the diagnostic {name}" for name in diagnostics.names if name in OF_UPDATES]
+        refused += [
+            f"the diagnostic {name}" for name in diagnostics.names if name in UPDATE_COLUMNS
+        ]
     if refused:
         raise ValueError(
             "with on_clients=true the server receives no updates, so the run does not support"

@@ -7,16 +7,21 @@ import numpy as np
 
 from fedlocal.api.definition import Algorithm, Observation, Problem
 from fedlocal.data.clients import Clients, PreparedClients, are_all_remote
-from fedlocal.data.clients.batch_sizes import BatchSize, assign_sizes, is_per_client, list_sizes
+from fedlocal.data.clients.batch_sizes import (
+    BatchSize,
+    assign_batch_sizes,
+    is_per_client,
+    list_batch_sizes,
+)
 from fedlocal.data.clients.loaders import apply_loader_options
-from fedlocal.data.examples import check_single_set, one_each
-from fedlocal.data.held_out import HeldOut, hold_out, list_tested_clients
+from fedlocal.data.examples import check_single_test_set, list_client_datasets
+from fedlocal.data.held_out import HeldOut, hold_out_client_examples, list_tested_clients
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.opening import JoinedSets, SetOpener, warn_of_random_evaluation
+from fedlocal.data.lazy.opening import DatasetOpener, JoinedDatasets, warn_of_random_evaluation
 from fedlocal.data.lazy.sources import DataOrigin
-from fedlocal.data.loaders.class_lists import compare_dataset_classes
+from fedlocal.data.loaders.class_lists import warn_of_dataset_class_conflicts
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
-from fedlocal.methods.method import Method, overrides
+from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.rounds.evaluations.scoring import Evaluate, Examples
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import warn
@@ -46,7 +51,7 @@ class RunData(NamedTuple):
     @property
     def batch_size(self) -> int:
         """The largest batch size; 0 for full batches."""
-        return max(list_sizes(self.batch_sizes))
+        return max(list_batch_sizes(self.batch_sizes))
 
     @property
     def sets(self) -> dict[str, Examples]:
@@ -82,7 +87,7 @@ def open_data(
         ValueError: A set is invalid, or the run lacks one that it needs.
     """
     is_partitioned = isinstance(problem.clients, Clients)
-    opened = dict[str, JoinedSets]()
+    opened = dict[str, JoinedDatasets]()
     opener = _create_opener(problem, algorithm, needs_pairs)
     evaluate = observation.evaluate or Evaluate()
     with opener.cleanup:
@@ -98,7 +103,7 @@ def open_data(
         for name in ("validation", "test"):
             if (dataset := getattr(problem, name)) is not None:
                 if not isinstance(clients.x, CollatedInputs):
-                    check_single_set(dataset, clients.x, name)
+                    check_single_test_set(dataset, clients.x, name)
                 opened[name] = opener.open_datasets({name: dataset}, is_evaluated=True)
     if isinstance(problem.clients, list | tuple) and not isinstance(clients.x, CollatedInputs):
         warn_of_identifiers(problem.clients, [problem.test, problem.validation])
@@ -112,14 +117,16 @@ def open_data(
             evaluate, clients=algorithm.needs_client_evaluation(clients.sizes, is_remote)
         )
     if held_out is None and evaluate.clients:
-        clients, held_out = hold_out(clients, evaluate.client_fraction, algorithm.seed)
+        clients, held_out = hold_out_client_examples(
+            clients, evaluate.client_fraction, algorithm.seed
+        )
         is_random = problem.origin.is_random if is_partitioned else opened["clients"].is_random
         if is_random:
             warn_of_random_evaluation("evaluate.clients")
     if held_out is None:
         _check_evaluations(problem, observation)
 
-    batch_size = assign_sizes(algorithm.batch_size, len(clients))
+    batch_size = assign_batch_sizes(algorithm.batch_size, len(clients))
     keeps_size = is_partitioned or is_per_client(algorithm.batch_size)
     clients, batch_size = apply_loader_options(clients, batch_size, keeps_size)
 
@@ -138,26 +145,28 @@ def open_data(
     )
 
 
-def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) -> SetOpener:
-    """Return the `SetOpener` that loads or streams the run's datasets; see `open_data`."""
+def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) -> DatasetOpener:
+    """Return the `DatasetOpener` that loads or streams the run's datasets; see `open_data`."""
     method = None if needs_pairs else algorithm.strategy
-    return SetOpener(
+    return DatasetOpener(
         stream=problem.stream,
         workers=problem.workers,
         seed=algorithm.seed,
         pixels=problem.clients.pixels if isinstance(problem.clients, Clients) else None,
         has_forward=problem.forward is not None,
-        has_hooks=isinstance(method, Method) and overrides(method, "train", "evaluate"),
-        is_single=max(list_sizes(algorithm.batch_size)) == 1,
+        has_hooks=isinstance(method, Method) and overrides_hook(method, "train", "evaluate"),
+        is_single=max(list_batch_sizes(algorithm.batch_size)) == 1,
         is_eager=isinstance(method, Method),
     )
 
 
-def _open_clients(client_data: Any, opener: SetOpener, opened: dict[str, JoinedSets]) -> Clients:
+def _open_clients(
+    client_data: Any, opener: DatasetOpener, opened: dict[str, JoinedDatasets]
+) -> Clients:
     """Return the training data as `Clients`, and record newly opened data in `opened`."""
     if isinstance(client_data, Clients):
         return client_data
-    named = {f"client {k}": one for k, one in enumerate(one_each(client_data))}
+    named = {f"client {k}": one for k, one in enumerate(list_client_datasets(client_data))}
     opened["clients"] = opener.open_datasets(named)
     x, y, sizes, *_ = opened["clients"]
     chunks = tuple((rows,) for rows in _list_consecutive_rows(sizes))
@@ -169,7 +178,7 @@ def _open_clients(client_data: Any, opener: SetOpener, opened: dict[str, JoinedS
 
 
 def _open_client_tests(
-    client_test: Any, num_clients: int, opener: SetOpener, opened: dict[str, JoinedSets]
+    client_test: Any, num_clients: int, opener: DatasetOpener, opened: dict[str, JoinedDatasets]
 ) -> HeldOut | None:
     """Return the per-client test sets, if any, and record newly opened data in `opened`."""
     if client_test is None or isinstance(client_test, HeldOut):
@@ -206,7 +215,7 @@ def _warn_of_class_mismatch(problem: Problem) -> None:
     """Warn if the evaluation sets number their classes differently than the first client."""
     clients = problem.clients if isinstance(problem.clients, list | tuple) else ()
     tests = problem.client_test if isinstance(problem.client_test, list | tuple) else ()
-    compare_dataset_classes(
+    warn_of_dataset_class_conflicts(
         {"client 0": next(iter(clients), None), "test": problem.test}
         | {"validation": problem.validation}
         | {f"client_test[{number}]": each for number, each in enumerate(tests)}

@@ -12,16 +12,20 @@ from torch import Tensor, nn
 from fedlocal.api.run_data import RunData
 from fedlocal.data.lazy.sources import Source
 from fedlocal.objective import Loss
-from fedlocal.objective.checks.dry_run import KEY, deep_copy
-from fedlocal.objective.checks.set_sample import select_batch
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, deep_copy
+from fedlocal.objective.checks.set_sample import select_batch_rows
 from fedlocal.objective.checks.trial_examples import trim_examples
-from fedlocal.objective.checks.trial_memory import limit_forward_trial, run_check, suppress_failure
+from fedlocal.objective.checks.trial_memory import (
+    compute_forward_trial_limit,
+    run_check,
+    suppress_failure,
+)
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.earlier_versions import differs_from_0_7
+from fedlocal.objective.scoring.earlier_versions import is_scored_differently_in_0_7
 from fedlocal.objective.scoring.evidence import (
-    Evidence,
+    ScoringEvidence,
     compute_perturbed_outputs,
     has_integer_values,
     is_in_unit_range,
@@ -36,9 +40,9 @@ from fedlocal.vectors.global_rng import seed_globals
 log = get_logger(__name__)
 
 # Target values that are read of each set.
-_MOST_VALUES = 1 << 20
+_MAX_TARGET_VALUES = 1 << 20
 # Batches that are read of each set if only a batch shows its targets.
-_BATCHES = 4
+_SAMPLED_BATCHES = 4
 
 
 @dataclass(frozen=True, eq=False)
@@ -84,11 +88,16 @@ class ScoringTrial:
     def _infer_decision(self, user_scoring: Scoring, size: int) -> Decision:
         """Infer the scoring under a fixed seed, from trial batches of `size` examples."""
         device = self.sources["clients"].y.device
-        with seed_globals(KEY), seed_generators(torch.tensor(KEY, device="cpu"), device):
+        with (
+            seed_globals(TRIAL_SEED),
+            seed_generators(torch.tensor(TRIAL_SEED, device="cpu"), device),
+        ):
             if (evidence := self._collect_evidence(size)) is None:
                 return Decision(user_scoring, is_open=True)
             decision = infer_scoring(user_scoring, evidence)
-            decision = replace(decision, corrects_0_7=differs_from_0_7(decision, evidence))
+            decision = replace(
+                decision, corrects_0_7=is_scored_differently_in_0_7(decision, evidence)
+            )
         # Placeholders for the examples of other machines would raise false alarms.
         if not self._select_local_rows():
             return replace(decision, conflicts=())
@@ -96,7 +105,7 @@ class ScoringTrial:
             log.warning("%s", conflict)
         return decision
 
-    def _collect_evidence(self, min_size: int) -> Evidence | None:
+    def _collect_evidence(self, min_size: int) -> ScoringEvidence | None:
         """Return trial outputs and targets; None if the model fails or only hooks can call it."""
         if self.task is not None and self.task.output is None:
             return None
@@ -104,7 +113,7 @@ class ScoringTrial:
         start = int(self._select_local_rows().get("clients", [0])[0])
         # A model or a collate function may refuse a batch that is smaller than the run's.
         batch_size = self.data.batch_size or self.data.evaluate.batch_size
-        bounded_size = min(batch_size, limit_forward_trial(self.data.evaluate.batch_size))
+        bounded_size = min(batch_size, compute_forward_trial_limit(self.data.evaluate.batch_size))
         for size in dict.fromkeys((min_size, bounded_size, batch_size)):
             if (pair := self._run_batch(model, "clients", start, size)) is not None:
                 break
@@ -116,7 +125,7 @@ class ScoringTrial:
             new_output, _ = self._run_batch(model, "clients", start, size) or pair
             return new_output
 
-        return Evidence(
+        return ScoringEvidence(
             output=output.clone(),
             targets=targets,
             loss=self.loss,
@@ -131,7 +140,7 @@ class ScoringTrial:
         source = self.sources[name]
         # The other trials and the rounds report the errors of user code.
         with suppress_failure():
-            batch = source.read(select_batch(source, size, start))
+            batch = source.read(select_batch_rows(source, size, start))
             if self.trimming is not None:
                 batch = trim_examples(self.trimming, *batch)
             return (self.task or Task()).compute_tensors(model, batch)
@@ -172,9 +181,9 @@ class ScoringTrial:
         """Return batches of targets from evenly spaced `rows` of the dataset `name`."""
         y = self.sources[name].y
         if self.task is None or self.task.has_labels:
-            count = max(2, _MOST_VALUES // max(1, prod(y.shape[1:])))
+            count = max(2, _MAX_TARGET_VALUES // max(1, prod(y.shape[1:])))
             return [y[torch.from_numpy(_select_spaced_rows(rows, count)).to(y.device)].clone()]
-        starts = _select_spaced_rows(rows, _BATCHES).tolist()
+        starts = _select_spaced_rows(rows, _SAMPLED_BATCHES).tolist()
         pairs = (self._run_batch(model, name, start, size) for start in starts)
         return [targets for _, targets in filter(None, pairs)]
 

@@ -19,8 +19,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Number of evenly spaced sequences to check, and the fewest targets that rule out a chance match.
-_SAMPLE = 256
-_FEWEST_TARGETS = 4
+_SAMPLED_SEQUENCES = 256
+_MIN_TARGETS = 4
 _ADVICE = "shift them to the next token: x = ids[:, :-1], y = labels[:, 1:]"
 
 
@@ -40,7 +40,9 @@ def check_targets_shifted(
             continue
         if x.dim() != 2 or x.shape != y.shape or x.is_floating_point() or not len(x):
             continue
-        rows = torch.from_numpy(np.unique(np.linspace(0, len(x) - 1, _SAMPLE).astype(int)))
+        rows = torch.from_numpy(
+            np.unique(np.linspace(0, len(x) - 1, _SAMPLED_SEQUENCES).astype(int))
+        )
         inputs = x[rows.to(x.device)].cpu()
         targets = y[rows.to(y.device)].cpu()
         name = role.replace("clients", "training")
@@ -61,7 +63,7 @@ def _compute_copied_fraction(x: Tensor, y: Tensor) -> float:
     ignored = y < 0
     is_equal = ((y == x) | ignored).all(1)
     is_next = ((y[:, :-1] == x[:, 1:]) | ignored[:, :-1]).all(1)
-    return float((is_equal & ~is_next & ((~ignored).sum(1) >= _FEWEST_TARGETS)).float().mean())
+    return float((is_equal & ~is_next & ((~ignored).sum(1) >= _MIN_TARGETS)).float().mean())
 
 
 def _are_all_copied(x: Tensor, y: Tensor) -> bool:
@@ -69,4 +71,4 @@ def _are_all_copied(x: Tensor, y: Tensor) -> bool:
     counted = y >= 0
     is_next = (y[:, :-1] == x[:, 1:])[counted[:, :-1]]
     is_shifted = len(is_next) > 0 and is_next.all()
-    return bool(counted.sum() >= _FEWEST_TARGETS and (y == x)[counted].all() and not is_shifted)
+    return bool(counted.sum() >= _MIN_TARGETS and (y == x)[counted].all() and not is_shifted)

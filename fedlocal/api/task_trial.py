@@ -1,6 +1,6 @@
 """Try a model on real batches of each set, to choose the loss and to check the targets.
 
-For a `Strategy` on plain (x, y) pairs, the same choice and checks are in `objective_of`.
+For a `Strategy` on plain (x, y) pairs, the same choice and checks are in `build_objective`.
 """
 
 from collections.abc import Mapping
@@ -22,29 +22,29 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.sources import Source
 from fedlocal.objective import Loss
 from fedlocal.objective.checks.default_loss import (
-    choose_loss,
+    choose_cross_entropy,
+    choose_default_loss,
     compute_squared_error,
-    fit_class_axis,
 )
-from fedlocal.objective.checks.dry_run import KEY, DryRun, check_loss_broadcasting, deep_copy
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, DryRun, check_loss_broadcasting, deep_copy
 from fedlocal.objective.checks.rowwise_check import SMALL_BATCH
 from fedlocal.objective.checks.set_sample import (
+    DatasetSample,
     ModelFailure,
-    SetSample,
     count_logits,
     probe_outputs,
-    sample_set,
-    select_batch,
+    sample_dataset,
+    select_batch_rows,
 )
 from fedlocal.objective.checks.target_checks import check_known_targets
 from fedlocal.objective.checks.trial_memory import (
-    limit_forward_trial,
+    compute_forward_trial_limit,
     raise_if_out_of_memory,
-    retry_smaller,
+    retry_with_smaller_batches,
     run_check,
 )
-from fedlocal.objective.class_criteria import NLL, NOTHING, CrossEntropy
-from fedlocal.objective.context_argument import without_context
+from fedlocal.objective.class_criteria import NLL, TORCH_IGNORE_INDEX, CrossEntropy
+from fedlocal.objective.context_argument import drop_context_argument
 from fedlocal.objective.criteria import Criterion, place_loss
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.forward import Task, take_scalar_loss
@@ -64,7 +64,7 @@ def create_template_tensor(model: nn.Module, device: torch.device) -> Tensor:
 
 
 @torch.no_grad()
-def try_task(
+def infer_task_and_loss(
     model: nn.Module,
     sets: Mapping[str, Source],
     data: RunData,
@@ -98,7 +98,7 @@ def try_task(
         return replace(task, targets=y, has_labels=True), loss
     # Hooks may split a batch that would not fit into memory.
     size = SMALL_BATCH if has_hooks else data.batch_size or data.evaluate.batch_size
-    limit = min(size, limit_forward_trial(data.evaluate.batch_size))
+    limit = min(size, compute_forward_trial_limit(data.evaluate.batch_size))
     # Evaluations keep the batches of a loader.
     limit = max([limit, *_list_loader_sizes(sets)])
     base_trial = _Trial(
@@ -108,8 +108,11 @@ def try_task(
 
     def run_trial(limit: int) -> tuple[Task, Loss] | None:
         trial = replace(base_trial, model=deep_copy(model).eval(), limit=limit)
-        with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=like.device)):
-            return _fit_task(
+        with (
+            seed_globals(TRIAL_SEED),
+            seed_generators(torch.tensor(TRIAL_SEED, device=like.device)),
+        ):
+            return _run_task_trial(
                 trial,
                 user_loss,
                 data=data,
@@ -121,17 +124,19 @@ def try_task(
         if has_hooks:
             result = run_check("of the model's outputs and the targets", run_trial, limit)
         else:
-            result = retry_smaller(run_trial, limit)
+            result = retry_with_smaller_batches(run_trial, limit)
     except ValueError:
         # A model or a loss may refuse a batch that is smaller than the run's.
         with suppress(MemoryError):
-            if limit < size and (full_batch_result := retry_smaller(run_trial, size, least=size)):
+            if limit < size and (
+                full_batch_result := retry_with_smaller_batches(run_trial, size, least=size)
+            ):
                 return full_batch_result
         raise
     if result is not None:
         return result
     _check_balanced_weights(user_loss, has_labels=False)
-    with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=like.device)):
+    with seed_globals(TRIAL_SEED), seed_generators(torch.tensor(TRIAL_SEED, device=like.device)):
         loss = base_trial.guess_loss() if user_loss is None else user_loss
     return task, loss
 
@@ -142,7 +147,7 @@ def _list_loader_sizes(sets: Mapping[str, Source]) -> list[int]:
     return [one.options.batch_size for each in streams for one in each.examples.sets if one.options]
 
 
-def _fit_task(
+def _run_task_trial(
     trial: "_Trial",
     user_loss: Loss | None,
     data: RunData,
@@ -203,11 +208,11 @@ class _Trial:
     has_hooks: bool
     logit_count: int = 0
 
-    def sample_outputs(self, name: str) -> SetSample | None:
+    def sample_outputs(self, name: str) -> DatasetSample | None:
         """Return sample outputs and targets of a dataset; None if only custom hooks can run it."""
         is_guess = self.has_hooks and self.task.forward is None
         try:
-            sample = sample_set(self.task, self.model, self.sets[name], self.size, self.limit)
+            sample = sample_dataset(self.task, self.model, self.sets[name], self.size, self.limit)
         except ModelFailure as error:
             if is_guess:
                 return None
@@ -218,7 +223,7 @@ class _Trial:
         self.logit_count = max(self.logit_count, count)
         return None if is_guess and sample.output.shape[:1] != sample.first.shape[:1] else sample
 
-    def resolve_loss(self, user_loss: Loss | None, train: SetSample) -> Loss:
+    def resolve_loss(self, user_loss: Loss | None, train: DatasetSample) -> Loss:
         """Return the user's loss or the default loss, after checking it on every dataset."""
         loss = self._choose_loss(user_loss, train)
         try:
@@ -240,29 +245,37 @@ class _Trial:
         """Choose the default loss from the training targets alone, without running the model."""
         source = self.sets["clients"]
         if not isinstance(source.x, CollatedInputs):
-            return choose_loss(None, source.y)
-        batch = source.read(select_batch(source, self.size))
+            return choose_default_loss(None, source.y)
+        batch = source.read(select_batch_rows(source, self.size))
         if not isinstance(batch, tuple | list) or not isinstance(batch[-1], Tensor):
             return cross_entropy
         targets = batch[-1]
-        return compute_squared_error if targets.is_floating_point() else choose_loss(None, targets)
+        return (
+            compute_squared_error
+            if targets.is_floating_point()
+            else choose_default_loss(None, targets)
+        )
 
-    def _choose_loss(self, user_loss: Loss | None, train: SetSample) -> Loss:
+    def _choose_loss(self, user_loss: Loss | None, train: DatasetSample) -> Loss:
         """Return the user's loss, or a default that suits the sample's outputs and targets."""
         output = train.output
         targets = train.targets
         if user_loss is not None:
             _check_balanced_weights(user_loss, train.has_labels)
-            return fit_class_axis(output, targets) if user_loss is cross_entropy else user_loss
+            return (
+                choose_cross_entropy(output, targets) if user_loss is cross_entropy else user_loss
+            )
         is_padded = not (train.has_labels or targets.is_floating_point()) and targets.dim() < 3
         if is_padded and self.task.forward and output.shape[:-1] == train.first.shape:
-            if output.shape[-1] > 1 and (targets.dim() == 2 or (targets == NOTHING).any()):
-                return CrossEntropy(ignore_index=NOTHING, class_dim=-1)
+            if output.shape[-1] > 1 and (
+                targets.dim() == 2 or (targets == TORCH_IGNORE_INDEX).any()
+            ):
+                return CrossEntropy(ignore_index=TORCH_IGNORE_INDEX, class_dim=-1)
         has_channels = output.shape[2:] == targets.shape[1:] and targets.dim() > 2
-        chosen = choose_loss(None if self.has_hooks or has_channels else output, targets)
+        chosen = choose_default_loss(None if self.has_hooks or has_channels else output, targets)
         return compute_squared_error if chosen is squared_error else chosen
 
-    def check_sets(self, train: SetSample, loss: Loss) -> None:
+    def check_sets(self, train: DatasetSample, loss: Loss) -> None:
         """Raise ValueError if the loss does not fit the outputs and targets of some dataset."""
         self._check_set("clients", train, loss)
         for name in [*self.sets][1:]:
@@ -270,12 +283,12 @@ class _Trial:
             copied = deepcopy(loss) if isinstance(loss, Criterion) else loss
             self._check_set(name, self.sample_outputs(name), copied)
 
-    def _check_set(self, name: str, sample: SetSample | None, loss: Loss) -> None:
+    def _check_set(self, name: str, sample: DatasetSample | None, loss: Loss) -> None:
         """Raise ValueError if the loss does not fit the sampled outputs and targets of `name`."""
         if sample is None or loss is take_scalar_loss:
             return
         source = self.sets[name]
-        loss = without_context(loss)
+        loss = drop_context_argument(loss)
         output = widen_to_float32(sample.output)
         try:
             check_known_targets(loss, output, sample.targets)
@@ -300,7 +313,7 @@ class _Trial:
         return partial(check_known_targets, loss) if is_checked else None
 
 
-def _choose_binary_float_loss(train: SetSample) -> Loss | None:
+def _choose_binary_float_loss(train: DatasetSample) -> Loss | None:
     """Warn and return the squared error if targets are 0.0/1.0 in the output's shape; else None.
 
     Released programs rely on this loss for the lazy examples of a `fedlocal.Method`.

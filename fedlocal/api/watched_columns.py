@@ -2,7 +2,12 @@
 
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE, infer_direction
 from fedlocal.rounds.goal import Mode, choose_mode
-from fedlocal.rounds.metrics import LOCAL_LOSS, columns_of, is_model_column, list_held_out_sets
+from fedlocal.rounds.metrics import (
+    LOCAL_LOSS,
+    is_model_metric_column,
+    list_evaluation_columns,
+    list_held_out_sets,
+)
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.checks import did_you_mean
 
@@ -19,8 +24,8 @@ def resolve_mode(sim: Simulation, key: str, column: str, mode: Mode) -> Mode:
     Raises:
         ValueError: The run has no such column, or no mode is given and the metric has none.
     """
-    columns = {**columns_of(sim), LOCAL_LOSS: False}
-    if column not in columns and is_model_column(sim, column):
+    columns = {**list_evaluation_columns(sim), LOCAL_LOSS: False}
+    if column not in columns and is_model_metric_column(sim, column):
         return choose_mode(key, column, mode, sim.metrics.find_direction(column))
     columns |= {
         f"{one}_{name}": None

@@ -12,7 +12,7 @@ from fedlocal.cli.sweep_jobs import Composer, Job
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baseline_settings import (
     Settings,
-    Training,
+    TrainingSetup,
     describe_training,
     match_optimizer,
     match_rounds,
@@ -31,9 +31,9 @@ from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import BASELINES_RECORD, SWEEP
 
 # Keys of `inner` that the file of each option has; others must be added with ++.
-_OF_MUON = ("inner.momentum", "inner.nesterov", "inner.adjust_lr", "inner.exclude")
-_OF_ADAM = ("inner.betas", "inner.eps", "inner._target_")
-_OFFERED = {"muon": _OF_MUON, "adam": _OF_ADAM, "adamw": _OF_ADAM}
+_MUON_KEYS = ("inner.momentum", "inner.nesterov", "inner.adjust_lr", "inner.exclude")
+_ADAM_KEYS = ("inner.betas", "inner.eps", "inner._target_")
+_KEYS_BY_OPTIMIZER = {"muon": _MUON_KEYS, "adam": _ADAM_KEYS, "adamw": _ADAM_KEYS}
 
 
 def add_baselines(
@@ -46,17 +46,17 @@ def add_baselines(
         sweep: Configuration of the sweep.
         compose: Returns the configuration for a job's overrides; None if they are invalid.
     """
-    if _began_with_plain_sgd(folder := Path(sweep.hydra.sweep.dir)):
+    if _has_legacy_sgd_baselines(folder := Path(sweep.hydra.sweep.dir)):
         line = (
             f"the baselines in {folder} use plain SGD whatever the clients' optimizer, as at the"
             " start of the sweep; in a new folder they use the clients' optimizer"
         )
         return append_baseline_jobs(jobs), [line]
-    matcher = _Matcher(sweep, compose)
+    matcher = _BaselineMatcher(sweep, compose)
     return append_baseline_jobs(jobs, matcher.build_overrides), [*matcher.messages]
 
 
-def _began_with_plain_sgd(folder: Path) -> bool:
+def _has_legacy_sgd_baselines(folder: Path) -> bool:
     """Return whether a sweep's baselines use plain SGD, because they began before version 0.6.
 
     For such an old sweep, the first call records the answer in the sweep's `folder`.
@@ -73,7 +73,7 @@ def _began_with_plain_sgd(folder: Path) -> bool:
         return read_json(path)["plain_sgd"] is True
 
 
-class _Matcher:
+class _BaselineMatcher:
     """Gives each baseline the optimizer and training length of the job it is compared with.
 
     Attributes:
@@ -130,7 +130,7 @@ class _Matcher:
             ),
         ]
 
-    def _describe_job(self, job: tuple[str, ...]) -> Training | None:
+    def _describe_job(self, job: tuple[str, ...]) -> TrainingSetup | None:
         """Return the optimizer and length of a job's training; None if the job is invalid."""
         chosen = [one.partition("=")[2] for one in job if override_key(one) == "strategy"]
         is_mixed = chosen and not self._is_user_variable
@@ -141,7 +141,7 @@ class _Matcher:
             # The job reports its own error.
             return None
 
-    def _note_differences(self, training: Training, is_tuned: bool) -> None:
+    def _note_differences(self, training: TrainingSetup, is_tuned: bool) -> None:
         """Record a message if baselines cannot match a job's optimizer or number of local steps.
 
         `is_tuned` says whether `per_strategy` gives the baseline its optimizer settings.
@@ -171,7 +171,9 @@ class _Matcher:
         """
         overrides = list[str]()
         for key in (key for key in settings if key not in explicit_keys):
-            is_new = key.startswith("inner.") and key not in _OFFERED.get(optimizer_option, ())
+            is_new = key.startswith("inner.") and key not in _KEYS_BY_OPTIMIZER.get(
+                optimizer_option, ()
+            )
             if is_new:
                 start = "++"
             elif self._is_user_variable:
@@ -182,7 +184,7 @@ class _Matcher:
         return overrides
 
 
-def _list_shared_overrides(job: Job, training: Training | None) -> list[str]:
+def _list_shared_overrides(job: Job, training: TrainingSetup | None) -> list[str]:
     """Return the optimizer overrides of a job that its baselines can take unchanged."""
     values = {} if training is None else training.optimizer | {"strategy.lr": training.lr}
 
@@ -190,7 +192,11 @@ def _list_shared_overrides(job: Job, training: Training | None) -> list[str]:
         if is_optimizer_key(key):
             return True
         # The momentum of some methods is that of their server.
-        return training is not None and key in values and values[key] == _select(training.cfg, key)
+        return (
+            training is not None
+            and key in values
+            and values[key] == _get_setting(training.cfg, key)
+        )
 
     return [one for one in job if is_shared(override_key(one))]
 
@@ -203,6 +209,6 @@ def _list_conditions(cfg: DictConfig) -> list[str]:
     return chosen + ["participation"] * (cfg.participation != 1)
 
 
-def _select(cfg: DictConfig, key: str) -> Any:
+def _get_setting(cfg: DictConfig, key: str) -> Any:
     """Return the value of a dotted key; None if it is missing or cannot be resolved."""
     return OmegaConf.select(cfg, key, throw_on_resolution_failure=False)

@@ -14,16 +14,16 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
-from fedlocal._compat.package_shadowing import HOME, PACKAGES
+from fedlocal._compat.package_shadowing import INSTALL_ROOT, PACKAGES
 from fedlocal.cli.own_citation import build_fedlocal_citation
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.reading import read_text
 
 # Groups whose options have papers.
 GROUPS = ("strategy", "mixing", "attack", "loss")
 # Options without a paper to cite.
-NO_METHOD = (
+UNCITED_OPTIONS = (
     "own", "none",
     "auto", "bce", "cross_entropy", "huber", "mae", "mse", "nll", "squared_error",
 )  # fmt: skip
@@ -44,7 +44,7 @@ def main(arguments: list[str] | None = None) -> None:
         # The reader closed the pipe, as `head` does; nothing may be flushed at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except ValueError as error:
-        print(f"fedlocal-cite: {visible(str(error))}", file=sys.stderr)
+        print(f"fedlocal-cite: {escape_controls(str(error))}", file=sys.stderr)
         sys.exit(2)
 
 
@@ -58,9 +58,9 @@ def cite(names: list[str]) -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def targets() -> dict[str, str]:
+def read_option_targets() -> dict[str, str]:
     """Map the name of each citable strategy, aggregation rule, attack and loss to its target."""
-    conf = _folder("conf")
+    conf = _locate_package("conf")
     paths = [path for g in GROUPS for path in sorted((conf / g).glob("*.yaml"))]
     target_by_option = {}
     for name, path in {path.stem: path for path in paths}.items():
@@ -70,14 +70,16 @@ def targets() -> dict[str, str]:
         elif path.parent.name == "strategy":
             # Another strategy with other settings, whose paper is its own.
             target_by_option[name] = f"strategies.{name}"
-    return {name: target for name, target in target_by_option.items() if name not in NO_METHOD}
+    return {
+        name: target for name, target in target_by_option.items() if name not in UNCITED_OPTIONS
+    }
 
 
 def _find_option_entries(name: str) -> list[str]:
     """Return the BibTeX entries of an option or of "fedlocal"; raise ValueError without any."""
     if name == "fedlocal":
         return [build_fedlocal_citation()]
-    options = targets()
+    options = read_option_targets()
     if name not in options:
         raise ValueError(
             f"there is no strategy {name!r}{did_you_mean(name, options)}; fedlocal-cite without a"
@@ -96,23 +98,23 @@ def _find_option_entries(name: str) -> list[str]:
 def _find_target_entries(target: str) -> list[str]:
     """Return the BibTeX entries for the dotted path of a function or class."""
     package, *subpackages, name = target.split(".")
-    folder = _folder(package)
+    folder = _locate_package(package)
     # In the folder of the target's module, or in one around it.
     folders = [folder.joinpath(*subpackages[:depth]) for depth in range(len(subpackages), -1, -1)]
-    entries_by_folder = {path: _read(path) for path in folders}
+    entries_by_folder = {path: _read_bibliography(path) for path in folders}
     return [
         text for entries in entries_by_folder.values() for names, text in entries if name in names
     ]
 
 
 @cache
-def _read(folder: Path) -> tuple[tuple[frozenset[str], str], ...]:
+def _read_bibliography(folder: Path) -> tuple[tuple[frozenset[str], str], ...]:
     """Return (strategy names, BibTeX text) for each entry of a folder's `references.bib`."""
     path = folder / "references.bib"
-    return tuple(_entries(read_text(path))) if path.exists() else ()
+    return tuple(_parse_entries(read_text(path))) if path.exists() else ()
 
 
-def _entries(text: str) -> Iterator[tuple[frozenset[str], str]]:
+def _parse_entries(text: str) -> Iterator[tuple[frozenset[str], str]]:
     """Parse BibTeX text; yield each entry's strategy names, and its text without that field."""
     for entry in re.findall(r"^@\w+\{.*?^\}", text, re.M | re.S):
         mark = re.search(r"^ *strategies = \{(.*)\},\n", entry, re.M)
@@ -120,10 +122,10 @@ def _entries(text: str) -> Iterator[tuple[frozenset[str], str]]:
             yield frozenset(mark[1].split(", ")), entry.replace(mark[0], "")
 
 
-def _folder(package: str) -> Path:
+def _locate_package(package: str) -> Path:
     """Locate the folder of a package without importing it."""
     if package in PACKAGES:
-        return HOME / package
+        return INSTALL_ROOT / package
     spec = find_spec(package)
     if spec is None or not spec.submodule_search_locations:
         raise ValueError(f"there is no package {package}; install fedlocal as its README says")
@@ -132,12 +134,12 @@ def _folder(package: str) -> Path:
 
 def _list_citation_keys() -> list[str]:
     """Return one aligned line per option, with its name and its citation keys."""
-    known = targets()
+    known = read_option_targets()
     width = max(map(len, known))
-    return [f"{name:{width}}  {_keys(target)}" for name, target in known.items()]
+    return [f"{name:{width}}  {_format_citation_keys(target)}" for name, target in known.items()]
 
 
-def _keys(target: str) -> str:
+def _format_citation_keys(target: str) -> str:
     """Return the citation keys of a target, separated by spaces, or "no entry"."""
     keys = [re.split(r"[{,]", entry)[1] for entry in _find_target_entries(target)]
     return " ".join(keys) or "no entry"

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from fedlocal.report.runs import read_runs, unfinished_notes
-from fedlocal.report.units import bytes_per_second
-from fedlocal.utils.escaping import visible
+from fedlocal.report.runs import note_unfinished_runs, read_runs
+from fedlocal.report.units import parse_bandwidth
+from fedlocal.utils.escaping import escape_controls
 
 if TYPE_CHECKING:
     from fedlocal.rounds.clock.fitted import FittedClock
@@ -40,42 +40,42 @@ def main(arguments: list[str] | None = None) -> None:
     if options.bandwidth is not None and not options.check:
         parser.error("--bandwidth needs --check; a fit measures the bandwidth")
     try:
-        _run(options)
+        _fit_or_check_clock(options)
     except (ValueError, OSError) as error:
-        _warn(str(error))
+        _print_warning(str(error))
         sys.exit(2)
 
 
-def _run(options: argparse.Namespace) -> None:
+def _fit_or_check_clock(options: argparse.Namespace) -> None:
     """Fit and write a clock, or load one for `--check`; print its error on each run."""
     # These import torch, which --help need not wait for.
-    from fedlocal.report.analysis.clock_fit import fit_clock, measure_run, predict_round
+    from fedlocal.report.analysis.clock_fit import fit_clock, measure_run, predict_round_seconds
     from fedlocal.rounds.clock.fitted import read_clock, write_clock
 
     for folder in options.folders:
         if not folder.is_dir():
             raise ValueError(f"there is no folder {folder}")
-    for note in unfinished_notes(options.folders):
-        _warn(note)
+    for note in note_unfinished_runs(options.folders):
+        _print_warning(note)
     runs = []
     for finished in read_runs(options.folders):
         with _prefix_errors_with_run(finished.label):
             runs.append(measure_run(finished))
     if options.check:
-        bandwidth = options.bandwidth and bytes_per_second(options.bandwidth)
+        bandwidth = options.bandwidth and parse_bandwidth(options.bandwidth)
         clock = read_clock(options.check, cast(float | None, bandwidth))
     else:
         clock = fit_clock(runs)
 
-    lines = [*_describe_terms(clock), "", "rounds  measured s  predicted s  error  run"]
+    lines = [*_describe_clock(clock), "", "rounds  measured s  predicted s  error  run"]
     for run in runs:
         with _prefix_errors_with_run(run.label):
-            predicted = predict_round(clock, run)
+            predicted = predict_round_seconds(clock, run)
         error = predicted / run.seconds - 1
         times = f"{run.seconds:10.4f}  {predicted:11.4f}"
         lines.append(f"{len(run.loads):6}  {times}  {error:+z5.0%}  {run.label}")
         if abs(error) > TOLERANCE and not options.check:
-            _warn(
+            _print_warning(
                 f"the fit misses {run.label} by {abs(error):.0%}; check that all runs had the same"
                 " link, devices and optimizer, and idle machines"
             )
@@ -83,10 +83,10 @@ def _run(options: argparse.Namespace) -> None:
         options.out.parent.mkdir(parents=True, exist_ok=True)
         write_clock(clock, options.out)
         lines += ["", f"wrote {options.out}; use it with clock=fitted clock.path={options.out}"]
-    print("\n".join(map(visible, lines)))
+    print("\n".join(map(escape_controls, lines)))
 
 
-def _describe_terms(clock: "FittedClock") -> Iterator[str]:
+def _describe_clock(clock: "FittedClock") -> Iterator[str]:
     """Yield lines with the setup that a clock was fitted to, and its fitted costs."""
     yield f"{clock.runtime}, {clock.processes} processes, batch_size={clock.batch_size}"
     yield f"model: {clock.model}"
@@ -105,8 +105,8 @@ def _prefix_errors_with_run(label: str) -> Iterator[None]:
         raise ValueError(f"run {label}: {error}") from error
 
 
-def _warn(text: str) -> None:
-    print(f"fedlocal-clock: {visible(text)}", file=sys.stderr)
+def _print_warning(text: str) -> None:
+    print(f"fedlocal-clock: {escape_controls(text)}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from hydra.types import RunMode
 from fedlocal.cli.tracebacks import print_traceback
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.jobs.job_names import format_varying_settings
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.launchers import get_rank
@@ -28,10 +28,10 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     SWEEP,
 )
-from fedlocal.utils.secret_files import inherit_mode
+from fedlocal.utils.secret_files import inherit_file_mode
 
 # Files that are written before a job starts.
-RECORDS = (HYDRA_RECORDS, SWEEP, STORED_CONF, FAILED)
+STARTUP_FILES = (HYDRA_RECORDS, SWEEP, STORED_CONF, FAILED)
 
 
 class Diverged(Exception):
@@ -40,10 +40,10 @@ class Diverged(Exception):
 
 def print_notice(text: str) -> None:
     """Print a line on the command's standard error."""
-    print(f"fedlocal: {visible(text)}", file=sys.stderr)
+    print(f"fedlocal: {escape_controls(text)}", file=sys.stderr)
 
 
-def refuse(error: Exception) -> int:
+def report_user_error(error: Exception) -> int:
     """Print an error that the user can fix; return the exit code."""
     print_notice(format_error_line(error))
     return 2
@@ -111,8 +111,8 @@ def _write_error_file(folder: Path, reason: str) -> None:
     if not (folder / SUMMARY).exists() and not is_in_use(folder):
         with suppress(OSError):
             records = folder / ORIGIN, folder / HYDRA_RECORDS / "config.yaml"
-            (folder / ERROR).touch(inherit_mode(*records) or 0o666)
-            (folder / ERROR).write_text(f"{visible(reason)}\n", encoding="utf-8")
+            (folder / ERROR).touch(inherit_file_mode(*records) or 0o666)
+            (folder / ERROR).write_text(f"{escape_controls(reason)}\n", encoding="utf-8")
 
 
 def record_failed_job(
@@ -120,9 +120,9 @@ def record_failed_job(
 ) -> None:
     """Print why a job of a sweep has no result, and list the job in the sweep's folder."""
     varying = format_varying_settings(sweep, overrides)
-    line = visible(f"job {number}{f' ({varying})' if varying else ''}: {reason}")
+    line = escape_controls(f"job {number}{f' ({varying})' if varying else ''}: {reason}")
     print_notice(line)
-    (Path(sweep) / FAILED).touch(inherit_mode(Path(sweep) / SWEEP) or 0o666)
+    (Path(sweep) / FAILED).touch(inherit_file_mode(Path(sweep) / SWEEP) or 0o666)
     with (Path(sweep) / FAILED).open("a", encoding="utf-8") as file:
         file.write(f"{code} in {line}\n")
 
@@ -149,7 +149,7 @@ def remove_unused_folder(folder: Path, stop_at: Path | None = None) -> None:
     """Remove the folder of a job that never started, and its empty parents below `stop_at`."""
     folder = folder.absolute()
     cwd = Path.cwd()
-    if not folder.is_dir() or any(path.name not in RECORDS for path in folder.iterdir()):
+    if not folder.is_dir() or any(path.name not in STARTUP_FILES for path in folder.iterdir()):
         return
     for record in folder.iterdir():
         if record.is_dir():

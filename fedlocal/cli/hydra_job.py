@@ -23,12 +23,12 @@ from fedlocal.cli.failures import (
     print_notice,
 )
 from fedlocal.cli.libraries import import_libraries
-from fedlocal.cli.ranks import is_distributed, share_settings
+from fedlocal.cli.ranks import broadcast_settings, is_distributed
 from fedlocal.config.arguments import (
     build_searchpath_override,
 )
 from fedlocal.config.compose import (
-    Composed,
+    ComposedConfig,
     describe_run,
     interpolate_overrides,
     select_group_choices,
@@ -37,15 +37,20 @@ from fedlocal.config.early_warnings import COMMAND_WARNINGS, get_config_warnings
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.missing_keys import print_dropped_keys
 from fedlocal.config.named_clients import assume_client_count, has_partition_reference
-from fedlocal.config.stored_conf import USE_STORED
+from fedlocal.config.stored_conf import STORED_CONF_PREFIX
 from fedlocal.config.unused_settings import warn_of_unread_settings
 from fedlocal.utils.interrupt import defer_signals
-from fedlocal.utils.launchers import count_ranks, export_torchrun_variables, find_tasks, get_rank
+from fedlocal.utils.launchers import (
+    count_ranks,
+    export_torchrun_variables,
+    find_task_group,
+    get_rank,
+)
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.reading import read_modification_time
 from fedlocal.utils.run_layout import ERROR, FAILED, ORIGIN, SUMMARY, SWEEP
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings, print_warning
-from fedlocal.utils.secret_files import hide_seed, inherit_mode, is_private
+from fedlocal.utils.secret_files import inherit_file_mode, is_private, protect_seed_files
 from fedlocal.utils.warnings_file import append_warnings
 
 if TYPE_CHECKING:
@@ -53,7 +58,7 @@ if TYPE_CHECKING:
 
 # Number of clients from which their preparation is announced. A million take up to ten seconds,
 # and longer with a partition scheme that draws one client after another.
-MANY = 200_000
+MANY_CLIENTS = 200_000
 
 
 def prepare_guarded_job(
@@ -93,7 +98,9 @@ def prepare_guarded_job(
 def _store_build_warnings(folder: Path, collected: WarningLog) -> None:
     """Store the warnings of a job that failed before its first round, if it leaves a folder."""
     if not get_rank() and (folder / ERROR).exists() and not (folder / ORIGIN).exists():
-        append_warnings(folder, collected.messages, is_private=bool(inherit_mode(folder / ERROR)))
+        append_warnings(
+            folder, collected.messages, is_private=bool(inherit_file_mode(folder / ERROR))
+        )
 
 
 def prepare_job(
@@ -107,11 +114,11 @@ def prepare_job(
         stacked: Whether the job trains in one batch with other jobs of its sweep.
     """
     # Before the slow imports: Hydra has just written its records.
-    _hide_records(cfg)
+    _restrict_record_permissions(cfg)
     import_libraries()
     from fedlocal.cli.joblib_gpus import assign_joblib_gpu
-    from fedlocal.cli.stacked_sweep import join_stack
-    from fedlocal.jobs.run import check_ranks, run_without_files
+    from fedlocal.cli.stacked_sweep import use_batched_runtime
+    from fedlocal.jobs.run import check_ranks, run_follower_rank
 
     add_import_path(HydraConfig.get().runtime.cwd)
     if _get_sweep_name() is not None:
@@ -128,7 +135,7 @@ def prepare_job(
             " data; start it with fedlocal-deploy run, as docs/deployment.md says"
         )
     if get_rank():
-        return partial(run_without_files, job)
+        return partial(run_follower_rank, job)
     if "TORCHELASTIC_RUN_ID" in os.environ and count_ranks() > 1:
         check_ranks(job)
     # After the build, so that no warning precedes the single line of a refusal.
@@ -141,7 +148,7 @@ def prepare_job(
     if cfg.baselines is True and _get_sweep_name() is None and not (folder / ORIGIN).exists():
         print_warning("baselines=true adds jobs to a sweep; give -m")
     if stacked:
-        job = join_stack(job, description["config"], folder.name)
+        job = use_batched_runtime(job, description["config"], folder.name)
     if job.engine is not None:
         # Other processes compose the configuration again, and find the kept settings themselves.
         searchpath = build_searchpath_override(HydraConfig.get().runtime.config_sources)
@@ -152,24 +159,24 @@ def prepare_job(
             *description["overrides"],
             *_find_partition_override(cfg),
             *searchpath,
-            *(one for one in hydra_overrides if one.startswith(USE_STORED)),
+            *(one for one in hydra_overrides if one.startswith(STORED_CONF_PREFIX)),
         ]
-    return partial(_run, job, folder, description, _get_sweep_name(), deferred_signals)
+    return partial(_run_and_report, job, folder, description, _get_sweep_name(), deferred_signals)
 
 
-def _hide_records(cfg: DictConfig) -> None:
+def _restrict_record_permissions(cfg: DictConfig) -> None:
     """Make Hydra's records of a DP job and its sweep, which hold the seed, owner-only."""
     if is_private(cfg) and not get_rank():
-        hide_seed(Path(HydraConfig.get().runtime.output_dir))
+        protect_seed_files(Path(HydraConfig.get().runtime.output_dir))
         if _get_sweep_name() is not None:
-            hide_seed(Path(HydraConfig.get().sweep.dir), (SWEEP, FAILED))
+            protect_seed_files(Path(HydraConfig.get().sweep.dir), (SWEEP, FAILED))
 
 
 def _build_job(cfg: DictConfig, folder: Path) -> "Job":
     """Build a job with the settings that the run in its folder began with."""
     from fedlocal.config.build import build
-    from fedlocal.config.stored_split import keep_split
-    from fedlocal.jobs.kept_settings import keep_settings, stored_reading
+    from fedlocal.config.stored_split import restore_data_split
+    from fedlocal.jobs.kept_settings import find_stored_preprocessing, restore_settings
 
     if is_distributed(cfg):
         _join_slurm_tasks()
@@ -177,13 +184,13 @@ def _build_job(cfg: DictConfig, folder: Path) -> "Job":
     before: Any = OmegaConf.to_container(cfg, resolve=False) if is_shared else {}
     reading_file = None
     if not get_rank():
-        keep_settings(cfg, _resolve_job_overrides(cfg), folder)
-        keep_split(cfg, folder)
-        if isinstance(cfg.K, int) and cfg.K >= MANY and _get_sweep_name() is None:
+        restore_settings(cfg, _resolve_job_overrides(cfg), folder)
+        restore_data_split(cfg, folder)
+        if isinstance(cfg.K, int) and cfg.K >= MANY_CLIENTS and _get_sweep_name() is None:
             print_notice(f"preparing {cfg.K:,} clients")
-        reading_file = stored_reading(cfg, _resolve_job_overrides(cfg), folder)
+        reading_file = find_stored_preprocessing(cfg, _resolve_job_overrides(cfg), folder)
     with (
-        share_settings(cfg, before, reading_file)
+        broadcast_settings(cfg, before, reading_file)
         if is_shared
         else nullcontext(reading_file) as stored
     ):
@@ -196,7 +203,7 @@ def _join_slurm_tasks() -> None:
     Raises:
         ConfigError: srun has started a sweep in each of its tasks.
     """
-    tasks = find_tasks()
+    tasks = find_task_group()
     if tasks and tasks.size > 1 and _get_sweep_name() and "SUBMITIT_EXECUTOR" not in os.environ:
         raise ConfigError(
             "srun runs one job with runtime=distributed; start a sweep without srun, with"
@@ -205,7 +212,7 @@ def _join_slurm_tasks() -> None:
     export_torchrun_variables()
 
 
-def _run(
+def _run_and_report(
     job: "Job",
     folder: Path,
     description: dict[str, Any],
@@ -217,7 +224,7 @@ def _run(
     from fedlocal.config.search import choose_search_metric
     from fedlocal.jobs.run import run_job
     from fedlocal.rounds.goal import is_larger_better
-    from fedlocal.runs.results.result_files import last, read_divergence
+    from fedlocal.runs.results.result_files import get_final_value_if_finite, read_divergence
 
     print_setup(job, description, sweep)
     finished_at = read_modification_time(folder / SUMMARY)
@@ -240,7 +247,7 @@ def _run(
         print_notice(message)
         # A hyperparameter search continues with other values.
         return -inf if is_larger_better(metric.column, metric.mode) else inf
-    return last(history, metric.column)
+    return get_final_value_if_finite(history, metric.column)
 
 
 def add_import_path(folder: str) -> None:
@@ -249,11 +256,11 @@ def add_import_path(folder: str) -> None:
         sys.path.append(folder)
 
 
-def _read_composition(cfg: DictConfig) -> Composed:
+def _read_composition(cfg: DictConfig) -> ComposedConfig:
     """Return the current Hydra job's configuration with its overrides and group choices."""
     conf = HydraConfig.get()
     overrides: Any = OmegaConf.to_container(conf.overrides.task)
-    return Composed(
+    return ComposedConfig(
         cfg, interpolate_overrides(overrides, cfg), select_group_choices(conf.runtime.choices)
     )
 

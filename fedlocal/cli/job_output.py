@@ -7,7 +7,7 @@ from fedlocal.config.build import Job
 from fedlocal.config.run_banner import print_run_banner
 from fedlocal.data.folds import Site
 from fedlocal.jobs.job_names import format_log_name
-from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.show import (
     format_time_spent,
     show_exchanged_bytes,
@@ -18,9 +18,9 @@ from fedlocal.rounds.clock.arrivals import RealClock
 from fedlocal.rounds.goal import Goal, find_budget
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.callbacks.progress_bar import rate, status
+from fedlocal.runs.callbacks.progress_bar import format_round_metrics, format_round_speed
 from fedlocal.runtime.explanation import explain_execution
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.reading import read_json
@@ -49,7 +49,7 @@ def print_setup(job: Job, description: dict[str, Any], sweep: str | None) -> Non
         return
     sim = job.simulation
     if isinstance(sim, Simulation) and (mixing := sim.strategy.mixing.describe(len(sim.clients))):
-        print(visible(mixing))
+        print(escape_controls(mixing))
     if job.engine is not None:
         # The output of the engine's server process is not shown.
         print_run_banner(job, description)
@@ -84,7 +84,9 @@ def print_result(
             note = f" (finished before, and keeps its name {old or '(unnamed)'})"
     if sweep is None:
         is_measured = isinstance(job.simulation.clock, RealClock)
-        show_rounds(history, names=Names(time_kind="measured") if is_measured else PLAIN)
+        show_rounds(
+            history, names=DisplayNames(time_kind="measured") if is_measured else DEFAULT_NAMES
+        )
         if isinstance(job.simulation, Simulation) and (executor := job.simulation.cohort.about):
             print(explain_execution(executor))
         _print_goal(job.simulation.goal, history)
@@ -97,7 +99,11 @@ def print_result(
     else:
         name = format_log_name(folder, description, sweep)
     row = _select_comparable_metrics(job, history[-1])
-    print(visible(f"{name}  {status(row)}  {rate(row)}{spent} -> {folder}{note}"))
+    print(
+        escape_controls(
+            f"{name}  {format_round_metrics(row)}  {format_round_speed(row)}{spent} -> {folder}{note}"
+        )
+    )
     return name
 
 
@@ -111,9 +117,9 @@ def _print_goal(goal: Goal, history: list[Row]) -> None:
     if goal.target is not None:
         first = goal.summary(rows)["rounds_to_target"]
         outcome = "was not reached" if first is None else f"was reached in round {first}"
-        print(visible(f"goal: the target {goal.column} of {goal.target:g} {outcome}"))
+        print(escape_controls(f"goal: the target {goal.column} of {goal.target:g} {outcome}"))
     if goal.met(rows) and not (goal.stop and goal.reached(rows[-1])):
-        print(visible(f"goal: early stopping, because {goal.column} no longer improved"))
+        print(escape_controls(f"goal: early stopping, because {goal.column} no longer improved"))
 
 
 def _select_comparable_metrics(job: Job, row: Row) -> Row:

@@ -6,7 +6,7 @@ from multiprocessing import current_process
 
 from omegaconf import DictConfig
 
-from fedlocal.utils.device import MEMORY_SHARE
+from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
 from fedlocal.utils.gpu_assignment import GpuPool, count_visible_gpus
 
 # joblib numbers its workers from 1. Each worker runs one job at a time.
@@ -22,7 +22,7 @@ def assign_joblib_gpu(launcher: DictConfig, device: str) -> None:
 
     n_jobs = launcher.n_jobs
     num_workers = n_jobs if n_jobs > 0 else max(1, cpu_count() + 1 + n_jobs)
-    os.environ[MEMORY_SHARE] = str(1 / num_workers)
+    os.environ[MEMORY_SHARE_VARIABLE] = str(1 / num_workers)
     if count := count_visible_gpus():
         share = GpuPool([1.0] * count, num_workers).shares[(int(worker[1]) - 1) % num_workers]
         os.environ.update(share.to_environment())

@@ -17,18 +17,18 @@ from fedlocal.cli.failures import (
     collect_exit_codes,
     is_unreported_failure,
     print_notice,
-    refuse,
     remove_unused_folder,
+    report_user_error,
 )
 from fedlocal.cli.hydra_job import add_import_path, prepare_guarded_job
 from fedlocal.cli.lazy_help import allow_lazy_help
-from fedlocal.cli.ranks import resume_on_ranks
+from fedlocal.cli.ranks import expand_resume_on_ranks
 from fedlocal.cli.restarts import record_run_folder, reuse_folder_on_restart
 from fedlocal.cli.teardown import skip_teardown
 from fedlocal.cli.tracebacks import shorten_warnings
 from fedlocal.config.arguments import (
     allow_shared_keys,
-    check_spelling,
+    check_argument_syntax,
     defer_key_lookup_to_jobs,
     enable_baseline_sweep,
     quote_numeric_names,
@@ -46,10 +46,10 @@ from fedlocal.utils.run_layout import FAILED
 from fedlocal.utils.run_warnings import collect_warnings
 
 # Errors before a job starts, which the user can fix.
-REFUSED = (HydraException, OmegaConfBaseException, YAMLError, ConfigError, ValueError, OSError)
+USER_ERRORS = (HydraException, OmegaConfBaseException, YAMLError, ConfigError, ValueError, OSError)
 
 # Logger of the sweeper for Optuna.
-SEARCH = "hydra_plugins.hydra_optuna_sweeper._impl"
+OPTUNA_LOGGER = "hydra_plugins.hydra_optuna_sweeper._impl"
 
 
 def main() -> None:
@@ -65,7 +65,7 @@ def main() -> None:
     command_line = sys.argv[1:]
     SweepReport.folder = None
     COMMAND_WARNINGS.clear()
-    logging.getLogger(SEARCH).addFilter(is_unreported_failure)
+    logging.getLogger(OPTUNA_LOGGER).addFilter(is_unreported_failure)
 
     @hydra.main(version_base="1.3", config_path="pkg://fedlocal.conf", config_name="config")
     def app(cfg: DictConfig) -> float | None:
@@ -78,9 +78,10 @@ def main() -> None:
     ranks = ExitStack()
     try:
         add_import_path(os.getcwd())
-        check_spelling(sys.argv[1:])
+        check_argument_syntax(sys.argv[1:])
         given = [
-            quote_numeric_names(one) for one in ranks.enter_context(resume_on_ranks(command_line))
+            quote_numeric_names(one)
+            for one in ranks.enter_context(expand_resume_on_ranks(command_line))
         ]
         with collect_warnings(COMMAND_WARNINGS):
             arguments = defer_key_lookup_to_jobs(
@@ -98,8 +99,8 @@ def main() -> None:
         sys.argv[1:] = sorted(arguments, key=lambda given: given not in ("-m", "--multirun"))
         with NOTICES.suppress_duplicates(), allow_lazy_help(), shorten_warnings():
             app()
-    except REFUSED as error:
-        exit_codes.append(refuse(error))
+    except USER_ERRORS as error:
+        exit_codes.append(report_user_error(error))
     except Interrupted as stop:
         folder = SweepReport.folder or stop.folder
         if not get_rank():

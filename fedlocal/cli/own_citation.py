@@ -4,11 +4,11 @@ import json
 from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
-from fedlocal._compat.package_shadowing import HOME
+from fedlocal._compat.package_shadowing import INSTALL_ROOT
 from fedlocal.utils.source_code import is_fedlocal_project, run_git
 from fedlocal.utils.version import __version__
 
-PROJECT = """\
+BIBTEX_TEMPLATE = """\
 @misc{{fedlocal,
   author = {{{{fedlocal contributors}}}},
   title = {{fedlocal: local {{SGD}} and its whole family, simulated and compared}},
@@ -17,7 +17,9 @@ PROJECT = """\
 }}"""
 
 
-def build_fedlocal_citation(home: Path = HOME, installed: Distribution | None = None) -> str:
+def build_fedlocal_citation(
+    home: Path = INSTALL_ROOT, installed: Distribution | None = None
+) -> str:
     """Return the BibTeX entry of fedlocal, with its version and, if known, commit and URL.
 
     Args:
@@ -34,14 +36,14 @@ def build_fedlocal_citation(home: Path = HOME, installed: Distribution | None = 
         origin = json.loads(installed.read_text("direct_url.json") or "{}")
         commit = origin.get("vcs_info", {}).get("commit_id", "")
         citation_text = installed.read_text("extra_metadata/CITATION.cff")
-    address = _address(citation_text or "{}")
-    return PROJECT.format(
+    address = _parse_project_url(citation_text or "{}")
+    return BIBTEX_TEMPLATE.format(
         version=__version__ + (commit and f", commit {commit}"),
         url=address and f"\n  url = {{{address}}},",
     )
 
 
-def _address(citation_text: str) -> str:
+def _parse_project_url(citation_text: str) -> str:
     """Return the project's URL from the text of CITATION.cff; "" if it has none."""
     import yaml
 

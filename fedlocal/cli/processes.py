@@ -21,19 +21,19 @@ import fedlocal.config.build
 import fedlocal.jobs.run
 import fedlocal.report.show  # noqa: F401
 from fedlocal.runtime.thread_count import share_cores
-from fedlocal.utils.device import MEMORY_SHARE
+from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
 from fedlocal.utils.gpu_assignment import GpuPool, GpuShare, measure_free_memory
-from fedlocal.utils.interrupt import SIGNALS, Interrupted, defer_signals
+from fedlocal.utils.interrupt import INTERRUPT_SIGNALS, Interrupted, defer_signals
 
 T = TypeVar("T")
 # A job takes the list of deferred signals, which may grow while the job runs.
 Job = Callable[[list[int]], T]
 
 # Interval between two checks for a signal.
-SECONDS = 0.5
+POLL_SECONDS = 0.5
 
 
-class _Running(NamedTuple):
+class _RunningJob(NamedTuple):
     """A sweep job that is running in a child process.
 
     Attributes:
@@ -66,7 +66,7 @@ def run_in_processes(
     """
     waiting = deque(range(len(jobs)))
     results = dict[int, T]()
-    running = dict[Connection, _Running]()
+    running = dict[Connection, _RunningJob]()
     with defer_signals() as deferred_signals:
         gpus = _find_gpus(min(num_parallel, len(jobs))) if assigns_gpus else None
         try:
@@ -74,9 +74,11 @@ def run_in_processes(
                 while waiting and len(running) < num_parallel:
                     index = waiting.popleft()
                     gpu = gpus and gpus.choose_share(one.gpu for one in running.values() if one.gpu)
-                    pipe, process = _start(partial(_run_with_share, jobs[index], num_parallel, gpu))
-                    running[pipe] = _Running(index, process, gpu)
-                ready = wait([*running], SECONDS)
+                    pipe, process = _start_process(
+                        partial(_run_with_resource_share, jobs[index], num_parallel, gpu)
+                    )
+                    running[pipe] = _RunningJob(index, process, gpu)
+                ready = wait([*running], POLL_SECONDS)
                 for pipe in [one for one in running if one in ready]:
                     index, process, _ = running.pop(pipe)
                     try:
@@ -104,7 +106,7 @@ def _find_gpus(num_parallel: int) -> GpuPool | None:
 
     A child process queries them, because this process must not initialize the GPU driver.
     """
-    pipe, process = _start(_measure_gpus)
+    pipe, process = _start_process(_measure_gpus)
     try:
         free = pipe.recv()
     except EOFError:
@@ -121,33 +123,33 @@ def _measure_gpus(deferred_signals: list[int]) -> list[float]:
         return measure_free_memory()
 
 
-def _run_with_share(
+def _run_with_resource_share(
     job: Job[T], num_parallel: int, gpu: GpuShare | None, deferred_signals: list[int]
 ) -> T:
     """Run one of `num_parallel` parallel jobs with its share of the CPU cores and GPU memory."""
     share_cores(num_parallel)
     # If `device` has an index, all jobs may be on that GPU.
-    os.environ[MEMORY_SHARE] = str(1 / num_parallel)
+    os.environ[MEMORY_SHARE_VARIABLE] = str(1 / num_parallel)
     os.environ.update(gpu.to_environment() if gpu else {})
     return job(deferred_signals)
 
 
-def _start(job: Job[Any]) -> tuple[Connection, Any]:
+def _start_process(job: Job[Any]) -> tuple[Connection, Any]:
     """Start a job; return the pipe that gets its result, and its process."""
     context = get_context("fork")
     receiver, sender = context.Pipe(duplex=False)
-    process = context.Process(target=_work, args=(job, sender))
+    process = context.Process(target=_run_child_job, args=(job, sender))
     process.start()
     # Else there would be no end of file when the process dies.
     sender.close()
     return receiver, process
 
 
-def _work(job: Job[Any], pipe: Connection) -> None:
+def _run_child_job(job: Job[Any], pipe: Connection) -> None:
     """Run a job and send its result, unless a signal ends it."""
     Thread(target=_end_with_parent, daemon=True).start()
     deferred_signals: list[int] = []
-    for number in SIGNALS:
+    for number in INTERRUPT_SIGNALS:
         # A terminal and a cluster's scheduler may signal all processes, and the parent once more.
         signal.signal(number, lambda number, frame: deferred_signals.append(number))
     # Several progress bars would overwrite one another.

@@ -13,15 +13,15 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.cli.failures import print_notice
-from fedlocal.cli.resume_arguments import KEY, expand_resume_argument
+from fedlocal.cli.resume_arguments import RESUME_PREFIX, expand_resume_argument
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.utils.launchers import (
-    RANK,
-    SIZE,
-    TASKS,
+    RANK_VARIABLE,
+    TASK_GROUP_VARIABLE,
+    WORLD_SIZE_VARIABLE,
     count_ranks,
     export_torchrun_variables,
-    find_tasks,
+    find_task_group,
     get_rank,
 )
 from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
@@ -37,27 +37,33 @@ def is_distributed(cfg: Any) -> bool:
 
 
 @contextmanager
-def resume_on_ranks(command_line: list[str]) -> Iterator[list[str]]:
+def expand_resume_on_ranks(command_line: list[str]) -> Iterator[list[str]]:
     """Yield the command's arguments with `resume=DIR` expanded from the folder on rank 0.
 
     A run with `runtime=distributed` that is resumed without a launcher has one rank.
     """
-    resume_arguments = [argument for argument in command_line if argument.startswith(KEY)]
+    resume_arguments = [argument for argument in command_line if argument.startswith(RESUME_PREFIX)]
     if not resume_arguments:
         yield command_line
         return
-    folder = Path(resume_arguments[-1].removeprefix(KEY))
-    tasks = find_tasks()
+    folder = Path(resume_arguments[-1].removeprefix(RESUME_PREFIX))
+    tasks = find_task_group()
     is_distributed_run = _has_distributed_run(folder)
     has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
     needs_rank_zero = not has_run and (tasks.rank if tasks else get_rank()) > 0
     if is_distributed_run or needs_rank_zero:
         export_torchrun_variables()
     if (is_distributed_run or needs_rank_zero) and count_ranks() > 1:
-        yield _share_arguments(command_line, is_guess=needs_rank_zero and tasks is not None)
-    elif is_distributed_run and RANK not in os.environ:
+        yield _broadcast_resume_arguments(
+            command_line, is_guess=needs_rank_zero and tasks is not None
+        )
+    elif is_distributed_run and RANK_VARIABLE not in os.environ:
         print_notice("the run resumes in one process; torchrun or srun starts several")
-        single_rank_env = {RANK: "0", SIZE: "1", TASKS: "alone"}
+        single_rank_env = {
+            RANK_VARIABLE: "0",
+            WORLD_SIZE_VARIABLE: "1",
+            TASK_GROUP_VARIABLE: "alone",
+        }
         os.environ.update(single_rank_env)
         try:
             yield expand_resume_argument(command_line)
@@ -75,7 +81,7 @@ def _has_distributed_run(folder: Path) -> bool:
     return False
 
 
-def _share_arguments(command_line: list[str], is_guess: bool) -> list[str]:
+def _broadcast_resume_arguments(command_line: list[str], is_guess: bool) -> list[str]:
     """Expand `resume=DIR` on rank 0, and return the resulting arguments on every rank.
 
     Each rank also changes to the working directory of rank 0, if it exists on its host.
@@ -85,7 +91,7 @@ def _share_arguments(command_line: list[str], is_guess: bool) -> list[str]:
         is_guess: Whether this task lacks the run's folder and may be an independent run.
             It then uses a shorter timeout, and reports the missing folder if it cannot connect.
     """
-    from fedlocal.rounds.ranks.group import from_first
+    from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect
 
     try:
@@ -101,32 +107,32 @@ def _share_arguments(command_line: list[str], is_guess: bool) -> list[str]:
             arguments = expand_resume_argument(command_line)
         except (ConfigError, ValueError, OSError) as error:
             refusal = format_error_line(error)
-    arguments, cwd, refusal = from_first((arguments, os.getcwd(), refusal))
+    arguments, cwd, refusal = broadcast_from_rank_zero((arguments, os.getcwd(), refusal))
     if refusal:
         raise ConfigError(refusal)
     if Path(cwd).is_dir():
         os.chdir(cwd)
     # For example a folder for `spill` on this host.
     return arguments + [
-        one for one in command_line if not one.startswith(KEY) and one not in arguments
+        one for one in command_line if not one.startswith(RESUME_PREFIX) and one not in arguments
     ]
 
 
 @contextmanager
-def share_settings(
+def broadcast_settings(
     cfg: DictConfig, before: Mapping[str, Any], reading_file: Path | None
 ) -> Iterator[Path | None]:
     """Broadcast the settings that rank 0 restored from the run's folder to all ranks.
 
     Args:
         cfg: This rank's configuration; changed in place. Its other settings stay, such as paths.
-        before: The unresolved configuration before `keep_settings`.
+        before: The unresolved configuration before `restore_settings`.
         reading_file: On rank 0, the file that records how a resumed run read its table, if any.
 
     Yields:
         That file on rank 0, and a temporary copy of it on the other ranks.
     """
-    from fedlocal.rounds.ranks.group import from_first
+    from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect
 
     seconds = OmegaConf.select(cfg, "runtime.timeout_seconds")
@@ -135,7 +141,9 @@ def share_settings(
     except ValueError as error:
         raise ConfigError(str(error)) from error
     after: Any = OmegaConf.to_container(cfg, resolve=False)
-    before, after, content = from_first((before, after, reading_file and reading_file.read_bytes()))
+    before, after, content = broadcast_from_rank_zero(
+        (before, after, reading_file and reading_file.read_bytes())
+    )
     if get_rank():
         with open_dict(cfg):
             _apply_config_changes(cfg, before, after)

@@ -8,7 +8,7 @@ from pathlib import Path
 from fedlocal.config.arguments import quote_for_hydra
 from fedlocal.utils.run_warnings import print_warning
 
-KEY = "hydra.run.dir="
+RUN_DIR_PREFIX = "hydra.run.dir="
 
 
 def record_run_folder(command_line: Sequence[str], folder: str) -> None:
@@ -21,13 +21,13 @@ def reuse_folder_on_restart(command_line: Sequence[str], arguments: list[str]) -
     """Return the arguments for Hydra; after a restart they name the previous run folder."""
     if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
         return arguments
-    others = [one for one in arguments if not one.startswith(KEY)]
+    others = [one for one in arguments if not one.startswith(RUN_DIR_PREFIX)]
     if (record := _locate_restart_record(command_line)) is not None and record.is_file():
-        return [*others, KEY + quote_for_hydra(os.fsdecode(record.read_bytes()))]
+        return [*others, RUN_DIR_PREFIX + quote_for_hydra(os.fsdecode(record.read_bytes()))]
     if others == arguments:
         print_warning(
             "torchrun has restarted the job, and the earlier run folder is unknown: the run"
-            f" starts from scratch; set {KEY}DIR so that a restart resumes from the checkpoint"
+            f" starts from scratch; set {RUN_DIR_PREFIX}DIR so that a restart resumes from the checkpoint"
         )
     return arguments
 

@@ -10,20 +10,26 @@ from fedlocal.config.aliases import Aliases
 from fedlocal.config.arguments import build_searchpath_override, quote_for_hydra
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.stored_conf import USE_STORED
+from fedlocal.config.stored_conf import STORED_CONF_PREFIX
 from fedlocal.config.users_names import find_user_groups, namespace_user_keys
-from fedlocal.jobs.kept_settings import LENGTH
-from fedlocal.jobs.provenance import FREE, is_free_key, load_origin
+from fedlocal.jobs.kept_settings import RUN_LENGTH_KEYS
+from fedlocal.jobs.provenance import CHANGEABLE_KEYS, is_changeable_key, load_origin
 from fedlocal.utils.flat_config import flatten, is_gpu_selection
 from fedlocal.utils.formats import check_format
 from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import HYDRA_RECORDS, STORED_CONF, SWEEP
 from fedlocal.utils.run_layout import ORIGIN as ORIGIN
-from fedlocal.utils.spelling import ALIAS
+from fedlocal.utils.spelling import ALIAS_PATTERN
 
-KEY = "resume="
+RESUME_PREFIX = "resume="
 # Settings that are given again: folders, and whether it is a sweep.
-PLACES = ("hydra.sweep.dir=", "hydra.run.dir=", "hydra.searchpath=", "hydra.mode=", USE_STORED)
+REGENERATED_PREFIXES = (
+    "hydra.sweep.dir=",
+    "hydra.run.dir=",
+    "hydra.searchpath=",
+    "hydra.mode=",
+    STORED_CONF_PREFIX,
+)
 
 
 def expand_resume_argument(arguments: list[str]) -> list[str]:
@@ -35,27 +41,29 @@ def expand_resume_argument(arguments: list[str]) -> list[str]:
     Raises:
         ConfigError: DIR holds no run and no sweep, or an argument would change the run.
     """
-    resumes = [argument for argument in arguments if argument.startswith(KEY)]
+    resumes = [argument for argument in arguments if argument.startswith(RESUME_PREFIX)]
     if not resumes:
         return arguments
     added = [argument for argument in arguments if argument not in resumes]
-    folder = Path(resumes[-1].removeprefix(KEY)).absolute()
-    if (folder / ORIGIN).is_file() and any(map(ALIAS.search, added)):
+    folder = Path(resumes[-1].removeprefix(RESUME_PREFIX)).absolute()
+    if (folder / ORIGIN).is_file() and any(map(ALIAS_PATTERN.search, added)):
         added = Aliases(flatten(load_origin(folder).config)).resolve_overrides(added)
     for argument in added:
-        _check(argument, folder)
+        _check_added_argument(argument, folder)
     if (folder / SWEEP).is_file():
         original = _read_sweep_arguments(folder)
     elif (folder / HYDRA_RECORDS).is_dir():
-        original = _run(folder)
+        original = _read_run_arguments(folder)
     else:
         raise ConfigError(
             f"{resumes[-1]}: there is no run and no sweep of fedlocal in this folder; give a folder"
             f" that has .hydra/ or {SWEEP} in it"
         )
     # A new length of the run replaces the former one.
-    if any(override_key(argument) in LENGTH for argument in added):
-        original = [argument for argument in original if override_key(argument) not in LENGTH]
+    if any(override_key(argument) in RUN_LENGTH_KEYS for argument in added):
+        original = [
+            argument for argument in original if override_key(argument) not in RUN_LENGTH_KEYS
+        ]
     if gpu_overrides := [argument for argument in added if _is_gpu_override(argument)]:
         original = _drop_gpu_overrides(original, gpu_overrides[-1])
     return original + added
@@ -82,10 +90,10 @@ def _drop_gpu_overrides(original: list[str], new_device: str) -> list[str]:
     return [argument for argument in original if not _is_gpu_override(argument)]
 
 
-def _check(argument: str, folder: Path) -> None:
+def _check_added_argument(argument: str, folder: Path) -> None:
     """Raise ConfigError if an added argument would change the resumed run."""
     key = override_key(argument)
-    if (is_free_key(key) or _is_gpu_override(argument)) and not argument.startswith("-"):
+    if (is_changeable_key(key) or _is_gpu_override(argument)) and not argument.startswith("-"):
         return
     config = load_origin(folder).config if (folder / ORIGIN).is_file() else {}
     stored_value = OmegaConf.select(OmegaConf.create(config), key)
@@ -97,11 +105,11 @@ def _check(argument: str, folder: Path) -> None:
     detail = "" if stored_value is None else f" (it has {key}={stored_value})"
     raise ConfigError(
         f"{argument} would change the resumed run{detail}; besides resume= only"
-        f" {', '.join(FREE)} and the device of another GPU may be given"
+        f" {', '.join(CHANGEABLE_KEYS)} and the device of another GPU may be given"
     )
 
 
-def _run(folder: Path) -> list[str]:
+def _read_run_arguments(folder: Path) -> list[str]:
     """Return the arguments that started a single run, and change to its working directory."""
     overrides, hydra_overrides = _restore_recorded_command(folder / HYDRA_RECORDS / "hydra.yaml")
     # There is none if the run was stopped before its first round.
@@ -136,10 +144,12 @@ def _restore_recorded_command(path: Path) -> tuple[list[str], list[str]]:
         if cwd.is_dir():
             os.chdir(cwd)
         searchpath = build_searchpath_override(record["hydra"]["runtime"]["config_sources"])
-    kept = [one for one in hydra_overrides if not one.startswith(PLACES)]
-    if any(one.startswith(USE_STORED) for one in hydra_overrides):
+    kept = [one for one in hydra_overrides if not one.startswith(REGENERATED_PREFIXES)]
+    if any(one.startswith(STORED_CONF_PREFIX) for one in hydra_overrides):
         # The sweep may have moved.
         parents = [path.parent] if path.name == SWEEP else path.parents
         copies = (folder / STORED_CONF for folder in parents)
-        kept += [USE_STORED + quote_for_hydra(copy) for copy in copies if copy.is_file()][:1]
+        kept += [STORED_CONF_PREFIX + quote_for_hydra(copy) for copy in copies if copy.is_file()][
+            :1
+        ]
     return task, [*kept, *searchpath]

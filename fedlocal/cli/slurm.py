@@ -8,9 +8,9 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.cli.ranks import is_distributed
 from fedlocal.utils.launchers import export_torchrun_variables, get_rank
 
-KEY = "hydra.launcher.max_num_timeout"
+REQUEUE_KEY = "hydra.launcher.max_num_timeout"
 # Requeues are limited: a job may never reach its first checkpoint.
-TIMES = 20
+MAX_REQUEUES = 20
 
 
 class Requeue(Callback):
@@ -19,8 +19,10 @@ class Requeue(Callback):
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Set the requeue limit before Hydra creates the launcher, wherever it was chosen."""
         given: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
-        if OmegaConf.select(config, KEY) == 0 and not any(f"{KEY}=" in one for one in given):
-            OmegaConf.update(config, KEY, TIMES)
+        if OmegaConf.select(config, REQUEUE_KEY) == 0 and not any(
+            f"{REQUEUE_KEY}=" in one for one in given
+        ):
+            OmegaConf.update(config, REQUEUE_KEY, MAX_REQUEUES)
 
 
 class JoinTasks(Callback):

@@ -17,7 +17,7 @@ from fedlocal.utils.interrupt import Interrupted
 
 # A batch computes the local steps of all its runs with the objective of the first one. Every
 # top-level key that changes the objective or its execution must therefore be the same.
-SAME = (
+MUST_MATCH = (
     "model", "loss", "dataset", "augment", "precision", "clip_norm", "dtype", "device", "runtime",
     "accumulate",
 )  # fmt: skip
@@ -26,7 +26,7 @@ MAY_DIFFER = (
     # These give components or examples, which `SweepBatcher` compares itself.
     "strategy", "uplink", "downlink", "period", "rate", "outer_rate", "inner", "correction",
     "mixing", "sampling", "companion", "lr", "H", "attack", "partition", "seed",
-    # `join_stack` and the stacked launcher compare these.
+    # `use_batched_runtime` and the stacked launcher compare these.
     "privacy", "deterministic",
     # Each run plans its own cohorts and mini-batches.
     "K", "steps", "rounds", "batch_size", "participation", "clock", "faults", "deadline",
@@ -38,7 +38,7 @@ MAY_DIFFER = (
 )  # fmt: skip
 
 
-def join_stack(job: Job, config: Mapping[str, Any], name: str) -> Job:
+def use_batched_runtime(job: Job, config: Mapping[str, Any], name: str) -> Job:
     """Return the job with a runtime that batches its clients with those of compatible jobs.
 
     Args:
@@ -52,7 +52,7 @@ def join_stack(job: Job, config: Mapping[str, Any], name: str) -> Job:
     # Workers read ahead for one streamed run at a time.
     if not isinstance(runtime := sim.runtime, Vmapped) or isinstance(sim.clients.x, StreamedInputs):
         return job
-    key = {name: json.dumps(config.get(name), sort_keys=True, default=str) for name in SAME}
+    key = {name: json.dumps(config.get(name), sort_keys=True, default=str) for name in MUST_MATCH}
     # The noise may follow from the number of rounds, so equal settings do not suffice.
     key["privacy"] = repr(sim.objective.private)
     batched = BatchedRuntime(runtime, sim.objective, key, name)

@@ -9,9 +9,9 @@ from hydra.experimental.callback import Callback
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.cli.failures import refuse
+from fedlocal.cli.failures import report_user_error
 from fedlocal.config.arguments import quote_for_hydra
-from fedlocal.config.stored_conf import USE_STORED, save_conf
+from fedlocal.config.stored_conf import STORED_CONF_PREFIX, save_conf
 from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.utils.run_layout import STORED_CONF
 from fedlocal.utils.version import __version__
@@ -28,12 +28,12 @@ class SweepConf(Callback):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 save_conf(path, record_first_version(path.parent) or __version__)
             given: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
-            if not any(one.startswith(USE_STORED) for one in given):
-                config.hydra.overrides.hydra.append(USE_STORED + quote_for_hydra(path))
+            if not any(one.startswith(STORED_CONF_PREFIX) for one in given):
+                config.hydra.overrides.hydra.append(STORED_CONF_PREFIX + quote_for_hydra(path))
             _restore_grid(config)
         except Exception as error:
             # Hydra would only warn, and start the jobs.
-            sys.exit(refuse(error))
+            sys.exit(report_user_error(error))
 
 
 def _restore_grid(config: DictConfig) -> None:

@@ -17,33 +17,38 @@ from typing import Any, NamedTuple
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
-from fedlocal._compat.recipes_v4 import LEGACY
+from fedlocal._compat.recipes_v4 import LEGACY_RECIPES_OVERRIDE
 from fedlocal.config.baselines import override_key
 from fedlocal.config.compose import interpolate_overrides
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.config.named_clients import NATURAL, OPEN, pop_open_settings, use_natural_partition
+from fedlocal.config.named_clients import (
+    DATA_DERIVED_KEY,
+    NATURAL_TARGET,
+    pop_data_derived_settings,
+    use_natural_partition,
+)
 from fedlocal.config.own_clients import get_task_overrides
-from fedlocal.config.protocol import RECORD
+from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
 from fedlocal.config.rounding import round_override
-from fedlocal.config.unused_settings import TOP, unread
+from fedlocal.config.unused_settings import INDIRECT_TOP_LEVEL_KEYS, find_unread_settings
 from fedlocal.jobs.kept_settings import find_legacy_version
-from fedlocal.jobs.provenance import TARGET, Origin, is_bound_override, load_origin
+from fedlocal.jobs.provenance import TARGET, Origin, is_fixed_override, load_origin
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 
 # Settings that decide which keys a strategy reads.
-OF_METHOD = ("strategy", "period", "rate", "rounds", "experiment")
+STRATEGY_KEYS = ("strategy", "period", "rate", "rounds", "experiment")
 # Settings that say how a run is called and recorded.
-OF_RECORD = ("hydra", "name", "tracking", "checkpoint", "baselines", RECORD)
+RECORDING_KEYS = ("hydra", "name", "tracking", "checkpoint", "baselines", PUBLISHED_RECORD_KEY)
 # Maximum number of runs that a message lists.
-NAMED = 5
+MAX_LISTED_RUNS = 5
 
 Job = Sequence[str]
 # Returns the configuration of a job; None if it has none.
 Composer = Callable[[Job], DictConfig | None]
 
 
-class Placed(NamedTuple):
+class FolderAssignment(NamedTuple):
     """The assignment of a sweep's jobs to numbered folders.
 
     Attributes:
@@ -55,7 +60,7 @@ class Placed(NamedTuple):
     lines: list[str]
 
 
-def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
+def assign_job_folders(jobs: Sequence[Job], sweep: Path, compose: Composer) -> FolderAssignment:
     """Drop duplicate jobs, and assign each other job its existing folder or a free number.
 
     Args:
@@ -80,7 +85,7 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
         else:
             job_by_folder[index] = job
     for index, number in folder_by_job.items():
-        job_by_folder[number] = _keep_stored_values(jobs[index], origins[number])
+        job_by_folder[number] = _restore_unrounded_values(jobs[index], origins[number])
     if origins:
         num_finished = sum(
             (sweep / str(number) / SUMMARY).exists() for number in folder_by_job.values()
@@ -90,14 +95,14 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
         shared = set.intersection(*map(set, jobs))
         names = [
             f"{number} ({' '.join(one for one in origins[number].overrides if one not in shared)})"
-            for number in others[:NAMED]
+            for number in others[:MAX_LISTED_RUNS]
         ]
-        more = f" and {len(others) - NAMED} more" * (len(others) > NAMED)
+        more = f" and {len(others) - MAX_LISTED_RUNS} more" * (len(others) > MAX_LISTED_RUNS)
         lines.append(
             "other runs remain in the folder and are included in the report:"
             f" {', '.join(names)}{more}"
         )
-    return Placed(job_by_folder, lines)
+    return FolderAssignment(job_by_folder, lines)
 
 
 def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
@@ -106,7 +111,7 @@ def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
     Args:
         sweep: Folder of the sweep.
         is_numbered: Whether the jobs' folders are numbered. Only then can
-            `placed` find a run by its rounded values.
+            `assign_job_folders` find a run by its rounded values.
     """
     for path in sweep.rglob(ORIGIN):
         # A job reports its own damaged file.
@@ -115,25 +120,25 @@ def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
             yield from (one for one in stored if not is_numbered or round_override(one) == one)
 
 
-def _list_spellings(stored: Job) -> set[tuple[str, ...]]:
+def _list_rounding_variants(stored: Job) -> set[tuple[str, ...]]:
     """Return three forms of a run's overrides: stored, rounded, and rounded with 0 for 0.0."""
     rounded = (*map(round_override, stored),)
     short = tuple(one if one in stored else one.removesuffix(".0") for one in rounded)
     return {(*stored,), rounded, short}
 
 
-def _keep_stored_values(job: Job, run: Origin) -> Job:
+def _restore_unrounded_values(job: Job, run: Origin) -> Job:
     """Return a job with its run's unrounded values, such as 0.30000000000000004 for 0.3."""
     for stored in (one for one in run.overrides if round_override(one) != one):
         key = override_key(stored)
         if key in map(override_key, job):
-            job = [stored if _is_rounded(one, stored) else one for one in job]
-        elif is_bound_override(stored):
+            job = [stored if _is_rounded_form(one, stored) else one for one in job]
+        elif is_fixed_override(stored):
             job = [*job, stored]
     return job
 
 
-def _is_rounded(override: str, stored: str) -> bool:
+def _is_rounded_form(override: str, stored: str) -> bool:
     """Return whether `override` sets the key of the override `stored` to its rounded value."""
     value = override.partition("=")[2]
     if override_key(override) != override_key(stored) or not is_number(value):
@@ -165,16 +170,16 @@ def _match_jobs_to_folders(
     """
 
     def compose_job(job: Job, ignores_length: bool) -> DictConfig | None:
-        cfg = compose([one for one in job if not ignores_length or is_bound_override(one)])
+        cfg = compose([one for one in job if not ignores_length or is_fixed_override(one)])
         if cfg is not None and is_legacy:
-            pop_open_settings(cfg)
+            pop_data_derived_settings(cfg)
         return cfg
 
     stored_overrides = {number: origin.overrides for number, origin in origins.items()}
-    if any(LEGACY in job for job in jobs):
+    if any(LEGACY_RECIPES_OVERRIDE in job for job in jobs):
         # Runs of earlier versions had these recipes without the override.
         stored_overrides = {
-            number: [*dict.fromkeys([*overrides, LEGACY])]
+            number: [*dict.fromkeys([*overrides, LEGACY_RECIPES_OVERRIDE])]
             for number, overrides in stored_overrides.items()
         }
     folder_by_job = {
@@ -182,7 +187,7 @@ def _match_jobs_to_folders(
         for index, job in enumerate(jobs)
         if index in origins
         and (
-            (*job,) in _list_spellings(stored_overrides[index])
+            (*job,) in _list_rounding_variants(stored_overrides[index])
             or _has_resolved_overrides(job, origins[index], compose)
         )
     }
@@ -191,15 +196,15 @@ def _match_jobs_to_folders(
         unmatched = [index for index in range(len(jobs)) if index not in folder_by_job]
         folders: dict[str, list[int]] = {}
         for number in (number for number in origins if unmatched and number not in used):
-            for overrides in _list_spellings(stored_overrides[number]):
+            for overrides in _list_rounding_variants(stored_overrides[number]):
                 if (cfg := compose_job(overrides, ignores_length)) is not None:
                     for variant in _list_equivalent_configs(cfg, origins[number].config):
-                        folders.setdefault(_resolved(variant), []).append(number)
+                        folders.setdefault(_serialize_settings(variant), []).append(number)
         if not folders:
             continue
         for index in unmatched:
             cfg = compose_job(jobs[index], ignores_length)
-            candidates = [] if cfg is None else folders.get(_resolved(cfg), [])
+            candidates = [] if cfg is None else folders.get(_serialize_settings(cfg), [])
             if available := [number for number in candidates if number not in used]:
                 folder_by_job[index] = index if index in available else available[0]
                 used.add(folder_by_job[index])
@@ -212,12 +217,12 @@ def _has_resolved_overrides(job: Job, run: Origin, compose: Composer) -> bool:
     Returns False unless the job refers to `${K}` and leaves `K` to the data.
     """
     cfg = compose(job) if any("${K}" in one for one in job) else None
-    if cfg is None or not (cfg.K is None or "K" in cfg.get(OPEN, ())):
+    if cfg is None or not (cfg.K is None or "K" in cfg.get(DATA_DERIVED_KEY, ())):
         return False
     cfg.K = run.config["K"]
     try:
         overrides = interpolate_overrides(get_task_overrides(cfg), cfg)
-        return [*_keep_stored_values(overrides, run)] == run.overrides
+        return [*_restore_unrounded_values(overrides, run)] == run.overrides
     except OmegaConfBaseException:
         # Another reference may need the job's own folder.
         return False
@@ -226,23 +231,23 @@ def _has_resolved_overrides(job: Job, run: Origin, compose: Composer) -> bool:
 def _list_equivalent_configs(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]:
     """Yield a run's configuration, and variants that set its data-derived settings explicitly."""
     yield cfg
-    keys = [*cfg.get(OPEN, ())]
+    keys = [*cfg.get(DATA_DERIVED_KEY, ())]
     for explicit_keys in (each for size in (1, 2) for each in combinations(keys, size)):
         variant = deepcopy(cfg)
-        pop_open_settings(variant)
+        pop_data_derived_settings(variant)
         with open_dict(variant):
             if "K" in explicit_keys:
                 variant.K = stored["K"]
-            if stored["partition"].get(TARGET) == NATURAL and "partition" in explicit_keys:
+            if stored["partition"].get(TARGET) == NATURAL_TARGET and "partition" in explicit_keys:
                 use_natural_partition(variant)
             if rest := [key for key in keys if key not in explicit_keys]:
-                variant[OPEN] = rest
+                variant[DATA_DERIVED_KEY] = rest
         yield variant
 
 
-def _resolved(cfg: DictConfig) -> str:
+def _serialize_settings(cfg: DictConfig) -> str:
     """Serialize the settings that a job reads as JSON, for comparing jobs."""
-    ignored = {*OF_RECORD, *unread(cfg)}
+    ignored = {*RECORDING_KEYS, *find_unread_settings(cfg)}
     keys = [key for key in map(str, cfg) if key not in ignored]
     try:
         values: Any = {key: OmegaConf.select(cfg, key) for key in keys}
@@ -270,8 +275,8 @@ def _find_duplicate_jobs(
     """
     key_of = {one: override_key(one) for one in {one for job in jobs for one in job}}
     counts = Counter(key_of.values())
-    swept = [key for key in TOP if counts[key] > 1]
-    strategy_overrides = {one for one, key in key_of.items() if key.split(".")[0] in OF_METHOD}
+    swept = [key for key in INDIRECT_TOP_LEVEL_KEYS if counts[key] > 1]
+    strategy_overrides = {one for one, key in key_of.items() if key.split(".")[0] in STRATEGY_KEYS}
     forms = {one: _strip_numeric_value(one) for one in key_of}
     unread_cache: dict[tuple[str, ...], list[str]] = {}
     reads_all: dict[tuple[str, ...], bool] = {}
@@ -282,7 +287,9 @@ def _find_duplicate_jobs(
     def list_unread_keys(job: Job) -> list[str]:
         if (form := tuple(forms[one] for one in job)) not in unread_cache:
             cfg = compose(job)
-            unread_cache[form] = [] if cfg is None else [k for k in unread(cfg) if k in swept]
+            unread_cache[form] = (
+                [] if cfg is None else [k for k in find_unread_settings(cfg) if k in swept]
+            )
         return unread_cache[form]
 
     if not swept:

@@ -12,9 +12,9 @@ from omegaconf.errors import OmegaConfBaseException
 from fedlocal.cli.libraries import import_libraries
 from fedlocal.cli.sweep_jobs import Job
 from fedlocal.config.baselines import override_key
-from fedlocal.config.errors import OURS, ConfigError
+from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES, ConfigError
 from fedlocal.config.missing_keys import (
-    Load,
+    ComposeFunction,
     compose_known_keys,
     get_dropped_keys,
     get_group,
@@ -27,15 +27,15 @@ from fedlocal.config.per_strategy import (
 )
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.spelling import respell
+from fedlocal.utils.spelling import to_stored_spelling
 
 # The overrides of a job that decide which keys it has.
 Options = tuple[str, ...]
-_INVALID = (HydraException, OmegaConfBaseException, ValueError)
+_COMPOSITION_ERRORS = (HydraException, OmegaConfBaseException, ValueError)
 
 
 @dataclass
-class _Keys:
+class _JobKeys:
     """The config keys of the sweep jobs that share one combination of group options.
 
     Attributes:
@@ -69,7 +69,7 @@ class KeyRouter:
     def __init__(
         self,
         sweep: DictConfig,
-        load: Load,
+        load: ComposeFunction,
         planned: Sequence[Job] = (),
         typed: Collection[str] = (),
     ) -> None:
@@ -88,7 +88,7 @@ class KeyRouter:
         self._applies_per_strategy = not has_per_strategy_reference(OmegaConf.to_container(sweep))
         launcher = sweep.hydra.launcher
         self._forks = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1
-        self._inspected: dict[tuple[str, ...], _Keys] = {}
+        self._inspected: dict[tuple[str, ...], _JobKeys] = {}
 
     def route(self, jobs: Sequence[list[str]]) -> tuple[list[list[str]], list[str]]:
         """Remove from each job the keys that its options lack; return (distinct jobs, messages).
@@ -141,7 +141,7 @@ class KeyRouter:
                 seen.update(options)
         return False
 
-    def _explain_dropped_key(self, key: str, keys_by_options: dict[Options, _Keys]) -> str:
+    def _explain_dropped_key(self, key: str, keys_by_options: dict[Options, _JobKeys]) -> str:
         """Return a message that names the options without a key; "" if the key must stay."""
         holders = {options: keys for options, keys in keys_by_options.items() if keys.has(key)}
         lacking = {
@@ -155,7 +155,7 @@ class KeyRouter:
         names = dict[str, None]()
         for options, keys in lacking.items():
             nearest = _find_nearest_options(options, holders)
-            name = _name_difference(options, nearest[0])
+            name = _format_differing_options(options, nearest[0])
             shared = set[str].intersection(*(holders[one].known for one in nearest))
             _check_similar_keys(key, name, keys.known - shared - keys.given - keys.missing)
             names[name] = None
@@ -176,16 +176,16 @@ class KeyRouter:
                 return f"the experiment's {key} is dropped, because it is no key of {names}"
         return ""
 
-    def _inspect_keys(self, job: Job) -> _Keys:
+    def _inspect_keys(self, job: Job) -> _JobKeys:
         """Return which keys a job has and lacks, or its composition error; cached per job."""
         if (*job,) not in self._inspected:
             try:
                 self._inspected[(*job,)] = self._read_keys(job)
-            except _INVALID as error:
-                self._inspected[(*job,)] = _Keys(error=error)
+            except _COMPOSITION_ERRORS as error:
+                self._inspected[(*job,)] = _JobKeys(error=error)
         return self._inspected[(*job,)]
 
-    def _read_keys(self, job: Job) -> _Keys:
+    def _read_keys(self, job: Job) -> _JobKeys:
         """Compose a job to find which keys it has, sets and lacks."""
         strategies = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
         if strategies and self._applies_per_strategy:
@@ -194,7 +194,7 @@ class KeyRouter:
         unresolved: Any = OmegaConf.to_container(cfg, resolve=False)
         settings = flatten(unresolved)
         dropped = [key for key, is_checked in get_dropped_keys(cfg.hydra).items() if is_checked]
-        keys = _Keys(
+        keys = _JobKeys(
             known={key for key in settings if not key.startswith("hydra.")},
             given={
                 setting.key if (setting := parse_strategy_setting(one)) else override_key(one)
@@ -205,13 +205,15 @@ class KeyRouter:
         nested_keys = {override_key(one) for one in job if is_nested_override(one)}
         nested_keys = {key for key in nested_keys | keys.missing if not key.endswith("_")}
         for group in {key.rpartition(".")[0] for key in nested_keys}:
-            if not str(settings.get(f"{group}._target_", OURS[0])).startswith(OURS):
+            if not str(settings.get(f"{group}._target_", BUILTIN_TARGET_PREFIXES[0])).startswith(
+                BUILTIN_TARGET_PREFIXES
+            ):
                 group_keys = {key for key in nested_keys if key.rpartition(".")[0] == group}
                 self._apply_signature(keys, cfg, group, group_keys)
         return keys
 
     def _apply_signature(
-        self, keys: _Keys, cfg: DictConfig, group: str, group_keys: set[str]
+        self, keys: _JobKeys, cfg: DictConfig, group: str, group_keys: set[str]
     ) -> None:
         """Update `keys` in place from the signature of the user's `_target_` in a group.
 
@@ -237,7 +239,7 @@ def _list_parameters(cfg: DictConfig, group: str, given_keys: set[str]) -> set[s
     names = [key.rpartition(".")[2] for key in given_keys]
     try:
         accepted = list_accepted_keys(group, OmegaConf.select(cfg, group), names)
-    except _INVALID:
+    except _COMPOSITION_ERRORS:
         # The job reports it.
         return None
     return {f"{group}.{name}" for name in accepted}
@@ -266,7 +268,7 @@ def _find_nearest_options(options: Options, others: Iterable[Options]) -> list[O
     return [other for other, distance in distances.items() if distance == least]
 
 
-def _name_difference(options: Options, other: Options) -> str:
+def _format_differing_options(options: Options, other: Options) -> str:
     """Return the overrides of `options` that `other` lacks, separated by spaces."""
     return " ".join(one for one in options if one not in other)
 
@@ -280,7 +282,7 @@ def _check_similar_keys(key: str, option: str, unset: Iterable[str]) -> None:
         unset: Keys that are specific to the option and that no override sets. Such a key is similar
             if its last part contains the last part of `key` as whole words.
     """
-    name = respell(key.rpartition(".")[2])
+    name = to_stored_spelling(key.rpartition(".")[2])
     candidates = (one for one in unset if not one.endswith("_"))
     if others := sorted(x for x in candidates if f"_{name}_" in f"_{x.rpartition('.')[2]}_"):
         raise ConfigError(

@@ -10,7 +10,7 @@ from hydra.core.override_parser.types import ChoiceSweep, IntervalSweep, Overrid
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.cli.failures import refuse
+from fedlocal.cli.failures import report_user_error
 from fedlocal.config.errors import ConfigError
 
 # Jobs of a sweep. Their list takes about a gigabyte, and the shortest jobs take a day.
@@ -50,7 +50,7 @@ class SweepSize(Callback):
             check_sweep_size(OverridesParser.create().parse_overrides([*listed, *given]), limit)
         except ConfigError as error:
             # Hydra turns any other exception of a callback into a warning.
-            sys.exit(refuse(error))
+            sys.exit(report_user_error(error))
 
 
 def _count_values(override: Override) -> int:

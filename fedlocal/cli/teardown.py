@@ -12,8 +12,8 @@ import sysconfig
 from contextlib import suppress
 from pathlib import Path
 
-from fedlocal._compat.package_shadowing import HOME
-from fedlocal.utils.source_code import OWN_PACKAGES
+from fedlocal._compat.package_shadowing import INSTALL_ROOT
+from fedlocal.utils.source_code import FEDLOCAL_PACKAGES
 
 
 def skip_teardown() -> None:
@@ -48,13 +48,15 @@ def skip_teardown() -> None:
 def _is_command() -> bool:
     """Return whether the program is `fedlocal`; another caller may choose another exit code."""
     program = Path(_get_file(sys.modules["__main__"]))
-    return program.name == "fedlocal" or program == HOME / "fedlocal" / "__main__.py"
+    return program.name == "fedlocal" or program == INSTALL_ROOT / "fedlocal" / "__main__.py"
 
 
 def _has_user_modules() -> bool:
     """Return whether a module was imported from outside the environment and fedlocal."""
     installed = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib", "scripts"))
-    fedlocal_folders = (HOME / name for name in (*OWN_PACKAGES, "conf", "hydra_plugins"))
+    fedlocal_folders = (
+        INSTALL_ROOT / name for name in (*FEDLOCAL_PACKAGES, "conf", "hydra_plugins")
+    )
     folders = tuple(f"{folder}{os.sep}" for folder in (*installed, *fedlocal_folders))
     files = map(_get_file, [*sys.modules.values()])
     return any(os.path.isabs(file) and not file.startswith(folders) for file in files)

@@ -11,11 +11,11 @@ from traceback import FrameSummary, StackSummary, TracebackException
 from typing import Any
 
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.escaping import visible
-from fedlocal.utils.user_code import OUR_FOLDERS, is_user_file
+from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 
 # Environment variable that keeps all frames.
-FULL = "FEDLOCAL_FULL_TRACEBACK"
+FULL_TRACEBACK_VARIABLE = "FEDLOCAL_FULL_TRACEBACK"
 
 
 def print_traceback(error: BaseException) -> None:
@@ -25,14 +25,19 @@ def print_traceback(error: BaseException) -> None:
     fedlocal's frames.
     """
     report = TracebackException.from_exception(error)
-    is_short = _has_user_frames(report) and os.environ.get(FULL, "0") in ("", "0")
+    is_short = _has_user_frames(report) and os.environ.get(FULL_TRACEBACK_VARIABLE, "0") in (
+        "",
+        "0",
+    )
     if is_short:
         for part in _walk_chain(report):
             part.stack = _select_frames(part.stack)
     lines = [*report.format()]
     if is_short:
-        lines += _list_attributes(error)
-        lines.append(f"(fedlocal's own frames are hidden; {FULL}=1 shows them)\n")
+        lines += _suggest_attributes(error)
+        lines.append(
+            f"(fedlocal's own frames are hidden; {FULL_TRACEBACK_VARIABLE}=1 shows them)\n"
+        )
     print("".join(lines), end="", file=sys.stderr)
 
 
@@ -42,8 +47,8 @@ def shorten_warnings() -> Iterator[None]:
     original = warnings.formatwarning
 
     def format_warning(message: object, category: type, filename: str, *place: Any) -> str:
-        if category is UserWarning and filename.startswith(OUR_FOLDERS):
-            return f"fedlocal: {visible(str(message))}\n"
+        if category is UserWarning and filename.startswith(FEDLOCAL_FOLDERS):
+            return f"fedlocal: {escape_controls(str(message))}\n"
         return original(message, category, filename, *place)  # type: ignore[arg-type]
 
     warnings.formatwarning = format_warning
@@ -69,7 +74,9 @@ def _walk_chain(report: TracebackException) -> Iterator[TracebackException]:
 def _select_frames(stack: StackSummary) -> StackSummary:
     """Return the stack from the user's first frame onward, without fedlocal's frames."""
     frames = dropwhile(lambda frame: not _is_user_frame(frame), stack)
-    return StackSummary(frame for frame in frames if not frame.filename.startswith(OUR_FOLDERS))
+    return StackSummary(
+        frame for frame in frames if not frame.filename.startswith(FEDLOCAL_FOLDERS)
+    )
 
 
 def _is_user_frame(frame: FrameSummary) -> bool:
@@ -77,7 +84,7 @@ def _is_user_frame(frame: FrameSummary) -> bool:
     return Path(frame.filename).is_absolute() and is_user_file(frame.filename)
 
 
-def _list_attributes(error: BaseException) -> list[str]:
+def _suggest_attributes(error: BaseException) -> list[str]:
     """For an AttributeError on a fedlocal NamedTuple, return a line with its fields; else []."""
     if not isinstance(error, AttributeError):
         return []

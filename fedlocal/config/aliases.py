@@ -13,14 +13,20 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
-from fedlocal.config.errors import OURS
+from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES
 from fedlocal.config.per_strategy import parse_strategy_setting
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.spelling import ACCEPTED, ALIAS, STORED, describe_clash, respell
+from fedlocal.utils.spelling import (
+    ACCEPTED_ALIASES,
+    ALIAS_PATTERN,
+    STORED_SPELLINGS,
+    describe_clash,
+    to_stored_spelling,
+)
 
 # Keys whose values have aliases.
-_OF_VALUES = ("before", "executor")
+_KEYS_WITH_VALUE_ALIASES = ("before", "executor")
 _REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\\\{)|(?<=\{oc\.select:))[\w.]+")
 
 
@@ -47,7 +53,7 @@ class Aliases:
 
     def resolve_override(self, override: str) -> str:
         """Return an override in the stored spelling."""
-        if not ALIAS.search(override):
+        if not ALIAS_PATTERN.search(override):
             return override
         head, equals, text = override.partition("=")
         key = self._resolve_key(override_key(override))
@@ -61,7 +67,7 @@ class Aliases:
 
     def resolve_value(self, key: str, value: Any) -> Any:
         """Return the value of a key with its nested keys and references in the stored spelling."""
-        if not ALIAS.search(str(value)):
+        if not ALIAS_PATTERN.search(str(value)):
             return value
         if isinstance(value, list):
             return [one if isinstance(one, dict) else self.resolve_value(key, one) for one in value]
@@ -75,8 +81,8 @@ class Aliases:
         if not isinstance(value, str):
             return value
         group, _, name = key.rpartition(".")
-        if name in _OF_VALUES and self._find_target(group):
-            value = ALIAS.sub(_respell_outside_braces, value)
+        if name in _KEYS_WITH_VALUE_ALIASES and self._find_target(group):
+            value = ALIAS_PATTERN.sub(_respell_outside_braces, value)
         return _REFERENCE.sub(lambda found: self._resolve_key(found[0]), value)
 
     def _resolve_keys(self, keys: Sequence[str]) -> list[str]:
@@ -91,8 +97,10 @@ class Aliases:
         """Return a dotted key with each alias that its target accepts in the stored spelling."""
         parts = key.split(".")
         for at, part in enumerate(parts):
-            if part in STORED and part in ACCEPTED.get(self._find_target(".".join(parts[:at])), ()):
-                parts[at] = STORED[part]
+            if part in STORED_SPELLINGS and part in ACCEPTED_ALIASES.get(
+                self._find_target(".".join(parts[:at])), ()
+            ):
+                parts[at] = STORED_SPELLINGS[part]
         return ".".join(parts)
 
     def _find_target(self, group: str) -> object:
@@ -100,9 +108,17 @@ class Aliases:
         key = f"{group}._target_"
         if key not in self.settings and (setting := parse_strategy_setting(f"{key}=")):
             key = setting.key
-        paths = [str(path) for one, path in self.settings.items() if key in (one, respell(one))]
+        paths = [
+            str(path)
+            for one, path in self.settings.items()
+            if key in (one, to_stored_spelling(one))
+        ]
         try:
-            return locate_target(group, paths[-1]) if paths and paths[-1].startswith(OURS) else None
+            return (
+                locate_target(group, paths[-1])
+                if paths and paths[-1].startswith(BUILTIN_TARGET_PREFIXES)
+                else None
+            )
         except ValueError:
             # Building the run reports it.
             return None
@@ -114,7 +130,7 @@ def _respell_outside_braces(match: re.Match[str]) -> str:
     Braces enclose a reference or a mapping, whose names may be the user's.
     """
     before = match.string[: match.start()]
-    return match[0] if before.count("{") > before.count("}") else STORED[match[0]]
+    return match[0] if before.count("{") > before.count("}") else STORED_SPELLINGS[match[0]]
 
 
 def resolve_aliases_in_place(defaults: Sequence[Any], repo: Any) -> None:
@@ -131,7 +147,7 @@ def resolve_aliases_in_place(defaults: Sequence[Any], repo: Any) -> None:
     overrides = [one for one in repo.delegate.overrides if not one.is_sweep_override()]
     layers = [{package: content} if package else content for package, _, content in files]
     layers += [{one.key_or_group: one.value()} for one in overrides]
-    if not ALIAS.search(str(layers)):
+    if not ALIAS_PATTERN.search(str(layers)):
         return
     aliases = Aliases({key: value for layer in layers for key, value in flatten(layer).items()})
     for package, file, content in files:

@@ -9,12 +9,12 @@ from typing import Any
 
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.nesting import check_override_depth
-from fedlocal.config.users_names import NOT_USERS
+from fedlocal.config.users_names import BUILTIN_PROVIDERS
 from fedlocal.config.usual_names import find_setting_hint
 from fedlocal.utils.escaping import is_number
 
 # Settings whose values are names or paths, for every option of their group.
-TEXTS = re.compile(
+STRING_KEYS = re.compile(
     r"name|\+{0,2}(spill|model\.initial_weights|dataset\.(path|preparation|root|test)"
     r"|dataset\.(repo|revision|subset)"
     r"|clock\.(law\.)?path"
@@ -23,7 +23,7 @@ TEXTS = re.compile(
 )
 MULTIRUN = {"-m", "--multirun", "hydra.mode=MULTIRUN"}
 # Keys of the group dataset that any loader may be given, with their types.
-OF_EVERY_DATASET = {
+SHARED_DATASET_KEYS = {
     **dict.fromkeys(("limit", "train_limit", "folds", "fold"), int | None),
     "held_out": str | int | None,
     "public_examples": int | None,
@@ -31,18 +31,18 @@ OF_EVERY_DATASET = {
     "workers": int,
 }
 # Keys of the group model that apply to any model, unless its function takes them itself.
-OF_EVERY_MODEL = {
+SHARED_MODEL_KEYS = {
     "frozen_dtype": str | None,
     "gradient_checkpointing": bool,
     "forward": str | None,
     "adapter_only": bool,
 }
 # Keys of the group rate that add a warm-up to any schedule, unless its target takes them itself.
-OF_EVERY_RATE = {"warmup_steps": int | None, "warmup_first": float, "warmup_by_round": bool}
+WARMUP_KEYS = {"warmup_steps": int | None, "warmup_first": float, "warmup_by_round": bool}
 # Groups that may have several options in a run.
-OF_SEVERAL = ("metrics", "experiment")
+MULTI_OPTION_GROUPS = ("metrics", "experiment")
 # Quotes and brackets, whose commas separate no values of a sweep.
-CLOSED = re.compile(r"""'[^']*'|"[^"]*"|\[[^][]*]|{[^{}]*}""")
+QUOTED_OR_BRACKETED = re.compile(r"""'[^']*'|"[^"]*"|\[[^][]*]|{[^{}]*}""")
 SWEEP = re.compile(r"(choice|range|interval|glob|tag|sort|shuffle)\(|.*,", re.DOTALL)
 
 
@@ -57,12 +57,12 @@ def quote_numeric_names(argument: str) -> str:
     'steps=10_000'
     """
     key, equals, value = argument.partition("=")
-    if not TEXTS.fullmatch(key) or re.search(r"""['"([{]""", value):
+    if not STRING_KEYS.fullmatch(key) or re.search(r"""['"([{]""", value):
         return argument
     return key + equals + ",".join(f"'{x}'" if is_number(x) else x for x in value.split(","))
 
 
-def check_spelling(arguments: Sequence[str]) -> None:
+def check_argument_syntax(arguments: Sequence[str]) -> None:
     """Refuse arguments that Hydra would read as flags, or as one option merged from several.
 
     Raises:
@@ -77,7 +77,7 @@ def check_spelling(arguments: Sequence[str]) -> None:
             raise ValueError(f"there is no flag {key}; write {name}={value or '...'}")
         if key.startswith("--") and (hint := find_setting_hint(name)):
             raise ValueError(f"there is no flag {key} ({hint})")
-        if key in groups and key not in OF_SEVERAL and re.fullmatch(r"\[.+,.+]", value):
+        if key in groups and key not in MULTI_OPTION_GROUPS and re.fullmatch(r"\[.+,.+]", value):
             raise ValueError(
                 f"{one} is a single run with a list of options; for one run per option, use -m"
                 f" {key}={value[1:-1]}"
@@ -95,7 +95,7 @@ def build_searchpath_override(sources: Iterable[Any]) -> list[str]:
         if one["schema"] == "file"
         else f"{one['schema']}://{one['path']}"
         for one in sources
-        if one["provider"] not in NOT_USERS
+        if one["provider"] not in BUILTIN_PROVIDERS
     ]
     return [f"hydra.searchpath=[{','.join(map(quote_for_hydra, places))}]"] if places else []
 
@@ -131,9 +131,9 @@ def allow_shared_keys(arguments: Sequence[str]) -> list[str]:
     >>> allow_shared_keys(["dataset=mnist", "dataset.limit=1000"])
     ['dataset=mnist', '++dataset.limit=1000']
     """
-    keys = tuple(f"dataset.{key}=" for key in OF_EVERY_DATASET)
-    keys += tuple(f"model.{key}=" for key in OF_EVERY_MODEL)
-    if any(one.startswith("dataset=") and _has_own_option(one) for one in arguments):
+    keys = tuple(f"dataset.{key}=" for key in SHARED_DATASET_KEYS)
+    keys += tuple(f"model.{key}=" for key in SHARED_MODEL_KEYS)
+    if any(one.startswith("dataset=") and _has_custom_option(one) for one in arguments):
         keys += ("dataset.seed=",)
     return [f"++{one}" if one.startswith(keys) else one for one in arguments]
 
@@ -194,7 +194,7 @@ def _wrap_in_choice(argument: str) -> str:
 def _is_sweep(argument: str) -> bool:
     """Return whether an override lists several values or calls a sweep function like `range`."""
     value = argument.partition("=")[2]
-    while value != (shorter := CLOSED.sub("", value)):
+    while value != (shorter := QUOTED_OR_BRACKETED.sub("", value)):
         value = shorter
     return SWEEP.match(value) is not None
 
@@ -227,7 +227,7 @@ def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
     seen = set[tuple[str, ...]]()
     for job in jobs:
         builtin_groups = {
-            group for group in varied if not _has_own_option(_get_chosen_option(job, group))
+            group for group in varied if not _has_custom_option(_get_chosen_option(job, group))
         }
         remaining = [one for one in job if targets.get(one) not in builtin_groups]
         # Several targets of `own` would repeat the other options.
@@ -235,7 +235,7 @@ def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
             routed_jobs.append(remaining)
             seen.add((*remaining,))
     for target, group in targets.items():
-        if group in varied and not any(map(_has_own_option, chosen[group])):
+        if group in varied and not any(map(_has_custom_option, chosen[group])):
             options = ",".join(sorted(chosen[group]))
             has_own = files("fedlocal.conf").joinpath(group, "own.yaml").is_file()
             advice = f"{group}={options},own" if has_own else "a separate run"
@@ -250,7 +250,7 @@ def _get_chosen_option(job: Sequence[str], group: str) -> str:
     return next((one.partition("=")[2] for one in job if one.startswith(f"{group}=")), "")
 
 
-def _has_own_option(option: str) -> bool:
+def _has_custom_option(option: str) -> bool:
     """Return whether a choice is or includes `own`, the option for a user-defined `_target_`."""
     # A run may have several metrics, as a list.
     return "own" in re.findall(r"\w+", option)

@@ -15,7 +15,7 @@ from fedlocal.config.client_optimizer import (
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.named_clients import assume_client_count
 from fedlocal.config.own_method import build_user_method
-from fedlocal.config.unused_settings import unread
+from fedlocal.config.unused_settings import find_unread_settings
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
@@ -25,7 +25,7 @@ from fedlocal.slots.period import period_of
 Settings = dict[str, Any]
 
 
-class Training(NamedTuple):
+class TrainingSetup(NamedTuple):
     """The optimizer and the length of a job's training.
 
     Attributes:
@@ -43,7 +43,7 @@ class Training(NamedTuple):
     steps: int | None
 
 
-def describe_training(cfg: DictConfig) -> Training:
+def describe_training(cfg: DictConfig) -> TrainingSetup:
     """Build the strategy of a job, and return how its clients train."""
     with assume_client_count(cfg):
         if (built := build_user_method(cfg)) is not None:
@@ -51,7 +51,7 @@ def describe_training(cfg: DictConfig) -> Training:
             inner = protocol.list_changes().get("inner")
             # A Method may create an optimizer itself; if none is given, the baselines keep theirs.
             steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
-            return Training(cfg, _describe_optimizer(inner, 0.0), method.lr, cfg.rounds, steps)
+            return TrainingSetup(cfg, _describe_optimizer(inner, 0.0), method.lr, cfg.rounds, steps)
         make_strategy = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
         strategy = make_strategy()
         if cfg.get("inner") is None or has_standard_optimizer(cfg):
@@ -66,7 +66,7 @@ def describe_training(cfg: DictConfig) -> Training:
         period = instantiate_group("period", cfg.get("period"), _convert_="all") or strategy.period
         rounds = strategy.rounds or cfg.rounds
         lr = cfg.strategy.get("lr", getattr(inner, "lr", None))
-        return Training(cfg, optimizer, lr, rounds, period.steps_in(rounds))
+        return TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds))
 
 
 def _describe_optimizer(inner: Any, decay: float) -> Settings:
@@ -100,7 +100,7 @@ def _describe_optimizer(inner: Any, decay: float) -> Settings:
     return {"inner": option} | settings | values | lists
 
 
-def match_optimizer(job: Training, baseline: Training) -> Settings:
+def match_optimizer(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
     """Return the settings, including `lr`, that give a baseline the compared job's optimizer.
 
     A baseline that has the optimizer already keeps the learning rate of the sweep.
@@ -118,14 +118,14 @@ def match_optimizer(job: Training, baseline: Training) -> Settings:
     return lacking
 
 
-def match_rounds(job: Training, baseline: Training) -> Settings:
+def match_rounds(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
     """Return the settings that give a baseline the compared job's local steps and lr schedule.
 
     These are the settings that count rounds, converted to the baseline's rounds.
     """
     settings = Settings()
     rounds = baseline.rounds
-    if job.steps and baseline.steps and "steps" in unread(baseline.cfg):
+    if job.steps and baseline.steps and "steps" in find_unread_settings(baseline.cfg):
         # A file has fixed the rounds, and those of a baseline may have fewer local steps.
         rounds = ceil(job.steps * baseline.rounds / baseline.steps)
         settings = {"rounds": rounds} if rounds != baseline.rounds else {}

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 BASELINES = ("pooled", "local_only")
 # Settings that concern the method or its messages, which a baseline is not given as they are.
-OF_METHOD = (
+ALGORITHM_KEYS = (
     "strategy",
     "name",
     "uplink",
@@ -31,7 +31,7 @@ OF_METHOD = (
 
 def is_algorithm_key(key: str) -> bool:
     """Return whether a key configures the federated algorithm, so that baselines omit it."""
-    return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in OF_METHOD)
+    return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in ALGORITHM_KEYS)
 
 
 def is_optimizer_key(key: str) -> bool:

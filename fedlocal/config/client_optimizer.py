@@ -26,7 +26,7 @@ from fedlocal.slots.inner.desynced import Desynced
 from fedlocal.slots.mixing.gradient_step import GradientStep, PooledGradientStep
 from fedlocal.slots.strategy import Strategy
 
-Choice = partial[Buffered]
+OptimizerFactory = partial[Buffered]
 
 # Strategies defined by SGD steps, although none of their components requires `LINEAR_STEPS`.
 # A requirement would refuse programs that combine these components with other optimizers.
@@ -42,25 +42,25 @@ DEFINED_BY_SGD = {
     "strategies.qg_dsgdm": "its quasi-global momentum is the clients' optimizer",
     "strategies.sign_sgd": "its clients vote with the signs of their gradients",
 }
-_LINEAR = "it computes with the clients' updates as known multiples of their gradients"
+_LINEAR_STEPS_REASON = "it computes with the clients' updates as known multiples of their gradients"
 
 
-def sgd(momentum: float | None = None, nesterov: bool | None = None) -> Choice:
+def sgd(momentum: float | None = None, nesterov: bool | None = None) -> OptimizerFactory:
     """Return the optimizer factory of `inner=sgd`; None leaves a setting unspecified."""
     return _bind_settings(plain_or_momentum, momentum=momentum, nesterov=nesterov)
 
 
-def adam(betas: tuple[float, float] | None = None, eps: float | None = None) -> Choice:
+def adam(betas: tuple[float, float] | None = None, eps: float | None = None) -> OptimizerFactory:
     """Return the factory of `inner=adam`; None means the strategy's value, or else PyTorch's."""
     return _bind_settings(Adam, betas=_parse_betas(betas), eps=eps)
 
 
-def adamw(betas: tuple[float, float] | None = None, eps: float | None = None) -> Choice:
+def adamw(betas: tuple[float, float] | None = None, eps: float | None = None) -> OptimizerFactory:
     """Return the factory of `inner=adamw`; None means the strategy's value, or else PyTorch's."""
     return _bind_settings(AdamW, betas=_parse_betas(betas), eps=eps)
 
 
-def _bind_settings(constructor: Callable[..., Buffered], **settings: object) -> Choice:
+def _bind_settings(constructor: Callable[..., Buffered], **settings: object) -> OptimizerFactory:
     """Bind the settings that are not None to an optimizer's constructor."""
     return partial(
         constructor, **{key: value for key, value in settings.items() if value is not None}
@@ -97,7 +97,7 @@ def apply_client_optimizer(
         return _apply_baseline_optimizer(cfg, strategy, make_strategy)
     if not has_standard_optimizer(cfg):
         return _replace_optimizer(strategy, _build_adamw_replacement(cfg, strategy.inner))
-    choice: Choice = instantiate_group("inner", cfg.inner, _convert_="all")
+    choice: OptimizerFactory = instantiate_group("inner", cfg.inner, _convert_="all")
     original = unwrap_optimizer(strategy.inner)
     if isinstance(original, SGD):
         return _replace_sgd(cfg, strategy, choice, make_strategy)
@@ -120,7 +120,7 @@ def _apply_baseline_optimizer(
     `pooled` applies the optimizer on the server. `make_strategy` rebuilds the baseline.
     """
     original: Any = strategy.inner
-    choice: Choice | None = (
+    choice: OptimizerFactory | None = (
         instantiate_group("inner", cfg.inner, _convert_="all")
         if has_standard_optimizer(cfg)
         else None
@@ -175,34 +175,45 @@ def _build_adamw_replacement(cfg: DictConfig, original: InnerOptimiser) -> Inner
         )
     make = instantiate_group("inner", cfg.inner, _convert_="all", _partial_=True)
     return make(
-        **{key: value for key, value in _settings(original).items() if key not in cfg.inner}
+        **{
+            key: value
+            for key, value in _get_hyperparameters(original).items()
+            if key not in cfg.inner
+        }
     )
 
 
-def _convert_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: Choice) -> Buffered:
+def _convert_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: OptimizerFactory) -> Buffered:
     """Return the chosen optimizer with the settings of a strategy's AdamW."""
     original: Any = unwrap_optimizer(inner)
     if type(original) not in (Adam, AdamW, LayeredAdamW):
-        raise _refusal(cfg, f"its optimizer {type(original).__name__} is part of the method")
+        raise _build_incompatibility_error(
+            cfg, f"its optimizer {type(original).__name__} is part of the method"
+        )
     _check_given_once(cfg, [key for key in ("betas", "eps") if key in choice.keywords])
     if choice.func is AdamW and type(original) is not Adam:
         return replace(original, **choice.keywords)
     if type(original) is LayeredAdamW and original.decayed != "all":
-        raise _refusal(
+        raise _build_incompatibility_error(
             cfg, f"only AdamW supports decayed={original.decayed}", "strategy.decayed=all"
         )
     if "optimiser" in cfg.strategy:
-        raise _refusal(cfg, "strategy.optimizer has chosen AdamW", "its default")
+        raise _build_incompatibility_error(
+            cfg, "strategy.optimizer has chosen AdamW", "its default"
+        )
     shared = {"lr": original.lr, "buffers": original.buffers, "weight_decay": original.weight_decay}
     if choice.func is not plain_or_momentum:
         return choice(**shared, **{"betas": original.betas, "eps": original.eps} | choice.keywords)
     if isinstance(inner, Desynced):
-        raise _refusal(cfg, "it averages Adam's two moments")
+        raise _build_incompatibility_error(cfg, "it averages Adam's two moments")
     return choice(**shared)
 
 
 def _replace_sgd(
-    cfg: DictConfig, strategy: Strategy, choice: Choice, make_strategy: Callable[..., Strategy]
+    cfg: DictConfig,
+    strategy: Strategy,
+    choice: OptimizerFactory,
+    make_strategy: Callable[..., Strategy],
 ) -> Strategy:
     """Replace a strategy's SGD with the chosen optimizer, also for its personalized models."""
     if choice.func is plain_or_momentum:
@@ -215,9 +226,11 @@ def _replace_sgd(
     companion = strategy.companion
     if choice.func is AdamW and (decay_of(strategy.correction) or _get_companion_decay(companion)):
         reason = "it adds strategy.weight_decay to the gradients, so the decay cannot be decoupled"
-        raise _refusal(cfg, reason, "inner=adam")
+        raise _build_incompatibility_error(cfg, reason, "inner=adam")
     optimizer = choice(
-        original.lr, _buffers(cfg, original, make_strategy), weight_decay=original.weight_decay
+        original.lr,
+        _infer_state_policy(cfg, original, make_strategy),
+        weight_decay=original.weight_decay,
     )
     if companion is not None and type(personal_sgd := getattr(companion, "inner", None)) is SGD:
         personal_optimizer = choice(1.0, "reset", weight_decay=personal_sgd.weight_decay)
@@ -228,24 +241,30 @@ def _replace_sgd(
 def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
     """Raise ValueError if a strategy needs SGD, or has settings that only SGD can apply."""
     linear = any(Guarantee.LINEAR_STEPS in part.requires for _, part in strategy.components())
-    if reason := _LINEAR if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
-        raise _refusal(cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg")
+    if reason := _LINEAR_STEPS_REASON if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
+        raise _build_incompatibility_error(
+            cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg"
+        )
     original = unwrap_optimizer(strategy.inner)
     _check_without_momentum(cfg, original)
     if type(original) is not SGD:
-        raise _refusal(cfg, f"its optimizer {type(original).__name__} is part of the method")
+        raise _build_incompatibility_error(
+            cfg, f"its optimizer {type(original).__name__} is part of the method"
+        )
 
 
 def _check_without_momentum(cfg: DictConfig, optimizer: InnerOptimiser) -> None:
     """Raise ValueError if the optimizer that `inner=` would replace is SGD with momentum."""
     if isinstance(optimizer, Momentum):
         key = f"strategy.{_find_momentum_key(cfg.strategy)}"
-        raise _refusal(
+        raise _build_incompatibility_error(
             cfg, f"{key}={optimizer.momentum} applies only to SGD", f"{key}=0 and inner.betas"
         )
 
 
-def _buffers(cfg: DictConfig, optimizer: SGD, make_strategy: Callable[..., Strategy]) -> Buffers:
+def _infer_state_policy(
+    cfg: DictConfig, optimizer: SGD, make_strategy: Callable[..., Strategy]
+) -> Buffers:
     """Return how a strategy treats optimizer state between rounds; "reset" if it has none.
 
     Plain SGD has no state, so the strategy is rebuilt with momentum to find out.
@@ -265,7 +284,7 @@ def _buffers(cfg: DictConfig, optimizer: SGD, make_strategy: Callable[..., Strat
         return with_momentum.buffers
     if type(with_momentum) is not SGD:
         reason = "it restarts the optimizer state on a schedule that only SGD supports"
-        raise _refusal(cfg, reason, "strategy.buffers=keep")
+        raise _build_incompatibility_error(cfg, reason, "strategy.buffers=keep")
     return optimizer.buffers if "buffers" in parameters else "reset"
 
 
@@ -285,12 +304,12 @@ def _get_companion_decay(companion: Companion | None) -> float:
     return getattr(companion, "weight_decay", 0.0)
 
 
-def _settings(inner: InnerOptimiser) -> dict[str, Any]:
+def _get_hyperparameters(inner: InnerOptimiser) -> dict[str, Any]:
     """Return the hyperparameters of an optimizer by name."""
     return {one.name: getattr(inner, one.name) for one in fields(inner) if one.repr}
 
 
-def _refusal(cfg: DictConfig, reason: str, other: str = "") -> ValueError:
+def _build_incompatibility_error(cfg: DictConfig, reason: str, other: str = "") -> ValueError:
     """Build the error for an `inner=` that the strategy rejects; `other` is an alternative."""
     return ValueError(
         f"inner={cfg.inner._target_.rpartition('.')[2]} does not work with {cfg.strategy._target_}:"

@@ -7,7 +7,7 @@ from fedlocal.config.partition import RI_SGD, is_split_by_client_id
 from fedlocal.config.partitions_used import Partition
 from fedlocal.data.dataset import Dataset, list_client_ids
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.formats import FORMER_CLIENT_TESTS
+from fedlocal.utils.formats import LEGACY_CLIENT_TESTS_KEY
 from fedlocal.utils.run_warnings import get_logger, log_once
 
 log = get_logger(__name__)
@@ -23,7 +23,7 @@ def find_test_client_ids(
     ids = dataset.client_ids
     if ids is None or dataset.test_client_ids is None:
         return None
-    is_legacy = cfg.partition.get(FORMER_CLIENT_TESTS)
+    is_legacy = cfg.partition.get(LEGACY_CLIENT_TESTS_KEY)
     if is_legacy and is_split_by_client_id(cfg):
         log_once(
             log,

@@ -9,25 +9,25 @@ from typing import Any, cast, get_args, get_type_hints
 import numpy as np
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal._compat.member_clashes import ours
+from fedlocal._compat.member_clashes import view_as_base
 from fedlocal.config.client_optimizer import (
     apply_client_optimizer,
     has_standard_optimizer,
     unwrap_optimizer,
 )
 from fedlocal.config.client_owners import find_test_client_ids
-from fedlocal.config.errors import OURS, instantiate_group
+from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES, instantiate_group
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.model import find_forward
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.rates import build_lr_schedule, warn_of_long_warmup
-from fedlocal.config.run_length import warn_of_other_steps
+from fedlocal.config.run_length import warn_of_step_count_mismatch
 from fedlocal.config.target_lookup import build_callable, locate_target
 from fedlocal.data.dataset import NO_TOKEN, Dataset
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.objective import Loss
-from fedlocal.objective.context_argument import BY_NAME, without_context
+from fedlocal.objective.context_argument import CONTEXT_BY_NAME_ATTRIBUTE, drop_context_argument
 from fedlocal.objective.losses import BinaryCrossEntropy, CrossEntropy, loss_for
 from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.runs.callbacks import check_callbacks
@@ -37,14 +37,14 @@ from fedlocal.slots.correction import Chain, WeightDecay, decay_of
 from fedlocal.slots.inner import SGD, Adam
 from fedlocal.slots.inner.base import Buffered
 from fedlocal.slots.mixing.regions import InRegions
-from fedlocal.slots.period.around import layers
+from fedlocal.slots.period.around import walk_periods
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 
-def strategy_of(cfg: DictConfig) -> Strategy:
+def build_configured_strategy(cfg: DictConfig) -> Strategy:
     """Build the strategy with the chosen schedules, optimizer, correction and compressors.
 
     A strategy that fixes one of these components keeps it.
@@ -58,10 +58,10 @@ def strategy_of(cfg: DictConfig) -> Strategy:
             " fedlocal.slots.Strategy"
         )
     _check_period(cfg, strategy, schedules.get("period"))
-    warn_of_other_steps(cfg, strategy)
+    warn_of_step_count_mismatch(cfg, strategy)
     _warn_of_unused_regions(cfg, strategy)
     # The clock only takes steps away from the innermost period.
-    *_, period = layers(strategy.period)
+    *_, period = walk_periods(strategy.period)
     warn_of_long_warmup(cfg, schedules.get("lr"), period.steps_in(strategy.rounds or cfg.rounds))
     # A strategy that makes its link from the chosen one, as gossip does, keeps what it made.
     free_slots = [slot for slot in ("uplink", "downlink") if slot not in cfg.strategy]
@@ -105,8 +105,8 @@ def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
         return None
     inner = unwrap_optimizer(strategy.inner)
     # In a user-defined option, null keeps the meaning that the user gave it.
-    is_builtin = str(group._target_).startswith(OURS)
-    sgd_settings = _steps(inner, decay_of(strategy.correction)) if is_builtin else {}
+    is_builtin = str(group._target_).startswith(BUILTIN_TARGET_PREFIXES)
+    sgd_settings = _get_sgd_settings(inner, decay_of(strategy.correction)) if is_builtin else {}
     inherited = {
         key: sgd_settings[key] for key in sgd_settings if key in group and group[key] is None
     }
@@ -126,12 +126,12 @@ def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     return replace(companion, inner=optimizer)
 
 
-def _steps(inner: InnerOptimiser, decay: float) -> dict[str, float]:
+def _get_sgd_settings(inner: InnerOptimiser, decay: float) -> dict[str, float]:
     """Return the SGD hyperparameters of an optimizer; `decay` is the corrections' weight decay."""
     return {
         "momentum": getattr(inner, "momentum", 0.0),
         "nesterov": getattr(inner, "nesterov", False),
-        "weight_decay": ours(inner).decay_of_loss + decay,
+        "weight_decay": view_as_base(inner).decay_of_loss + decay,
     }
 
 
@@ -151,7 +151,7 @@ def build_loss(cfg: DictConfig, dataset: Dataset) -> Loss | None:
     if not has_explicit_loss(cfg):
         is_unknown = isinstance(dataset.x_train, CollatedInputs) or find_forward(cfg)
         return None if is_unknown else _choose_default_loss(dataset)
-    loss = loss_function(cfg.loss)
+    loss = instantiate_loss(cfg.loss)
     _check_loss_signature(cfg.loss._target_, loss)
     _check_loss(loss, dataset)
     return loss
@@ -165,22 +165,22 @@ def _choose_default_loss(dataset: Dataset) -> Loss:
     return loss_for(dataset.num_classes is not None)
 
 
-def loss_function(group: DictConfig) -> Loss:
+def instantiate_loss(group: DictConfig) -> Loss:
     """Build the loss of a config group, with its legacy flag for passing the context by name."""
     # The copy keeps its parent: a loss may refer to the rest of the configuration.
     group = deepcopy(group)
     with open_dict(group):
-        by_name = group.pop(BY_NAME, False)
+        by_name = group.pop(CONTEXT_BY_NAME_ATTRIBUTE, False)
     loss = build_callable("loss", group)
     if by_name:
-        setattr(loss, BY_NAME, True)
+        setattr(loss, CONTEXT_BY_NAME_ATTRIBUTE, True)
     return loss
 
 
 def _check_loss_signature(path: str, loss: Any) -> None:
     """Raise ValueError unless the loss with this dotted path takes (output, target)."""
     try:
-        signature(without_context(loss)).bind(None, None)
+        signature(drop_context_argument(loss)).bind(None, None)
     except TypeError as error:
         raise ValueError(
             f"loss._target_={path} must be a function (output, target) -> mean over the batch, or"
@@ -277,7 +277,7 @@ def _check_period(cfg: DictConfig, strategy: Strategy, chosen_period: Component 
             f"{cfg.strategy._target_} ends after {strategy.rounds} round by definition, so there is"
             " no period to choose; its local steps are strategy.period"
         )
-    if not any(each is chosen_period for each in layers(strategy.period)):
+    if not any(each is chosen_period for each in walk_periods(strategy.period)):
         raise ValueError(
             f"{cfg.strategy._target_} has {strategy.period}, which takes precedence over"
             f" period={chosen_period}; leave one of the two out"
@@ -291,7 +291,8 @@ def build_metrics(cfg: DictConfig) -> dict[str, Any]:
         ValueError: A metric cannot be instantiated.
     """
     return {
-        str(name): _build_metric(f"metrics.{name}", part) for name, part in _parts(cfg, "metrics")
+        str(name): _build_metric(f"metrics.{name}", part)
+        for name, part in _list_group_entries(cfg, "metrics")
     }
 
 
@@ -311,7 +312,10 @@ def build_callbacks(cfg: DictConfig) -> list[Any]:
         ValueError: A callback cannot be instantiated, or has none of the hooks.
     """
     return check_callbacks(
-        [build_callable(f"callbacks.{name}", p) for name, p in _parts(cfg, "callbacks")]
+        [
+            build_callable(f"callbacks.{name}", p)
+            for name, p in _list_group_entries(cfg, "callbacks")
+        ]
     )
 
 
@@ -321,7 +325,7 @@ def build_extensions(cfg: DictConfig) -> list[Any]:
     Raises:
         ValueError: An extension cannot be instantiated.
     """
-    parts = _parts(cfg, EXTENSIONS) if has_extensions(cfg) else ()
+    parts = _list_group_entries(cfg, EXTENSIONS) if has_extensions(cfg) else ()
     return [build_callable(f"{EXTENSIONS}.{name}", part) for name, part in parts]
 
 
@@ -341,7 +345,7 @@ def build_client_test_sets(
     return HeldOut(dataset.x_test, dataset.y_test, rows)
 
 
-def _parts(cfg: DictConfig, group: str) -> list[tuple[Any, DictConfig]]:
+def _list_group_entries(cfg: DictConfig, group: str) -> list[tuple[Any, DictConfig]]:
     """Return (name, settings) for each entry of a group such as `metrics` or `callbacks`.
 
     Raises:

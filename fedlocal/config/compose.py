@@ -18,20 +18,20 @@ from fedlocal.config.early_warnings import get_config_warnings
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.config.hydra_state import borrow_hydra
 from fedlocal.config.missing_keys import print_dropped_keys
-from fedlocal.config.named_clients import OPEN, has_natural_partition
+from fedlocal.config.named_clients import DATA_DERIVED_KEY, has_natural_partition
 from fedlocal.config.own_clients import get_task_overrides
 from fedlocal.config.per_strategy import select_ordinary_overrides
-from fedlocal.config.protocol import RECORD
+from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
 from fedlocal.config.resolvers import qualify_resolvers
-from fedlocal.config.unused_settings import used, warn_of_unread_settings
-from fedlocal.config.users_names import OWN
+from fedlocal.config.unused_settings import find_effective_settings, warn_of_unread_settings
+from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_warnings import record_warnings
 from fedlocal.utils.used_settings import apply_used_settings, read_used_settings
 
 
-class Composed(NamedTuple):
+class ComposedConfig(NamedTuple):
     """A composed configuration and the input that it was composed from.
 
     Attributes:
@@ -45,7 +45,7 @@ class Composed(NamedTuple):
     choices: dict[str, str]
 
 
-def compose(line: str) -> Composed:
+def compose(line: str) -> ComposedConfig:
     """Compose the configuration as the command does, and leave Hydra's state as it is.
 
     Args:
@@ -68,7 +68,7 @@ def compose(line: str) -> Composed:
     with open_dict(cfg):
         del cfg["hydra"]
     qualify_resolvers(cfg)
-    composed = Composed(cfg, task_overrides, choices)
+    composed = ComposedConfig(cfg, task_overrides, choices)
     warn_of_unread_settings(*composed)
     return composed
 
@@ -101,7 +101,7 @@ def interpolate_overrides(overrides: Sequence[str], cfg: DictConfig) -> list[str
             key + equals + text for (key, equals, _), text in zip(pairs, texts, strict=True)
         ]
     # A sweep's overrides keep the namespace prefix of the user's variables.
-    return [one.replace(f"{OWN}.", "") for one in overrides]
+    return [one.replace(f"{USER_NAMESPACE}.", "") for one in overrides]
 
 
 def _is_quoted_number(unresolved: str, resolved: str) -> bool:
@@ -113,20 +113,22 @@ def _is_quoted_number(unresolved: str, resolved: str) -> bool:
 def select_group_choices(choices: Mapping[str, str]) -> dict[str, str]:
     """Return the chosen option of each group."""
     chosen = {str(k): v for k, v in choices.items() if v and "hydra/" not in str(k)}
-    return {key.removeprefix(f"{OWN}."): option for key, option in chosen.items()}
+    return {key.removeprefix(f"{USER_NAMESPACE}."): option for key, option in chosen.items()}
 
 
-def describe_run(composed: Composed) -> dict[str, Any]:
+def describe_run(composed: ComposedConfig) -> dict[str, Any]:
     """Return the description of a run that its folder stores.
 
-    The description has the name, overrides, choices and configuration. Its entry `used` has the
+    The description has the name, overrides, choices and configuration. Its entry `find_effective_settings` has the
     effective values of the settings that the run does not read, and `published` has the results
     that the run's recipe states.
     """
-    effective = used(composed.cfg)
+    effective = find_effective_settings(composed.cfg)
     config: Any = OmegaConf.to_container(composed.cfg, resolve=True)
-    config.pop(OPEN, None)
-    published = {PUBLISHED: config.pop(RECORD)} if RECORD in config else {}
+    config.pop(DATA_DERIVED_KEY, None)
+    published = (
+        {PUBLISHED: config.pop(PUBLISHED_RECORD_KEY)} if PUBLISHED_RECORD_KEY in config else {}
+    )
     choices = composed.choices
     if choices.get("partition") in ("dirichlet", "iid") and has_natural_partition(composed.cfg):
         # The data have replaced the default.
@@ -134,22 +136,22 @@ def describe_run(composed: Composed) -> dict[str, Any]:
     return {
         "name": str(
             composed.cfg.name
-            or run_name(
+            or format_run_name(
                 apply_used_settings(select_ordinary_overrides(composed.overrides), effective)
             )
         ),
         "overrides": composed.overrides,
         "choices": choices,
         # The user's variables by the names that they were given.
-        "config": config.pop(OWN, {}) | config,
+        "config": config.pop(USER_NAMESPACE, {}) | config,
         "used": effective,
     } | published
 
 
-def run_name(overrides: Sequence[str]) -> str:
+def format_run_name(overrides: Sequence[str]) -> str:
     """Name a run by its overrides, without those of tracking.
 
-    >>> run_name(["strategy=vrl_sgd", "tracking=wandb", "tracking.mode=offline"])
+    >>> format_run_name(["strategy=vrl_sgd", "tracking=wandb", "tracking.mode=offline"])
     'strategy=vrl_sgd'
     """
     description = [

@@ -15,39 +15,39 @@ from omegaconf.errors import InterpolationResolutionError
 
 from fedlocal.config.components import build_client_test_sets, has_explicit_loss
 from fedlocal.config.data_function import DataFunction, has_data_function
-from fedlocal.config.dataset_clients import clients_of
+from fedlocal.config.dataset_clients import build_clients
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.held_out_sets import (
     choose_test_part,
     has_public_preprocessing,
     load_with_test_part,
-    select_shared_options,
+    select_generic_options,
     warn_of_overlap,
 )
 from fedlocal.config.model import find_forward
-from fedlocal.config.named_clients import assume_client_count, fill_open_settings
+from fedlocal.config.named_clients import assume_client_count, fill_data_derived_settings
 from fedlocal.config.partition import is_split_by_client_id
 from fedlocal.config.partitions_used import Partition
 from fedlocal.data.clients import are_all_remote
-from fedlocal.data.clients.batch_sizes import list_sizes
+from fedlocal.data.clients.batch_sizes import list_batch_sizes
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.folds import Fold, Site
-from fedlocal.data.held_out import hold_out
+from fedlocal.data.held_out import hold_out_client_examples
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.opening import warn_of_random_evaluation
 from fedlocal.data.loaders.custom import as_dataset, get_origin, has_optional_ids
-from fedlocal.data.stratified_split import limited, split_validation
-from fedlocal.data.tables.unprepared import Unprepared
-from fedlocal.runs.checkpoints.fingerprint import examples_digest
+from fedlocal.data.stratified_split import split_validation, subsample_dataset
+from fedlocal.data.tables.unprepared import RawTableDataset
+from fedlocal.runs.checkpoints.fingerprint import digest_examples
 from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_warnings
 
 log = get_logger(__name__)
 
-VALIDATION = "validation_fraction"
+VALIDATION_FRACTION_KEY = "validation_fraction"
 # Datasets by key, each with the warnings of loading it.
 _Cache = dict[str, tuple[Dataset, dict[str, str]]]
 # The last dataset and its configuration, for the next job; None where every job loads its own.
-_shared: ContextVar[_Cache | None] = ContextVar("shared", default=None)
+_dataset_cache: ContextVar[_Cache | None] = ContextVar("shared", default=None)
 
 
 @contextmanager
@@ -57,11 +57,11 @@ def share_datasets() -> Iterator[None]:
     Jobs of a stacked sweep are prepared in one process, and a dataset may take seconds and
     hundreds of megabytes.
     """
-    token = _shared.set({})
+    token = _dataset_cache.set({})
     try:
         yield
     finally:
-        _shared.reset(token)
+        _dataset_cache.reset(token)
 
 
 def build_dataset(
@@ -76,18 +76,18 @@ def build_dataset(
     """
     if data_function is None and has_data_function(cfg.dataset):
         data_function = DataFunction(cfg)
-    cache = _shared.get()
+    cache = _dataset_cache.get()
     # Datasets of users may keep a state.
     if (
         preprocessing_file is not None
         or cache is None
         or not str(cfg.dataset._target_).startswith("fedlocal.data.")
     ):
-        return _loaded(cfg, preprocessing_file, data_function)
+        return _load_and_split_dataset(cfg, preprocessing_file, data_function)
     key = OmegaConf.to_yaml(cfg.dataset, resolve=True)
     if key not in cache:
         cache.clear()
-    return _load_once(cache, key, partial(_loaded, cfg))
+    return _load_once(cache, key, partial(_load_and_split_dataset, cfg))
 
 
 def _load_once(cache: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
@@ -116,7 +116,7 @@ def load_data_and_fill_settings(
     initial_settings = _format_dataset_settings(cfg)
     with assume_client_count(cfg) if initial_settings is None else nullcontext():
         dataset = build_dataset(cfg, preprocessing_file, data_function)
-    advice = fill_open_settings(cfg, open_keys, dataset)
+    advice = fill_data_derived_settings(cfg, open_keys, dataset)
     if _format_dataset_settings(cfg) != initial_settings:
         dataset = build_dataset(cfg, preprocessing_file, data_function)
     return dataset, advice
@@ -134,7 +134,7 @@ def _format_dataset_settings(cfg: DictConfig) -> str | None:
     return repr(settings)
 
 
-def _loaded(
+def _load_and_split_dataset(
     cfg: DictConfig,
     preprocessing_file: Path | None = None,
     data_function: DataFunction | None = None,
@@ -142,19 +142,19 @@ def _loaded(
     """Load the dataset, and apply its test part, size limits and validation split."""
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group = deepcopy(cfg.dataset)
-    options = select_shared_options(cfg.dataset)
-    fraction = group[VALIDATION]
+    options = select_generic_options(cfg.dataset)
+    fraction = group[VALIDATION_FRACTION_KEY]
     if preprocessing_file is not None:
         with open_dict(group):
             group.stored = str(preprocessing_file).replace("${", "\\${")
     test_part = choose_test_part(cfg)
     limit = options.get("limit")
     train_limit = options.get("train_limit")
-    load = partial(_load, cfg, data_function)
+    load = partial(_call_loader, cfg, data_function)
     dataset = load(group) if test_part is None else load_with_test_part(test_part, group, load)
     _warn_unless_streamed(cfg.dataset, dataset, options)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
-        # `prepared` computes the inputs once the training examples are known.
+        # `preprocess_dataset` computes the inputs once the training examples are known.
         dataset = dataset.unprepared
     if fraction and dataset.name == "tokens" and dataset.x_val is not None:
         # Version 0.4 did not read validation files, so it ran with this setting.
@@ -166,7 +166,9 @@ def _loaded(
         if get_origin(dataset).is_random:
             warn_of_random_evaluation(key)
     is_public = has_public_preprocessing(dataset)
-    limit_size = partial(limited, by_place=is_public, by_client=not has_optional_ids(dataset))
+    limit_size = partial(
+        subsample_dataset, by_place=is_public, by_client=not has_optional_ids(dataset)
+    )
     if limit is not None:
         dataset = limit_size(dataset, limit)
     if fraction != 0:
@@ -179,7 +181,7 @@ def _loaded(
 def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
     """Return the keyword arguments of `as_dataset` for the result of a custom data function."""
     return {
-        "is_single": max(list_sizes(cfg.batch_size)) == 1,
+        "is_single": max(list_batch_sizes(cfg.batch_size)) == 1,
         "has_forward": bool(find_forward(cfg)),
         "has_loss": has_explicit_loss(cfg),
         "has_own_loss": has_explicit_loss(cfg) and not cfg.loss._target_.startswith("fedlocal."),
@@ -187,7 +189,7 @@ def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
     }
 
 
-def _load(cfg: DictConfig, data_function: DataFunction | None, group: DictConfig) -> Dataset:
+def _call_loader(cfg: DictConfig, data_function: DataFunction | None, group: DictConfig) -> Dataset:
     """Call the loader or custom data function of a dataset config, and return a `Dataset`."""
     if data_function is not None:
         return data_function.load(group, partial(_bind_loader, cfg))
@@ -199,13 +201,13 @@ def _bind_loader(
     cfg: DictConfig, group: DictConfig
 ) -> tuple[Callable[[], Any], Callable[..., Dataset]]:
     """Return a function that calls the loader, and one that converts its result to a `Dataset`."""
-    generic_options = select_shared_options(group)
+    generic_options = select_generic_options(group)
     options = {key: generic_options[key] for key in ("stream", "workers") if key in generic_options}
     if has_data_function(group):
         options |= select_opening_options(cfg)
     arguments = deepcopy(group)
     with open_dict(arguments):
-        for key in (VALIDATION, *generic_options):
+        for key in (VALIDATION_FRACTION_KEY, *generic_options):
             arguments.pop(key, None)
     call = partial(instantiate_group, "dataset", arguments)
     needs_ids = partial(_needs_client_ids, cfg)
@@ -243,7 +245,7 @@ def _warn_unless_streamed(
         log.warning("dataset.workers has no effect without dataset.stream=true")
 
 
-def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset:
+def preprocess_dataset(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset:
     """Return the dataset with its preprocessing fitted on the clients' training examples.
 
     Only a tabular dataset changes, and only if examples are held out for validation or to test the
@@ -255,13 +257,13 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     if holds_out_tests:
         warn_of_overlap(dataset, "evaluate.clients")
     raw_table = (dataset.unprepared or dataset) if holds_out_tests else dataset
-    if not isinstance(raw_table, Unprepared):
+    if not isinstance(raw_table, RawTableDataset):
         return dataset
-    clients = clients_of(raw_table, partition)
+    clients = build_clients(raw_table, partition)
     if holds_out_tests:
-        clients, _ = hold_out(clients, cfg.evaluate.client_fraction, cfg.seed)
+        clients, _ = hold_out_client_examples(clients, cfg.evaluate.client_fraction, cfg.seed)
     key = f"{id(raw_table)} trained on {sha256(clients.held.tobytes()).hexdigest()}"
-    cache = _shared.get()
+    cache = _dataset_cache.get()
     if cache is None:
         return raw_table.preprocess_splits(clients.held)
     return _load_once(cache, key, partial(raw_table.preprocess_splits, clients.held))
@@ -270,15 +272,15 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
 def build_digest_function(dataset: Dataset) -> Callable[[], str]:
     """Return a function that hashes the examples, independently of the seed and the partition."""
     table = dataset.unprepared
-    if not isinstance(table, Unprepared):
+    if not isinstance(table, RawTableDataset):
         sets = dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test
-        return partial(examples_digest, *(tensor for tensor in sets if tensor is not None))
+        return partial(digest_examples, *(tensor for tensor in sets if tensor is not None))
 
     def hash_table_rows() -> str:
         from pandas.util import hash_pandas_object
 
         hash_frame: Any = hash_pandas_object
         frames = (rows.frame for rows in (table.draft.rows, table.tests) if rows is not None)
-        return examples_digest(*(hash_frame(one, index=False).to_numpy() for one in frames))
+        return digest_examples(*(hash_frame(one, index=False).to_numpy() for one in frames))
 
     return hash_table_rows

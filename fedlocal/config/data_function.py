@@ -22,7 +22,11 @@ from fedlocal.config.user_modules import (
     unload_modules,
 )
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.seeded_call import CALLS, call_once, record_seeding
+from fedlocal.data.loaders.seeded_call import (
+    LEGACY_CALLS_BY_RELEASE,
+    call_data_function_once,
+    record_seeding,
+)
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_warnings import collect_warnings, get_logger
 from fedlocal.vectors.global_rng import (
@@ -35,7 +39,7 @@ from fedlocal.vectors.global_rng import (
 log = get_logger(__name__)
 
 # Key in the group `dataset` that carries a `Replay` to all processes which build the run.
-REPLAY = "_replay_"
+REPLAY_KEY = "_replay_"
 # Returns the function of a dataset's settings with its arguments, and `as_dataset` for its result.
 Binder = Callable[[DictConfig], tuple[Callable[[], Any], Callable[..., Dataset]]]
 # Threads share the modules and the generators.
@@ -47,7 +51,7 @@ class Replay:
     """How to call a user's data function to reproduce the split of an earlier release's run.
 
     Attributes:
-        release: A key of `CALLS`.
+        release: A key of `LEGACY_CALLS_BY_RELEASE`.
         earlier: Dataset settings of the jobs that loaded their data before, in the same process.
         redraws: Whether the transforms follow the run's seed, as the old draws cannot be repeated.
         seed: Stands for the unknown states in which the old process found the generators.
@@ -60,7 +64,7 @@ class Replay:
 
     def __post_init__(self) -> None:
         """Raise ValueError for an unknown release."""
-        if self.release not in CALLS:
+        if self.release not in LEGACY_CALLS_BY_RELEASE:
             raise ValueError(f"the data of release {self.release!r} cannot be rebuilt")
 
 
@@ -80,9 +84,9 @@ class DataFunction:
     """
 
     def __init__(self, cfg: DictConfig) -> None:
-        """Import the function, and take `REPLAY` out of the configuration."""
+        """Import the function, and take `REPLAY_KEY` out of the configuration."""
         with open_dict(cfg.dataset):
-            stored = cfg.dataset.pop(REPLAY, None)
+            stored = cfg.dataset.pop(REPLAY_KEY, None)
         plain: Any = stored and OmegaConf.to_container(stored)
         self.replay = Replay(**plain) if plain else None
         self._cfg = cfg
@@ -106,12 +110,14 @@ class DataFunction:
         self._imported.clear()
         with _use_generator_states(states), track_imports(self._target, is_import=False):
             if self.replay is None:
-                return call_once(*bind(group), run_seed)
-            call = CALLS[self.replay.release]
+                return call_data_function_once(*bind(group), run_seed)
+            call = LEGACY_CALLS_BY_RELEASE[self.replay.release]
             with silence_warnings():
                 for settings in self.replay.earlier:
                     call(*bind(DictConfig(settings)), run_seed)
-            return (call_once if self.replay.redraws else call)(*bind(group), run_seed)
+            return (call_data_function_once if self.replay.redraws else call)(
+                *bind(group), run_seed
+            )
 
     def _choose_seed(self) -> int:
         """Return the 32-bit seed for the import: the replay's, or `dataset.seed`, or 0."""

@@ -7,7 +7,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.dataset import Dataset, list_client_ids
 
 
-def clients_of(dataset: Dataset, partition: Partition) -> Clients:
+def build_clients(dataset: Dataset, partition: Partition) -> Clients:
     """Return the `Clients` that hold the dataset's training examples according to the partition.
 
     Raises:
@@ -17,7 +17,7 @@ def clients_of(dataset: Dataset, partition: Partition) -> Clients:
     if local_ids is not None:
         _check_owners(dataset, partition)
         local_ids = tuple(local_ids)
-    names = _names(dataset, partition)
+    names = _list_client_names(dataset, partition)
     return Clients(
         x=dataset.x_train,
         y=dataset.y_train,
@@ -30,7 +30,7 @@ def clients_of(dataset: Dataset, partition: Partition) -> Clients:
     )
 
 
-def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
+def _list_client_names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
     """Return each client's name: the joined names of the dataset's client ids that it holds.
 
     Returns None if the dataset has no names, or the partition splits one id across clients.

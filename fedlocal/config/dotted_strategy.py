@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 
 # A module, and a name in it.
-DOTTED = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)+")
+DOTTED_NAME = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)+")
 
 
 def find_dotted_target(config_path: str) -> str | None:
@@ -14,7 +14,7 @@ def find_dotted_target(config_path: str) -> str | None:
     ['mine.Mine', None, None]
     """
     group, _, option = config_path.partition("/")
-    is_dotted = DOTTED.fullmatch(option) and not option.endswith((".yaml", ".yml", ".py"))
+    is_dotted = DOTTED_NAME.fullmatch(option) and not option.endswith((".yaml", ".yml", ".py"))
     return option if group == "strategy" and is_dotted else None
 
 

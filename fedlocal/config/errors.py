@@ -22,21 +22,21 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBaseException
 
 from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_targets
-from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_RATE, OF_SEVERAL
+from fedlocal.config.arguments import MULTI_OPTION_GROUPS, SHARED_DATASET_KEYS, WARMUP_KEYS
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.config.users_names import OWN
+from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.config.usual_names import find_setting_hint
 from fedlocal.utils import spelling
 from fedlocal.utils.checks import did_you_mean, format_suggestions
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.user_code import OUR_FOLDERS, is_user_file
+from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 
 # Packages of the options of fedlocal.
-OURS = ("fedlocal.", "strategies.", "partitions.")
+BUILTIN_TARGET_PREFIXES = ("fedlocal.", "strategies.", "partitions.")
 ROOT = Path(__file__).parents[2]
 # A message lists the options of a group only up to this number.
-MOST_LISTED = 50
+MAX_LISTED_OPTIONS = 50
 # Hydra's messages about a sweep without `-m`.
 _SWEEP = r"Ambiguous value for argument '(.*)'\n|Sweep parameters '(.*)' requires --multirun"
 
@@ -59,10 +59,10 @@ def instantiate_group(name: str, group: Any, **options: Any) -> Any:
 
 def format_error_line(error: BaseException) -> str:
     """Return the message of an error in one line, without Hydra's file paths."""
-    return visible(_message(error)).replace(f"{OWN}.", "")
+    return escape_controls(_format_message(error)).replace(f"{USER_NAMESPACE}.", "")
 
 
-def _message(error: BaseException) -> str:
+def _format_message(error: BaseException) -> str:
     """Return the user-facing message of an error, rewording those of Hydra and OmegaConf."""
     cause = error.__cause__
     if isinstance(error, MissingConfigException) and error.missing_cfg_file and error.options:
@@ -70,7 +70,7 @@ def _message(error: BaseException) -> str:
     if isinstance(error, OverrideParseException):
         return _explain_malformed_override(error)
     if isinstance(error, HydraException) and (sweep := match(_SWEEP, str(error))):
-        return _explain_sweep(sweep[1] or sweep[2], is_list=bool(sweep[1]))
+        return _explain_missing_multirun(sweep[1] or sweep[2], is_list=bool(sweep[1]))
     for one in (error, cause):
         if isinstance(one, ConfigAttributeError | ConfigKeyError):
             return _explain_unknown_key(one)
@@ -80,7 +80,7 @@ def _message(error: BaseException) -> str:
     if isinstance(error, ConfigError | ValueError | OSError) and not is_library_error:
         # It has one line: a break is part of what the user typed.
         return str(error)
-    return "; ".join(_lines(error))
+    return "; ".join(_split_message_lines(error))
 
 
 def _explain_unknown_option(config_path: str, options: list[str]) -> str:
@@ -96,16 +96,16 @@ def _explain_unknown_option(config_path: str, options: list[str]) -> str:
             f"there is no {group}={option}; for {folder} add"
             f" 'hydra.searchpath=[file://{folder.parts[0]}]'"
         )
-    if usage := _explain_module(group, option.removesuffix(".py"), options):
+    if usage := _explain_module_usage(group, option.removesuffix(".py"), options):
         return f"there is no {group}={option}; {usage}"
     suggestion = _suggest_option(option, options)
     listed = f"one of {', '.join(options)}"
-    if len(options) > MOST_LISTED:
+    if len(options) > MAX_LISTED_OPTIONS:
         listed = f"fedlocal --help lists all {len(options)} options"
     return f"there is no {group}={option}{suggestion}; {listed}"
 
 
-def _explain_module(group: str, module: str, options: list[str]) -> str:
+def _explain_module_usage(group: str, module: str, options: list[str]) -> str:
     """Return advice for a user's module that was given as an option; "" if no such file exists."""
     files = [file for file in (f"{module}.py", f"{module}/__init__.py") if os.path.isfile(file)]
     if not files or not module.isidentifier() or "own" not in options:
@@ -145,15 +145,15 @@ def _normalize_name(option: str) -> str:
     return sub(r"[-_ ]", "", option.lower())
 
 
-def _explain_sweep(override: str, is_list: bool) -> str:
+def _explain_missing_multirun(override: str, is_list: bool) -> str:
     """Return the message for an override with several values in a command without `-m`."""
     key, _, value = override.partition("=")
     line = f"{override} has several values; add -m for a sweep with one run per value"
-    if not is_list or (key in read_top_level_names()[1] and key not in OF_SEVERAL):
+    if not is_list or (key in read_top_level_names()[1] and key not in MULTI_OPTION_GROUPS):
         return line
     if match(r"\d+,\d+$", value) and key.endswith("lr"):
         return f"{line}, or write the number as {key}={value.replace(',', '.')}"
-    text = "" if key in OF_SEVERAL else f", or '{key}=\"{value}\"' for a text"
+    text = "" if key in MULTI_OPTION_GROUPS else f", or '{key}=\"{value}\"' for a text"
     return f"{line}, or write '{key}=[{value}]' for a list{text}"
 
 
@@ -180,7 +180,7 @@ def _explain_unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
     if not group_key:
         # Groups without a choice are not in the configuration.
         known = [*dict.fromkeys([*known, *read_top_level_names()[1]])]
-    optional = {"dataset": OF_EVERY_DATASET, "rate": OF_EVERY_RATE}.get(group_key, {})
+    optional = {"dataset": SHARED_DATASET_KEYS, "rate": WARMUP_KEYS}.get(group_key, {})
     suggestion = suggest_key(
         parent, group_key, str(error.key), [*dict.fromkeys([*known, *optional])]
     )
@@ -196,7 +196,7 @@ def _explain_unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
 def _has_user_target(group: Any) -> bool:
     """Return whether the `_target_` of a group lies outside fedlocal's packages."""
     plain: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
-    return not plain.get("_target_", OURS[0]).startswith(OURS)
+    return not plain.get("_target_", BUILTIN_TARGET_PREFIXES[0]).startswith(BUILTIN_TARGET_PREFIXES)
 
 
 def suggest_key(group: Any, group_key: str, key: str, known: Sequence[str]) -> str:
@@ -210,7 +210,7 @@ def suggest_key(group: Any, group_key: str, key: str, known: Sequence[str]) -> s
     """
     content: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
     names = [name for name in flatten(content) if not name.startswith("hydra.")]
-    endings = f".{key}", f".{spelling.respell(key)}"
+    endings = f".{key}", f".{spelling.to_stored_spelling(key)}"
     matches = [f"{group_key}.{name}".lstrip(".") for name in names if name.endswith(endings)]
     # A user's target has no aliases.
     matches = matches[:3] or [name for name in known if name == key.replace("iz", "is")]
@@ -220,7 +220,7 @@ def suggest_key(group: Any, group_key: str, key: str, known: Sequence[str]) -> s
     return format_suggestions(matches) or (f" ({hint})" if hint else did_you_mean(key, known))
 
 
-def _lines(error: BaseException) -> list[str]:
+def _split_message_lines(error: BaseException) -> list[str]:
     """Return the nonempty lines of an error's message, without OmegaConf's repeated details."""
     # Hydra's advice concerns defaults lists, which have no plus sign.
     text = sub(r"To override a value use 'override (\S+): (\S+)'", r"Write \1=\2", str(error))
@@ -247,9 +247,9 @@ def describe_user_code_error(error: BaseException) -> str | None:
     callers = [
         frame
         for frame in frames
-        if frame.filename.startswith(OUR_FOLDERS) or is_user_file(frame.filename)
+        if frame.filename.startswith(FEDLOCAL_FOLDERS) or is_user_file(frame.filename)
     ]
-    if not callers or callers[-1].filename.startswith(OUR_FOLDERS):
+    if not callers or callers[-1].filename.startswith(FEDLOCAL_FOLDERS):
         return None
     reason = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
     return f"{Path(callers[-1].filename).name}, line {callers[-1].lineno}: {reason}"

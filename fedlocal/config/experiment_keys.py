@@ -49,19 +49,21 @@ def drop_experiment_keys(
         compose: Returns the configuration of some overrides.
     """
     files = read_files() if can_have_replaced_options(cfg, overrides) else []
-    for key in chain(_list_unoffered_keys(cfg, compose), _list_refused_keys(cfg, overrides, files)):
+    for key in chain(
+        _list_keys_missing_from_option(cfg, compose), _list_refused_keys(cfg, overrides, files)
+    ):
         delete_key(cfg, key)
         # Released sweeps run without these keys of recipes, and must not be refused.
         record_dropped_keys(cfg, [key], is_checked=False)
-    keys = _list_foreign_keys(cfg, files)
-    refused = {key: part for key in keys if (part := _find_refused_part(cfg, key))}
+    keys = _list_experiment_only_keys(cfg, files)
+    refused = {key: part for key in keys if (part := _find_rejected_prefix(cfg, key))}
     record_dropped_keys(cfg, refused)
     for part in {*refused.values()}:
         if not is_set_by_override(part, get_task_overrides(cfg)):
             delete_key(cfg, part)
 
 
-def _list_unoffered_keys(
+def _list_keys_missing_from_option(
     cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]
 ) -> Iterator[str]:
     """Yield a recipe's keys that an option chosen on the command line lacks in its YAML file.
@@ -108,7 +110,7 @@ def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterato
                 yield f"{group}.{name}"
 
 
-def _list_foreign_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
+def _list_experiment_only_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
     """Yield the keys that only experiments set, in groups whose option was chosen afterwards."""
     experiments = [file for file in files if file.path.startswith("experiment/")]
     option_keys = {key for file in files if file not in experiments for key in file.settings}
@@ -130,7 +132,7 @@ def _list_foreign_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator
             yield key
 
 
-def _find_refused_part(cfg: DictConfig, key: str) -> str | None:
+def _find_rejected_prefix(cfg: DictConfig, key: str) -> str | None:
     """Return the shortest prefix of a dotted key that a `_target_` rejects; None if none does."""
     # It imports torch, which help and completion do not need.
     from fedlocal.config.type_checks import list_accepted_keys

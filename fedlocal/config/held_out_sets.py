@@ -8,23 +8,23 @@ import numpy as np
 from omegaconf import DictConfig, open_dict
 from torch import Tensor
 
-from fedlocal.config.arguments import OF_EVERY_DATASET
+from fedlocal.config.arguments import SHARED_DATASET_KEYS
 from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.folds import Fold, Site, split_off_test_set
 from fedlocal.data.loaders.custom import has_optional_ids
-from fedlocal.data.tables.unprepared import Unprepared
-from fedlocal.data.windows.lazy_windows import subset_of
+from fedlocal.data.tables.unprepared import RawTableDataset
+from fedlocal.data.windows.lazy_windows import select_subset
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-PUBLIC = "public_examples"
+PUBLIC_KEY = "public_examples"
 # Loader arguments: the test fraction, and explicit test rows that replace it. Loaders that fit
 # their preprocessing are called a second time with these rows.
-FRACTION = "test_fraction"
-ROWS = "test_rows"
+TEST_FRACTION_KEY = "test_fraction"
+TEST_ROWS_KEY = "test_rows"
 
 
 def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
@@ -33,7 +33,7 @@ def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
     Raises:
         ValueError: The settings do not name one part.
     """
-    options = select_shared_options(cfg.dataset)
+    options = select_generic_options(cfg.dataset)
     folds = options.get("folds")
     fold = options.get("fold")
     client = options.get("held_out")
@@ -49,12 +49,12 @@ def load_with_test_part(
     part: Fold | Site, group: DictConfig, load: Callable[[DictConfig], Dataset]
 ) -> Dataset:
     """Load the dataset with a cross-validation fold or one client's examples as its test set."""
-    if FRACTION in group:
-        group[FRACTION] = 0.0
+    if TEST_FRACTION_KEY in group:
+        group[TEST_FRACTION_KEY] = 0.0
     full_dataset = load(group)
     if full_dataset.here is not None:
         raise ValueError("folds and held_out cannot be taken from examples on other machines")
-    if isinstance(full_dataset.unprepared, Unprepared):
+    if isinstance(full_dataset.unprepared, RawTableDataset):
         full_dataset = replace(full_dataset.unprepared, tests=None)
     is_fold = isinstance(part, Fold)
     ignores_ids = is_fold and has_optional_ids(full_dataset)
@@ -62,12 +62,14 @@ def load_with_test_part(
         replace(full_dataset, client_ids=None, client_names=None) if ignores_ids else full_dataset
     )
     test_rows = part.select_test_rows(source, has_public_preprocessing(full_dataset))
-    if str(group._target_).startswith("fedlocal.") and can_take_parameter("dataset", group, ROWS):
+    if str(group._target_).startswith("fedlocal.") and can_take_parameter(
+        "dataset", group, TEST_ROWS_KEY
+    ):
         with open_dict(group):
-            group[ROWS] = test_rows.tolist()
+            group[TEST_ROWS_KEY] = test_rows.tolist()
         dataset = load(group)
         return dataset if is_fold else replace(dataset, test_client_ids=None)
-    if full_dataset.learnt and not isinstance(full_dataset, Unprepared):
+    if full_dataset.learnt and not isinstance(full_dataset, RawTableDataset):
         log.warning(
             "%s are computed from all examples, including the test examples",
             ", ".join(full_dataset.learnt),
@@ -86,31 +88,31 @@ def split_public_inputs(
     Raises:
         ValueError: The validation set has too few examples.
     """
-    count = select_shared_options(cfg.dataset).get(PUBLIC)
-    validation = pair(dataset.x_val, dataset.y_val)
+    count = select_generic_options(cfg.dataset).get(PUBLIC_KEY)
+    validation = to_optional_pair(dataset.x_val, dataset.y_val)
     if not count:
         return None, validation
     if dataset.here is not None:
         raise ValueError(
-            f"dataset.{PUBLIC}={count} needs a validation set, and dataset=on_nodes has none; load"
+            f"dataset.{PUBLIC_KEY}={count} needs a validation set, and dataset=on_nodes has none; load"
             " the public inputs in the method's setup_server or setup_client"
         )
     size = 0 if validation is None else len(validation[0])
     if validation is None or not 0 < count <= size:
         raise ValueError(
-            f"dataset.{PUBLIC}={count} takes its inputs from the validation set, which has"
+            f"dataset.{PUBLIC_KEY}={count} takes its inputs from the validation set, which has"
             f" {format_count(size, 'example')}; raise dataset.validation_fraction, or take fewer"
         )
     x, y = validation
     shuffled_rows = np.random.default_rng(0).permutation(size)
     public, rest = map(np.sort, np.split(shuffled_rows, [count]))
-    public_inputs = subset_of(x, public)
+    public_inputs = select_subset(x, public)
     if not len(rest):
         return public_inputs, None
-    return public_inputs, (subset_of(x, rest), subset_of(y, rest))
+    return public_inputs, (select_subset(x, rest), select_subset(y, rest))
 
 
-def pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor] | None:
+def to_optional_pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor] | None:
     """Return (x, y), or None if either is missing."""
     return None if x is None or y is None else (x, y)
 
@@ -126,12 +128,12 @@ def warn_of_overlap(dataset: Dataset, key: str) -> None:
         )
 
 
-def select_shared_options(group: DictConfig) -> dict[str, Any]:
+def select_generic_options(group: DictConfig) -> dict[str, Any]:
     """Return the generic dataset options, such as `limit`, that are not loader parameters."""
-    keys = [key for key in (*OF_EVERY_DATASET, "seed") if key in group.keys()]
+    keys = [key for key in (*SHARED_DATASET_KEYS, "seed") if key in group.keys()]
     return {key: group[key] for key in keys if not can_take_parameter("dataset", group, key)}
 
 
 def has_public_preprocessing(dataset: Dataset) -> bool:
     """Return whether the dataset is a raw table whose preprocessing uses public statistics."""
-    return isinstance(dataset, Unprepared) and dataset.draft.is_public
+    return isinstance(dataset, RawTableDataset) and dataset.draft.is_public

@@ -19,7 +19,11 @@ from fedlocal.utils.reading import explain_parse_errors, read_json
 
 _CHANNELS = (), (1,), (3,)
 # The loaders that bring files to `dataset.size`.
-_FITS = {"vision.imagefolder": "stretch", "nodes.on_nodes": "stretch", "vision.imagenet": "crop"}
+_RESIZE_MODES = {
+    "vision.imagefolder": "stretch",
+    "nodes.on_nodes": "stretch",
+    "vision.imagenet": "crop",
+}
 
 
 @dataclass(frozen=True)
@@ -81,11 +85,11 @@ def infer_image_format(
         scaling=(conversion.given and conversion.expected) or scaling,
         pretrained=conversion.expected is not None,
         transform_input=getattr(model, "transform_input", False) is True,
-        reading=None if group is None else _describe_reading(dataset, group),
+        reading=None if group is None else _infer_file_preprocessing(dataset, group),
     )
 
 
-def _describe_reading(dataset: Dataset, group: DictConfig) -> ImageReading | None:
+def _infer_file_preprocessing(dataset: Dataset, group: DictConfig) -> ImageReading | None:
     """Return how the dataset with the settings `group` turns image files into model inputs.
 
     Returns None unless the dataset has labeled images with a known scaling.
@@ -95,7 +99,11 @@ def _describe_reading(dataset: Dataset, group: DictConfig) -> ImageReading | Non
     if scaling is None or not dataset.has_labels or len(shape) < 2 or shape[:-2] not in _CHANNELS:
         return None
     loader = getattr(locate_target("dataset", group._target_), "__module__", "")
-    fit = _FITS.get(loader.removeprefix("fedlocal.data.loaders.")) if group.get("size") else None
+    fit = (
+        _RESIZE_MODES.get(loader.removeprefix("fedlocal.data.loaders."))
+        if group.get("size")
+        else None
+    )
     background = tuple(group.background) if fit and group.get("background") else None
     holder = dataset.preparation.target if dataset.preparation else get_vocabulary(dataset)
     names = getattr(holder, "classes", None) or ()
@@ -120,26 +128,26 @@ def read_image_format(path: Path) -> ImageFormat:
         reading = images.get("reading")
         return ImageFormat(
             size=size,
-            scaling=scaling and _parse_pixels(scaling),
+            scaling=scaling and _parse_scaling(scaling),
             pretrained=pretrained,
             transform_input=transform_input,
-            reading=reading and _parse_reading(reading),
+            reading=reading and _parse_file_preprocessing(reading),
         )
 
 
-def _parse_reading(stored: dict[str, Any]) -> ImageReading:
+def _parse_file_preprocessing(stored: dict[str, Any]) -> ImageReading:
     """Parse the preprocessing of image files from its entry in `image_format.json`."""
-    if stored["fit"] not in (None, *_FITS.values()):
+    if stored["fit"] not in (None, *_RESIZE_MODES.values()):
         raise ValueError(f"the fit {stored['fit']!r} is unknown")
     return ImageReading(
         shape=tuple(map(int, stored["shape"])),
-        scaling=_parse_pixels(stored["scaling"]),
+        scaling=_parse_scaling(stored["scaling"]),
         fit=stored["fit"],
         background=stored["background"] and tuple(map(int, stored["background"])),
         classes=tuple(map(str, stored["classes"])),
     )
 
 
-def _parse_pixels(stored: dict[str, Any]) -> Pixels:
+def _parse_scaling(stored: dict[str, Any]) -> Pixels:
     """Parse the per-channel mean and std from their entry in `image_format.json`."""
     return Pixels(*(tuple(map(float, stored[key])) for key in ("mean", "std")))

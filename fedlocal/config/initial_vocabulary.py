@@ -22,7 +22,7 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
         ValueError: The stored file is damaged.
     """
     stored = _read_stored_vocabulary(weights.parent)
-    current = _present(dataset)
+    current = _get_current_vocabulary(dataset)
     if current is None:
         return
     if stored is None:
@@ -32,7 +32,7 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
                 " indices as in this run",
                 weights,
                 VOCABULARY,
-                _kind(current),
+                _describe_unit(current),
             )
         return
     setting = _SETTINGS.get(dataset.name)
@@ -57,7 +57,7 @@ def _read_stored_vocabulary(folder: Path) -> Vocabulary | None:
     return None
 
 
-def _present(dataset: Dataset) -> Vocabulary | None:
+def _get_current_vocabulary(dataset: Dataset) -> Vocabulary | None:
     """Return the vocabulary of this run's dataset; for a table, its class names."""
     table = dataset.preparation
     if table is None:
@@ -65,7 +65,7 @@ def _present(dataset: Dataset) -> Vocabulary | None:
     return Vocabulary(classes=table.target.classes or ())
 
 
-def _kind(vocabulary: Vocabulary) -> str:
+def _describe_unit(vocabulary: Vocabulary) -> str:
     """Name the unit of a vocabulary: tokens, characters or words; "" if it has none."""
     if vocabulary.tokenizer:
         return f"tokens of {vocabulary.tokenizer}"
@@ -86,15 +86,15 @@ def _describe_token_mismatch(
         advice = (
             reuse_advice if is_covered else "train both runs with the same characters, or on bytes"
         )
-        return _difference("characters", stored.characters, current.characters, advice)
+        return _describe_index_changes("characters", stored.characters, current.characters, advice)
     if stored.words and current.words:
-        return _difference("words", stored.words, current.words, reuse_advice)
-    if not (_kind(stored) and _kind(current)):
+        return _describe_index_changes("words", stored.words, current.words, reuse_advice)
+    if not (_describe_unit(stored) and _describe_unit(current)):
         return ""
     if stored.tokenizer and stored.tokenizer_sha256 == current.tokenizer_sha256:
         return ""
     return (
-        f"another vocabulary: {_kind(stored)}, but this run has {_kind(current)}; use the tokenizer"
+        f"another vocabulary: {_describe_unit(stored)}, but this run has {_describe_unit(current)}; use the tokenizer"
         " of that run"
     )
 
@@ -109,12 +109,12 @@ def _describe_class_mismatch(
     if not (stored.classes and current.classes):
         return ""
     can_reuse = stored.words and {*current.classes} <= {*stored.classes}
-    return _difference(
+    return _describe_index_changes(
         "classes", stored.classes, current.classes, reuse_advice if can_reuse else None
     )
 
 
-def _difference(
+def _describe_index_changes(
     kind: str, stored: Sequence[str], current: Sequence[str], advice: str | None
 ) -> str:
     """Describe the renumbered, new and missing words, characters or classes; "" if none."""

@@ -47,12 +47,12 @@ def check_source_run(weights: Path, cfg: DictConfig, images: ImageFormat | None)
     stored = summary.get("config", {})
     keys = [*_MODEL_KEYS]
     if images is not None and (path := weights.with_name(IMAGE_FORMAT)).exists():
-        _check_images(weights, read_image_format(path), images, "image_size" in cfg.model)
+        _warn_of_changed_images(weights, read_image_format(path), images, "image_size" in cfg.model)
     elif images is not None:
         # A pretrained network undoes the dataset's scaling.
-        is_undone = images.pretrained and _select(stored, "model.pretrained")
+        is_undone = images.pretrained and _get_setting(stored, "model.pretrained")
         keys += [*_SIZE_KEYS, *([] if is_undone else [_SCALING_KEY])]
-    _check_settings(weights, stored, cfg, keys)
+    _warn_of_changed_settings(weights, stored, cfg, keys)
     if summary.get("own_models") == "parts" and weights.name.startswith("model."):
         log.warning(
             "%s holds only the shared layers of its run; the personal layers start from their"
@@ -71,7 +71,7 @@ def _read_summary(folder: Path) -> dict[str, Any]:
         return dict(read_json(path))
 
 
-def _check_images(
+def _warn_of_changed_images(
     weights: Path, stored: ImageFormat, current: ImageFormat, can_resize: bool
 ) -> None:
     """Warn if the weights were trained on another image format than this run's.
@@ -133,14 +133,17 @@ def _format_scaling(scaling: Pixels) -> str:
     return f"{{mean:[{mean}],std:[{std}]}}"
 
 
-def _check_settings(
+def _warn_of_changed_settings(
     weights: Path, stored: Mapping[str, Any], cfg: DictConfig, keys: list[str]
 ) -> None:
     """Warn if any of `keys` differs between this run and the run that wrote the weights."""
     current = {
         group: OmegaConf.to_container(cfg[group], resolve=True) for group in ("model", "dataset")
     }
-    pairs = {key: (_select(stored, key, _ABSENT), _select(current, key, _ABSENT)) for key in keys}
+    pairs = {
+        key: (_get_setting(stored, key, _ABSENT), _get_setting(current, key, _ABSENT))
+        for key in keys
+    }
     changed = {
         key: pair for key, pair in pairs.items() if _ABSENT not in pair and pair[0] != pair[1]
     }
@@ -158,7 +161,7 @@ def _check_settings(
         )
 
 
-def _select(config: Mapping[str, Any], key: str, default: Any = None) -> Any:
+def _get_setting(config: Mapping[str, Any], key: str, default: Any = None) -> Any:
     """Return the value of a dotted key, or the default if the configuration lacks the key."""
     value: Any = config
     for name in key.split("."):

@@ -4,15 +4,15 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import ROOT, suggest_key
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.config.protocol import RECORD
+from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
 from fedlocal.config.scoring import has_scoring
-from fedlocal.config.users_names import OWN
+from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # Groups that hold named parts, each with a `_target_` of its own.
-OF_PARTS = ("metrics", "callbacks")
+NAMED_ENTRY_GROUPS = ("metrics", "callbacks")
 # A group of named parts that is absent by default, because users may have a key of this name.
 EXTENSIONS = "extensions"
 
@@ -53,11 +53,13 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
     """
     keys, groups = read_top_level_names()
     text = "".join(str(OmegaConf.to_container(one, resolve=False)) for one in (cfg, *readers))
-    for variable in cfg.get(OWN) or ():
-        if f"${{{OWN}.{variable}" not in text:
+    for variable in cfg.get(USER_NAMESPACE) or ():
+        if f"${{{USER_NAMESPACE}.{variable}" not in text:
             log.warning("nothing reads the key %s", variable)
     for key in map(str, cfg):
-        if key in (OWN, RECORD) or (key == EXTENSIONS and has_extensions(cfg)):
+        if key in (USER_NAMESPACE, PUBLISHED_RECORD_KEY) or (
+            key == EXTENSIONS and has_extensions(cfg)
+        ):
             continue
         if key == "scoring" and has_scoring(cfg):
             continue
@@ -66,7 +68,7 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
             log.warning("nothing reads the key %s%s", key, near)
             continue
         value = None if OmegaConf.is_interpolation(cfg, key) else cfg.get(key)
-        if key not in groups or key in OF_PARTS or not isinstance(value, DictConfig):
+        if key not in groups or key in NAMED_ENTRY_GROUPS or not isinstance(value, DictConfig):
             continue
         if "_target_" not in value.keys():
             raise ValueError(_explain_missing_option(key, value))

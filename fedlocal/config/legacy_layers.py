@@ -11,7 +11,7 @@ from fedlocal.utils.published import PUBLISHED
 
 # For each repaired recipe: a setting of its present network, and the layers that only its earlier
 # network has.
-_EARLIER_LAYERS = {
+_LEGACY_LAYERS = {
     "pfl_cifar10": (("variant", "pfl"), re.compile(r"[39](\.|$)")),
     "fl_simulator_cifar10": (("name", "resnet18"), re.compile(r"\d")),
 }
@@ -24,22 +24,22 @@ def find_legacy_layer(cfg: DictConfig) -> str | None:
     that network has; returns None if there is none.
     """
     recipe = OmegaConf.select(cfg, f"{PUBLISHED}.recipe", throw_on_resolution_failure=False)
-    if recipe not in [*_EARLIER_LAYERS] or cfg.hydra.runtime.choices.get("experiment") == recipe:
+    if recipe not in [*_LEGACY_LAYERS] or cfg.hydra.runtime.choices.get("experiment") == recipe:
         return None
-    (key, value), earlier = _EARLIER_LAYERS[recipe]
+    (key, value), earlier = _LEGACY_LAYERS[recipe]
     model: Any = OmegaConf.to_container(cfg.model, resolve=False)
     if model.get(key) != value:
         return None
     lists = (
         model.get("frozen"),
         model.get("personal"),
-        _list_tensors(model.get("initial_weights")),
+        _read_tensor_names(model.get("initial_weights")),
     )
     names = (str(name) for one in lists for name in (one if isinstance(one, list) else [one]))
     return next(filter(earlier.match, names), None)
 
 
-def _list_tensors(path: Any) -> list[str]:
+def _read_tensor_names(path: Any) -> list[str]:
     """Return the names in a file of weights; none if it is unreadable, which the run reports."""
     from safetensors import SafetensorError, safe_open
 

@@ -17,17 +17,17 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal._compat.added_keys import is_added_key
-from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
+from fedlocal._compat.recipes_v4 import LEGACY_KEY, LEGACY_RECIPES_OVERRIDE
 from fedlocal._compat.recipes_v5 import CHANGED_IN
 from fedlocal.config.aliases import Aliases, resolve_aliases_in_place
-from fedlocal.config.arguments import OF_EVERY_RATE
+from fedlocal.config.arguments import WARMUP_KEYS
 from fedlocal.config.dotted_strategy import allow_strategy_keys
 from fedlocal.config.early_warnings import attach_config_warnings
 from fedlocal.config.experiment_keys import drop_experiment_keys
 from fedlocal.config.legacy_layers import find_legacy_layer
 from fedlocal.config.method_composition import compose_per_strategy
 from fedlocal.config.missing_keys import compose_sweep, record_dropped_keys
-from fedlocal.config.named_clients import mark_open_settings
+from fedlocal.config.named_clients import mark_data_derived_settings
 from fedlocal.config.nested_choices import ChoiceRepository, format_choice_key
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.own_clients import compose_for_named_clients, get_task_overrides
@@ -37,13 +37,18 @@ from fedlocal.config.replaced_options import (
     drop_added_keys,
     drop_shadowed_per_strategy,
 )
-from fedlocal.config.stored_conf import USE_STORED, StoredConf
-from fedlocal.config.users_names import CONF, OWN, find_user_variables, namespace_user_keys
+from fedlocal.config.stored_conf import STORED_CONF_PREFIX, StoredConf
+from fedlocal.config.users_names import (
+    CONF,
+    USER_NAMESPACE,
+    find_user_variables,
+    namespace_user_keys,
+)
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_warnings import collect_warnings, get_logger
-from fedlocal.utils.spelling import ALIAS
+from fedlocal.utils.spelling import ALIAS_PATTERN
 
 log = get_logger(__name__)
 
@@ -111,20 +116,22 @@ class Loader(ConfigLoaderImpl):
                 partial(compose_sweep, load), overrides, list_strategies, is_sweep=True
             )
         cfg = compose_per_strategy(load, overrides, list_strategies)
-        if any(map(ALIAS.search, [*overrides, *loaded[-1]])):
+        if any(map(ALIAS_PATTERN.search, [*overrides, *loaded[-1]])):
             aliases = Aliases.from_config(cfg)
             if (resolved := aliases.resolve_overrides(overrides)) != [*overrides]:
                 # The precedence of settings and the run's records depend on the overrides' text.
                 return self._compose_run(config_name, resolved, run_mode, *more, **named)
             loaded.append(aliases.resolve_overrides(loaded[-1]))
-        if LEGACY not in overrides and (layer := find_legacy_layer(cfg)):
+        if LEGACY_RECIPES_OVERRIDE not in overrides and (layer := find_legacy_layer(cfg)):
             log.warning(
                 "the run uses experiment=legacy/%s, not the published protocol, because only the"
                 " network of that earlier recipe has the layer %s",
                 cfg[PUBLISHED].recipe,
                 layer,
             )
-            return self._compose_run(config_name, [*overrides, LEGACY], run_mode, *more, **named)
+            return self._compose_run(
+                config_name, [*overrides, LEGACY_RECIPES_OVERRIDE], run_mode, *more, **named
+            )
         # These overrides include the strategy's `per_strategy` settings.
         applied = loaded[-1]
         read_applied = cache(partial(self._read_files, config_name, applied))
@@ -187,7 +194,7 @@ class Loader(ConfigLoaderImpl):
         with open_dict(cfg):
             cfg.pop(LEGACY_KEY, None)
         overridden = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in get_task_overrides(cfg)}
-        mark_open_settings(
+        mark_data_derived_settings(
             cfg, lambda: {*overridden, *self._list_keys_set_by_files(config_name, overrides)}
         )
         return cfg
@@ -233,8 +240,8 @@ class Loader(ConfigLoaderImpl):
         for one in overrides:
             check_override_depth(one)
         # The overrides of a sweep's jobs and of a resumed run are already namespaced.
-        known_variables = {*re.findall(rf"{OWN}\.(\w+)", "\n".join(overrides))}
-        unprefixed = [one.replace(f"{OWN}.", "") for one in overrides]
+        known_variables = {*re.findall(rf"{USER_NAMESPACE}\.(\w+)", "\n".join(overrides))}
+        unprefixed = [one.replace(f"{USER_NAMESPACE}.", "") for one in overrides]
         repo: Any
         parsed, repo = super()._parse_overrides_and_create_caching_repo(config_name, unprefixed)
         if stored := _open_stored_conf(overrides):
@@ -242,7 +249,7 @@ class Loader(ConfigLoaderImpl):
             repo.delegate.sources = [stored if x.full_path() == CONF else x for x in sources]
             # Hydra has read the installed config.yaml to find the search path.
             repo.cache.clear()
-        repo.delegate.has_legacy_recipes = LEGACY in overrides
+        repo.delegate.has_legacy_recipes = LEGACY_RECIPES_OVERRIDE in overrides
         if variables := known_variables | {*find_user_variables(unprefixed, repo)}:
             repo.delegate.variables = variables
         namespaced = [namespace_user_keys(one, variables) for one in unprefixed]
@@ -250,19 +257,21 @@ class Loader(ConfigLoaderImpl):
             parsed = OverridesParser.create().parse_overrides(lines)
             for one, line in zip(parsed, namespaced, strict=True):
                 # Runs store what was given.
-                one.input_line = re.sub(rf"^(\++){OWN}\.", r"\1", line)
+                one.input_line = re.sub(rf"^(\++){USER_NAMESPACE}\.", r"\1", line)
         repo.delegate.overrides = parsed
         return parsed, repo
 
 
 def _select_sources(overrides: list[str]) -> list[str]:
     """Return the overrides that decide where configuration files are found."""
-    return [one for one in overrides if "hydra.searchpath=" in one or USE_STORED in one]
+    return [one for one in overrides if "hydra.searchpath=" in one or STORED_CONF_PREFIX in one]
 
 
 def _open_stored_conf(overrides: list[str]) -> StoredConf | None:
     """Return the copy of conf/ that the overrides name, if any."""
-    if (given := next((one for one in overrides if one.startswith(USE_STORED)), None)) is None:
+    if (
+        given := next((one for one in overrides if one.startswith(STORED_CONF_PREFIX)), None)
+    ) is None:
         return None
     return StoredConf(Path(str(OverridesParser.create().parse_override(given).value())))
 
@@ -277,7 +286,7 @@ def _make_plus_optional(override: str) -> str:
     '++deterministic=true'
     """
     key = override.partition("=")[0]
-    if key.startswith("scoring.") or key in (f"rate.{name}" for name in OF_EVERY_RATE):
+    if key.startswith("scoring.") or key in (f"rate.{name}" for name in WARMUP_KEYS):
         return f"++{override}"
     is_later = key.startswith("+") and (key[1:] in LATER_DEFAULTS or is_added_key(key[1:]))
     return f"+{override}" if is_later else override

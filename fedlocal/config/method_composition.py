@@ -7,7 +7,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.baselines import override_key
 from fedlocal.config.missing_keys import (
-    Load,
+    ComposeFunction,
     compose_known_keys,
     record_dropped_keys,
     restore_overrides,
@@ -28,7 +28,7 @@ log = get_logger(__name__)
 
 
 def compose_per_strategy(
-    load: Load,
+    load: ComposeFunction,
     overrides: Sequence[str],
     list_strategies: Callable[[], Collection[str]],
     is_sweep: bool = False,

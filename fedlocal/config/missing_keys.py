@@ -11,12 +11,12 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError
 from fedlocal.config.baselines import override_key
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.own_clients import get_task_overrides
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.outputs import NOTICES
-from fedlocal.utils.spelling import respell
+from fedlocal.utils.spelling import to_stored_spelling
 
 # Composes a configuration from overrides.
-Load = Callable[[list[str]], DictConfig]
+ComposeFunction = Callable[[list[str]], DictConfig]
 # The entry of `hydra.runtime`.
 _DROPPED = "dropped_keys"
 
@@ -36,7 +36,7 @@ def get_group(key: str) -> str:
 
 
 def compose_known_keys(
-    load: Load, overrides: Sequence[str], optional: Collection[str]
+    load: ComposeFunction, overrides: Sequence[str], optional: Collection[str]
 ) -> tuple[DictConfig, list[str]]:
     """Compose a configuration, skipping the `optional` overrides whose keys do not exist.
 
@@ -49,13 +49,15 @@ def compose_known_keys(
         try:
             return load(remaining), missing
         except ConfigCompositionException as error:
-            unknown = [one for one in remaining if one in optional and _is_cause(one, error)]
+            unknown = [
+                one for one in remaining if one in optional and _is_unknown_key_error(one, error)
+            ]
             if not unknown:
                 raise
             missing += unknown
 
 
-def _is_cause(override: str, error: Exception) -> bool:
+def _is_unknown_key_error(override: str, error: Exception) -> bool:
     """Return whether a composition error reports the key of this nested override as unknown."""
     if not is_nested_override(override):
         return False
@@ -64,10 +66,12 @@ def _is_cause(override: str, error: Exception) -> bool:
     cause = error.__cause__
     if not isinstance(cause, ConfigAttributeError | ConfigKeyError):
         return False
-    return respell(f"{override_key(override)}.").startswith(respell(f"{cause.full_key}."))
+    return to_stored_spelling(f"{override_key(override)}.").startswith(
+        to_stored_spelling(f"{cause.full_key}.")
+    )
 
 
-def compose_sweep(load: Load, overrides: list[str]) -> DictConfig:
+def compose_sweep(load: ComposeFunction, overrides: list[str]) -> DictConfig:
     """Compose a sweep's configuration; a grid over options leaves unknown keys to its jobs."""
     cfg, missing = compose_known_keys(load, overrides, overrides)
     if not missing:
@@ -133,4 +137,4 @@ def print_dropped_keys(hydra: Any, file: TextIO | None = None) -> None:
         option = f"{group}={OmegaConf.select(hydra.runtime.choices, group)}"
         line = f"{option} runs without the experiment's {', '.join(keys)}, which it does not have"
         if NOTICES.is_new(line):
-            print(visible(line), file=file)
+            print(escape_controls(line), file=file)

@@ -6,7 +6,7 @@ import numpy as np
 
 from fedlocal.config.partitions_used import Partition
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.examples import LazySet
+from fedlocal.data.lazy.examples import LazyDataset
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.utils.run_warnings import get_logger
 
@@ -46,7 +46,7 @@ def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
         )
 
 
-def _list_options(lazy_set: LazySet) -> dict[str, Any]:
+def _list_options(lazy_set: LazyDataset) -> dict[str, Any]:
     """Return the `DataLoader` options that sets on one client should share, by display name."""
     return {
         "collate_fn": lazy_set.collate,

@@ -13,7 +13,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from fedlocal.config.arguments import OF_EVERY_MODEL
+from fedlocal.config.arguments import SHARED_MODEL_KEYS
 from fedlocal.config.errors import describe_user_code_error, instantiate_group
 from fedlocal.config.image_format import infer_image_format
 from fedlocal.config.initial_vocabulary import check_vocabulary
@@ -34,10 +34,10 @@ from fedlocal.models.image_input import ImageInput
 from fedlocal.objective import Loss
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.network.memory_options import apply_memory_options
-from fedlocal.objective.network.quantized import find_quantized_layers, guard_loading
+from fedlocal.objective.network.quantized import find_quantized_layers, register_quantized_load_hook
 from fedlocal.objective.options import ModelOptions
-from fedlocal.runs.results.adapter_only import check_whole_model, request_adapter_only
-from fedlocal.utils.model_size import refusing_huge_models
+from fedlocal.runs.results.adapter_only import check_not_adapter_only, request_adapter_only
+from fedlocal.utils.model_size import refuse_oversized_models
 from fedlocal.utils.reading import explain_parse_errors, require_regular_file
 from fedlocal.utils.run_layout import PREPARATION
 from fedlocal.utils.run_warnings import get_logger
@@ -48,10 +48,10 @@ log = get_logger(__name__)
 MODEL_OPTIONS = tuple(field.name for field in fields(ModelOptions))
 RUN_KEYS = (*MODEL_OPTIONS, "initial_weights")
 # Models that convert images to the scaling of their pretrained weights.
-_RESCALING = ("fedlocal.models.torchvision", "fedlocal.models.timm")
+_RESCALING_MODELS = ("fedlocal.models.torchvision", "fedlocal.models.timm")
 
 
-def model_of(
+def build_configured_model(
     cfg: DictConfig, dataset: Dataset, loss: Loss | None, client: int | None = None
 ) -> nn.Module:
     """Build the model for the dataset's shapes, and for a client if it takes `client_id`.
@@ -73,7 +73,7 @@ def model_of(
     )
     if takes_tokens or str(cfg.model._target_).startswith("fedlocal."):
         _check_input_kind(takes_tokens, dataset)
-    _check_positions(str(cfg.model._target_), dataset)
+    _check_per_token_targets(str(cfg.model._target_), dataset)
     if takes_tokens and "num_tokens" not in cfg.model:
         arguments.append(dataset.num_tokens)
     try:
@@ -90,7 +90,7 @@ def model_of(
             " model per client",
             cfg.model._target_,
         )
-    with torch.random.fork_rng(devices=[]), refusing_huge_models():
+    with torch.random.fork_rng(devices=[]), refuse_oversized_models():
         torch.manual_seed(cfg.seed)
         try:
             model = make_model(*arguments)
@@ -98,7 +98,7 @@ def model_of(
             if user_error := describe_user_code_error(error):
                 raise ValueError(f"model._target_={cfg.model._target_}: {user_error}") from error
             raise
-    if cfg.model._target_ in _RESCALING and cfg.model.get("pretrained"):
+    if cfg.model._target_ in _RESCALING_MODELS and cfg.model.get("pretrained"):
         _check_pretrained_input(cfg, dataset, model)
     if cfg.model.initial_weights is not None:
         load_weights(model, weights := Path(cfg.model.initial_weights))
@@ -122,7 +122,7 @@ def select_scaling(cfg: DictConfig, pixels: Pixels | None) -> dict[str, Any]:
 
     Returns {} for other models, and if the user has set `model.scaling`.
     """
-    is_taken = cfg.model._target_ in _RESCALING and "scaling" not in cfg.model
+    is_taken = cfg.model._target_ in _RESCALING_MODELS and "scaling" not in cfg.model
     return {"scaling": pixels and asdict(pixels)} if is_taken else {}
 
 
@@ -135,7 +135,7 @@ def find_forward(cfg: DictConfig) -> Any:
 def _select_shared_options(cfg: DictConfig) -> dict[str, Any]:
     """Return the generic `model.*` settings that fedlocal applies in place of the constructor."""
     group = cfg.model
-    given = [key for key in OF_EVERY_MODEL if key in group.keys()]
+    given = [key for key in SHARED_MODEL_KEYS if key in group.keys()]
     keys = {key for key in given if not can_take_parameter("model", group, key)}
     # Without adapters, only `model.frozen` says which parameters are frozen.
     if locate_target("model", group._target_) is causal_lm and group.get("lora") is None:
@@ -209,7 +209,7 @@ def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
     preparation = dataset.preparation
     if weights is None:
         return
-    check_whole_model(Path(weights))
+    check_not_adapter_only(Path(weights))
     check_vocabulary(require_regular_file(Path(weights)), dataset)
     stored = Path(weights).parent / PREPARATION
     if preparation is None or not stored.exists():
@@ -236,7 +236,7 @@ def load_weights(model: nn.Module, path: Path) -> None:
         FileNotFoundError: Nothing at `path`.
         ValueError: The file is damaged, or its tensors have other names or shapes.
     """
-    check_whole_model(path)
+    check_not_adapter_only(path)
     is_safetensors = require_regular_file(path).suffix == ".safetensors"
     advice = (
         "write the weights with torch.save(model.state_dict(), FILE), or name the file"
@@ -264,7 +264,7 @@ def load_weights(model: nn.Module, path: Path) -> None:
     for layer in find_quantized_layers(model).values():
         # Only an 8-bit layer that has not been called can load another base.
         if getattr(layer.weight, "SCB", None) is None:
-            guard_loading(layer)
+            register_quantized_load_hook(layer)
     model.load_state_dict(tensors)
 
 
@@ -294,7 +294,7 @@ def read_model_options(cfg: DictConfig) -> ModelOptions:
     return ModelOptions(**{key: given[key] for key in MODEL_OPTIONS})  # type: ignore[index, call-overload]
 
 
-def _check_positions(target: str, dataset: Dataset) -> None:
+def _check_per_token_targets(target: str, dataset: Dataset) -> None:
     """Refuse a built-in per-token model without per-token targets, and the reverse."""
     name = target.removeprefix("fedlocal.models.")
     if name in ("gpt", "causal_lm") and not dataset.has_token_targets:

@@ -1,7 +1,7 @@
 """Take the partition and `K` from data with client ids, unless the user sets them.
 
 Only the loaded data show whether they name clients. So composition lists the settings that nobody
-gave under the key `OPEN`, and the build of a run fills them in and removes the key.
+gave under the key `DATA_DERIVED_KEY`, and the build of a run fills them in and removes the key.
 """
 
 import re
@@ -22,27 +22,31 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-OPEN = "_from_data_"
-NATURAL = "partitions.natural"
-DEFAULT_COUNT = 8
+DATA_DERIVED_KEY = "_from_data_"
+NATURAL_TARGET = "partitions.natural"
+DEFAULT_CLIENT_COUNT = 8
 # Datasets of fedlocal whose files may name clients. Those of users may do so, too.
-_MAY_NAME = (
+_DATASETS_WITH_CLIENT_IDS = (
     "csv", "femnist", "heart_disease", "huggingface", "imagefolder", "instructions", "leaf", "npz",
     "shakespeare", "text", "tiny_shakespeare", "tokens",
 )  # fmt: skip
 
 
-def mark_open_settings(cfg: DictConfig, list_user_keys: Callable[[], Collection[str]]) -> None:
+def mark_data_derived_settings(
+    cfg: DictConfig, list_user_keys: Callable[[], Collection[str]]
+) -> None:
     """Record in the configuration which of `partition` and `K` the data may decide.
 
     Args:
         cfg: A composed configuration; changed in place.
         list_user_keys: Returns the top-level keys that the command line or a user's file sets.
     """
-    pop_open_settings(cfg)
+    pop_data_derived_settings(cfg)
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
     is_builtin = str(target).startswith("fedlocal.")
-    if target is None or (is_builtin and target.rpartition(".")[2] not in _MAY_NAME):
+    if target is None or (
+        is_builtin and target.rpartition(".")[2] not in _DATASETS_WITH_CLIENT_IDS
+    ):
         return
     fixed = {*list_user_keys()}
     if not is_builtin and "${K}" in str(OmegaConf.to_container(cfg.dataset)):
@@ -53,7 +57,7 @@ def mark_open_settings(cfg: DictConfig, list_user_keys: Callable[[], Collection[
         fixed.add("partition")
     if keys := [key for key in ("partition", "K") if key not in fixed]:
         with open_dict(cfg):
-            cfg[OPEN] = keys
+            cfg[DATA_DERIVED_KEY] = keys
 
 
 def has_partition_reference(settings: DictConfig | ListConfig) -> bool:
@@ -73,20 +77,20 @@ def assume_client_count(cfg: DictConfig) -> Iterator[None]:
     if cfg.K is not None:
         yield
         return
-    cfg.K = DEFAULT_COUNT
+    cfg.K = DEFAULT_CLIENT_COUNT
     try:
         yield
     finally:
         cfg.K = None
 
 
-def pop_open_settings(cfg: DictConfig) -> list[str]:
+def pop_data_derived_settings(cfg: DictConfig) -> list[str]:
     """Remove and return the record of which of `partition` and `K` the data may decide."""
     with open_dict(cfg):
-        return [*cfg.pop(OPEN, ())]
+        return [*cfg.pop(DATA_DERIVED_KEY, ())]
 
 
-def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset") -> str:
+def fill_data_derived_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset") -> str:
     """Set `partition` and `K` from the data's client ids, if in `keys`; also a `K` of null.
 
     Returns:
@@ -122,7 +126,7 @@ def _describe_split(cfg: DictConfig) -> dict[str, str]:
 
 def has_natural_partition(cfg: DictConfig) -> bool:
     """Return whether a configuration has `partition=natural`."""
-    return OmegaConf.select(cfg, "partition._target_") == NATURAL
+    return OmegaConf.select(cfg, "partition._target_") == NATURAL_TARGET
 
 
 def use_natural_partition(cfg: DictConfig) -> None:
@@ -133,7 +137,7 @@ def use_natural_partition(cfg: DictConfig) -> None:
         cfg.partition = settings
 
 
-def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: bool) -> None:
+def warn_of_ignored_client_ids(cfg: DictConfig, dataset: "Dataset", by_client_id: bool) -> None:
     """Warn if the partition ignores the dataset's client ids, or merges its clients.
 
     Args:
@@ -176,7 +180,7 @@ def _count_named_clients(cfg: DictConfig, dataset: "Dataset") -> int:
 def _choose_client_count(dataset: "Dataset") -> int:
     """Return the number of client ids; without any 8, or fewer if there are fewer examples."""
     examples = len(dataset.x_train) if dataset.ties is None else dataset.ties.count
-    return _count_ids(dataset) or min(DEFAULT_COUNT, examples)
+    return _count_ids(dataset) or min(DEFAULT_CLIENT_COUNT, examples)
 
 
 def _count_ids(dataset: "Dataset") -> int:

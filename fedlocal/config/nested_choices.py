@@ -9,14 +9,14 @@ from typing import Any, TypeVar
 
 from hydra.errors import ConfigCompositionException
 
-from fedlocal.config.users_names import UsersFirst
+from fedlocal.config.users_names import UserFirstRepository
 
 T = TypeVar("T")
 # Hydra's message, with the experiment and the choice.
 _UNUSED = re.compile(r"In 'experiment/(.+)': Could not override '(\w+@\w+(?:\.\w+)+)'")
 
 
-class ChoiceRepository(UsersFirst):
+class ChoiceRepository(UserFirstRepository):
     """A config repository that can omit nested choices from the defaults lists of experiments.
 
     Attributes:

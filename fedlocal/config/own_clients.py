@@ -9,10 +9,10 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-NATURAL = "partition=natural"
-TABLE = "fedlocal.data.csv"
+NATURAL_OVERRIDE = "partition=natural"
+CSV_TARGET = "fedlocal.data.csv"
 # Datasets with a setting `client`.
-NAMING = (TABLE, "fedlocal.data.huggingface", "fedlocal.data.instructions")
+CLIENT_COLUMN_TARGETS = (CSV_TARGET, "fedlocal.data.huggingface", "fedlocal.data.instructions")
 
 
 def compose_for_named_clients(
@@ -29,12 +29,12 @@ def compose_for_named_clients(
     cfg = compose_with()
     overridden = {one.lstrip("+").partition("=")[0] for one in get_task_overrides(cfg)}
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
-    if "partition" in overridden or target not in NAMING:
+    if "partition" in overridden or target not in CLIENT_COLUMN_TARGETS:
         return cfg
-    client = _resolved(cfg, "client")
-    path = _resolved(cfg, "path")
+    client = _resolve_dataset_setting(cfg, "client")
+    path = _resolve_dataset_setting(cfg, "path")
     has_client_column = "dataset.client" in overridden and client not in ("", None)
-    is_folder = target == TABLE and bool(path) and Path(str(path)).expanduser().is_dir()
+    is_folder = target == CSV_TARGET and bool(path) and Path(str(path)).expanduser().is_dir()
     # The command line takes precedence over files.
     if not (
         has_client_column
@@ -42,7 +42,7 @@ def compose_for_named_clients(
     ):
         return cfg
     try:
-        natural = compose_with(NATURAL)
+        natural = compose_with(NATURAL_OVERRIDE)
     except HydraException:
         return cfg
     # Giving a setting of another partition counts as choosing that partition.
@@ -55,7 +55,7 @@ def get_task_overrides(cfg: DictConfig) -> list[str]:
     return written
 
 
-def _resolved(cfg: DictConfig, key: str) -> object:
+def _resolve_dataset_setting(cfg: DictConfig, key: str) -> object:
     """Return a setting of the dataset, which may refer to Hydra's; None if it is not known yet."""
     hydra = HydraConfig.instance()
     before = hydra.cfg

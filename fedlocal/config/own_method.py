@@ -11,7 +11,7 @@ from fedlocal.config.client_optimizer import has_standard_optimizer
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.rates import build_lr_schedule
 from fedlocal.config.target_lookup import locate_target
-from fedlocal.config.type_checks import OF_EVERY_METHOD, OF_STEPS, is_method_class
+from fedlocal.config.type_checks import SGD_KEYS, SHARED_METHOD_KEYS, is_method_class
 from fedlocal.methods.method import Method
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.slots.compress import Identity
@@ -20,7 +20,7 @@ from fedlocal.slots.period import ConstantPeriod, Epochs
 from fedlocal.utils.run_warnings import warn
 
 # Groups that change a strategy's slots, and have no argument of `simulate`.
-_OF_SLOTS = ("correction", "outer_rate", "companion")
+_STRATEGY_ONLY_GROUPS = ("correction", "outer_rate", "companion")
 # The arguments that the command passes, with their keys and defaults in conf/config.yaml.
 _DEFAULTS = {"lr": ("lr", 0.1), "period": ("H", 10)}
 
@@ -63,7 +63,7 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
             f" epochs={method.epochs}; add strategy.epochs=null to take H steps",
             stacklevel=2,
         )
-    refused = {group: cfg.get(group) is not None for group in _OF_SLOTS} | {
+    refused = {group: cfg.get(group) is not None for group in _STRATEGY_ONLY_GROUPS} | {
         "inner": cfg.get("inner") is not None and not has_standard_optimizer(cfg),
         "downlink": instantiate_group("downlink", cfg.downlink) != Identity(),
         "period": period is not None and not length,
@@ -71,13 +71,13 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
     }
     rate = build_lr_schedule(cfg)
     return method, RunProtocol(
-        inner=_build_optimizer(cfg, {key: settings[key] for key in OF_STEPS if key in settings}),
+        inner=_build_optimizer(cfg, {key: settings[key] for key in SGD_KEYS if key in settings}),
         rate=None if type(rate) is ConstantRate and rate.lr == method.lr else rate,
         period=period if type(period) is Epochs and period.max_epochs is not None else None,
         weights=settings.get("weights", "examples"),
         uplink=instantiate_group("uplink", cfg.uplink),
         taken={
-            key: cfg.strategy[key] for key in {*OF_EVERY_METHOD} & {*cfg.strategy} - {*settings}
+            key: cfg.strategy[key] for key in {*SHARED_METHOD_KEYS} & {*cfg.strategy} - {*settings}
         },
         refused=tuple(key for key, is_given in refused.items() if is_given),
     )
@@ -104,7 +104,7 @@ def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method
             return create(**length), rejected
         except TypeError as error:
             match = re.search(r"unexpected keyword argument '(\w+)'", str(error))
-            if match is None or match[1] not in {*group} & {*OF_EVERY_METHOD}:
+            if match is None or match[1] not in {*group} & {*SHARED_METHOD_KEYS}:
                 raise
             with open_dict(group):
                 rejected[match[1]] = group.pop(match[1])

@@ -12,21 +12,21 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.mixed_loaders import check_mixed_loaders
-from fedlocal.config.named_clients import warn_of_other_clients
+from fedlocal.config.named_clients import warn_of_ignored_client_ids
 from fedlocal.config.partitions_used import Partition
-from fedlocal.data.dataset import Dataset, are_masks, get_categories
-from fedlocal.data.flwr_partitioner import BY_OWNER, flwr_partition
+from fedlocal.data.dataset import Dataset, are_segmentation_masks, get_categories
+from fedlocal.data.flwr_partitioner import NATURAL_ID_PARTITIONERS, flwr_partition
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.custom import OpenedDataset
 from fedlocal.data.split_constraints import Ties
 from fedlocal.objective.network.forward import Task
-from fedlocal.utils.formats import FORMER_CLIENT_TESTS
+from fedlocal.utils.formats import LEGACY_CLIENT_TESTS_KEY
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # Schemes whose clients differ by their classes.
-BY_LABEL = (
+LABEL_SCHEMES = (
     "classes_per_client",
     "dirichlet",
     "dirichlet_prior",
@@ -40,7 +40,7 @@ RI_SGD = "strategies._redundancy.ri_sgd"
 REDUNDANT = "partitions.redundant"
 
 
-def labels_of(dataset: Dataset) -> NDArray[np.int64]:
+def get_partition_labels(dataset: Dataset) -> NDArray[np.int64]:
     """Return the labels to partition the examples by, [n]: categories, classes, or else zeros."""
     if (categories := get_categories(dataset)) is not None:
         return categories
@@ -49,7 +49,7 @@ def labels_of(dataset: Dataset) -> NDArray[np.int64]:
     return dataset.y_train.cpu().numpy()
 
 
-def warn_of_other_labels(dataset: Dataset, task: Task | None) -> None:
+def warn_of_label_mismatch(dataset: Dataset, task: Task | None) -> None:
     """Warn if the class targets of a batch differ from the labels used for partitioning."""
     targets = None if task is None or task.has_labels or not dataset.has_labels else task.targets
     if targets is not None and targets.dim() == 1 and not targets.is_floating_point():
@@ -75,13 +75,13 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
         dataset.num_classes is None and dataset.y_train.dim() > 2
     )
     has_labels = dataset.has_labels or get_categories(dataset) is not None
-    if is_structured and not has_labels and {kind, base} & {*BY_LABEL}:
+    if is_structured and not has_labels and {kind, base} & {*LABEL_SCHEMES}:
         raise ValueError(
             f"partition={kind} splits by class, but dataset {dataset.name} has no labels 0, 1, ...:"
             " neither an attribute `targets`, nor such a last entry in its examples; partition=iid"
             " and partition=quantity need none"
         )
-    if dataset.has_token_targets and not has_labels and kind in BY_LABEL:
+    if dataset.has_token_targets and not has_labels and kind in LABEL_SCHEMES:
         log.warning(
             "partition=%s splits by class, but token windows have no class, so the clients' texts"
             " are close to IID; use partition=natural for the dataset's own clients, or"
@@ -89,7 +89,7 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
             kind,
             "; dataset.label=KEY gives conversations a class" * (dataset.name == "instructions"),
         )
-    if kind in BY_LABEL and are_masks(dataset.x_train, dataset.y_train):
+    if kind in LABEL_SCHEMES and are_segmentation_masks(dataset.x_train, dataset.y_train):
         log.warning(
             "partition=%s splits by class, but an image with a mask has no single class, so the"
             " clients' images are close to IID; use partition=iid for equal shares",
@@ -124,7 +124,7 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
     _check_copies(cfg, dataset)
     check_mixed_loaders(dataset, partition)
-    warn_of_other_clients(cfg, dataset, _is_client_id_scheme(scheme))
+    warn_of_ignored_client_ids(cfg, dataset, _is_client_id_scheme(scheme))
     return partition if ties is None else _expand_groups_to_examples(partition, ties)
 
 
@@ -197,7 +197,7 @@ def _build_scheme(cfg: DictConfig) -> tuple[Any, int]:
     while isinstance(group, DictConfig):
         with open_dict(group):
             seed = group.pop("seed", None)
-            group.pop(FORMER_CLIENT_TESTS, None)
+            group.pop(LEGACY_CLIENT_TESTS_KEY, None)
         if seed is not None and group_key != "partition":
             raise ValueError(
                 f"{group_key}.seed={seed} would do nothing: a base partition uses the seed of the"
@@ -214,7 +214,7 @@ def _is_client_id_scheme(scheme: "partial[Any] | Callable[..., Any]") -> bool:
     """Return whether the scheme, or the base it is built on, splits by client ids."""
     if isinstance(scheme, partial):
         if scheme.func is flwr_partition:
-            return scheme.keywords.get("name") in BY_OWNER
+            return scheme.keywords.get("name") in NATURAL_ID_PARTITIONERS
         base = scheme.keywords.get("base")
         return _is_client_id_scheme(base if base is not None else scheme.func)
     return next(iter(inspect.signature(scheme).parameters)) == "client_ids"

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from fedlocal.config.arguments import allow_shared_keys, format_override_value
 from fedlocal.config.baselines import override_key
-from fedlocal.config.dotted_strategy import DOTTED
+from fedlocal.config.dotted_strategy import DOTTED_NAME
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.flat_config import flatten
@@ -20,10 +20,10 @@ from fedlocal.utils.flat_config import flatten
 PER_STRATEGY = "per_strategy"
 _OVERRIDE = re.compile(rf"\+{{0,2}}{PER_STRATEGY}\.([\w-]+)\.([^=]+)=(.*)", re.DOTALL)
 # Keys that decide which settings apply, or that concern the sweep as a whole.
-_FIXED = re.compile(rf"(strategy|experiment|baselines|(hydra|{PER_STRATEGY})([./].*)?)")
+_SWEEP_WIDE_KEYS = re.compile(rf"(strategy|experiment|baselines|(hydra|{PER_STRATEGY})([./].*)?)")
 
 
-class MethodSetting(NamedTuple):
+class StrategySetting(NamedTuple):
     """A setting that applies only to one strategy: `+per_strategy.STRATEGY.KEY=VALUE`.
 
     Attributes:
@@ -47,22 +47,24 @@ class MethodSetting(NamedTuple):
         return allow_shared_keys([f"{self.key}={self.value}"])[0]
 
 
-def parse_strategy_setting(override: str) -> MethodSetting | None:
+def parse_strategy_setting(override: str) -> StrategySetting | None:
     """Return the setting of one strategy that an override gives; None for other overrides.
 
     >>> parse_strategy_setting("+per_strategy.fedprox.strategy.mu=0.01")
-    MethodSetting(strategy='fedprox', key='strategy.mu', value='0.01')
+    StrategySetting(strategy='fedprox', key='strategy.mu', value='0.01')
     """
     found = _OVERRIDE.fullmatch(override)
-    return MethodSetting(*_split_name(found[1], found[2]), found[3]) if found else None
+    return (
+        StrategySetting(*_split_strategy_and_key(found[1], found[2]), found[3]) if found else None
+    )
 
 
-def _split_name(first: str, rest: str) -> tuple[str, str]:
+def _split_strategy_and_key(first: str, rest: str) -> tuple[str, str]:
     """Split the dotted path `first`.`rest` into (strategy name, config key).
 
     A strategy name such as `module.Class` ends where a top-level key of fedlocal begins.
 
-    >>> _split_name("mine", "Mine.strategy.mu"), _split_name("fedavg", "variable.lr")
+    >>> _split_strategy_and_key("mine", "Mine.strategy.mu"), _split_strategy_and_key("fedavg", "variable.lr")
     (('mine.Mine', 'strategy.mu'), ('fedavg', 'variable.lr'))
     """
     parts = rest.split(".")
@@ -86,7 +88,7 @@ def has_per_strategy_reference(*texts: object) -> bool:
 
 def collect_strategy_settings(
     overrides: Sequence[str], recipe: Any, strategies: Collection[str]
-) -> list[MethodSetting]:
+) -> list[StrategySetting]:
     """Return the `per_strategy` settings of a recipe and of the command line, which prevails.
 
     Args:
@@ -102,19 +104,19 @@ def collect_strategy_settings(
     taken = {(one.strategy, one.key) for one in from_command}
     from_files = [
         one
-        for one in _of_recipe(recipe)
+        for one in _parse_recipe_settings(recipe)
         if (one.strategy, one.key) not in taken and one.key not in keys
     ]
     for one in (settings := [*from_files, *from_command]):
-        if one.strategy not in strategies and not DOTTED.fullmatch(one.strategy):
+        if one.strategy not in strategies and not DOTTED_NAME.fullmatch(one.strategy):
             near = did_you_mean(one.strategy, strategies)
             raise ValueError(f"{one.override}: there is no strategy={one.strategy}{near}")
-        if _FIXED.fullmatch(one.key):
+        if _SWEEP_WIDE_KEYS.fullmatch(one.key):
             raise ValueError(f"{one.override}: {one.key} cannot be set for a single strategy")
     return settings
 
 
-def _of_recipe(recipe: Any) -> list[MethodSetting]:
+def _parse_recipe_settings(recipe: Any) -> list[StrategySetting]:
     """Parse a recipe's `per_strategy` mapping; raise ValueError if it is malformed."""
     if not isinstance(recipe, Mapping) or not all(isinstance(x, Mapping) for x in recipe.values()):
         raise ValueError(
@@ -122,7 +124,7 @@ def _of_recipe(recipe: Any) -> list[MethodSetting]:
             f" got {format_override_value(recipe)}"
         )
     return [
-        MethodSetting(*_split_name(strategy, key), format_override_value(value))
+        StrategySetting(*_split_strategy_and_key(strategy, key), format_override_value(value))
         for strategy, settings in recipe.items()
         for key, value in flatten(settings).items()
     ]
@@ -168,6 +170,6 @@ def route_strategy_settings(jobs: Sequence[Sequence[str]]) -> tuple[list[list[st
     return routed_jobs, [*dict.fromkeys(describe_unused_setting(one) for one in unused if one)]
 
 
-def describe_unused_setting(setting: MethodSetting) -> str:
+def describe_unused_setting(setting: StrategySetting) -> str:
     """Return the warning about a `per_strategy` override whose strategy does not run."""
     return f"{setting.override} has no effect, because no run has strategy={setting.strategy}"

@@ -6,8 +6,8 @@ from typing import Any
 
 from omegaconf import DictConfig
 
-from fedlocal.config.arguments import OF_EVERY_DATASET
-from fedlocal.config.data import VALIDATION
+from fedlocal.config.arguments import SHARED_DATASET_KEYS
+from fedlocal.config.data import VALIDATION_FRACTION_KEY
 from fedlocal.data.dataset import Dataset
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.leakage import build_non_private_cost
@@ -17,9 +17,9 @@ from fedlocal.utils.reading import FileRefused, read_json
 from fedlocal.utils.run_layout import CHECKSUMS, SUMMARY
 from fedlocal.utils.secret_files import is_private
 
-OURS = "fedlocal.data."
+BUILTIN_DATASET_PREFIX = "fedlocal.data."
 # Keys that locate the files of built-in datasets.
-FILES = ("_target_", "path", "root", "repo")
+SOURCE_KEYS = ("_target_", "path", "root", "repo")
 
 
 def find_held_out_sets(dataset: Dataset, target: str) -> tuple[str, ...] | None:
@@ -29,7 +29,11 @@ def find_held_out_sets(dataset: Dataset, target: str) -> tuple[str, ...] | None:
         dataset: The dataset.
         target: `_target_` of its loader.
     """
-    return dataset.set_aside if target.startswith(OURS) or dataset.set_aside else None
+    return (
+        dataset.set_aside
+        if target.startswith(BUILTIN_DATASET_PREFIX) or dataset.set_aside
+        else None
+    )
 
 
 def find_preprocessing_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
@@ -71,6 +75,10 @@ def _is_from_folder(weights: Path) -> bool:
 
 def _identify_source(dataset: Mapping[str, Any]) -> dict[str, str]:
     """Return the settings that identify the source of a dataset's examples."""
-    is_builtin = str(dataset["_target_"]).startswith(OURS)
-    keys = FILES if is_builtin else sorted({*dataset} - {VALIDATION, *OF_EVERY_DATASET})
+    is_builtin = str(dataset["_target_"]).startswith(BUILTIN_DATASET_PREFIX)
+    keys = (
+        SOURCE_KEYS
+        if is_builtin
+        else sorted({*dataset} - {VALIDATION_FRACTION_KEY, *SHARED_DATASET_KEYS})
+    )
     return {key: str(dataset.get(key)) for key in keys}

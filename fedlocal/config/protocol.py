@@ -13,23 +13,23 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.arguments import format_override_value
-from fedlocal.config.named_clients import OPEN
-from fedlocal.config.unused_settings import unread
+from fedlocal.config.named_clients import DATA_DERIVED_KEY
+from fedlocal.config.unused_settings import find_unread_settings
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.published import PUBLISHED, PublishedResult
 
 # Key of the run's record in a composed configuration. The summary stores it as `published`.
-RECORD = "_published_"
+PUBLISHED_RECORD_KEY = "_published_"
 # Keys and groups that are no part of a protocol.
-_FREE = (
+_NON_PROTOCOL_KEYS = (
     "seed", "partition.seed", "name", "dataset.root", "dataset.path", "dataset.download", "spill",
     "dataset.stream", "dataset.workers",
     "device", "deterministic", "accumulate", "runtime", "clock", "tracking", "checkpoint",
     "metrics", "diagnostics", "evaluate.batch_size", "evaluate.train_examples", "baselines",
-    "model.adapter_only", "experiment", "hydra", PUBLISHED, OPEN,
+    "model.adapter_only", "experiment", "hydra", PUBLISHED, DATA_DERIVED_KEY,
 )  # fmt: skip
 # Keys by which `dataset=npz` differs from the loader of the same images.
-_OF_NPZ = ("dataset._target_", "dataset.reading", "dataset.num_classes", "dataset.task")
+_NPZ_KEYS = ("dataset._target_", "dataset.reading", "dataset.num_classes", "dataset.task")
 _IMAGE_AXES = 4
 _KEYS = ("recipe", "sources", "deviations", "incomparable", "examples")
 
@@ -56,7 +56,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
         reasons = [*_list_deviations(block.get("incomparable", ()), cfg)]
         matches = [
             (selector, one)
-            for selector, one in _results(block["sources"])
+            for selector, one in _parse_results(block["sources"])
             if _has_settings(selector, cfg)
         ]
     except (TypeError, ValueError) as error:
@@ -81,17 +81,17 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
                 asdict(one) for result_selector, one in matches if {*result_selector} == {*selector}
             ],
             "deviations": deviations,
-            "changed": [*_changes(cfg, protocol, is_npz)],
+            "changed": [*_list_protocol_changes(cfg, protocol, is_npz)],
         } | ({"incomparable": reasons} if reasons else {})
     with open_dict(cfg):
-        cfg[RECORD] = record
+        cfg[PUBLISHED_RECORD_KEY] = record
 
 
 def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
     """Record overrides applied after composition, by key, as changes to the published protocol."""
-    if RECORD in cfg.keys():
-        added = [line for key, line in overrides.items() if not _is_within(key, _FREE)]
-        cfg[RECORD].changed = [*cfg[RECORD].changed, *added]
+    if PUBLISHED_RECORD_KEY in cfg.keys():
+        added = [line for key, line in overrides.items() if not _is_within(key, _NON_PROTOCOL_KEYS)]
+        cfg[PUBLISHED_RECORD_KEY].changed = [*cfg[PUBLISHED_RECORD_KEY].changed, *added]
 
 
 def complete_published_record(
@@ -126,7 +126,7 @@ def _check_keys(block: Mapping[str, Any]) -> None:
             raise ValueError(f"{key} must be a list")
 
 
-def _results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResult]]:
+def _parse_results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResult]]:
     """Yield (selecting overrides, published result) for each result in a recipe's `sources`."""
     for source in sources:
         if not isinstance(source, dict) or not isinstance(source.get("results"), dict):
@@ -157,23 +157,24 @@ def _list_deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
 def _has_settings(overrides: Sequence[str], cfg: DictConfig) -> bool:
     """Return whether a configuration has all the values that these overrides specify."""
     return all(
-        (_get_chosen_option(cfg, one.key_or_group) or _value(cfg, one.key_or_group)) == one.value()
+        (_get_chosen_option(cfg, one.key_or_group) or _get_setting(cfg, one.key_or_group))
+        == one.value()
         for one in OverridesParser.create().parse_overrides([*overrides])
     )
 
 
-def _changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[str]:
+def _list_protocol_changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[str]:
     """Yield the settings in which a run differs from the published protocol, as overrides.
 
     `is_npz` says that the run reads the protocol's images from an npz file, which is no change.
     """
-    ignored = [*_FREE, *unread(cfg)]
+    ignored = [*_NON_PROTOCOL_KEYS, *find_unread_settings(cfg)]
     if is_npz:
         # A key that only one of the two loaders has counts only if the run sets it.
         unshared = (f"dataset.{key}" for key in map(str, {*protocol.dataset} ^ {*cfg.dataset}))
-        ignored += [*_OF_NPZ, *(key for key in unshared if not _value(cfg, key))]
+        ignored += [*_NPZ_KEYS, *(key for key in unshared if not _get_setting(cfg, key))]
     for group in dict.fromkeys([*cfg.hydra.runtime.choices, *protocol.hydra.runtime.choices]):
-        is_free = "@" in group or group.partition("/")[0] in _FREE
+        is_free = "@" in group or group.partition("/")[0] in _NON_PROTOCOL_KEYS
         is_free = is_free or (is_npz and group == "dataset")
         if not is_free and _get_chosen_option(cfg, group) != _get_chosen_option(protocol, group):
             ignored.append(group)
@@ -183,7 +184,7 @@ def _changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[st
     for key in dict.fromkeys([*protocol_settings, *run_settings]):
         if _is_within(key, ignored) or run_settings.get(key) == protocol_settings.get(key):
             continue
-        if (value := _value(cfg, key)) != _value(protocol, key):
+        if (value := _get_setting(cfg, key)) != _get_setting(protocol, key):
             yield f"{key}={format_override_value(value)}"
 
 
@@ -201,7 +202,7 @@ def _get_chosen_option(cfg: DictConfig, group: str) -> str | None:
     return cfg.hydra.runtime.choices.get(group)
 
 
-def _value(cfg: DictConfig, key: str) -> Any:
+def _get_setting(cfg: DictConfig, key: str) -> Any:
     """Return the value of a dotted key as a plain object; None if it is missing or unresolvable."""
     value = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
     return OmegaConf.to_container(value) if OmegaConf.is_config(value) else value

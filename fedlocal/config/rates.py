@@ -6,7 +6,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.config.arguments import OF_EVERY_RATE
+from fedlocal.config.arguments import WARMUP_KEYS
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.slots.inner.base import ConstantRate, Rate
@@ -50,7 +50,7 @@ def _read_warmup(group: Any) -> dict[str, Any]:
     """Return the `rate.warmup_*` settings that the schedule's own target does not take."""
     if not isinstance(group, DictConfig) or "_target_" not in group:
         return {}
-    given = [key for key in OF_EVERY_RATE if key in group.keys()]
+    given = [key for key in WARMUP_KEYS if key in group.keys()]
     return {key: group[key] for key in given if not can_take_parameter("rate", group, key)}
 
 

@@ -13,14 +13,14 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal._compat.added_keys import (
     PASSED_IF_ACCEPTED,
     PASSED_IF_REQUIRED,
-    added_keys,
     is_added_key,
+    list_added_keys,
 )
 from fedlocal._compat.recipes_v4 import to_legacy_path
 from fedlocal._compat.recipes_v5 import CHANGED_SETTINGS
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
-from fedlocal.config.errors import OURS
+from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES
 from fedlocal.config.own_clients import get_task_overrides
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.config.target_lookup import locate_target
@@ -163,7 +163,7 @@ def can_have_replaced_options(cfg: DictConfig, overrides: Sequence[str]) -> bool
         bool(cfg.hydra.runtime.choices.get("experiment"))
         or f"{PUBLISHED}.recipe" in settings
         or any(_TARGET in one or "hydra.searchpath" in one for one in overrides)
-        or not all(target.startswith(OURS) for target in targets)
+        or not all(target.startswith(BUILTIN_TARGET_PREFIXES) for target in targets)
     )
 
 
@@ -179,7 +179,7 @@ def _list_unpassed_added_keys(
     """
     for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED):
         is_passed = is_accepted if table is PASSED_IF_ACCEPTED else _is_required
-        for key in added_keys(file.path, table):
+        for key in list_added_keys(file.path, table):
             # The keys of a nested mapping are set one by one.
             inside = [one for name, one in setters.items() if f"{name}.".startswith(f"{key}.")]
             is_default = {one.path for one in inside} == {file.path} and has_key(cfg, key)
@@ -247,11 +247,11 @@ def is_set_by_override(key: str, overrides: Sequence[str]) -> bool:
 def is_accepted(cfg: DictConfig, key: str) -> bool:
     """Return whether the target of a key's group takes the key."""
     # It imports torch, which help and completion do not need.
-    from fedlocal.config.type_checks import accepts
+    from fedlocal.config.type_checks import is_accepted_key
 
     group, _, name = key.rpartition(".")
     try:
-        return accepts(group, OmegaConf.select(cfg, group), name)
+        return is_accepted_key(group, OmegaConf.select(cfg, group), name)
     except ValueError:
         # Building the run reports a target that cannot be imported.
         return True

@@ -14,26 +14,28 @@ from fedlocal.config.search import choose_search_direction
 from fedlocal.utils.run_layout import HYDRA_RECORDS, ORIGIN
 
 # Characters that are special in a path, in a shell or on Windows.
-SPECIAL = re.compile(r"[^\w.-]+")
+SPECIAL_CHARACTERS = re.compile(r"[^\w.-]+")
 # Maximum length of a run's name within its folder name.
-LONGEST = 80
+MAX_NAME_LENGTH = 80
 
 
-def records_folder(run_folder: str) -> str | None:
+def choose_records_folder(run_folder: str) -> str | None:
     """Return Hydra's output subfolder; None for an existing run, to preserve its records."""
     return None if (Path(run_folder) / ORIGIN).exists() else HYDRA_RECORDS
 
 
-def as_ending(name: str | None) -> str:
+def format_folder_suffix(name: str | None) -> str:
     """Return a run's name as a safe suffix for its folder name; "" if the run has no name.
 
-    >>> as_ending("FedBN, 5 steps")
+    >>> format_folder_suffix("FedBN, 5 steps")
     '-FedBN_5_steps'
     """
-    return f"-{SPECIAL.sub('_', str(name))[:LONGEST]}" if name else ""
+    return f"-{SPECIAL_CHARACTERS.sub('_', str(name))[:MAX_NAME_LENGTH]}" if name else ""
 
 
-def goal_metric(personal: Sequence[str] | None, buffers: str, clients: bool | None) -> str | None:
+def choose_default_goal_metric(
+    personal: Sequence[str] | None, buffers: str, clients: bool | None
+) -> str | None:
     """Return the default metric of goals and searches; None leaves the choice to the strategy.
 
     Args:
@@ -45,7 +47,9 @@ def goal_metric(personal: Sequence[str] | None, buffers: str, clients: bool | No
     return "client_accuracy_mean" if is_personal and clients else None
 
 
-def search_direction(metric: str | None, mode: str, *, _root_: DictConfig | None = None) -> str:
+def resolve_search_direction(
+    metric: str | None, mode: str, *, _root_: DictConfig | None = None
+) -> str:
     """Return whether a search maximizes or minimizes the goal's metric."""
     return choose_search_direction(DictConfig({}) if _root_ is None else _root_, metric, mode)
 
@@ -56,10 +60,10 @@ RESOLVERS: dict[str, Callable[..., Any]] = {
     "div": lambda a, b: a / b,
     "ceil_div": lambda a, b: -(-a // max(b, 1)),
     "floor_div": lambda a, b: a // max(b, 1),
-    "goal_metric": goal_metric,
-    "as_ending": as_ending,
-    "search_direction": search_direction,
-    "records_folder": records_folder,
+    "goal_metric": choose_default_goal_metric,
+    "as_ending": format_folder_suffix,
+    "search_direction": resolve_search_direction,
+    "records_folder": choose_records_folder,
 }
 _NAMESPACE = "fedlocal."
 # The beginning of a call of one of them. An odd number of backslashes escapes it.

@@ -5,13 +5,17 @@ from math import ceil
 from typing import Any
 
 from fedlocal.config.build import Job
-from fedlocal.data.clients import held_mask
+from fedlocal.data.clients import compute_assigned_mask
 from fedlocal.methods.simulation import get_decision
 from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.extensions.attack import get_attack
 from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.goal import find_budget
-from fedlocal.rounds.memory_needs import find_group_runner, old_state_readers, single_update_readers
+from fedlocal.rounds.memory_needs import (
+    find_group_runner,
+    list_old_state_readers,
+    list_single_update_readers,
+)
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import list_snapshot_keepers
 from fedlocal.runs.results.devices import describe_devices
@@ -21,15 +25,15 @@ from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.period.around import Grace, PeriodWrapper
 from fedlocal.slots.period.divided import Divided
-from fedlocal.utils.escaping import visible
-from fedlocal.utils.opt_in import opted_in
+from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.opt_in import find_opted_in_class
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import record_warning
-from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.trees import leaves
 
-PERSONAL = (
+PERSONALIZATION_NOTE = (
     "; test acc is the mean over the personalized models, each tested on the data of all"
     " clients; evaluate.clients=true tests each model on its own client's data"
 )
@@ -53,7 +57,7 @@ def print_run_banner(job: Job, description: Mapping[str, Any]) -> None:
     )
     _record_table_warnings(job)
     for line in (*_describe_table(job), format_headline(job, choices), *notes):
-        print(visible(line), flush=True)
+        print(escape_controls(line), flush=True)
 
 
 def print_sweep_banner(job: Job) -> None:
@@ -66,7 +70,7 @@ def print_sweep_banner(job: Job) -> None:
     )
     _record_table_warnings(job)
     for line in filter(NOTICES.is_new, lines):
-        print(visible(line), flush=True)
+        print(escape_controls(line), flush=True)
 
 
 def _record_table_warnings(job: Job) -> None:
@@ -124,7 +128,7 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
 
     sim = job.simulation
     cohort_size = ceil(sim.participation * len(sim.clients))
-    if not isinstance(sim, Simulation) or not is_large(cohort_size, len(sim.start)):
+    if not isinstance(sim, Simulation) or not is_too_large_to_stack(cohort_size, len(sim.start)):
         return
     is_streamed = job.engine is None and (find_group_runner(sim) or can_shard_clients(sim))
     runtime = [] if is_streamed else [f"runtime={choices['runtime']}"]
@@ -132,7 +136,7 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
         readers = ["timing=asynchronous"]
         runtime = []
     else:
-        readers = single_update_readers(sim) + runtime
+        readers = list_single_update_readers(sim) + runtime
     if readers:
         yield (
             f"memory: a round holds the updates of all {cohort_size:,} clients"
@@ -141,7 +145,7 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
     best = [] if sim.keep_best is None else ["checkpoint.best"]
     callbacks = [f"the callback {name}" for name in list_snapshot_keepers(job.callbacks)]
     state_bytes = sum(tensor.nbytes for tensor in leaves(sim.init_client_state()))
-    if state_bytes and (readers := old_state_readers(sim) + callbacks + best + runtime):
+    if state_bytes and (readers := list_old_state_readers(sim) + callbacks + best + runtime):
         yield (
             f"memory: a round also holds earlier states of its clients"
             f" ({decimal(cohort_size * state_bytes)}), for {', '.join(readers)}"
@@ -165,7 +169,7 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
     held_out = [] if sim.client_test is None else sim.client_test.rows
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
     if isinstance(sim, Simulation):
-        note = PERSONAL if sim.has_personal and not held_out else ""
+        note = PERSONALIZATION_NOTE if sim.has_personal and not held_out else ""
         parameters = format_count(len(sim.start), "parameter", ",")
     else:
         note = "; each client keeps its own model" * sim.keeps_models
@@ -180,7 +184,7 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
     attack = get_attack(sim) if isinstance(sim, Simulation) else sim.protocol.attack
     if attack is not None:
         note += f"; {_describe_attack(attack, choices)}"
-    examples = format_count(int(held_mask(sim.clients).sum()), "example", ",")
+    examples = format_count(int(compute_assigned_mask(sim.clients).sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
         f" {format_count(len(sim.clients), 'client')} by {split} partition, {strategy},"
@@ -202,7 +206,9 @@ def _describe_period(period: Period) -> str:
     if isinstance(period, ConstantPeriod):
         return f"H={period.period}"
     if isinstance(period, Epochs):
-        is_drawn = period.max_epochs is not None and opted_in(period, "steps", DrawsEpochs)
+        is_drawn = period.max_epochs is not None and find_opted_in_class(
+            period, "steps", DrawsEpochs
+        )
         most = f" to {period.max_epochs}" if is_drawn else ""
         return f"{period.epochs:g}{most} local epoch{'s' * (period.epochs != 1 or bool(most))}"
     if isinstance(period, PeriodWrapper):

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.config.components import build_companion, build_extensions, build_metrics
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.held_out_sets import pair
+from fedlocal.config.held_out_sets import to_optional_pair
 from fedlocal.config.model import find_forward, read_model_options
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.privacy_leaks import (
@@ -53,7 +53,7 @@ def build_problem(
         model=model,
         clients=clients,
         loss=loss,
-        test=None if is_test_local else pair(dataset.x_test, dataset.y_test),
+        test=None if is_test_local else to_optional_pair(dataset.x_test, dataset.y_test),
         options=read_model_options(cfg),
         validation=validation,
         public=public,
@@ -107,11 +107,11 @@ def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> En
     return Environment(
         runtime=runtime,
         device=cfg.device,
-        dtype=_dtype(cfg.dtype),
+        dtype=_parse_dtype(cfg.dtype),
         clock=instantiate_clock(cfg),
         faults=instantiate_group("faults", cfg.faults),
         deadline=instantiate_group("deadline", cfg.deadline),
-        spill=_spill(cfg.spill, has_engine),
+        spill=_validate_spill_folder(cfg.spill, has_engine),
         guard=instantiate_group("guard", cfg.guard),
         attack=_instantiate_optional_group(cfg, "attack"),
         availability=_instantiate_optional_group(cfg, "availability"),
@@ -141,7 +141,7 @@ def _build_step_options(cfg: DictConfig) -> StepOptions:
     return StepOptions(augment, cfg.precision, cfg.clip_norm, cfg.accumulate)
 
 
-def _spill(folder: str | None, has_engine: bool) -> str | None:
+def _validate_spill_folder(folder: str | None, has_engine: bool) -> str | None:
     """Return the folder for offloaded client states; raise ValueError if an engine runs the job."""
     if folder is not None and has_engine:
         raise ValueError(
@@ -151,7 +151,7 @@ def _spill(folder: str | None, has_engine: bool) -> str | None:
     return folder
 
 
-def _dtype(name: str) -> torch.dtype:
+def _parse_dtype(name: str) -> torch.dtype:
     """Return the torch dtype of this name; raise ValueError if it is not supported."""
     if name not in DTYPES:
         raise ValueError(f"dtype must be one of {', '.join(DTYPES)}, got {name!r}")

@@ -7,7 +7,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.rounds.cost_budget import is_budget_goal
 from fedlocal.slots.period.adacomm import AdaComm
-from fedlocal.slots.period.around import layers
+from fedlocal.slots.period.around import walk_periods
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.run_warnings import get_logger
 
@@ -31,7 +31,7 @@ def choose_round_limit(cfg: DictConfig, strategy: object, is_private: bool) -> i
     return min(limit, cfg.rounds) if is_private else limit
 
 
-def warn_of_other_steps(cfg: DictConfig, strategy: Strategy) -> None:
+def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
     """Warn if the rounds counted from `steps` take another number of local steps."""
     if cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds:
         return
@@ -43,7 +43,9 @@ def warn_of_other_steps(cfg: DictConfig, strategy: Strategy) -> None:
             " takes %s", strategy.period, strategy.period.steps_in(cfg.rounds), cfg.rounds,
             cfg.steps, cfg.H, needed, cfg.steps,
         )  # fmt: skip
-    elif cfg.steps > cfg.rounds > 1 and any(type(x) is AdaComm for x in layers(strategy.period)):
+    elif cfg.steps > cfg.rounds > 1 and any(
+        type(x) is AdaComm for x in walk_periods(strategy.period)
+    ):
         log.warning(
             "AdaComm shortens its period, so its %s rounds may take far fewer local steps than"
             " steps=%s; stop_at_steps=true runs until it has taken them", cfg.rounds, cfg.steps,

@@ -14,14 +14,14 @@ from omegaconf import OmegaConf
 
 from fedlocal._compat.recipes_v5 import CHANGED_IN, restore_recipes
 from fedlocal.config.users_names import CONF
-from fedlocal.config.yaml_files import ReadOnce, parse_config
+from fedlocal.config.yaml_files import CachedPackageSource, parse_config
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import (
     FORMAT,
+    apply_legacy_settings,
     check_format,
     parse_release,
-    with_former_settings,
-    with_present_targets,
+    update_target_paths,
 )
 from fedlocal.utils.reading import explain_parse_errors, read_text
 from fedlocal.utils.run_warnings import get_logger, log_once
@@ -30,7 +30,7 @@ from fedlocal.utils.version import __version__
 log = get_logger(__name__)
 
 # Beginning of the override with the path of the copy.
-USE_STORED = "+hydra.stored_conf="
+STORED_CONF_PREFIX = "+hydra.stored_conf="
 _PRIMARY = "config.yaml"
 
 
@@ -50,7 +50,7 @@ def save_conf(path: Path, first_version: str) -> None:
     write_atomically(path, json.dumps(content, indent=1) + "\n")
 
 
-class StoredConf(ReadOnce):
+class StoredConf(CachedPackageSource):
     """A Hydra config source that reads a sweep's copy of conf/, or else the installed files.
 
     Attributes:
@@ -78,31 +78,31 @@ class StoredConf(ReadOnce):
         """Load a config file, from the copy if possible; warn if the installed file differs."""
         if (name := self._normalize_file_name(config_path)) not in self.texts:
             return super().load_config(config_path)
-        pickled, has_changed = _parse_stored(name, self.texts[name], self._version)
+        pickled, has_changed = _parse_stored_file(name, self.texts[name], self._version)
         if has_changed:
             _warn_of_change(name, self._file)
         return pickle.loads(pickled)
 
 
 @cache
-def _parse_stored(name: str, text: str, version: str) -> tuple[bytes, bool]:
+def _parse_stored_file(name: str, text: str, version: str) -> tuple[bytes, bool]:
     """Parse a YAML file that fedlocal `version` stored, and migrate it to the current version.
 
     Returns:
         The pickled `ConfigResult`, and whether the installed file `name` differs from it.
     """
-    source = ReadOnce("main", CONF)
+    source = CachedPackageSource("main", CONF)
     result = parse_config(source, text, Path(name))
-    stored = with_present_targets(OmegaConf.to_container(result.config))
-    stored = with_former_settings(stored, version)
+    stored = update_target_paths(OmegaConf.to_container(result.config))
+    stored = apply_legacy_settings(stored, version)
     installed = source.is_config(name) and OmegaConf.to_container(source.load_config(name).config)
     if name == _PRIMARY:
-        stored = _complete_primary(stored, installed)
+        stored = _upgrade_primary_config(stored, installed)
     result.config = OmegaConf.create(stored)
     return pickle.dumps(result), stored != installed
 
 
-def _complete_primary(stored: Any, installed: Any) -> Any:
+def _upgrade_primary_config(stored: Any, installed: Any) -> Any:
     """Return a stored config.yaml with the installed one's new keys, groups and Hydra settings."""
     chosen = {(*one,): one for one in stored["defaults"] if isinstance(one, dict)}
     defaults = [chosen.get((*one,), one) for one in installed["defaults"]]

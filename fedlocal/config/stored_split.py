@@ -19,13 +19,13 @@ from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.build import Job, build
-from fedlocal.config.data_function import REPLAY, Replay, has_data_function, silence_warnings
+from fedlocal.config.data_function import REPLAY_KEY, Replay, has_data_function, silence_warnings
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.partitions_used import digest, label_histogram, load_npz
-from fedlocal.data.lazy.prefetch import stop_workers_after
+from fedlocal.data.lazy.prefetch import stop_workers_on_exit
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.data_corrections import list_changed_draws
-from fedlocal.runs.checkpoints.fingerprint import Identity, examples_digest
+from fedlocal.runs.checkpoints.data_corrections import list_fixed_seeding_bugs
+from fedlocal.runs.checkpoints.fingerprint import Identity, digest_examples
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.utils.formats import check_format, parse_release
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
@@ -43,7 +43,7 @@ UNRECORDED = {
 }
 
 
-def keep_split(cfg: DictConfig, folder: Path) -> list[str]:
+def restore_data_split(cfg: DictConfig, folder: Path) -> list[str]:
     """Change `cfg` so that a user's data function reproduces the split of the run in a folder.
 
     If no calls give that split, the configuration stays as it is, and the resume refuses the data.
@@ -64,8 +64,8 @@ def keep_split(cfg: DictConfig, folder: Path) -> list[str]:
     if replay is None:
         return []
     with open_dict(cfg.dataset):
-        cfg.dataset[REPLAY] = plain = asdict(replay) | {"earlier": [*replay.earlier]}
-    return [f"dataset.{REPLAY}={format_override_value(plain)}"]
+        cfg.dataset[REPLAY_KEY] = plain = asdict(replay) | {"earlier": [*replay.earlier]}
+    return [f"dataset.{REPLAY_KEY}={format_override_value(plain)}"]
 
 
 def has_stored_partition(job: Job, folder: Path) -> bool:
@@ -89,7 +89,7 @@ def _read_replay(folder: Path) -> Replay | None:
         return None if record["replay"] is None else Replay(**record["replay"])
 
 
-class _Match(IntEnum):
+class _MatchLevel(IntEnum):
     """The degree to which rebuilt data match the stored run."""
 
     NOTHING = 0
@@ -109,7 +109,7 @@ class _Trial(NamedTuple):
         data: Digest of all rebuilt data.
     """
 
-    match: _Match
+    match: _MatchLevel
     targets: str = ""
     data: str = ""
 
@@ -127,31 +127,33 @@ class _StoredRun:
         cfg = deepcopy(self._cfg)
         with open_dict(cfg):
             cfg.update(UNRECORDED)
-            cfg.dataset[REPLAY] = replay and asdict(replay)
-        with silence_warnings(), stop_workers_after():
+            cfg.dataset[REPLAY_KEY] = replay and asdict(replay)
+        with silence_warnings(), stop_workers_on_exit():
             try:
                 job = build(cfg)
             except ConfigError:
                 # Other rows may not fit the settings. Any other error occurs again in the run.
-                return _Trial(_Match.NOTHING)
+                return _Trial(_MatchLevel.NOTHING)
             match, data = self._compare_data(job)
-            return _Trial(match, examples_digest(job.simulation.clients.y), data)
+            return _Trial(match, digest_examples(job.simulation.clients.y), data)
 
-    def _compare_data(self, job: Job) -> tuple[_Match, str]:
+    def _compare_data(self, job: Job) -> tuple[_MatchLevel, str]:
         """Return how closely a job's data match the stored run, and the digest of these data."""
         if (saved := self._read_identity()) is None:
             with explain_parse_errors(self._folder / SUMMARY, "the summary of a run"):
                 stored = read_json(self._folder / SUMMARY).get("data_sha256")
             # A finished run that cannot be compared is left as it is.
             data = stored and job.compute_data_digest() if job.compute_data_digest else stored
-            return _Match.EXAMPLES if data == stored else _Match.NOTHING, data
+            return _MatchLevel.EXAMPLES if data == stored else _MatchLevel.NOTHING, data
         current = create_trainer(job.simulation).identify(saved)
         if current.data == saved.data:
-            return _Match.EXAMPLES, current.data
-        if not saved.data or list_changed_draws(job.simulation, saved, current):
+            return _MatchLevel.EXAMPLES, current.data
+        if not saved.data or list_fixed_seeding_bugs(job.simulation, saved, current):
             is_same = has_stored_partition(job, self._folder)
-            return _Match.PARTITION if is_same else _Match.NOTHING, current.data
-        return _Match.TARGETS if current.has_same_split(saved) else _Match.NOTHING, current.data
+            return _MatchLevel.PARTITION if is_same else _MatchLevel.NOTHING, current.data
+        return _MatchLevel.TARGETS if current.has_same_split(
+            saved
+        ) else _MatchLevel.NOTHING, current.data
 
     def _read_identity(self) -> Identity | None:
         """Return the cached fingerprint from the run's checkpoint; None without a checkpoint.
@@ -171,14 +173,14 @@ def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
     """
     run = _StoredRun(cfg, folder)
     ordinary = run.compare(None)
-    if ordinary.match is _Match.EXAMPLES:
+    if ordinary.match is _MatchLevel.EXAMPLES:
         return None
     candidates = dict[str, Replay]()
     for replay, trial in _try_replays(run, folder):
-        if trial.match is _Match.EXAMPLES:
+        if trial.match is _MatchLevel.EXAMPLES:
             candidates = {trial.targets: replay}
             break
-        if trial.match is not _Match.NOTHING:
+        if trial.match is not _MatchLevel.NOTHING:
             candidates.setdefault(trial.targets, replay)
     if len(candidates) != 1:
         return None
@@ -200,7 +202,7 @@ def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial
     ):
         origin = read_json(folder / ORIGIN)
         release = parse_release(origin["versions"]["fedlocal"])
-        histories = _list_histories(folder, origin["config"]["dataset"])
+        histories = _list_call_histories(folder, origin["config"]["dataset"])
     # A resume replaces the origin before it replaces the checkpoint.
     for name in ("0.6",) if release < (0, 7) else ("0.7", "0.6"):
         first = None
@@ -211,17 +213,17 @@ def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial
                 # Earlier jobs make no difference.
                 break
             first = first or trial
-            if trial.match is _Match.PARTITION:
+            if trial.match is _MatchLevel.PARTITION:
                 replay = replace(replay, redraws=True)
                 trial = run.compare(replay)
-            if trial.match is not _Match.EXAMPLES and (trial.match or not earlier):
+            if trial.match is not _MatchLevel.EXAMPLES and (trial.match or not earlier):
                 if run.compare(replace(replay, seed=1)).targets != trial.targets:
                     # No seed has fixed the split.
                     break
             yield replay, trial
 
 
-def _list_histories(folder: Path, job_settings: dict[str, Any]) -> list[list[dict[str, Any]]]:
+def _list_call_histories(folder: Path, job_settings: dict[str, Any]) -> list[list[dict[str, Any]]]:
     """Return the possible sequences of data function calls before a job's, the likeliest first.
 
     Each call is given by its dataset settings; `job_settings` are those of the job in `folder`.

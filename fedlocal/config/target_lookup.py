@@ -18,7 +18,7 @@ from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import collect_warnings, record_warnings
 
 # Largest number of names that a refusal lists.
-SHOWN = 8
+MAX_LISTED_NAMES = 8
 # The warnings of importing each module, which also concern later jobs that use the module.
 _IMPORT_WARNINGS: dict[str, dict[str, str]] = {}
 
@@ -39,11 +39,11 @@ def locate_target(group_key: str, path: str, key: str = "_target_") -> Any:
     """
     setting = f"{group_key}.{key}={path}"
     first, *names = qualify_target(str(path)).split(".")
-    target: Any = _imported(setting, first)
+    target: Any = _import_target_module(setting, first)
     for name in names:
         module = f"{target.__name__}.{name}" if hasattr(target, "__path__") else ""
         if module and not hasattr(target, name) and find_spec(module):
-            _imported(setting, module)
+            _import_target_module(setting, module)
         if not hasattr(target, name):
             raise ValueError(f"{setting}: {_explain_missing_name(target, name)}")
         target = getattr(target, name)
@@ -86,7 +86,7 @@ def _is_in_folder(module: ModuleType, folder: Path) -> bool:
     return any(Path(place).parent == folder for place in places)
 
 
-def _imported(setting: str, module: str) -> ModuleType:
+def _import_target_module(setting: str, module: str) -> ModuleType:
     """Import a module; on failure raise a ValueError that quotes the setting `setting`."""
     package = module.partition(".")[0]
     is_builtin = package == "fedlocal" or (
@@ -126,7 +126,7 @@ def _explain_missing_name(owner: Any, name: str) -> str:
     defined = sorted(
         key for key, value in members if getattr(value, "__module__", None) == owner_name
     )
-    listing = f"; it has {', '.join(defined[:SHOWN])}" if defined else ""
+    listing = f"; it has {', '.join(defined[:MAX_LISTED_NAMES])}" if defined else ""
     return f"{owner_name}{file} has no {name}{did_you_mean(name, defined)}{listing}"
 
 

@@ -13,7 +13,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_MODEL, OF_EVERY_RATE
+from fedlocal.config.arguments import SHARED_DATASET_KEYS, SHARED_MODEL_KEYS, WARMUP_KEYS
 from fedlocal.config.data_function import has_data_function
 from fedlocal.config.errors import suggest_key
 from fedlocal.config.target_lookup import locate_target
@@ -23,7 +23,7 @@ from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.checks import check_seed
 
 # Integers of the top level: minimum, and an example.
-WHOLE = {
+INTEGER_SETTINGS = {
     "K": (1, 8),
     "H": (1, 10),
     "steps": (1, 1000),
@@ -43,10 +43,10 @@ TYPES = {
     "clip_norm": float | None,
 }
 # Options of the local steps, which personalized models share by default.
-OF_STEPS = ("momentum", "nesterov", "weight_decay")
+SGD_KEYS = ("momentum", "nesterov", "weight_decay")
 # Settings of the protocol, which the run applies for a `Method` whose class does not take them.
-OF_EVERY_METHOD = {"momentum": float, "nesterov": bool, "weight_decay": float, "weights": str}
-WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
+SHARED_METHOD_KEYS = {"momentum": float, "nesterov": bool, "weight_decay": float, "weights": str}
+TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
 
 
 def check_settings(cfg: DictConfig) -> None:
@@ -55,7 +55,7 @@ def check_settings(cfg: DictConfig) -> None:
     Raises:
         ValueError: Names the key, what was given and what is allowed.
     """
-    for key, (least, example) in WHOLE.items():
+    for key, (least, example) in INTEGER_SETTINGS.items():
         value = cfg[key]
         if key == "K" and value is None:
             # The data decide.
@@ -80,8 +80,8 @@ def _check_group(name: str, group: Any) -> None:
     """Check a group and its nested groups against the signatures of their targets."""
     if not isinstance(group, DictConfig):
         return
-    hints = _list_hints(name, group)
-    for key in _keys(group):
+    hints = _collect_accepted_types(name, group)
+    for key in _list_setting_keys(group):
         if key not in hints and Parameter.VAR_KEYWORD not in hints.values():
             near = suggest_key(group, name, key, [*hints])
             # The advice for a usual name may be this very key.
@@ -93,19 +93,19 @@ def _check_group(name: str, group: Any) -> None:
         _check_group(f"{name}.{key}", group[key])
 
 
-def _list_hints(group_key: str, group: DictConfig) -> dict[str, Any]:
+def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]:
     """Return the type of every key that a group accepts.
 
     This includes the keys that the run applies for a user's `Method`, data function or engine.
     """
-    hints = _settings(group_key, group)
+    hints = _collect_setting_types(group_key, group)
     if (
         group_key == "strategy"
         and "_target_" in group
         and Parameter.VAR_KEYWORD not in hints.values()
     ):
         if is_method_class(locate_target(group_key, group._target_)):
-            hints |= {key: kind for key, kind in OF_EVERY_METHOD.items() if key not in hints}
+            hints |= {key: kind for key, kind in SHARED_METHOD_KEYS.items() if key not in hints}
     if (
         group_key == "dataset"
         and has_data_function(group)
@@ -127,7 +127,7 @@ def has_arrivals_option(runtime: DictConfig) -> bool:
 
 def list_accepted_keys(group_key: str, group: DictConfig, given_keys: Sequence[str]) -> list[str]:
     """Return the keys that a group may have, with the given ones if its target takes any key."""
-    hints = _list_hints(group_key, group)
+    hints = _collect_accepted_types(group_key, group)
     return [*hints, *given_keys] if Parameter.VAR_KEYWORD in hints.values() else [*hints]
 
 
@@ -136,52 +136,52 @@ def is_method_class(target: Any) -> bool:
     return isinstance(target, type) and issubclass(target, Method)
 
 
-def accepts(group_key: str, group: DictConfig, key: str) -> bool:
+def is_accepted_key(group_key: str, group: DictConfig, key: str) -> bool:
     """Return whether a group may have a key, for its target or for the run."""
-    hints = _settings(group_key, group)
+    hints = _collect_setting_types(group_key, group)
     return key in hints or Parameter.VAR_KEYWORD in hints.values()
 
 
-def _keys(group: DictConfig) -> list[str]:
+def _list_setting_keys(group: DictConfig) -> list[str]:
     """Return the keys of a group, except those that begin with an underscore."""
     return [str(key) for key in group if not str(key).startswith("_")]
 
 
-def _settings(group_key: str, group: DictConfig) -> dict[str, Any]:
+def _collect_setting_types(group_key: str, group: DictConfig) -> dict[str, Any]:
     """Return the types of a group's target parameters, and of the keys all its options share."""
     if "_target_" not in group:
-        return dict.fromkeys(_keys(group), Any)
-    hints = _parameters(locate_target(group_key, group["_target_"])) | _seed(
-        group_key, _keys(group)
+        return dict.fromkeys(_list_setting_keys(group), Any)
+    hints = _read_parameter_types(locate_target(group_key, group["_target_"])) | _get_seed_hint(
+        group_key, _list_setting_keys(group)
     )
     if group_key == "companion":
         # Null means the value of the method's local steps.
-        hints |= {key: hints[key] | None for key in OF_STEPS if key in hints}
+        hints |= {key: hints[key] | None for key in SGD_KEYS if key in hints}
     if group_key == "model":
         # The group has options of the run in addition to the model's arguments.
         hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
         hints |= {
             key: kind
-            for key, kind in OF_EVERY_MODEL.items()
+            for key, kind in SHARED_MODEL_KEYS.items()
             if not can_take_parameter(group_key, group, key)
         }
     if group_key == "rate":
         hints |= {
             key: kind
-            for key, kind in OF_EVERY_RATE.items()
+            for key, kind in WARMUP_KEYS.items()
             if not can_take_parameter(group_key, group, key)
         }
     if group_key == "dataset":
         hints |= {"validation_fraction": float}
         hints |= {
             key: kind
-            for key, kind in OF_EVERY_DATASET.items()
+            for key, kind in SHARED_DATASET_KEYS.items()
             if not can_take_parameter(group_key, group, key)
         }
     return hints
 
 
-def _seed(group_key: str, keys: list[str]) -> dict[str, Any]:
+def _get_seed_hint(group_key: str, keys: list[str]) -> dict[str, Any]:
     """Return the type hint for the key `seed` of a partition group; {} for other groups.
 
     A seed of null stands for the seed of the run.
@@ -191,11 +191,11 @@ def _seed(group_key: str, keys: list[str]) -> dict[str, Any]:
 
 def can_take_parameter(group_key: str, group: DictConfig, key: str) -> bool:
     """Return whether the target of a group has a parameter `key`, or takes `**kwargs`."""
-    hints = _parameters(locate_target(group_key, group["_target_"]))
+    hints = _read_parameter_types(locate_target(group_key, group["_target_"]))
     return key in hints or Parameter.VAR_KEYWORD in hints.values()
 
 
-def _parameters(target: Any) -> dict[str, Any]:
+def _read_parameter_types(target: Any) -> dict[str, Any]:
     """Return the type hint of each parameter; `**kwargs` maps to `Parameter.VAR_KEYWORD`."""
     hints = _read_type_hints(target)
     return {
@@ -249,7 +249,7 @@ def _suggest_list_syntax(key: str, value: Any, hint: Any) -> str:
 def _describe_type(kind: Any) -> str:
     """Return a type in words, such as "a whole number"; "" if there are no words for it."""
     if not (item := _get_item_type(kind)):
-        return WORDS.get(kind, "")
+        return TYPE_DESCRIPTIONS.get(kind, "")
     description = _describe_type(item)
     return f"a list in which each item is {description}" if description else "a list"
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.errors import OURS
+from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.spelling import AMERICAN
+from fedlocal.utils.spelling import AMERICAN_SPELLINGS
 
 if TYPE_CHECKING:
     from fedlocal.methods.simulation import AnySimulation
@@ -20,19 +20,19 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 # Settings that act only through references, and the keys that may take effect instead.
-REFERRED = {
+SUPERSEDING_KEYS = {
     "lr": ("rate.lr", "rate.rate.lr", "strategy.lr"),
     "H": ("strategy.epochs", "strategy.period"),
     "steps": ("rounds",),
     "strategy.lr": ("rate.lr", "rate.rate.lr"),
     "strategy.period": ("strategy.epochs",),
 }
-# The top-level keys of `REFERRED`; its other keys take effect unless they are superseded.
-TOP = ("lr", "H", "steps")
+# The top-level keys of `SUPERSEDING_KEYS`; its other keys take effect unless they are superseded.
+INDIRECT_TOP_LEVEL_KEYS = ("lr", "H", "steps")
 # Groups that say what a run is called and where it is recorded.
-ABOUT = ("name", "tracking")
+METADATA_GROUPS = ("name", "tracking")
 # Settings of an option that take effect only for certain values of another of its settings.
-ONLY_WITH = {
+CONDITIONAL_SETTINGS = {
     "partitions.quantity": {
         "alpha": ("law", ("dirichlet",)),
         "sigma": ("law", ("lognormal",)),
@@ -54,22 +54,24 @@ ONLY_WITH = {
     },
 }
 # The target of `inner=sgd`, which drops these settings of a method's AdamW.
-SGD = "fedlocal.config.client_optimizer.sgd"
-OF_ADAMW = ("strategy.betas", "strategy.eps")
+SGD_TARGET = "fedlocal.config.client_optimizer.sgd"
+ADAMW_KEYS = ("strategy.betas", "strategy.eps")
 
 
-def unread(cfg: DictConfig) -> dict[str, str]:
+def find_unread_settings(cfg: DictConfig) -> dict[str, str]:
     """Return the learning rate, period and step settings that have no effect in a run.
 
     Each setting maps to the key that takes effect instead; "" if there is none.
     """
     plain: Any = OmegaConf.to_container(cfg, resolve=False)
     raw = flatten({key: value for key, value in plain.items() if key != "hydra"})
-    unread_keys = {*TOP, *_find_superseded_settings(plain)}
+    unread_keys = {*INDIRECT_TOP_LEVEL_KEYS, *_find_superseded_settings(plain)}
     if plain.get("stop_at_steps"):
         unread_keys.discard("steps")
     texts = [
-        str(raw[key]) for key in raw if key not in unread_keys and key.split(".")[0] not in ABOUT
+        str(raw[key])
+        for key in raw
+        if key not in unread_keys and key.split(".")[0] not in METADATA_GROUPS
     ]
     while texts:
         text = texts.pop()
@@ -80,7 +82,7 @@ def unread(cfg: DictConfig) -> dict[str, str]:
     effective_keys = {key for key, value in raw.items() if value is not None} - unread_keys
     return {
         key: next((other for other in others if other in effective_keys), "")
-        for key, others in REFERRED.items()
+        for key, others in SUPERSEDING_KEYS.items()
         if key in unread_keys
     }
 
@@ -88,7 +90,7 @@ def unread(cfg: DictConfig) -> dict[str, str]:
 def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
     """Return the settings of the strategy that a schedule or a number of epochs overrides."""
     strategy = config.get("strategy") or {}
-    is_builtin = str(strategy.get("_target_")).startswith(OURS)
+    is_builtin = str(strategy.get("_target_")).startswith(BUILTIN_TARGET_PREFIXES)
     epochs = is_builtin and strategy.get("epochs") is not None
     replacements = {
         "strategy.lr": config.get("rate"),
@@ -116,7 +118,7 @@ def warn_of_unread_settings(
 ) -> None:
     """Warn of each given setting that the run does not read, and name the effective key."""
     overridden = {one.partition("=")[0].lstrip("+") for one in overrides}
-    for key, effective_key in unread(cfg).items():
+    for key, effective_key in find_unread_settings(cfg).items():
         value = OmegaConf.select(cfg, key) if key in overridden else None
         # Anything but a positive number is refused by a separate check.
         if not isinstance(value, int | float) or isinstance(value, bool) or not value > 0:
@@ -135,8 +137,8 @@ def warn_of_unread_settings(
             log.warning("%s=%s has no effect with %s=%s%s", key, value, group, option, advice)
     for key in sorted(overridden):
         _warn_of_inactive_setting(cfg, key)
-    if OmegaConf.select(cfg, "inner._target_") == SGD and "betas" in cfg.strategy:
-        for key in sorted(overridden.intersection(OF_ADAMW)):
+    if OmegaConf.select(cfg, "inner._target_") == SGD_TARGET and "betas" in cfg.strategy:
+        for key in sorted(overridden.intersection(ADAMW_KEYS)):
             log.warning("%s=%s has no effect with inner=sgd", key, OmegaConf.select(cfg, key))
 
 
@@ -144,26 +146,26 @@ def _warn_of_inactive_setting(cfg: DictConfig, key: str) -> None:
     """Warn of a given setting that takes effect only with another setting of its group."""
     group, _, name = key.rpartition(".")
     target = OmegaConf.select(cfg, f"{group}._target_") if group else None
-    if name not in (rules := ONLY_WITH.get(str(target), {})):
+    if name not in (rules := CONDITIONAL_SETTINGS.get(str(target), {})):
         return
     other, values = rules[name]
     if (other_value := OmegaConf.select(cfg, f"{group}.{other}")) not in values:
         log.warning(
             "%s=%s has no effect with %s.%s=%s; it applies only to %s", key,
-            OmegaConf.select(cfg, key), group, AMERICAN.get(other, other), other_value,
+            OmegaConf.select(cfg, key), group, AMERICAN_SPELLINGS.get(other, other), other_value,
             " and ".join(values),
         )  # fmt: skip
 
 
-def used(cfg: DictConfig) -> dict[str, Any]:
+def find_effective_settings(cfg: DictConfig) -> dict[str, Any]:
     """Map each ignored setting, such as `lr`, to the value in effect; None if there is none.
 
     The numbers of local steps follow from the strategy; see `fill_step_counts`.
     """
     effective = {
         key: OmegaConf.select(cfg, other) if key == "lr" and other else None
-        for key, other in unread(cfg).items()
-        if key in TOP
+        for key, other in find_unread_settings(cfg).items()
+        if key in INDIRECT_TOP_LEVEL_KEYS
     }
     # The number of processes that read streamed data changes no result.
     is_streamed = OmegaConf.select(cfg, "dataset.stream") is True
@@ -179,7 +181,7 @@ def _has_builtin_workers(cfg: DictConfig) -> bool:
     # Import late: `type_checks` imports torch, which `--help` must not wait for.
     from fedlocal.config.type_checks import can_take_parameter
 
-    is_builtin = str(cfg.dataset._target_).startswith(OURS)
+    is_builtin = str(cfg.dataset._target_).startswith(BUILTIN_TARGET_PREFIXES)
     return is_builtin or not can_take_parameter("dataset", cfg.dataset, "workers")
 
 

@@ -56,7 +56,7 @@ def get_import_states(path: str) -> dict[str, Any]:
 
 def list_libraries() -> set[str]:
     """Return the loaded modules that `unload_modules` keeps, without the standard library."""
-    return {name for name in sys.modules.keys() - _tracked if _has_foreign_code(name)}
+    return {name for name in sys.modules.keys() - _tracked if _is_external_module(name)}
 
 
 def unload_modules(target: str) -> dict[str, ModuleType]:
@@ -112,13 +112,13 @@ def _can_reload(name: str, target: str) -> bool:
 
 def _find_file(name: str) -> Path | None:
     """Return a loaded module's file; None for modules of Python and of fedlocal."""
-    if not _has_foreign_code(name):
+    if not _is_external_module(name):
         return None
     file = Path(vars(sys.modules[name])["__file__"])
     return None if is_fedlocal_module(name) else file
 
 
-def _has_foreign_code(name: str) -> bool:
+def _is_external_module(name: str) -> bool:
     """Return whether a loaded module has a file and is outside the stdlib and `fedlocal`."""
     package = get_package(name)
     if package in sys.stdlib_module_names or package == "fedlocal":

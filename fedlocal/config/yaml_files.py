@@ -26,7 +26,7 @@ _PREAMBLE = re.compile(r"\s*(#.*)?|%.*|---\s*(#.*)?")
 _PACKAGE = re.compile(r"(?:---)?\s*#\s*@package\s+(\S+)\s*")
 
 
-class Decoded(FileConfigSource):
+class FolderConfigSource(FileConfigSource):
     """A Hydra config source for a folder, whose files are decoded like all other user files."""
 
     def load_config(self, config_path: str) -> Any:
@@ -37,7 +37,7 @@ class Decoded(FileConfigSource):
         return parse_config(self, read_text(path), path)
 
 
-class ReadOnce(ImportlibResourcesConfigSource):
+class CachedPackageSource(ImportlibResourcesConfigSource):
     """A Hydra config source for a package, which parses each file once per process."""
 
     _results: ClassVar[dict[tuple[str, str], bytes]] = {}
@@ -57,7 +57,7 @@ class ReadOnce(ImportlibResourcesConfigSource):
 
 def replace_source(source: Any) -> Any:
     """Return fedlocal's equivalent of Hydra's folder or package source; others unchanged."""
-    kind = {"file": Decoded, "pkg": ReadOnce}.get(source.scheme())
+    kind = {"file": FolderConfigSource, "pkg": CachedPackageSource}.get(source.scheme())
     return source if kind is None else kind(source.provider, source.full_path())
 
 
@@ -68,8 +68,8 @@ def parse_config(source: Any, text: str, path: Path) -> ConfigResult:
         ValueError: The file is nested too deeply.
         yaml.YAMLError: It is no YAML.
     """
-    check_yaml_depth(_stream(text, path))
-    config = OmegaConf.load(_stream(text, path))
+    check_yaml_depth(_create_named_stream(text, path))
+    config = OmegaConf.load(_create_named_stream(text, path))
     header = source._get_header_dict(text[:512])
     package = _parse_package_directive(text)
     # Hydra does not expand these two names, and ignores them below another comment.
@@ -78,7 +78,7 @@ def parse_config(source: Any, text: str, path: Path) -> ConfigResult:
     return ConfigResult(source.provider, f"{source.scheme()}://{source.path}", config, header)
 
 
-def _stream(text: str, path: Path) -> io.StringIO:
+def _create_named_stream(text: str, path: Path) -> io.StringIO:
     """Wrap a text in a stream with the name of its file, which YAML errors quote."""
     stream = io.StringIO(text)
     stream.name = str(path)

@@ -14,11 +14,11 @@ from fedlocal.utils.torch_private import TensorWithoutMemory
 
 log = get_logger(__name__)
 
-_MASKED = "is a masked array, and its mask would be ignored"
-_NOT_FINITE = "values that are NaN or inf"
-_NARROW = (torch.float16, torch.bfloat16)
-_FLOATS = (torch.float32, torch.float64)
-_WHOLE = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
+_MASKED_MESSAGE = "is a masked array, and its mask would be ignored"
+_NOT_FINITE_MESSAGE = "values that are NaN or inf"
+_HALF_DTYPES = (torch.float16, torch.bfloat16)
+_FLOAT_DTYPES = (torch.float32, torch.float64)
+_INTEGER_DTYPES = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 
 
 def as_inputs(values: Any, label: str, allows_nan: bool = False) -> Tensor:
@@ -70,11 +70,11 @@ def as_tensor(values: Any, label: str) -> Tensor:
     tensor = values.detach() if isinstance(values, Tensor) else array_to_tensor(values, label)
     if tensor.layout != torch.strided:
         raise ValueError(f"{label} is sparse; pass it dense: .to_dense()")
-    if tensor.dtype not in (*_NARROW, *_FLOATS, *_WHOLE):
-        raise ValueError(f"{label} is {short(tensor.dtype)}; real numbers are needed")
+    if tensor.dtype not in (*_HALF_DTYPES, *_FLOAT_DTYPES, *_INTEGER_DTYPES):
+        raise ValueError(f"{label} is {format_dtype(tensor.dtype)}; real numbers are needed")
     if tensor.dim() == 0:
         raise ValueError(f"{label} is a single number; its first dimension must count examples")
-    return tensor.float() if tensor.dtype in _NARROW else tensor
+    return tensor.float() if tensor.dtype in _HALF_DTYPES else tensor
 
 
 def as_float_tensor(values: NDArray[Any], label: str) -> Tensor:
@@ -120,7 +120,7 @@ def check_unmasked(values: Any, label: str) -> None:
     rows = values if isinstance(values, list | tuple) else (values,)
     if any(isinstance(each, np.ma.MaskedArray) for each in rows):
         raise ValueError(
-            f"{label} {_MASKED}; pass .filled(value), or leave the masked examples out"
+            f"{label} {_MASKED_MESSAGE}; pass .filled(value), or leave the masked examples out"
         )
 
 
@@ -135,7 +135,7 @@ def check_finite(values: Tensor, label: str) -> None:
     bad = ~torch.isfinite(values)
     if bad.any():
         row = int(bad.flatten(1).any(1).nonzero()[0]) if bad.dim() > 1 else int(bad.nonzero()[0])
-        message = f"{label} has {int(bad.sum())} {_NOT_FINITE}, the first in row {row}"
+        message = f"{label} has {int(bad.sum())} {_NOT_FINITE_MESSAGE}, the first in row {row}"
         if re.search(r"\by(_\w+)?$", label):
             message += "; mark a missing target by a number, for the loss and scoring.ignore_index"
         raise ValueError(message)
@@ -143,7 +143,7 @@ def check_finite(values: Tensor, label: str) -> None:
 
 def is_missing_value_error(error: ValueError, allows_nan: bool = False) -> bool:
     """Return whether an error reports a masked array, or NaN or inf unless `allows_nan`."""
-    return _MASKED in str(error) or (_NOT_FINITE in str(error) and not allows_nan)
+    return _MASKED_MESSAGE in str(error) or (_NOT_FINITE_MESSAGE in str(error) and not allows_nan)
 
 
 def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:
@@ -158,7 +158,7 @@ def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:
     is_cast = moved.dtype != values.dtype and not isinstance(moved, TensorWithoutMemory)
     if is_cast and not torch.isfinite(moved).all():
         raise ValueError(
-            f"{label} has numbers too large for {short(like.dtype)}, up to"
+            f"{label} has numbers too large for {format_dtype(like.dtype)}, up to"
             f" {float(values.abs().max()):g}; scale them, or run with dtype=float64"
         )
     return moved
@@ -218,6 +218,6 @@ def _explain_non_numeric(array: NDArray[Any]) -> str:
     return f"{name}; real numbers of one shape are needed"
 
 
-def short(dtype: torch.dtype) -> str:
+def format_dtype(dtype: torch.dtype) -> str:
     """Return a dtype's name without the "torch." prefix, such as "float32"."""
     return str(dtype).removeprefix("torch.")

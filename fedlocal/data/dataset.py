@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.arrays import as_tensor, check_finite, short
+from fedlocal.data.arrays import as_tensor, check_finite, format_dtype
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.terms import Term
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from fedlocal.data.tables.preparation import Preparation
 
 # Required and optional fields of a custom dataset object.
-_NEEDED = ("x_train", "y_train", "x_test", "y_test", "num_classes")
-_OPTIONAL = (
+_REQUIRED_FIELDS = ("x_train", "y_train", "x_test", "y_test", "num_classes")
+_OPTIONAL_FIELDS = (
     "client_ids", "optimum", "here", "num_tokens", "pixels", "x_val", "y_val", "test_client_ids",
 )  # fmt: skip
 # Target of a position that has nothing to predict, as in torch.
@@ -37,7 +37,7 @@ def are_token_targets(x: Tensor, y: Tensor) -> bool:
     return are_indices and y.dim() == 2 and x.shape == y.shape
 
 
-def are_masks(x: Tensor, y: Tensor) -> bool:
+def are_segmentation_masks(x: Tensor, y: Tensor) -> bool:
     """Return whether targets [n, H, W] have a class for each pixel of images [n, ..., H, W]."""
     return not y.is_floating_point() and y.dim() == 3 <= x.dim() and x.shape[-2:] == y.shape[1:]
 
@@ -120,7 +120,7 @@ class Dataset:
                 raise ValueError(
                     f"dataset {self.name}: give both of x_{part} and y_{part}, or neither"
                 )
-        for part in (*_NEEDED[:4], "x_val", "y_val"):
+        for part in (*_REQUIRED_FIELDS[:4], "x_val", "y_val"):
             if getattr(self, part) is not None:
                 object.__setattr__(self, part, self._convert_field(part))
         if self.x_test is not None and len(self.x_test) == 0:
@@ -128,7 +128,9 @@ class Dataset:
                 object.__setattr__(self, part, None)
         for ids in ("client_ids", "test_client_ids"):
             if getattr(self, ids) is not None:
-                object.__setattr__(self, ids, _as_ids(self.name, ids, getattr(self, ids)))
+                object.__setattr__(
+                    self, ids, _convert_client_ids(self.name, ids, getattr(self, ids))
+                )
         self.validate()
 
     def _get_split_tensor(self, kind: str, part: str) -> Tensor | None:
@@ -204,7 +206,7 @@ class Dataset:
             self._check_regression_targets(part, y)
         elif self.has_token_targets:
             self._check_token_targets(part, x, y, self.num_classes)
-        elif are_masks(self.x_train, self.y_train):
+        elif are_segmentation_masks(self.x_train, self.y_train):
             self._check_segmentation_masks(part, x, y, self.num_classes)
         else:
             self._check_labels(part, y, self.num_classes)
@@ -215,7 +217,7 @@ class Dataset:
             return
         if (self.num_tokens is None) != x.is_floating_point():
             raise ValueError(
-                f"dataset {self.name}: x_{part} is {short(x.dtype)}{self._explain_input_dtype(x)}"
+                f"dataset {self.name}: x_{part} is {format_dtype(x.dtype)}{self._explain_input_dtype(x)}"
             )
         check_finite(x, f"dataset {self.name}: x_{part}")
         if self.num_tokens is None:
@@ -257,7 +259,7 @@ class Dataset:
         self._check_target_range(part, y, num_classes, "token")
 
     def _check_segmentation_masks(self, part: str, x: Tensor, y: Tensor, num_classes: int) -> None:
-        if not are_masks(x, y):
+        if not are_segmentation_masks(x, y):
             raise ValueError(
                 f"dataset {self.name}: y_{part} must be int64 {[len(x), *x.shape[-2:]]}, a class"
                 f" for each pixel as in y_train, got {y.dtype} {list(y.shape)}"
@@ -368,7 +370,7 @@ def dataset_from_fields(loaded: object, source: str) -> Dataset:
     """
     if isinstance(loaded, Dataset):
         return loaded
-    missing = [field for field in _NEEDED if not hasattr(loaded, field)]
+    missing = [field for field in _REQUIRED_FIELDS if not hasattr(loaded, field)]
     if loaded is None or isinstance(loaded, dict):
         raise ValueError(
             f"dataset: {source} returned {'nothing' if loaded is None else 'a dict'}; return"
@@ -377,10 +379,12 @@ def dataset_from_fields(loaded: object, source: str) -> Dataset:
     if missing:
         raise ValueError(
             f"dataset: {source} returned a {type(loaded).__name__} without {', '.join(missing)};"
-            f" return fedlocal.data.Dataset(name, {', '.join(_NEEDED)})"
+            f" return fedlocal.data.Dataset(name, {', '.join(_REQUIRED_FIELDS)})"
         )
-    needed = {field: getattr(loaded, field) for field in _NEEDED}
-    optional = {field: getattr(loaded, field) for field in _OPTIONAL if hasattr(loaded, field)}
+    needed = {field: getattr(loaded, field) for field in _REQUIRED_FIELDS}
+    optional = {
+        field: getattr(loaded, field) for field in _OPTIONAL_FIELDS if hasattr(loaded, field)
+    }
     return Dataset(str(getattr(loaded, "name", source)), **needed, **optional)
 
 
@@ -390,7 +394,9 @@ def list_client_ids(ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[
     return np.unique(np.concatenate([np.unique(ids[part]) for part in parts]))
 
 
-def _as_ids(name: str, field: str, ids: NDArray[np.int64] | Tensor) -> NDArray[np.int64]:
+def _convert_client_ids(
+    name: str, field: str, ids: NDArray[np.int64] | Tensor
+) -> NDArray[np.int64]:
     """Validate the client ids in a `field` of the dataset `name`, and return them as int64 [n]."""
     array = ids.cpu().numpy() if isinstance(ids, Tensor) else np.asarray(ids)
     if array.ndim != 1 or array.dtype.kind not in "iu":

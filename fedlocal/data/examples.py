@@ -17,30 +17,30 @@ from fedlocal.data.arrays import (
     as_inputs,
     as_targets,
     as_tensor,
+    format_dtype,
     place_like,
-    short,
 )
 from fedlocal.data.hf_columns import (
-    columns_of,
+    infer_column_selection,
     is_hugging_face,
     read_columns,
     read_transformed_items,
 )
-from fedlocal.data.loaders.class_lists import compare_dataset_classes
+from fedlocal.data.loaders.class_lists import warn_of_dataset_class_conflicts
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_SHOULD_BE = "a pair (x, y), a map-style Dataset of (x, y) or a list of (x, y)"
+_ACCEPTED_FORMS = "a pair (x, y), a map-style Dataset of (x, y) or a list of (x, y)"
 
 
 class UnequalShapes(ValueError):
     """Two examples of a set differ in shape."""
 
 
-def examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tensor, Tensor]:
+def convert_examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tensor, Tensor]:
     """Convert one set of examples to tensors and check them.
 
     A Dataset and a list are read once, item by item, and stacked: a random transform is drawn once
@@ -62,11 +62,11 @@ def examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tenso
         ValueError: NaN or inf, no examples, different lengths, bytes without `pixels`, anything
             that is not an array of numbers.
 
-    >>> x, y = examples((np.ones((2, 3)), np.array([True, False])), "client 0")
+    >>> x, y = convert_examples((np.ones((2, 3)), np.array([True, False])), "client 0")
     >>> x.shape, x.dtype, y.tolist()
     (torch.Size([2, 3]), torch.float64, [1, 0])
     """
-    x, y = pair(given, name)
+    x, y = extract_inputs_and_targets(given, name)
     if pixels is None:
         inputs = as_inputs(x, f"{name}: x")
     else:
@@ -81,7 +81,7 @@ def examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tenso
     return inputs, targets
 
 
-def one_each(clients: Any) -> list[Any]:
+def list_client_datasets(clients: Any) -> list[Any]:
     """Validate the `clients` argument, and return it as a list with one dataset per client.
 
     Raises:
@@ -93,16 +93,18 @@ def one_each(clients: Any) -> list[Any]:
             ' example [clients["train"].shard(8, k) for k in range(8)]'
         )
     if isinstance(clients, Mapping):
-        raise ValueError(f"clients is a {_kind(clients)}; pass a list: list(clients.values())")
+        raise ValueError(
+            f"clients is a {_get_type_name(clients)}; pass a list: list(clients.values())"
+        )
     if isinstance(clients, DataLoader):
         raise ValueError(
             "clients is a DataLoader, and each of its batches would be a client; pass a list, for"
-            f" each client {_SHOULD_BE}"
+            f" each client {_ACCEPTED_FORMS}"
         )
     single = isinstance(clients, Dataset | Tensor | np.ndarray) or is_hugging_face(clients)
     if single or not isinstance(clients, Iterable):
         raise ValueError(
-            f"clients is a {_kind(clients)}; pass a list, for each client {_SHOULD_BE}"
+            f"clients is a {_get_type_name(clients)}; pass a list, for each client {_ACCEPTED_FORMS}"
         )
     listed = list(clients)
     if any(isinstance(each, Tensor | np.ndarray) for each in listed):
@@ -112,15 +114,17 @@ def one_each(clients: Any) -> list[Any]:
         )
     if not listed:
         raise ValueError("no clients were given; pass one (x, y) pair of tensors per client")
-    compare_dataset_classes({f"client {number}": each for number, each in enumerate(listed)})
+    warn_of_dataset_class_conflicts(
+        {f"client {number}": each for number, each in enumerate(listed)}
+    )
     return listed
 
 
-def report_columns(dataset: Any, name: str) -> None:
+def log_column_choice(dataset: Any, name: str) -> None:
     """Log the input and target columns of a Hugging Face `Dataset`; ignore other datasets."""
     if not is_hugging_face(dataset):
         return
-    columns = columns_of(dataset, name)
+    columns = infer_column_selection(dataset, name)
     log.warning("columns of the clients: %s", columns)
     if "attention_mask" in columns.others:
         log.warning(
@@ -129,7 +133,7 @@ def report_columns(dataset: Any, name: str) -> None:
         )
 
 
-def check_alike(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) -> None:
+def check_compatible_examples(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) -> None:
     """Raise ValueError if datasets (x, y) differ in example shape, dtype or device."""
     for part, tensors in zip("xy", zip(*pairs, strict=True), strict=True):
         first = _describe_tensor(tensors[0])
@@ -150,11 +154,11 @@ def place_examples(
         targets = targets[:, None]
     inputs = place_like(inputs, x, f"{name}: x")
     targets = place_like(targets, y, f"{name}: y")
-    check_alike([(x, y), (inputs, targets)], ["clients", name])
+    check_compatible_examples([(x, y), (inputs, targets)], ["clients", name])
     return inputs, targets
 
 
-def check_single_set(test: Any, inputs: Tensor, name: str = "test") -> None:
+def check_single_test_set(test: Any, inputs: Tensor, name: str = "test") -> None:
     """Raise ValueError for a list of whole test sets, whose items would be read as examples.
 
     Args:
@@ -171,7 +175,7 @@ def check_single_set(test: Any, inputs: Tensor, name: str = "test") -> None:
         )
 
 
-def pair(dataset: Any, name: str) -> tuple[Any, Any]:
+def extract_inputs_and_targets(dataset: Any, name: str) -> tuple[Any, Any]:
     """Extract the inputs and targets of a dataset, without validating their values.
 
     Raises:
@@ -195,17 +199,19 @@ def pair(dataset: Any, name: str) -> tuple[Any, Any]:
             " loaders to simulate itself"
         )
     if is_hugging_face(dataset):
-        columns = columns_of(dataset, name)
+        columns = infer_column_selection(dataset, name)
         items = read_transformed_items(dataset, columns, name)
-        return read_columns(dataset, columns, name) if items is None else _stacked(items, name)
+        return (
+            read_columns(dataset, columns, name) if items is None else _stack_dataset(items, name)
+        )
     if _is_dataset_dict(dataset):
         raise ValueError(
             f"{name} is a DatasetDict of {', '.join(dataset)}; pass one of them, as given[NAME]"
         )
     if isinstance(dataset, list | Dataset) and not isinstance(dataset, IterableDataset):
-        return _stacked(dataset, name)
+        return _stack_dataset(dataset, name)
     cause = ", whose examples cannot be read by index" * isinstance(dataset, IterableDataset)
-    raise ValueError(f"{name} is a {_kind(dataset)}{cause}; pass {_SHOULD_BE}")
+    raise ValueError(f"{name} is a {_get_type_name(dataset)}{cause}; pass {_ACCEPTED_FORMS}")
 
 
 def _is_dataset_dict(value: Any) -> bool:
@@ -213,7 +219,7 @@ def _is_dataset_dict(value: Any) -> bool:
     return isinstance(value, Mapping) and any(map(is_hugging_face, value.values()))
 
 
-def _stacked(dataset: Any, name: str) -> tuple[Tensor, Tensor]:
+def _stack_dataset(dataset: Any, name: str) -> tuple[Tensor, Tensor]:
     """Read all items of a map-style dataset, and stack them into inputs and targets."""
     if not hasattr(dataset, "__len__") or len(dataset) == 0:
         raise ValueError(f"{name} has no examples, or has no length; at least 1 is needed")
@@ -223,27 +229,31 @@ def _stacked(dataset: Any, name: str) -> tuple[Tensor, Tensor]:
         check_data_fit(name, len(dataset), 2 * sum(part.nbytes for part in first))
     others = (read_example(dataset[row], name, row) for row in range(1, len(dataset)))
     inputs, targets = map(list, zip(first, *others, strict=True))
-    return _stack(inputs, f"{name}: x"), _stack(targets, f"{name}: y")
+    return _stack_tensors(inputs, f"{name}: x"), _stack_tensors(targets, f"{name}: y")
 
 
 def read_example(item: Any, name: str, row: int) -> tuple[Tensor, Tensor]:
     """Return the input and the target of a Dataset's item; raise ValueError unless it is a pair."""
     if not isinstance(item, tuple | list) or len(item) != 2:
-        raise ValueError(f"{name}: example {row} is a {_kind(item)}; it must be a pair (x, y)")
+        raise ValueError(
+            f"{name}: example {row} is a {_get_type_name(item)}; it must be a pair (x, y)"
+        )
     x, y = item
-    return _value(x, f"{name}: x of example {row}"), _value(y, f"{name}: y of example {row}")
+    return _value_to_tensor(x, f"{name}: x of example {row}"), _value_to_tensor(
+        y, f"{name}: y of example {row}"
+    )
 
 
-def _value(value: Any, label: str) -> Tensor:
+def _value_to_tensor(value: Any, label: str) -> Tensor:
     """Convert one example's input or target to a tensor; reject PIL images."""
     if type(value).__module__.startswith("PIL."):
         raise ValueError(f"{label} is a PIL image; give the dataset transform=ToTensor()")
     return value.detach() if isinstance(value, Tensor) else array_to_tensor(value, label)
 
 
-def _stack(values: list[Tensor], label: str) -> Tensor:
+def _stack_tensors(values: list[Tensor], label: str) -> Tensor:
     """Stack per-example tensors; raise ValueError for the first of another shape or dtype."""
-    forms = [(short(value.dtype), list(value.shape)) for value in values]
+    forms = [(format_dtype(value.dtype), list(value.shape)) for value in values]
     bad = next((row for row, form in enumerate(forms) if form != forms[0]), None)
     if bad is not None:
         error_type = ValueError if forms[bad][1] == forms[0][1] else UnequalShapes
@@ -258,9 +268,9 @@ def _stack(values: list[Tensor], label: str) -> Tensor:
 def _describe_tensor(tensor: Tensor) -> str:
     """Format a tensor's dtype, per-example shape and any non-CPU device for a message."""
     device = "" if tensor.device.type == "cpu" else f" on {tensor.device}"
-    return f"{short(tensor.dtype)} {list(tensor.shape[1:])}{device}"
+    return f"{format_dtype(tensor.dtype)} {list(tensor.shape[1:])}{device}"
 
 
-def _kind(value: Any) -> str:
+def _get_type_name(value: Any) -> str:
     """Return the name of a value's type, for messages."""
     return type(value).__name__

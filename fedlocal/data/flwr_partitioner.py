@@ -11,9 +11,9 @@ from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.row_indices import make_row_indices
 
 # Partitioners that keep the examples of one owner together.
-BY_OWNER = ("NaturalIdPartitioner", "GroupedNaturalIdPartitioner")
+NATURAL_ID_PARTITIONERS = ("NaturalIdPartitioner", "GroupedNaturalIdPartitioner")
 # Rows that are read at once: `datasets` makes an object of over 1 kB for each selected row.
-_BLOCK = 1024
+_ROWS_PER_READ = 1024
 
 
 def flwr_partition(
@@ -30,7 +30,7 @@ def flwr_partition(
     matter.
 
     Args:
-        labels: One label per example, [n]; for the partitioners in `BY_OWNER`, the id of the
+        labels: One label per example, [n]; for the partitioners in `NATURAL_ID_PARTITIONERS`, the id of the
             example's natural client.
         num_clients: Number of clients.
         seed: Seed of the partitioner, or of the shuffle.
@@ -64,7 +64,7 @@ def flwr_partition(
     column = np.asarray(labels)
     parameters = signature(partitioner_class).parameters
     rows = make_row_indices(len(column))
-    if "seed" not in parameters and name not in BY_OWNER:
+    if "seed" not in parameters and name not in NATURAL_ID_PARTITIONERS:
         np.random.default_rng(seed).shuffle(rows)
     common = {"num_partitions": num_clients, "partition_by": "label", "seed": seed}
     arguments = {key: value for key, value in common.items() if key in parameters}
@@ -83,6 +83,8 @@ def flwr_partition(
 def _read_row_indices(partition: Any) -> NDArray[np.int64]:
     """Return the indices of a partition's examples."""
     rows = np.empty(len(partition), np.int64)
-    for first in range(0, len(rows), _BLOCK):
-        rows[first : first + _BLOCK] = partition[first : first + _BLOCK]["row"].to_numpy()
+    for first in range(0, len(rows), _ROWS_PER_READ):
+        rows[first : first + _ROWS_PER_READ] = partition[first : first + _ROWS_PER_READ][
+            "row"
+        ].to_numpy()
     return rows

@@ -6,7 +6,7 @@ import numpy as np
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.stratified_split import select_training_rows
-from fedlocal.data.windows.lazy_windows import subset_of
+from fedlocal.data.windows.lazy_windows import select_subset
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, did_you_mean
 from fedlocal.utils.row_indices import rows_where
@@ -148,8 +148,8 @@ def split_off_test_set(dataset: Dataset, rows: IntArray, by_clients: bool) -> Da
     return replace(
         dataset,
         **select_training_rows(dataset, train),
-        x_test=subset_of(dataset.x_train, rows),
-        y_test=subset_of(dataset.y_train, rows),
+        x_test=select_subset(dataset.x_train, rows),
+        y_test=select_subset(dataset.y_train, rows),
         test_client_ids=ids[rows] if by_clients and ids is not None else None,
         set_aside=(*dict.fromkeys([*dataset.set_aside, "test"]),),
         # The optimum is valid for the full dataset only.

@@ -13,7 +13,7 @@ from torch import Tensor
 from fedlocal.data.clients import Clients
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import make_row_indices
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 
 class HeldOut(NamedTuple):
@@ -53,7 +53,9 @@ def list_tested_clients(client_test: Sequence[Any], num_clients: int) -> list[in
     return tested_clients
 
 
-def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, HeldOut]:
+def hold_out_client_examples(
+    clients: Clients, fraction: float, seed: int
+) -> tuple[Clients, HeldOut]:
     """Split each client's examples into local training and test examples.
 
     All clients use one random order of the examples, so that clients that share examples hold out
@@ -94,10 +96,10 @@ def _list_unique_rows(chunks: tuple[IntArray, ...]) -> IntArray:
 def _draw_held_out_mask(
     clients: Clients, client_rows: list[IntArray], fraction: float, seed: int
 ) -> NDArray[np.bool_]:
-    """Return whether any client holds out each example of the pool, [n]; see `hold_out`."""
+    """Return whether any client holds out each example of the pool, [n]; see `hold_out_client_examples`."""
     ties = clients.ties
     order = make_row_indices(len(clients.x) if ties is None else ties.count)
-    generator(seed, Purpose.HELD_OUT).shuffle(order)
+    create_generator(seed, Purpose.HELD_OUT).shuffle(order)
     if ties is not None and ties.times is not None:
         order = np.argsort(np.lexsort((order, -ties.begins())))
     groups = client_rows if ties is None else [np.unique(ties.groups[rows]) for rows in client_rows]

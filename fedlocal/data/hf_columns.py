@@ -16,19 +16,28 @@ from torch import Tensor
 from fedlocal.data.arrays import as_float_tensor
 from fedlocal.data.hf_images import read_image_column
 
-_TARGETS = ("label", "labels", "target", "y")
-ID_NAME = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)
-_LISTS = ("Sequence", "List", "LargeList", "Array2D", "Array3D", "Array4D", "Array5D", "list")
+_TARGET_COLUMN_NAMES = ("label", "labels", "target", "y")
+ID_COLUMN_PATTERN = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)
+_LIST_FEATURE_TYPES = (
+    "Sequence",
+    "List",
+    "LargeList",
+    "Array2D",
+    "Array3D",
+    "Array4D",
+    "Array5D",
+    "list",
+)
 # Columns of whole numbers that are indices of tokens.
-_TOKENS = ("input_ids", "token_ids", "tokens")
+_TOKEN_COLUMN_NAMES = ("input_ids", "token_ids", "tokens")
 
-IN_PYTHON = (
+PYTHON_COLUMN_ADVICE = (
     'name the target with .rename_column(NAME, "label"), and keep it and the inputs with'
     " .select_columns([...])"
 )
 
 
-class Columns(NamedTuple):
+class ColumnSelection(NamedTuple):
     """The roles of the columns of a Hugging Face `Dataset`.
 
     Attributes:
@@ -53,13 +62,13 @@ def is_hugging_face(dataset: Any) -> bool:
     return type(dataset).__module__.startswith("datasets.") and hasattr(dataset, "format")
 
 
-def columns_of(
+def infer_column_selection(
     dataset: Any,
     name: str,
     target: str | None = None,
-    advice: str = IN_PYTHON,
+    advice: str = PYTHON_COLUMN_ADVICE,
     ids: Collection[str] | None = None,
-) -> Columns:
+) -> ColumnSelection:
     """Choose the target and the inputs of a `datasets.Dataset`.
 
     The target is the one column of type ClassLabel, or the one with a usual name. The input is a
@@ -78,7 +87,7 @@ def columns_of(
     """
     kinds = _classify_columns(dataset)
     listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())
-    target = target or _target(kinds)
+    target = target or _infer_target_column(kinds)
     if target is None or target not in kinds:
         raise ValueError(f"{name}: which column is the target? There are {listed}; {advice}")
     others = {key: kind for key, kind in kinds.items() if key != target}
@@ -89,12 +98,12 @@ def columns_of(
             f" {advice}"
         )
     unused = tuple(key for key in others if key not in inputs)
-    return Columns(target, inputs, others[inputs[0]], unused)
+    return ColumnSelection(target, inputs, others[inputs[0]], unused)
 
 
-def find_target(dataset: Any) -> str | None:
+def find_target_column(dataset: Any) -> str | None:
     """Return the name of the target column; None if it is ambiguous."""
-    return _target(_classify_columns(dataset))
+    return _infer_target_column(_classify_columns(dataset))
 
 
 def list_scalar_columns(dataset: Any, target: str | None) -> list[str]:
@@ -107,12 +116,14 @@ def list_scalar_columns(dataset: Any, target: str | None) -> list[str]:
 def _classify_columns(dataset: Any) -> dict[str, str]:
     """Map each visible column's name to its kind, such as "number", "text" or "image"."""
     shown = dataset.format["columns"]
-    return {key: _kind(value) for key, value in dataset.features.items() if key in shown}
+    return {
+        key: _classify_feature(value) for key, value in dataset.features.items() if key in shown
+    }
 
 
-def _target(kinds: Mapping[str, str]) -> str | None:
+def _infer_target_column(kinds: Mapping[str, str]) -> str | None:
     """Infer the target column from the columns' names and kinds; None if it is ambiguous."""
-    usual = [key for key in kinds if key.lower() in _TARGETS]
+    usual = [key for key in kinds if key.lower() in _TARGET_COLUMN_NAMES]
     classes = [key for key, kind in kinds.items() if kind == "class"]
     for candidates in ({*usual, *classes}, {*usual} & {*classes}):
         if len(candidates) == 1:
@@ -127,34 +138,34 @@ def _choose_input_columns(
     images = [key for key, kind in kinds.items() if kind == "image"]
     if images:
         return tuple(images) if len(images) == 1 else ()
-    tokens = [key for key in _TOKENS if kinds.get(key) == "numbers"]
+    tokens = [key for key in _TOKEN_COLUMN_NAMES if kinds.get(key) == "numbers"]
     if tokens:
         return (tokens[0],)
-    ids = {*filter(ID_NAME.fullmatch, kinds)} if ids is None else ids
+    ids = {*filter(ID_COLUMN_PATTERN.fullmatch, kinds)} if ids is None else ids
     others = {key: kind for key, kind in kinds.items() if key not in ids} or kinds
     are_scalars = all(kind == "number" for kind in others.values())
     is_single_column = len(others) == 1 and {*others.values()} <= {"text", "numbers"}
     return tuple(others) if are_scalars or is_single_column else ()
 
 
-def _kind(feature: Any) -> str:
+def _classify_feature(feature: Any) -> str:
     """Classify a column by its feature type, such as "number", "text", "class" or "image"."""
     kind = type(feature).__name__
-    if kind in _LISTS:
+    if kind in _LIST_FEATURE_TYPES:
         return "numbers"
     if kind == "Value":
         return "text" if "string" in feature.dtype else "number"
     return {"ClassLabel": "class", "Image": "image"}.get(kind, kind)
 
 
-def read_columns(dataset: Any, columns: Columns, name: str) -> tuple[Any, Any]:
+def read_columns(dataset: Any, columns: ColumnSelection, name: str) -> tuple[Any, Any]:
     """Return the inputs [n, ...] and targets [n, ...] of a client; see `read_input_columns`.
 
     Raises:
         ValueError: Text, whose indices depend on the examples of all clients; or any cause listed
-            for `read_input_columns` and `column_of`.
+            for `read_input_columns` and `read_column_array`.
     """
-    if _kind(dataset.features[columns.target]) == "text":
+    if _classify_feature(dataset.features[columns.target]) == "text":
         raise ValueError(
             f"{name}: the target {columns.target} is text; before the examples are split among"
             f' clients, encode its classes as integers: .class_encode_column("{columns.target}")'
@@ -164,11 +175,13 @@ def read_columns(dataset: Any, columns: Columns, name: str) -> tuple[Any, Any]:
             f"{name}: the input {columns.inputs[0]} is text; add its tokens as a column input_ids,"
             " lists of one length, or save the dataset for dataset=huggingface"
         )
-    return read_input_columns(dataset, columns, name), column_of(dataset, columns.target, name)
+    return read_input_columns(dataset, columns, name), read_column_array(
+        dataset, columns.target, name
+    )
 
 
 def read_input_columns(
-    dataset: Any, columns: Columns, name: str, size: int | None = None
+    dataset: Any, columns: ColumnSelection, name: str, size: int | None = None
 ) -> Tensor:
     """Return inputs that are not text, [n, ...].
 
@@ -188,8 +201,8 @@ def read_input_columns(
     first = columns.inputs[0]
     if columns.kind == "image":
         return read_image_column(dataset, first, f"{name}: {first}", size)
-    arrays = [column_of(dataset, column, name) for column in columns.inputs]
-    if first in _TOKENS and arrays[0].dtype.kind in "iu":
+    arrays = [read_column_array(dataset, column, name) for column in columns.inputs]
+    if first in _TOKEN_COLUMN_NAMES and arrays[0].dtype.kind in "iu":
         return torch.from_numpy(arrays[0].astype(np.int64))
     if columns.kind == "numbers":
         return as_float_tensor(arrays[0], f"{name}: {first}")
@@ -199,7 +212,7 @@ def read_input_columns(
     return torch.cat([as_float_tensor(each[:, None], f"{name}: {key}") for key, each in parts], 1)
 
 
-def column_of(dataset: Any, column: str, name: str) -> NDArray[Any]:
+def read_column_array(dataset: Any, column: str, name: str) -> NDArray[Any]:
     """Return a column as an array [n, ...], in its own precision; text as strings.
 
     Raises:
@@ -226,11 +239,11 @@ def column_of(dataset: Any, column: str, name: str) -> NDArray[Any]:
         shape.append(int(lengths[0]) if len(lengths) else 0)
         values = values.flatten()
     array = values.to_numpy(zero_copy_only=False).reshape(shape)
-    return array.astype(str) if _kind(dataset.features[column]) == "text" else array
+    return array.astype(str) if _classify_feature(dataset.features[column]) == "text" else array
 
 
 def read_transformed_items(
-    dataset: Any, columns: Columns, name: str
+    dataset: Any, columns: ColumnSelection, name: str
 ) -> list[tuple[Any, Any]] | None:
     """Return the pairs (x, y) that a dataset with a transform gives; None without a transform.
 

@@ -16,11 +16,13 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Modes of Pillow with 8 bits a channel at most, and those of them without color.
-_MODES = {"1", "L", "LA", "P", "PA", "RGB", "RGBA", "CMYK"}
-_GREY = {"1", "L", "LA"}
+_SUPPORTED_MODES = {"1", "L", "LA", "P", "PA", "RGB", "RGBA", "CMYK"}
+_GRAYSCALE_MODES = {"1", "L", "LA"}
 # Notices for images that lose something in RGB.
-_CMYK = "are CMYK and became RGB without a color profile"
-_DEEP = "have 16 bits per channel, of which the high 8 are read (dataset=npz keeps all 16 bits)"
+_CMYK_NOTICE = "are CMYK and became RGB without a color profile"
+_HIGH_BIT_DEPTH_NOTICE = (
+    "have 16 bits per channel, of which the high 8 are read (dataset=npz keeps all 16 bits)"
+)
 
 
 def read_image_column(dataset: Any, column: str, label: str, size: int | None) -> Tensor:
@@ -28,9 +30,11 @@ def read_image_column(dataset: Any, column: str, label: str, size: int | None) -
     rows = dataset.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
     files = (each[column][0].as_py() for each in rows.with_format("arrow"))
-    losses = [_loss(file, f"{label} in row {row}") for row, file in enumerate(files)]
+    losses = [
+        _describe_conversion_loss(file, f"{label} in row {row}") for row, file in enumerate(files)
+    ]
     x = _stack_images((row[column] for row in rows), label, size)
-    for loss in (_CMYK, _DEEP):
+    for loss in (_CMYK_NOTICE, _HIGH_BIT_DEPTH_NOTICE):
         if count := losses.count(loss):
             first = losses.index(loss)
             log.warning("%s: %d images %s; the first is in row %d", label, count, loss, first)
@@ -52,7 +56,7 @@ def order_channels(x: Tensor, channels_last: bool | None, label: str) -> Tensor:
     return x.permute(0, 3, 1, 2).contiguous() if channels_last else x
 
 
-def _loss(file: dict[str, Any] | None, label: str) -> str | None:
+def _describe_conversion_loss(file: dict[str, Any] | None, label: str) -> str | None:
     """Return a notice if an image file loses information as 8-bit RGB; otherwise None.
 
     Raises:
@@ -66,8 +70,12 @@ def _loss(file: dict[str, Any] | None, label: str) -> str | None:
         if image.mode[0] in "IF" and np.asarray(image).max() > 255:
             raise ValueError(_explain_bad_image(label, f"of mode {image.mode}"))
         if image.mode == "CMYK":
-            return _CMYK
-        return _DEEP if image.mode[0] not in "IF" and has_high_bit_depth(image) else None
+            return _CMYK_NOTICE
+        return (
+            _HIGH_BIT_DEPTH_NOTICE
+            if image.mode[0] not in "IF" and has_high_bit_depth(image)
+            else None
+        )
 
 
 def _explain_bad_image(label: str, problem: str) -> str:
@@ -82,10 +90,10 @@ def _stack_images(decoded: Iterable[Any], label: str, size: int | None) -> Tenso
     """Stack PIL images as float32 [n, C, H, W] in 0..1, resized to a square of `size` if given."""
     images = []
     for row, image in enumerate(decoded):
-        if image is None or image.mode not in _MODES or _is_transparent(image):
+        if image is None or image.mode not in _SUPPORTED_MODES or _is_transparent(image):
             found = "missing" if image is None else f"of mode {image.mode}"
             raise ValueError(_explain_bad_image(f"{label} in row {row}", found))
-        plain = image.convert("L" if image.mode in _GREY else "RGB")
+        plain = image.convert("L" if image.mode in _GRAYSCALE_MODES else "RGB")
         images.append(np.atleast_3d(np.asarray(plain if size is None else stretch(plain, size))))
     sizes = sorted({image.shape[1::-1] for image in images})
     if len(sizes) > 1:

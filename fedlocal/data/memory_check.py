@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fedlocal.utils.memory import free_memory_with_swap, is_out_of_memory
+from fedlocal.utils.memory import is_out_of_memory, read_available_memory_with_swap
 
 _REMEDY = "read them batch by batch with dataset.stream=true, or in Python with stream=True"
 # Bytes below which the free memory is not looked up.
-_SMALL = 1 << 26
+_MIN_CHECKED_BYTES = 1 << 26
 
 
 class DataTooLarge(ValueError):
@@ -16,9 +16,9 @@ class DataTooLarge(ValueError):
 
 def check_data_fit(name: str, count: int, bytes_each: int) -> None:
     """Raise DataTooLarge unless `count` examples of `bytes_each` bytes fit into free memory."""
-    if (needed := count * bytes_each) <= _SMALL:
+    if (needed := count * bytes_each) <= _MIN_CHECKED_BYTES:
         return
-    if needed > (available := free_memory_with_swap()):
+    if needed > (available := read_available_memory_with_swap()):
         raise DataTooLarge(
             f"{name}: loading {count:,} examples takes {needed / 1e9:.3g} GB of memory, and"
             f" {available / 1e9:.3g} GB are available; {_REMEDY}"
@@ -26,7 +26,7 @@ def check_data_fit(name: str, count: int, bytes_each: int) -> None:
 
 
 @contextmanager
-def explain_full_device(nbytes: int) -> Iterator[None]:
+def suggest_streaming_on_oom(nbytes: int) -> Iterator[None]:
     """Add a note that suggests streaming to an out-of-memory error; `nbytes` is the data's size."""
     try:
         yield

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset, get_categories
-from fedlocal.data.windows.lazy_windows import subset_of
+from fedlocal.data.windows.lazy_windows import select_subset
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import Rows, blocks, encode_groups, make_row_indices, rows_where
 from fedlocal.utils.run_warnings import get_logger
@@ -16,7 +16,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Minimum average number of examples per natural client; partitions have the same minimum.
-_OF_EACH = 10
+_MIN_EXAMPLES_PER_CLIENT = 10
 
 
 def stratified_split(
@@ -150,8 +150,8 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
     return replace(
         dataset,
         **select_training_rows(dataset, train),
-        x_val=subset_of(dataset.x_train, validation),
-        y_val=subset_of(dataset.y_train, validation),
+        x_val=select_subset(dataset.x_train, validation),
+        y_val=select_subset(dataset.y_train, validation),
         set_aside=(*dataset.set_aside, "validation"),
         # The optimum is valid for the full dataset only.
         optimum=None,
@@ -162,8 +162,8 @@ def select_training_rows(dataset: Dataset, rows: Rows) -> dict[str, Any]:
     """Return a dataset's per-example training fields at `rows`, for `dataclasses.replace`."""
     columns = {"client_ids": dataset.client_ids, "categories": get_categories(dataset)}
     return {
-        "x_train": subset_of(dataset.x_train, rows),
-        "y_train": subset_of(dataset.y_train, rows),
+        "x_train": select_subset(dataset.x_train, rows),
+        "y_train": select_subset(dataset.y_train, rows),
         "ties": None if dataset.ties is None else dataset.ties.take(rows),
         **{key: column[rows] for key, column in columns.items() if column is not None},
     }
@@ -175,7 +175,7 @@ def check_test_fraction(test_fraction: float) -> None:
         raise ValueError(f"test_fraction must be in [0, 1), got {test_fraction}; 0 = no test set")
 
 
-def limited(
+def subsample_dataset(
     dataset: Dataset,
     limit: int,
     by_place: bool = False,
@@ -218,7 +218,9 @@ def limited(
         return dataset
     rng = np.random.default_rng(0)
     clients = np.unique([] if ids_by_split["train"] is None else ids_by_split["train"])
-    kept_clients = rng.permutation(clients)[: None if train_only else max(1, limit // _OF_EACH)]
+    kept_clients = rng.permutation(clients)[
+        : None if train_only else max(1, limit // _MIN_EXAMPLES_PER_CLIENT)
+    ]
     # The optimum is valid for the full dataset only.
     new_fields: dict[str, Any] = {"optimum": None}
     for part, y in targets_by_split.items():
@@ -233,7 +235,7 @@ def limited(
             new_fields |= select_training_rows(dataset, rows)
             continue
         for name in (f"x_{part}", f"y_{part}"):
-            new_fields[name] = subset_of(getattr(dataset, name), rows)
+            new_fields[name] = select_subset(getattr(dataset, name), rows)
         if part == "test" and dataset.test_client_ids is not None:
             new_fields["test_client_ids"] = dataset.test_client_ids[rows]
     fewer = (

@@ -7,13 +7,13 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
-from fedlocal.data.arrays import short
+from fedlocal.data.arrays import format_dtype
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # Number of targets that are looked at together.
-_BLOCK = 1 << 18
+_TARGETS_PER_BLOCK = 1 << 18
 
 
 def count_classes(labels: ArrayLike, where: str) -> int:
@@ -51,7 +51,7 @@ def count_classes(labels: ArrayLike, where: str) -> int:
     return 1 + high
 
 
-def single(y: NDArray[Any]) -> NDArray[Any]:
+def squeeze_targets(y: NDArray[Any]) -> NDArray[Any]:
     """Squeeze targets [n, 1], as Keras stores labels, to [n]; return other shapes unchanged."""
     return y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
 
@@ -99,28 +99,28 @@ def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y")
     wanted = list(output_shape[1:-1])
     if targets.dim() == len(wanted) + 2 and _is_one_hot(targets, classes):
         raise ValueError(
-            f"{name} is one-hot {_rows(targets)}; cross_entropy takes class indices:"
+            f"{name} is one-hot {_format_target_shape(targets)}; cross_entropy takes class indices:"
             f" pass {name}.argmax({targets.dim() - 1})"
         )
     if list(targets.shape[1:]) != wanted:
         fix = f": pass {name}.squeeze(-1)" if list(targets.shape[1:]) == [*wanted, 1] else ""
         fix = fix.replace(".squeeze", ".long().squeeze") if targets.is_floating_point() else fix
         raise ValueError(
-            f"{name} is {_rows(targets)} and the model's"
+            f"{name} is {_format_target_shape(targets)} and the model's"
             f" output [n, {_format_dims(output_shape[1:])}];"
-            f" cross_entropy takes class indices {_rows(targets, wanted)}{fix}"
+            f" cross_entropy takes class indices {_format_target_shape(targets, wanted)}{fix}"
         )
     if targets.is_floating_point():
         whole = bool((targets == targets.round()).all())
         raise ValueError(
-            f"{name} is {short(targets.dtype)}, and cross_entropy takes class indices: "
+            f"{name} is {format_dtype(targets.dtype)}, and cross_entropy takes class indices: "
             + (f"pass {name}.long()" if whole else "for regression pass loss=squared_error")
         )
     skip = "pass loss=fedlocal.objective.losses.CrossEntropy(ignore_index={})"
-    _check_range(targets, outputs, classes, name, skip)
+    _check_label_range(targets, outputs, classes, name, skip)
 
 
-def check_indices(
+def check_torch_class_targets(
     output_shape: Sequence[int], targets: Tensor, ignored: int = -100, name: str = "y"
 ) -> None:
     """Raise ValueError if targets do not suit torch's losses of classes (`nn.CrossEntropyLoss`).
@@ -137,7 +137,7 @@ def check_indices(
         ValueError: One-hot integers, floating labels, a column [n, 1], a label that is not a class.
 
     >>> import torch
-    >>> check_indices((32, 10), torch.tensor([0, 9, -100]))
+    >>> check_torch_class_targets((32, 10), torch.tensor([0, 9, -100]))
     """
     target_shape = list(targets.shape[1:])
     outputs = list(output_shape[1:])
@@ -145,30 +145,30 @@ def check_indices(
         return
     if target_shape == outputs and _is_one_hot(targets.movedim(1, -1), outputs[0]):
         raise ValueError(
-            f"{name} is one-hot {_rows(targets)}; the loss takes class indices: pass"
+            f"{name} is one-hot {_format_target_shape(targets)}; the loss takes class indices: pass"
             f" {name}.argmax(1)"
         )
     if target_shape == [*outputs[1:], 1]:
         raise ValueError(
-            f"{name} is {_rows(targets)} and the model's"
+            f"{name} is {_format_target_shape(targets)} and the model's"
             f" output [n, {_format_dims(outputs)}]; the loss"
-            f" takes class indices {_rows(targets, outputs[1:])}: pass {name}.squeeze(-1)"
+            f" takes class indices {_format_target_shape(targets, outputs[1:])}: pass {name}.squeeze(-1)"
         )
     if target_shape != outputs[1:]:
         return
     if targets.is_floating_point():
         raise ValueError(
-            f"{name} is {short(targets.dtype)}, and the loss takes class indices: pass"
+            f"{name} is {format_dtype(targets.dtype)}, and the loss takes class indices: pass"
             f" {name}.long()"
         )
-    if are_classes(targets, outputs[0]):
+    if are_valid_class_indices(targets, outputs[0]):
         return
     counted = targets[targets != ignored]
     if len(counted):
-        _check_range(counted, outputs[0], outputs[0], name, "give the loss ignore_index={}")
+        _check_label_range(counted, outputs[0], outputs[0], name, "give the loss ignore_index={}")
 
 
-def are_classes(targets: Tensor, classes: int) -> bool:
+def are_valid_class_indices(targets: Tensor, classes: int) -> bool:
     """Return whether all targets are in 0..classes-1, without a copy of them."""
     return targets.numel() == 0 or 0 <= int(targets.amin()) <= int(targets.amax()) < classes
 
@@ -182,11 +182,11 @@ def has_target_value(targets: Tensor, value: int) -> bool:
 
 def iterate_target_blocks(targets: Tensor) -> Iterator[Tensor]:
     """Yield the targets [n, ...] in blocks of rows; a token file may have billions."""
-    step = max(1, _BLOCK // max(1, targets.shape[1:].numel()))
+    step = max(1, _TARGETS_PER_BLOCK // max(1, targets.shape[1:].numel()))
     return (targets[first : first + step] for first in range(0, len(targets), step))
 
 
-def _check_range(
+def _check_label_range(
     targets: Tensor, outputs: int, classes: int, name: str, ignore_advice: str
 ) -> None:
     """Raise ValueError, with a likely fix, if a label is outside 0..classes-1.
@@ -218,7 +218,7 @@ def _is_one_hot(targets: Tensor, classes: int) -> bool:
     return targets.shape[-1] > 1 and targets.shape[-1] == classes and has_single_one
 
 
-def _rows(targets: Tensor, shape: Sequence[int] | None = None) -> str:
+def _format_target_shape(targets: Tensor, shape: Sequence[int] | None = None) -> str:
     """Format the targets' shape for a message, optionally with another per-example `shape`."""
     each = targets.shape[1:] if shape is None else shape
     return f"[{_format_dims((len(targets), *each))}]"

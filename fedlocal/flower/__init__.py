@@ -8,7 +8,7 @@
 
 from typing import TYPE_CHECKING
 
-from fedlocal.utils.lazy_imports import lazy
+from fedlocal.utils.lazy_imports import create_lazy_exports
 
 if TYPE_CHECKING:
     from fedlocal.flower.fedlocal_strategy import FedLocal
@@ -28,4 +28,4 @@ HOMES = {
     "strategy_of": "user_app.method_strategy",
 }
 
-__getattr__, __dir__ = lazy(__name__, HOMES)
+__getattr__, __dir__ = create_lazy_exports(__name__, HOMES)

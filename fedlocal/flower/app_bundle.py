@@ -15,16 +15,16 @@ from pathlib import Path
 import tomli_w
 
 # Values of a run's configuration in Flower, which must be flat.
-Value = str | int | float | bool
+ConfigValue = str | int | float | bool
 
 SERVER_APP = "fedlocal.flower.server_app:app"
 CLIENT_APP = "fedlocal.flower.client_app:app"
 
 # Environment variable; if set, the end of the ServerApp is printed after its value.
-MARK = "FEDLOCAL_RUN"
+END_MARKER_VARIABLE = "FEDLOCAL_RUN"
 
 # Both import lazily: Ray starts meanwhile, and its actors receive the class by reference.
-SERVER = """\
+SERVER_MODULE_TEMPLATE = """\
 from flwr.serverapp import ServerApp
 
 app = ServerApp()
@@ -40,7 +40,7 @@ def main(grid, context):
         {attribute}(grid, context)
 """
 
-CLIENT = """\
+CLIENT_MODULE_TEMPLATE = """\
 from flwr.clientapp import ClientApp
 
 
@@ -60,7 +60,7 @@ def write_app(
     name: str,
     serverapp: str,
     clientapp: str,
-    config: Mapping[str, Value] | None = None,
+    config: Mapping[str, ConfigValue] | None = None,
 ) -> Path:
     """Write an app that `flwr run FOLDER` can start; return the folder.
 
@@ -91,8 +91,8 @@ def write_app(
     }
     files = {
         "pyproject.toml": tomli_w.dumps({"project": project, "tool": {"flwr": {"app": app}}}),
-        "app_server.py": SERVER.format(**_parse_app_reference(serverapp)),
-        "app_client.py": CLIENT.format(**_parse_app_reference(clientapp)),
+        "app_server.py": SERVER_MODULE_TEMPLATE.format(**_parse_app_reference(serverapp)),
+        "app_client.py": CLIENT_MODULE_TEMPLATE.format(**_parse_app_reference(clientapp)),
     }
     folder.mkdir(parents=True, exist_ok=True)
     for file, text in files.items():
@@ -100,18 +100,18 @@ def write_app(
     return folder
 
 
-def to_plain_config(values: Mapping[str, Value]) -> dict[str, Value]:
+def to_plain_config(values: Mapping[str, ConfigValue]) -> dict[str, ConfigValue]:
     """Convert a Flower run or node configuration to the built-in str, int, float and bool.
 
     Raises:
         ValueError: A value is not a string, number or bool, or Flower cannot send it.
     """
-    return {_text(key): _to_plain_value(key, value) for key, value in values.items()}
+    return {_to_plain_str(key): _to_plain_value(key, value) for key, value in values.items()}
 
 
 @contextmanager
 def announce_end() -> Iterator[None]:
-    """Print whether the block completed or failed, if the environment variable `MARK` is set.
+    """Print whether the block completed or failed, if the environment variable `END_MARKER_VARIABLE` is set.
 
     The line starts with that variable's value, by which `run_app` detects the end of the ServerApp.
     """
@@ -120,13 +120,13 @@ def announce_end() -> Iterator[None]:
         yield
     except BaseException as error:
         outcome = f"failed: {type(error).__name__}: {error}"
-        if MARK in os.environ:
+        if END_MARKER_VARIABLE in os.environ:
             traceback.print_exc()
         raise
     finally:
-        if MARK in os.environ:
+        if END_MARKER_VARIABLE in os.environ:
             # A single write, so that other threads cannot interleave.
-            sys.stdout.write(f"{os.environ[MARK]} {' '.join(outcome.split())}\n")
+            sys.stdout.write(f"{os.environ[END_MARKER_VARIABLE]} {' '.join(outcome.split())}\n")
 
 
 def _parse_app_reference(reference: str) -> dict[str, str]:
@@ -137,7 +137,7 @@ def _parse_app_reference(reference: str) -> dict[str, str]:
     return match.groupdict()
 
 
-def _to_plain_value(key: str, value: Value) -> Value:
+def _to_plain_value(key: str, value: ConfigValue) -> ConfigValue:
     """Return the value as its built-in type, since a subclass may be formatted differently."""
     match value:
         case bool():
@@ -147,14 +147,14 @@ def _to_plain_value(key: str, value: Value) -> Value:
         case float():
             return float(value)
         case str():
-            return _text(value)
+            return _to_plain_str(value)
     raise ValueError(
         f"Flower takes strings, floats, bools and ints of 64 bits, got {key}={value!r}; write"
         " anything else as a string"
     )
 
 
-def _text(value: str) -> str:
+def _to_plain_str(value: str) -> str:
     """Return the value as a plain `str`; raise ValueError if it is not valid Unicode."""
     try:
         return value.encode().decode()

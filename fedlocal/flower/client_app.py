@@ -4,54 +4,56 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedlocal.flower.client.node_request import (
+    build_node_request,
     find_warnings_folder,
     find_worker_folder,
-    node_request,
     read_site_settings,
 )
-from fedlocal.flower.client.worker import call, echo_worker_log
+from fedlocal.flower.client.worker import call_in_worker, echo_worker_log
 from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
 from fedlocal.flower.limits.settings import read_limits
-from fedlocal.flower.refusals import BROKEN, Refused, add_sender, write_refusal
+from fedlocal.flower.refusals import REQUEST_FAILED, Refused, add_sender, encode_refusal
 from fedlocal.utils.run_warnings import collect_warnings
 
 app = ClientApp()
 
 # Imported where it runs: in this process, or in the node's worker.
-ANSWER = "fedlocal.flower.client.handlers:answer"
+HANDLER_ENTRY_POINT = "fedlocal.flower.client.handlers:answer"
 
 
 @app.query()
 def query(message: Message, context: Context) -> Message:
     """Reply to the server's handshake with this node's partition and a summary of its data."""
-    return _reply("query", message, context)
+    return _handle_message("query", message, context)
 
 
 @app.train()
 def train(message: Message, context: Context) -> Message:
     """Train this node's sampled clients for one round."""
-    return _reply("train", message, context)
+    return _handle_message("train", message, context)
 
 
 @app.evaluate()
 def evaluate(message: Message, context: Context) -> Message:
     """Return the models or scores of the requested clients, or save the trained model."""
-    return _reply("evaluate", message, context)
+    return _handle_message("evaluate", message, context)
 
 
-def _reply(kind: str, message: Message, context: Context) -> Message:
+def _handle_message(kind: str, message: Message, context: Context) -> Message:
     """Handle a message, in the node's worker process if any, and store the node's new state."""
     site = read_site_settings(context)
     folder = find_worker_folder(context)
     is_inline = restore_payloads(message.content)
     try:
-        request = node_request(kind, message, context)
+        request = build_node_request(kind, message, context)
     except Refused as error:
-        return Message(add_sender(write_refusal(BROKEN, str(error)), site.name), reply_to=message)
+        return Message(
+            add_sender(encode_refusal(REQUEST_FAILED, str(error)), site.name), reply_to=message
+        )
     # The worker reports on the node's data and on the models that it has written.
     with echo_worker_log(folder), collect_warnings() as collected:
-        content, stored_records = call(
-            folder, ANSWER, request, site, read_limits(context.node_config)
+        content, stored_records = call_in_worker(
+            folder, HANDLER_ENTRY_POINT, request, site, read_limits(context.node_config)
         )
     if collected.messages and (outbox := find_warnings_folder(context)):
         from fedlocal.utils.warnings_file import append_warnings

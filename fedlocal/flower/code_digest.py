@@ -4,19 +4,19 @@ from functools import cache
 from hashlib import sha256
 from pathlib import Path
 
-from fedlocal._compat.package_shadowing import HOME
-from fedlocal.utils.source_code import OWN_PACKAGES
+from fedlocal._compat.package_shadowing import INSTALL_ROOT
+from fedlocal.utils.source_code import FEDLOCAL_PACKAGES
 
 
-def list_source_files(home: Path = HOME) -> list[str]:
+def list_source_files(home: Path = INSTALL_ROOT) -> list[str]:
     """Return the sorted relative paths of the modules, without the hidden files of editors."""
-    files = (file for package in OWN_PACKAGES for file in (home / package).rglob("*.py"))
+    files = (file for package in FEDLOCAL_PACKAGES for file in (home / package).rglob("*.py"))
     names = (file.relative_to(home).as_posix() for file in files)
     return sorted(name for name in names if "/." not in name)
 
 
 @cache  # a process keeps the code that it has imported
-def digest_code(home: Path = HOME) -> str:
+def digest_code(home: Path = INSTALL_ROOT) -> str:
     """Hash fedlocal's source files; unlike `identify_code`, ignore line endings and file dates."""
     digest = sha256()
     for name in list_source_files(home):

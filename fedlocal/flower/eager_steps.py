@@ -8,7 +8,7 @@ flag stays at the node.
 from flwr.app import ConfigRecord, RecordDict
 
 from fedlocal.flower.node import Node
-from fedlocal.rounds.trace_status import TraceStatus, describe_affected
+from fedlocal.rounds.trace_status import TraceStatus, describe_affected_rounds
 
 _EAGER = "eager"
 
@@ -41,4 +41,4 @@ def adopt_node_trace_status(status: TraceStatus, reply: RecordDict, site: str) -
         number = status.round_number
         affected = range(first, number + 1) if isinstance(first, int) and first > 0 else range(0)
         reason = f"tracing failed in round {number} at site {site} (see its log)"
-        status.stop(reason + describe_affected(affected), affected)
+        status.stop(reason + describe_affected_rounds(affected), affected)

@@ -17,26 +17,26 @@ from subprocess import PIPE, STDOUT, Popen
 import psutil
 import tomli_w
 
-from fedlocal.flower.app_bundle import MARK
-from fedlocal.flower.isolation import build_isolated_env, free_port, new_home
-from fedlocal.flower.process_groups import process_group
+from fedlocal.flower.app_bundle import END_MARKER_VARIABLE
+from fedlocal.flower.isolation import build_isolated_env, create_flower_home, find_free_port
+from fedlocal.flower.process_groups import open_process_group
 
 # Number of lines of a failed run's log in its error.
-TAIL = 40
+LOG_TAIL_LINES = 40
 
 # Attempts to find a free port.
-PORTS = 3
+PORT_ATTEMPTS = 3
 
 # Error text of a SuperLink whose port is taken.
-PORT_TAKEN = "address already in use"
+PORT_TAKEN_TEXT = "address already in use"
 # Timeout and poll interval while the SuperLink starts, in seconds.
-PATIENCE = 120.0
-LOOK = 0.05
+START_TIMEOUT_SECONDS = 120.0
+POLL_SECONDS = 0.05
 
 # Error text of Ray when its start takes more than 30 seconds, which no setting changes.
-RAY_LATE = "The current node timed out during startup"
+RAY_TIMEOUT_TEXT = "The current node timed out during startup"
 
-COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+ANSI_COLOR = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class EngineError(RuntimeError):
@@ -105,7 +105,7 @@ class PlacedEngine(Engine):
 
 def count_actors(engine: Engine) -> int:
     """Return the number of actors that the cores allow: one at least, and one per node at most."""
-    return max(1, min(engine.supernodes, _cores() // int(engine.cpus)))
+    return max(1, min(engine.supernodes, _count_usable_cores() // int(engine.cpus)))
 
 
 def _format_federation_config(engine: Engine, actors: int) -> str:
@@ -117,7 +117,7 @@ def _format_federation_config(engine: Engine, actors: int) -> str:
     )
 
 
-def check_system() -> None:
+def check_operating_system() -> None:
     """Raise ValueError on Windows, which lacks the process groups that end the engine."""
     if not hasattr(os, "fork"):
         raise ValueError(
@@ -141,7 +141,7 @@ def run_app(app: Path, engine: Engine = Engine(), on_line: Callable[[str], None]
         TooBusy: Ray has not started in time, twice.
         ValueError: The system is Windows.
     """
-    check_system()
+    check_operating_system()
     try:
         _run_on_free_port(app, engine, on_line)
     except TooBusy:
@@ -151,51 +151,53 @@ def run_app(app: Path, engine: Engine = Engine(), on_line: Callable[[str], None]
 
 def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
     """Run the app, and retry on another port if some other program takes the chosen port."""
-    for _ in range(PORTS):
+    for _ in range(PORT_ATTEMPTS):
         try:
-            return _run(app, engine, on_line)
+            return _run_app_once(app, engine, on_line)
         except _PortTaken:
             continue
-    raise EngineError(f"{PORTS} ports in a row were taken just after they had been found free")
+    raise EngineError(
+        f"{PORT_ATTEMPTS} ports in a row were taken just after they had been found free"
+    )
 
 
-def _run(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
+def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
     """Start a SuperLink and a SuperExec in a temporary home, and run the app on them once."""
-    home = new_home()
-    port = free_port()
+    home = create_flower_home()
+    port = find_free_port()
     mark = secrets.token_hex(8)
-    env = build_isolated_env(home) | {MARK: mark}
+    env = build_isolated_env(home) | {END_MARKER_VARIABLE: mark}
     if isinstance(engine, PlacedEngine):
         env |= engine.environment
     connection = {"address": f"127.0.0.1:{port}", "insecure": True}
-    with process_group(home) as start, open(home / "engine.log", "w", encoding="utf-8") as log:
+    with open_process_group(home) as start, open(home / "engine.log", "w", encoding="utf-8") as log:
         settings = tomli_w.dumps({"superlink": {"own": connection}})
         (home / "config.toml").write_text(settings, encoding="utf-8")
         options = {"stdout": log, "stderr": STDOUT, "env": env}
-        link = start(_superlink(port), **options)
+        link = start(_build_superlink_command(port), **options)
         _await_superlink(link, port, home / "engine.log")
-        start(_superexec(port), **options)
-        run = start(_flwr_run(app, engine), **options | {"stdout": PIPE})
+        start(_build_superexec_command(port), **options)
+        run = start(_build_flwr_run_command(app, engine), **options | {"stdout": PIPE})
         assert run.stdout
         _follow_run_output(run.stdout, mark, on_line)
 
 
-def _superlink(port: int) -> list[str]:
+def _build_superlink_command(port: int) -> list[str]:
     address_options = ["--host", "127.0.0.1", "--port", str(port), "--insecure"]
     # The SuperLink's own SuperExec would leave the process group.
     return ["flower-superlink", "--simulation", *address_options, "--isolation", "process"]
 
 
-def _superexec(port: int) -> list[str]:
+def _build_superexec_command(port: int) -> list[str]:
     return ["flower-superexec", "--insecure", "--runtime-api-address", f"127.0.0.1:{port}"]
 
 
-def _flwr_run(app: Path, engine: Engine) -> list[str]:
+def _build_flwr_run_command(app: Path, engine: Engine) -> list[str]:
     nodes = ["--federation-config", engine.federation_config()]
     return ["flwr", "run", str(app.resolve()), "own", "--stream", *nodes]
 
 
-def _cores() -> int:
+def _count_usable_cores() -> int:
     """Return the number of cores that this process may use, where the system reports it."""
     usable = getattr(os, "sched_getaffinity", None)
     return len(usable(0)) if usable else os.cpu_count() or 1
@@ -203,13 +205,17 @@ def _cores() -> int:
 
 def _await_superlink(link: Popen[str], port: int, log: Path) -> None:
     """Wait until the SuperLink of this run, and no other program, listens on the port."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + START_TIMEOUT_SECONDS
     while not _is_listening(link, port):
         if link.poll() is not None or time.monotonic() > deadline:
             text = log.read_text(encoding="utf-8", errors="replace")
-            kind = _PortTaken if PORT_TAKEN in text else EngineError
-            raise kind("\n".join(["flower-superlink has not started:", *text.splitlines()[-TAIL:]]))
-        time.sleep(LOOK)
+            kind = _PortTaken if PORT_TAKEN_TEXT in text else EngineError
+            raise kind(
+                "\n".join(
+                    ["flower-superlink has not started:", *text.splitlines()[-LOG_TAIL_LINES:]]
+                )
+            )
+        time.sleep(POLL_SECONDS)
 
 
 def _is_listening(program: Popen[str], port: int) -> bool:
@@ -223,11 +229,11 @@ def _is_listening(program: Popen[str], port: int) -> bool:
 
 def _follow_run_output(lines: Iterable[str], mark: str, on_line: Callable[[str], None]) -> None:
     """Forward printed lines until the marker; raise unless "completed" follows it."""
-    tail: deque[str] = deque(maxlen=TAIL)
+    tail: deque[str] = deque(maxlen=LOG_TAIL_LINES)
     outcome = "failed: its processes have ended before the ServerApp did"
     for line in lines:
-        text, marked, after_marker = COLOUR.sub("", line.rstrip("\n")).partition(f"{mark} ")
-        if RAY_LATE in text:
+        text, marked, after_marker = ANSI_COLOR.sub("", line.rstrip("\n")).partition(f"{mark} ")
+        if RAY_TIMEOUT_TEXT in text:
             raise TooBusy(
                 "Ray, on which Flower's engine runs, has not started in 30 seconds, twice; the"
                 " machine may be busy: try again later, or use runtime=vmapped"

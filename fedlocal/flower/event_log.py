@@ -10,18 +10,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.run_layout import EVENTS
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings
-from fedlocal.utils.secret_files import SECRET
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 # The warnings that this process has logged in a site's current run, by the site's folder.
 _SITE_WARNINGS: dict[str, WarningLog] = {}
 
 
-def add_time(text: str) -> str:
+def add_timestamp(text: str) -> str:
     """Escape a text to one line, and prefix it with the current UTC time."""
-    return f"{datetime.now(UTC).isoformat(timespec='seconds')}  {visible(text)}"
+    return f"{datetime.now(UTC).isoformat(timespec='seconds')}  {escape_controls(text)}"
 
 
 def append_event(folder: Path | str | None, text: str) -> None:
@@ -29,9 +29,9 @@ def append_event(folder: Path | str | None, text: str) -> None:
     if folder:
         # A line may hold a private run's seed, or quote a site's data.
         path = Path(folder, EVENTS)
-        opener = partial(os.open, mode=SECRET)
+        opener = partial(os.open, mode=OWNER_ONLY_MODE)
         with suppress(OSError), open(path, "a", encoding="utf-8", opener=opener) as file:
-            file.write(f"{add_time(text)}\n")
+            file.write(f"{add_timestamp(text)}\n")
 
 
 def list_causes(error: BaseException) -> list[BaseException]:
@@ -83,7 +83,7 @@ class _WarningHandler(logging.Handler):
 
 
 @contextmanager
-def record_problems(folder: Path | None) -> Iterator[None]:
+def record_warnings_and_errors(folder: Path | None) -> Iterator[None]:
     """Copy the warnings of a block, and the error that ends it, to the log of a folder."""
     logger = logging.getLogger("fedlocal")
     handler = _WarningHandler(folder)

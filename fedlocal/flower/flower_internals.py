@@ -14,18 +14,18 @@ from flwr.supercore.task_identity import TaskIdentity
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 
 # Flower has one identity per process, so a run in another thread waits for its turn.
-_ONE_RUN = RLock()
-_IDENTITY = ("run_id", "task_id", "node_id")
+_IDENTITY_LOCK = RLock()
+_IDENTITY_FIELDS = ("run_id", "task_id", "node_id")
 
 
 @contextmanager
-def server_identity(run_id: int) -> Iterator[None]:
+def use_server_identity(run_id: int) -> Iterator[None]:
     """Set Flower's task identity to that of this run's ServerApp in a block; may be nested.
 
     Replies take their identity from the message they answer, so a ClientApp needs none.
     """
-    with _ONE_RUN:
-        before = [_identity(name) for name in _IDENTITY]
+    with _IDENTITY_LOCK:
+        before = [_get_identity_field(name) for name in _IDENTITY_FIELDS]
         try:
             _set_identity(run_id, 1, SUPERLINK_NODE_ID)
             yield
@@ -33,7 +33,7 @@ def server_identity(run_id: int) -> Iterator[None]:
             _set_identity(*before)
 
 
-def _identity(name: str) -> int | None:
+def _get_identity_field(name: str) -> int | None:
     """Return an attribute of Flower's `TaskIdentity`; None if it was never set."""
     try:
         return getattr(TaskIdentity, name)
@@ -44,11 +44,11 @@ def _identity(name: str) -> int | None:
 
 def _set_identity(*identity: int | None) -> None:
     """Set the run id, task id and node id of Flower's process-wide `TaskIdentity`."""
-    for name, value in zip(_IDENTITY, identity, strict=True):
+    for name, value in zip(_IDENTITY_FIELDS, identity, strict=True):
         setattr(TaskIdentity, name, value)
 
 
-def name_by_content(message: Message) -> Message:
+def set_id_from_content(message: Message) -> Message:
     """Set the message's id to its content hash, as a deployment does; return the message."""
     return set_message_id(message, message.object_id)
 

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
-from fedlocal.objective.checks.dry_run import KEY
+from fedlocal.objective.checks.dry_run import TRIAL_SEED
 from fedlocal.objective.gradients import Batch
 from fedlocal.rounds.cohort_runner import estimate_round_bytes
 from fedlocal.rounds.simulation import Simulation
@@ -18,7 +18,7 @@ from fedlocal.vectors.trees import leaves
 CONTEXT_BYTES = 1 << 30
 
 
-class GpuNeeds(NamedTuple):
+class GpuMemoryEstimate(NamedTuple):
     """Estimated GPU memory of a run's processes, in bytes.
 
     Attributes:
@@ -30,7 +30,7 @@ class GpuNeeds(NamedTuple):
     non_worker_bytes: int
 
 
-def estimate_needs(sim: AnySimulation, num_nodes: int) -> GpuNeeds | None:
+def estimate_gpu_memory(sim: AnySimulation, num_nodes: int) -> GpuMemoryEstimate | None:
     """Estimate the GPU memory that a run needs with this many nodes; None on CPU and MPS.
 
     Every process builds the job as this process did, and so holds the same data and models.
@@ -49,19 +49,19 @@ def estimate_needs(sim: AnySimulation, num_nodes: int) -> GpuNeeds | None:
     else:
         state_bytes = sum(one.nbytes for one in leaves(sim.init_client_state()))
         model_bytes = sim.start.nbytes
-        step_bytes = _measure_step(sim)
+        step_bytes = _measure_step_memory(sim)
     # The pool of a CUDA graph holds the activations of a step a second time.
     worker = (
         base_bytes
         + estimate_round_bytes(model_bytes, clients_per_node, clients_per_node * state_bytes)
         + 2 * step_bytes
     )
-    return GpuNeeds(
+    return GpuMemoryEstimate(
         worker, 2 * base_bytes + estimate_round_bytes(model_bytes, cohort_size, 0) + step_bytes
     )
 
 
-def _measure_step(sim: Simulation) -> int:
+def _measure_step_memory(sim: Simulation) -> int:
     """Take one gradient on the largest batch; return the peak bytes that it adds."""
     objective = sim.objective
     device = sim.start.device
@@ -70,7 +70,7 @@ def _measure_step(sim: Simulation) -> int:
     rows = np.array(sim.clients.examples(client)[: sim.widths[client]], np.int64)
     batch = Batch(
         torch.from_numpy(rows).to(device),
-        key=torch.tensor(KEY, device=device) if any(objective.random) else (),
+        key=torch.tensor(TRIAL_SEED, device=device) if any(objective.random) else (),
         known=objective.known_in_trials(sim.start, sim.start, sim.initial_parts),
     )
     module.reset_peak_memory_stats(device)

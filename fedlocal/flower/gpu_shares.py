@@ -7,9 +7,9 @@ import torch
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.engine import Engine, PlacedEngine, count_actors
-from fedlocal.flower.gpu_needs import GpuNeeds
+from fedlocal.flower.gpu_needs import GpuMemoryEstimate
 from fedlocal.runtime.group_size import GPU_SHARE
-from fedlocal.utils.device import MEMORY_SHARE, count_gpus, get_gpu_memory_budget
+from fedlocal.utils.device import MEMORY_SHARE_VARIABLE, count_gpus, get_gpu_memory_budget
 from fedlocal.utils.gpu_assignment import GpuShare, read_assigned_gpu
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
@@ -17,17 +17,20 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Ray counts a GPU in this many units.
-UNITS = 10_000
+RAY_UNITS_PER_GPU = 10_000
 # Ray shows an actor only its own GPU, as number 0. With these variables every actor sees all GPUs,
 # so that an index means the same in all processes.
-ALL_VISIBLE = {
+ALL_GPUS_VISIBLE_ENV = {
     f"RAY_EXPERIMENTAL_NOSET_{name}": "1"
     for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ONEAPI_DEVICE_SELECTOR")
 }
 
 
 def assign_gpus(
-    engine: Engine, device_setting: str, device: torch.device, needs: GpuNeeds | None = None
+    engine: Engine,
+    device_setting: str,
+    device: torch.device,
+    needs: GpuMemoryEstimate | None = None,
 ) -> PlacedEngine:
     """Return the engine with the share of a GPU for each actor.
 
@@ -44,11 +47,15 @@ def assign_gpus(
     actors = count_actors(engine)
     num_gpus = count_gpus(device)
     gpus = engine.gpus
-    process_share = float(os.environ.get(MEMORY_SHARE, "1"))
+    process_share = float(os.environ.get(MEMORY_SHARE_VARIABLE, "1"))
     if not num_gpus or gpus == 0:
         _check_without_gpus(gpus, device_setting, device)
         # On a Mac all actors and the server use its one GPU.
-        shared = {MEMORY_SHARE: str(process_share / (actors + 1))} if device.type == "mps" else {}
+        shared = (
+            {MEMORY_SHARE_VARIABLE: str(process_share / (actors + 1))}
+            if device.type == "mps"
+            else {}
+        )
         return PlacedEngine(engine.supernodes, engine.cpus, 0.0, actors, 0, shared)
     is_assigned = ":" not in device_setting and read_assigned_gpu() is not None
     is_pinned = is_assigned or ":" in device_setting
@@ -58,8 +65,10 @@ def assign_gpus(
     # Ray gives all GPUs the same number of actors, and does not say which has the server.
     total_bytes = min(map(get_gpu_memory_budget, usable)) if needs else 0
     if gpus is None:
-        gpus = _compute_share(_fit_actors(ceil(actors / len(usable)), total_bytes, needs))
-    _check_available(gpus, num_gpus)
+        gpus = _compute_gpu_share(
+            _limit_actors_by_memory(ceil(actors / len(usable)), total_bytes, needs)
+        )
+    _check_gpu_share(gpus, num_gpus)
     if is_pinned:
         gpus = _limit_to_one_gpu(gpus, str(device))
         num_gpus = 1
@@ -70,7 +79,7 @@ def assign_gpus(
     # The server takes a share of the first GPU, too.
     memory_share = min(gpus, 1 / (sharing + 1))
     if needs is not None:
-        memory_share = min(memory_share, _find_share_for_batches(sharing, total_bytes, needs))
+        memory_share = min(memory_share, _compute_memory_share(sharing, total_bytes, needs))
         if engine.gpus is not None and sharing > (
             max_actors := _count_fitting_actors(total_bytes, needs)
         ):
@@ -81,20 +90,20 @@ def assign_gpus(
                 sharing,
                 max_actors,
             )
-    environment = {MEMORY_SHARE: str(process_share * memory_share)} | (
-        ALL_VISIBLE if is_pinned else {}
+    environment = {MEMORY_SHARE_VARIABLE: str(process_share * memory_share)} | (
+        ALL_GPUS_VISIBLE_ENV if is_pinned else {}
     )
     if is_assigned:
         environment |= GpuShare(device.index, process_share * memory_share).to_environment()
     return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, num_gpus, environment)
 
 
-def _count_fitting_actors(total: int, needs: GpuNeeds) -> int:
+def _count_fitting_actors(total: int, needs: GpuMemoryEstimate) -> int:
     """Return the number of actors that fit on a GPU of `total` bytes; at least one."""
     return max(1, (total - needs.non_worker_bytes) // needs.worker_bytes)
 
 
-def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
+def _limit_actors_by_memory(wanted: int, total: int, needs: GpuMemoryEstimate | None) -> int:
     """Limit the `wanted` actors to the number that fit on a GPU of `total` bytes; warn if fewer."""
     if needs is None or wanted <= (max_actors := _count_fitting_actors(total, needs)):
         return wanted
@@ -109,7 +118,7 @@ def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
     return max_actors
 
 
-def _find_share_for_batches(actors: int, total: int, needs: GpuNeeds) -> float:
+def _compute_memory_share(actors: int, total: int, needs: GpuMemoryEstimate) -> float:
     """Return the GPU memory fraction from which an actor sizes its groups of vectorized clients.
 
     With this fraction, the groups of all `actors` fit next to their data in `total` bytes.
@@ -119,15 +128,19 @@ def _find_share_for_batches(actors: int, total: int, needs: GpuNeeds) -> float:
     return spare / (2 * GPU_SHARE * total)
 
 
-def _compute_share(actors: int) -> float:
+def _compute_gpu_share(actors: int) -> float:
     """Return the share of a GPU with which this many actors fit on it.
 
     Flower sends the share in float32, where five times 0.2 exceeds 1. Powers of two are exact.
 
-    >>> _compute_share(1), _compute_share(2), _compute_share(3), _compute_share(5)
+    >>> _compute_gpu_share(1), _compute_gpu_share(2), _compute_gpu_share(3), _compute_gpu_share(5)
     (1.0, 0.5, 0.3333, 0.1999)
     """
-    return 1 / actors if actors.bit_count() == 1 else (UNITS - 1) // actors / UNITS
+    return (
+        1 / actors
+        if actors.bit_count() == 1
+        else (RAY_UNITS_PER_GPU - 1) // actors / RAY_UNITS_PER_GPU
+    )
 
 
 def _check_without_gpus(gpus: float | None, device_setting: str, device: torch.device) -> None:
@@ -154,11 +167,11 @@ def _check_without_gpus(gpus: float | None, device_setting: str, device: torch.d
         )
 
 
-def _check_available(gpus: float, num_gpus: int) -> None:
+def _check_gpu_share(gpus: float, num_gpus: int) -> None:
     """Raise ConfigError unless `gpus` is a fraction of one GPU, or a count that the machine has."""
-    if not 1 / UNITS < gpus <= num_gpus or (gpus > 1 and gpus != int(gpus)):
+    if not 1 / RAY_UNITS_PER_GPU < gpus <= num_gpus or (gpus > 1 and gpus != int(gpus)):
         raise ConfigError(
-            f"runtime.gpus must be a fraction of one GPU above {1 / UNITS}, or a whole number up to"
+            f"runtime.gpus must be a fraction of one GPU above {1 / RAY_UNITS_PER_GPU}, or a whole number up to"
             f" this machine's {num_gpus}, got {gpus}; runtime.gpus=null gives each node a share"
         )
 

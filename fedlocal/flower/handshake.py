@@ -9,26 +9,26 @@ from flwr.app import ConfigRecord, ConfigRecordValues, RecordDict
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.code_digest import digest_code
 from fedlocal.flower.noise_reports import read_noise_report
-from fedlocal.flower.records import RunSpec, parse_run_token, write_run_spec
-from fedlocal.flower.refusals import DIFFERENT, read_refusal
+from fedlocal.flower.records import RunSpec, encode_run_spec, parse_run_token
+from fedlocal.flower.refusals import RUN_MISMATCH, decode_refusal
 from fedlocal.flower.sites import UNKNOWN_DEVICE
 from fedlocal.flower.transport import Machine
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.version import __version__
 
-MOST_PARTITIONS = 100_000
+MAX_PARTITIONS = 100_000
 # Characters that are kept of a node's name, version and device.
-LONGEST_TEXT = 100
+MAX_TEXT_LENGTH = 100
 _KNOWN_SITES = "known sites"
 _SOFTWARE = "software"
 # A warning, which follows the name of a site.
-OTHER_CODE = (
+CODE_MISMATCH_WARNING = (
     f"runs other code of fedlocal {__version__} than the server, which may change the results;"
     " install the same commit on all machines, and restart their services"
 )
 
 
-class Greeting(NamedTuple):
+class HandshakeReply(NamedTuple):
     """The handshake reply of a node that can take part in the run.
 
     Attributes:
@@ -48,7 +48,7 @@ class Greeting(NamedTuple):
     keeps_models: bool
 
 
-class Objection(NamedTuple):
+class HandshakeFailure(NamedTuple):
     """The outcome of a handshake with a node that cannot take part in the run.
 
     Attributes:
@@ -64,22 +64,22 @@ class Objection(NamedTuple):
     version: str = ""
 
 
-def write_handshake(run_spec: RunSpec, run: str) -> RecordDict:
+def encode_handshake(run_spec: RunSpec, run: str) -> RecordDict:
     """Return the content of the server's first message to a node; `run` is the run's token."""
-    spec = ConfigRecord({**write_run_spec(run_spec), "run": run})
+    spec = ConfigRecord({**encode_run_spec(run_spec), "run": run})
     software = ConfigRecord({"version": __version__, "code": digest_code()})
     return RecordDict({"pact": spec, _SOFTWARE: software})
 
 
 def read_code_digest(content: RecordDict) -> str:
     """Return the sender's source code digest from a handshake or its reply; "" if it has none."""
-    return _line(content.config_records.get(_SOFTWARE, {}), "code")
+    return _read_sanitized_text(content.config_records.get(_SOFTWARE, {}), "code")
 
 
-def explain_server_version(handshake: RecordDict) -> str:
+def explain_version_mismatch(handshake: RecordDict) -> str:
     """Describe a mismatch between the server's and this node's fedlocal versions; "" if none."""
-    version = _line(handshake.config_records.get(_SOFTWARE, {}), "version")
-    return "" if version in ("", __version__) else _describe_versions(__version__, version)
+    version = _read_sanitized_text(handshake.config_records.get(_SOFTWARE, {}), "version")
+    return "" if version in ("", __version__) else _format_version_mismatch(__version__, version)
 
 
 def add_known_sites(handshake: RecordDict, partitions: list[int]) -> None:
@@ -93,7 +93,7 @@ def is_new_site(content: RecordDict, partition: int) -> bool:
     return known is not None and str(partition) not in str(known).split()
 
 
-def read_token(content: RecordDict) -> str:
+def read_run_token(content: RecordDict) -> str:
     """Return the run's unique id (its token), which every message to a node contains.
 
     Raises:
@@ -102,7 +102,7 @@ def read_token(content: RecordDict) -> str:
     return parse_run_token(content.config_records["pact"])
 
 
-def write_greeting(
+def encode_handshake_reply(
     machine: Machine, device: str, data_version: int, keeps_models: bool
 ) -> RecordDict:
     """Encode a node's reply to the handshake; the node id of `machine` is not sent."""
@@ -119,30 +119,30 @@ def write_greeting(
     return RecordDict({"machine": ConfigRecord(fields), _SOFTWARE: software})
 
 
-def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
+def decode_handshake_reply(node: int, content: RecordDict) -> HandshakeReply | HandshakeFailure:
     """Read a node's reply to the handshake."""
     sender = content.config_records.get("sender", {})
-    name = _line(sender, "site")
-    version = _line(sender, "version")
-    if (refused := read_refusal(content)) is not None:
+    name = _read_sanitized_text(sender, "site")
+    version = _read_sanitized_text(sender, "version")
+    if (refused := decode_refusal(content)) is not None:
         cause, reason = refused
-        if cause == DIFFERENT and version != __version__:
-            reason = _describe_versions(version or "0.4 or earlier", __version__)
-        return Objection(visible(reason), cause == DIFFERENT, name, version)
+        if cause == RUN_MISMATCH and version != __version__:
+            reason = _format_version_mismatch(version or "0.4 or earlier", __version__)
+        return HandshakeFailure(escape_controls(reason), cause == RUN_MISMATCH, name, version)
     try:
         fields = content.config_records["machine"]
         machine = _read_machine(node, fields)
         data_version = operator.index(fields.get("data-version", 0))  # type: ignore[arg-type]
     except (KeyError, TypeError, ValueError) as error:
         reason = f"its first reply (the handshake) cannot be read: {error}"
-        return Objection(visible(reason), False, name, version)
-    device = _line(fields, "device") or UNKNOWN_DEVICE
+        return HandshakeFailure(escape_controls(reason), False, name, version)
+    device = _read_sanitized_text(fields, "device") or UNKNOWN_DEVICE
     keeps_models = bool(fields.get("keeps-models"))
     name = name or str(machine.partition)
-    return Greeting(machine, name, version, device, data_version, keeps_models)
+    return HandshakeReply(machine, name, version, device, data_version, keeps_models)
 
 
-def _describe_versions(site_version: str, server_version: str) -> str:
+def _format_version_mismatch(site_version: str, server_version: str) -> str:
     return (
         f"it has fedlocal {site_version}, and the server has {server_version};"
         " install the same version on all machines, and restart their services"
@@ -159,7 +159,7 @@ def _read_machine(node: int, fields: Mapping[str, Any]) -> Machine:
     partition, count, examples = (
         operator.index(fields[key]) for key in ("partition-id", "num-partitions", "examples")
     )
-    if not (0 <= partition < count <= MOST_PARTITIONS and examples >= 0):
+    if not (0 <= partition < count <= MAX_PARTITIONS and examples >= 0):
         raise ValueError(f"partition {partition} of {count} with {examples} examples is invalid")
     outline = str(fields.get("outline", ""))
     read_outline(outline)
@@ -167,6 +167,6 @@ def _read_machine(node: int, fields: Mapping[str, Any]) -> Machine:
     return Machine(node, partition, count, examples, outline)
 
 
-def _line(record: Mapping[str, Any], key: str) -> str:
+def _read_sanitized_text(record: Mapping[str, Any], key: str) -> str:
     """Return `record[key]` as one printable line of limited length; "" if the key is missing."""
-    return visible(" ".join(str(record.get(key, "")).split())[:LONGEST_TEXT])
+    return escape_controls(" ".join(str(record.get(key, "")).split())[:MAX_TEXT_LENGTH])

@@ -10,10 +10,10 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 STYPE = "fedlocal.payload"
 # The one array that holds all payloads of a message.
 PAYLOADS = "payloads"
-LARGEST_INLINE = 1 << 20
+MAX_INLINE_BYTES = 1 << 20
 
 
-def bytes_array(data: bytes) -> Array:
+def bytes_to_array(data: bytes) -> Array:
     """Wrap bytes in a Flower array of the type `STYPE`, without a copy."""
     return Array(dtype="uint8", shape=(len(data),), stype=STYPE, data=data)
 
@@ -21,7 +21,7 @@ def bytes_array(data: bytes) -> Array:
 def inline_payloads(content: RecordDict) -> None:
     """Replace small payload arrays in place by ConfigRecords, which Flower transfers faster."""
     for name, record in [*content.array_records.items()]:
-        if [*record] == [PAYLOADS] and len(record[PAYLOADS].data) <= LARGEST_INLINE:
+        if [*record] == [PAYLOADS] and len(record[PAYLOADS].data) <= MAX_INLINE_BYTES:
             # Flower warns if a record is overwritten with one of another type.
             del content[name]
             content[name] = ConfigRecord({PAYLOADS: record[PAYLOADS].data})
@@ -30,7 +30,7 @@ def inline_payloads(content: RecordDict) -> None:
 def restore_payloads(content: RecordDict) -> bool:
     """Convert inlined payloads back to arrays in place; return whether there were any."""
     arrays = {
-        name: ArrayRecord({PAYLOADS: bytes_array(data)})
+        name: ArrayRecord({PAYLOADS: bytes_to_array(data)})
         for name, record in content.config_records.items()
         if len(record) == 1 and isinstance(data := record.get(PAYLOADS), bytes)
     }

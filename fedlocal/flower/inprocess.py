@@ -24,9 +24,14 @@ from flwr.app import Context, Message, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from fedlocal.flower.flower_internals import name_by_content, server_identity
+from fedlocal.flower.flower_internals import set_id_from_content, use_server_identity
 from fedlocal.flower.inprocess_mailbox import Mailbox
-from fedlocal.flower.inprocess_node import copy_message, create_context, isolate_random_state, nodes
+from fedlocal.flower.inprocess_node import (
+    copy_message,
+    create_context,
+    create_nodes,
+    isolate_random_state,
+)
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 
 log = getLogger("flwr")
@@ -106,7 +111,7 @@ class InProcessGrid(Grid):
         """Create the simulated nodes; `run_in_process` describes the arguments."""
         self._run = Run(next(_run_ids))
         self._carry = carry
-        self._nodes = nodes(
+        self._nodes = create_nodes(
             client_app, self._run.run_id, num_supernodes, run_config or {}, node_configs, seed
         )
         self._mailbox = Mailbox(self._run.run_id)
@@ -117,7 +122,7 @@ class InProcessGrid(Grid):
 
     def use_run_identity(self) -> AbstractContextManager[None]:
         """Return a context manager that sets the run identity that Flower's `Message` needs."""
-        return server_identity(self._run.run_id)
+        return use_server_identity(self._run.run_id)
 
     def set_run(self, run: Any) -> None:
         self._run = run
@@ -148,7 +153,7 @@ class InProcessGrid(Grid):
         """
         messages = list(messages)
         for message in messages:
-            self._mailbox.check_message(name_by_content(message))
+            self._mailbox.check_message(set_id_from_content(message))
         with self._lock:
             self._reply_seconds.clear()
             return [self._deliver_message(message) for message in messages]

@@ -6,7 +6,7 @@ from logging import getLogger
 
 from flwr.app import Error, Message, Metadata, RecordDict
 
-from fedlocal.flower.flower_internals import name_by_content, set_message_id
+from fedlocal.flower.flower_internals import set_id_from_content, set_message_id
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
 
 log = getLogger("flwr")
@@ -75,7 +75,7 @@ class Mailbox:
 def _build_error_reply(error: Error, message_id: str) -> Message:
     """Return an error in place of the reply to a message."""
     request = set_message_id(Message(RecordDict(), SUPERLINK_NODE_ID, "system"), message_id)
-    return name_by_content(Message(error, reply_to=request))
+    return set_id_from_content(Message(error, reply_to=request))
 
 
 def _has_expired(metadata: Metadata) -> bool:

@@ -26,7 +26,7 @@ from flwr.app import (
 from flwr.clientapp import ClientApp
 
 from fedlocal.flower.app_bundle import to_plain_config
-from fedlocal.flower.flower_internals import name_by_content
+from fedlocal.flower.flower_internals import set_id_from_content
 from fedlocal.flower.wire_numbers import ErrorCode
 from fedlocal.vectors.global_rng import seed_globals
 
@@ -38,7 +38,7 @@ AnyRecord = ArrayRecord | ConfigRecord | MetricRecord
 
 
 @dataclass
-class Node:
+class InProcessNode:
     """Simulated node that answers instructions one after another.
 
     Attributes:
@@ -71,7 +71,7 @@ class Node:
                 error = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason)
                 reply = Message(error, reply_to=instruction)
         self.context = copy_context(context)
-        return name_by_content(reply)
+        return set_id_from_content(reply)
 
     def _call_client_app(self, instruction: Message, context: Context) -> Message:
         """Call the ClientApp, check that it returned a Message, and assign that reply an id."""
@@ -84,17 +84,17 @@ class Node:
                 " Message(content, reply_to=message)"
             )
         # Inside the try, since records that Flower cannot serialize raise.
-        return name_by_content(reply)
+        return set_id_from_content(reply)
 
 
-def nodes(
+def create_nodes(
     client_app: ClientApp,
     run_id: int,
     num_nodes: int,
     run_config: UserConfig,
     node_configs: Sequence[UserConfig] | None,
     seed: int,
-) -> dict[int, Node]:
+) -> dict[int, InProcessNode]:
     """Create the simulated nodes of a run; return them by node id, in partition order."""
     if num_nodes < 1:
         raise ValueError(f"num_supernodes must be >= 1, got {num_nodes}")
@@ -105,7 +105,7 @@ def nodes(
     for partition, config in enumerate(configs):
         config = {"partition-id": partition, "num-partitions": num_nodes, **config}
         context = create_context(run_id, FIRST_NODE_ID + partition, config, run_config)
-        nodes_by_id[context.node_id] = Node(client_app, context, seed)
+        nodes_by_id[context.node_id] = InProcessNode(client_app, context, seed)
     return nodes_by_id
 
 

@@ -7,7 +7,7 @@ import sysconfig
 import tempfile
 from pathlib import Path
 
-QUIET = {
+NO_TELEMETRY_ENV = {
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
 }
@@ -17,14 +17,14 @@ QUIET = {
 RAY_START = str(Path(__file__).resolve().with_name("ray_start"))
 
 
-def new_home() -> Path:
+def create_flower_home() -> Path:
     """Create an empty folder with a short path, for Flower's state and Ray's sockets."""
     # A socket's path has at most 107 bytes (104 on a Mac), and Ray's take up to 75 of them.
     root = tempfile.gettempdir()
     return Path(tempfile.mkdtemp(prefix="fl-", dir=root if len(root) < 24 else "/tmp"))
 
 
-def free_port() -> int:
+def find_free_port() -> int:
     """Return a port of 127.0.0.1 that was free a moment ago."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -57,7 +57,7 @@ def build_isolated_env(home: Path) -> dict[str, str]:
     modules = [RAY_START, *(entry or os.getcwd() for entry in sys.path)]
     return (
         current_env
-        | QUIET
+        | NO_TELEMETRY_ENV
         | {
             "FLWR_HOME": str(home),
             "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",

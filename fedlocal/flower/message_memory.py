@@ -10,7 +10,7 @@ from time import monotonic, process_time, sleep, thread_time
 
 import psutil
 
-from fedlocal.utils.memory import keep_one_heap, return_freed
+from fedlocal.utils.memory import keep_one_heap, release_freed_memory
 
 # Growth of the process that causes a collection.
 GROWTH_BYTES = 1 << 20
@@ -20,7 +20,7 @@ TIME_SHARE = 0.03
 _REUSE_SECONDS = 60.0
 
 
-def keep_freeing_messages(reuse: bool = False) -> None:
+def start_garbage_collector_thread(reuse: bool = False) -> None:
     """Start a thread that collects garbage whenever this process has grown or used CPU time.
 
     Call this after the imports: collections leave out the objects that exist by then.
@@ -48,7 +48,7 @@ def _collect_garbage(reuse_seconds: float) -> None:
             gc.collect()
             pause = (thread_time() - began) / TIME_SHARE
             if monotonic() - released_at >= reuse_seconds:
-                return_freed()
+                release_freed_memory()
                 released_at = monotonic()
             lowest_rss = process.memory_info().rss
             due_cpu_time = process_time() + pause

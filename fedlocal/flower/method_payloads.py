@@ -15,59 +15,64 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from fedlocal.methods.evaluation import check_scores
-from fedlocal.methods.logs import SCHEDULED, TAKEN_BATCHES, convert_metric_to_float, name_column
-from fedlocal.methods.packing import Packed, copy_tensor, view
+from fedlocal.methods.logs import (
+    SCHEDULED_STEPS,
+    TAKEN_BATCHES,
+    convert_metric_to_float,
+    to_column_name,
+)
+from fedlocal.methods.packing import Packed, copy_tensor, unpack_view
 from fedlocal.methods.simulation import SetScores, Update
 from fedlocal.rounds.evaluations.scoring import ClientScore
 
-_WORD = struct.Struct("<I")
+_UINT32 = struct.Struct("<I")
 # Exceptions that reading a malformed payload may raise.
-_BROKEN = (
+_DECODE_ERRORS = (
     SafetensorError, struct.error, AttributeError, IndexError, KeyError, OverflowError,
     RuntimeError, TypeError,
 )  # fmt: skip
-_SETS = ("train", "test", "validation", "attack", "client")
+_EVALUATION_SETS = ("train", "test", "validation", "attack", "client")
 # No client takes more steps in a round; the clock needs memory for each.
-_MOST_STEPS = 10**8
-NOTHING = Packed("null", ())
+_MAX_STEPS = 10**8
+EMPTY_PAYLOAD = Packed("null", ())
 
 
-def write_payload(packed: Packed, **about: Any) -> bytes:
+def encode_payload(packed: Packed, **about: Any) -> bytes:
     """Serialize a packed value with a checksum; keyword arguments go into the JSON header."""
     header = json.dumps(about | {"structure": packed.structure}).encode()
     tensors = save(
         dict(_encode_tensor(index, tensor) for index, tensor in enumerate(packed.tensors))
     )
-    body = b"".join([_WORD.pack(len(header)), header, tensors])
-    return _WORD.pack(zlib.crc32(body)) + body
+    body = b"".join([_UINT32.pack(len(header)), header, tensors])
+    return _UINT32.pack(zlib.crc32(body)) + body
 
 
-def read_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
+def decode_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
     """Deserialize a payload; return the packed value (on the CPU) and the extra header entries.
 
     Raises:
         ValueError: The payload is damaged.
     """
     try:
-        if _WORD.unpack_from(data)[0] != zlib.crc32(memoryview(data)[_WORD.size :]):
+        if _UINT32.unpack_from(data)[0] != zlib.crc32(memoryview(data)[_UINT32.size :]):
             raise ValueError("the message's checksum is wrong: it was damaged in transit")
-        start = 2 * _WORD.size
-        end = start + _WORD.unpack_from(data, _WORD.size)[0]
+        start = 2 * _UINT32.size
+        end = start + _UINT32.unpack_from(data, _UINT32.size)[0]
         metadata = json.loads(data[start:end])
         tensors = load(data[end:])
         ordered = tuple(_decode_tensor(index, tensors) for index in range(len(tensors)))
         return Packed(metadata.pop("structure"), ordered), metadata
-    except _BROKEN as error:
+    except _DECODE_ERRORS as error:
         raise ValueError(f"the message cannot be read: {error!r}") from error
 
 
-def write_update(update: Update, round_number: int) -> bytes:
+def encode_update(update: Update, round_number: int) -> bytes:
     """Serialize a client's update in a round, without the client's stored state."""
     metadata = {"steps": update.steps, "logs": update.logs, "has_state": update.stored is not None}
-    return write_payload(update.reply, client=update.client, round=round_number, **metadata)
+    return encode_payload(update.reply, client=update.client, round=round_number, **metadata)
 
 
-def read_update(
+def decode_update(
     data: bytes, client: int, round_number: int, constants: Mapping[str, Tensor]
 ) -> Update:
     """Deserialize and validate a client's update in a round.
@@ -78,34 +83,36 @@ def read_update(
     Raises:
         ValueError: The payload is damaged, or belongs to another client or round.
     """
-    reply, metadata = read_payload(data)
+    reply, metadata = decode_payload(data)
     try:
         if (metadata["client"], metadata["round"]) != (client, round_number):
             raise ValueError("the reply belongs to another client or round")
-        if not (isinstance(steps := metadata["steps"], int) and 0 <= steps <= _MOST_STEPS):
+        if not (isinstance(steps := metadata["steps"], int) and 0 <= steps <= _MAX_STEPS):
             raise ValueError("the reply has an invalid number of steps")
-        view(reply, constants)
-        logs = {name_column(k): convert_metric_to_float(k, v) for k, v in metadata["logs"].items()}
-        if not 1 <= logs.get(SCHEDULED, 1) <= _MOST_STEPS:
+        unpack_view(reply, constants)
+        logs = {
+            to_column_name(k): convert_metric_to_float(k, v) for k, v in metadata["logs"].items()
+        }
+        if not 1 <= logs.get(SCHEDULED_STEPS, 1) <= _MAX_STEPS:
             raise ValueError("the reply has an invalid number of steps")
-        if not 0 <= logs.get(TAKEN_BATCHES, 0) <= _MOST_STEPS:
+        if not 0 <= logs.get(TAKEN_BATCHES, 0) <= _MAX_STEPS:
             raise ValueError("the reply has an invalid number of batches")
         return Update(client, reply, steps, logs, bool(metadata["has_state"]))
-    except _BROKEN as error:
+    except _DECODE_ERRORS as error:
         raise ValueError(f"the reply cannot be read: {error!r}") from error
 
 
-def write_set_scores(scores: SetScores) -> bytes:
+def encode_set_scores(scores: SetScores) -> bytes:
     """Serialize one client's scores on each evaluation set."""
-    return write_payload(NOTHING, **scores)
+    return encode_payload(EMPTY_PAYLOAD, **scores)
 
 
-def read_set_scores(data: bytes) -> SetScores:
+def decode_set_scores(data: bytes) -> SetScores:
     """Deserialize one client's scores by evaluation set; raise ValueError if they are damaged."""
-    _, sets = read_payload(data)
+    _, sets = decode_payload(data)
     try:
-        return {name: _read_score(*sets[name]) for name in _SETS if name in sets}
-    except _BROKEN as error:
+        return {name: _parse_client_score(*sets[name]) for name in _EVALUATION_SETS if name in sets}
+    except _DECODE_ERRORS as error:
         raise ValueError(f"the scores cannot be read: {error!r}") from error
 
 
@@ -123,7 +130,7 @@ def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
     return tensors[str(position)] if pairs is None else torch.view_as_complex(pairs)
 
 
-def _read_score(values: Any, states: Any) -> ClientScore:
+def _parse_client_score(values: Any, states: Any) -> ClientScore:
     """Validate metric values and metric states parsed from JSON, and combine them in a score."""
     for name, state in states.items():
         if name == "accuracy":

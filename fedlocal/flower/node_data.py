@@ -13,20 +13,20 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from fedlocal.flower.node_file import load_records, save_records
-from fedlocal.flower.used_files import UNUSED, UsedFiles
+from fedlocal.flower.used_files import UNUSED, UsedFileTracker
 
 # Name of the record, in messages and on the node.
 DATA = "data"
-# Name of the node's record with the stamps of the used files, under the key `UsedFiles.digest`.
+# Name of the node's record with the stamps of the used files, under the key `UsedFileTracker.digest`.
 _STAMPS = "file stamps"
 
 
-def write_expected_data(examples: int, version: int) -> ConfigRecord:
+def encode_expected_data(examples: int, version: int) -> ConfigRecord:
     """Encode the example count and the data version that the server expects of a site."""
     return ConfigRecord({"examples": examples, "version": version})
 
 
-def describe_change(rows_before: int, rows: int) -> str:
+def describe_data_change(rows_before: int, rows: int) -> str:
     """Describe changed data by their row counts, which include a site's test set."""
     if rows == rows_before:
         return f"it still has {rows} rows, but their content or order differs"
@@ -41,7 +41,7 @@ class DataHistory:
         run: str,
         state_folder: str,
         stored_records: RecordDict,
-        file_tracker: UsedFiles | None,
+        file_tracker: UsedFileTracker | None,
     ) -> None:
         """Load the history.
 
@@ -87,7 +87,7 @@ class DataHistory:
             elif digest in digests[:1]:
                 report("this site's data are restored to those that the run began with")
             elif digests:
-                change = describe_change(data["rows"], rows)
+                change = describe_data_change(data["rows"], rows)
                 report(f"this site's data have changed during the run: {change}")
             data.update(digests=[*dict.fromkeys([*digests, digest])], last=digest, rows=rows)
             self._save()

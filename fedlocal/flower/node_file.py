@@ -16,8 +16,8 @@ from fedlocal.utils.reading import FileRefused, explain_parse_errors
 CONFIGS = "configs"
 # Two extra keys in that JSON: the names of the array records, and the format version.
 ARRAYS = "arrays"
-NUMBER = "format"
-KEPT_SECONDS = 30 * 24 * 3600
+FORMAT_KEY = "format"
+RETENTION_SECONDS = 30 * 24 * 3600
 
 
 class DamagedState(FileRefused):
@@ -32,7 +32,7 @@ def save_records(records: RecordDict, path: Path) -> None:
         for key, array in record.items()
     }
     configs: dict[str, Any] = {name: dict(r) for name, r in records.config_records.items()}
-    configs |= {ARRAYS: list(records.array_records), NUMBER: FORMAT}
+    configs |= {ARRAYS: list(records.array_records), FORMAT_KEY: FORMAT}
     members[CONFIGS] = np.array(json.dumps(configs))
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     if not path.exists():
@@ -43,7 +43,7 @@ def save_records(records: RecordDict, path: Path) -> None:
 def _remove_old_records(folder: Path) -> None:
     """Remove the records of runs that have been inactive for a month."""
     for file in folder.glob("*.npz"):
-        if time() - file.stat().st_mtime > KEPT_SECONDS:
+        if time() - file.stat().st_mtime > RETENTION_SECONDS:
             file.unlink(missing_ok=True)
 
 
@@ -66,7 +66,7 @@ def _read_records(path: Path) -> RecordDict:
         np.load(file) as archive,
     ):
         configs = json.loads(str(archive[CONFIGS]))
-        check_format(path, configs.pop(NUMBER, 0))
+        check_format(path, configs.pop(FORMAT_KEY, 0))
         arrays: dict[str, ArrayRecord] = {name: ArrayRecord() for name in configs.pop(ARRAYS)}
         for member_name in set(archive.files) - {CONFIGS}:
             name, _, key = member_name.partition("/")

@@ -10,22 +10,22 @@ from torch import Tensor, nn
 
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.flower.node import Node, NodeState
-from fedlocal.flower.records import TrainRequest, bytes_array, read_array_bytes
+from fedlocal.flower.records import TrainRequest, bytes_to_array, read_array_bytes
 from fedlocal.methods.simulation import get_decision
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.messages.formats import Format
-from fedlocal.rounds.messages.packing import Header, build_dense_layout, nbytes, pack
-from fedlocal.rounds.messages.payload import open_message
+from fedlocal.rounds.messages.formats import MessageFormat
+from fedlocal.rounds.messages.packing import Header, build_dense_layout, count_message_bytes, pack
+from fedlocal.rounds.messages.payload import unpack_checked_message
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_guarantee
-from fedlocal.runs.results.own_models import fill_model_in_place, own_models
+from fedlocal.runs.results.own_models import compute_personalized_models, load_model_params
 from fedlocal.runs.results.pretrained import compute_merged_deltas
 from fedlocal.runs.results.run_result import copy_initial_model
-from fedlocal.runs.results.site_folder import SiteModel, read_site_model, write_site_model
+from fedlocal.runs.results.site_folder import SiteModelInfo, read_site_model, write_site_model
 from fedlocal.runs.scoring_record import (
     ScoringRecord,
 )
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION, SCORING
 from fedlocal.vectors.trees import Tree, take
 
@@ -37,10 +37,10 @@ MODELS = "models"
 CLOSING = "closing"
 GLOBAL_MODEL = "global-model"
 # Characters that are kept of a run's name.
-LONGEST_NAME = 60
+MAX_NAME_LENGTH = 60
 
 
-def write_closing_records(
+def encode_closing_records(
     name: str, is_finished: bool, guarantee: Guarantee | None = None
 ) -> RecordDict:
     """Encode the records that tell a site that the run has ended, so that it saves the model.
@@ -54,16 +54,16 @@ def write_closing_records(
     return RecordDict({CLOSING: ConfigRecord({"name": name, "finished": is_finished, **privacy})})
 
 
-def write_global_model(
+def encode_global_model(
     sim: Simulation, params: Tensor, buffers: Tree, round_index: int
 ) -> RecordDict:
     """Encode the final global model [P] and its averaged buffers for the run's closing message."""
-    layout = _build_format(sim).layout
+    layout = _build_global_model_format(sim).layout
     data = pack(Header(0, round_index), (params, buffers), layout, params.dtype)
-    return RecordDict({GLOBAL_MODEL: ArrayRecord({GLOBAL_MODEL: bytes_array(data)})})
+    return RecordDict({GLOBAL_MODEL: ArrayRecord({GLOBAL_MODEL: bytes_to_array(data)})})
 
 
-def keep_models(
+def save_final_models(
     node: Node,
     state: NodeState,
     request: TrainRequest,
@@ -84,11 +84,11 @@ def keep_models(
     if is_personalized:
         rows = _compute_personal_models(node, state, request)
     else:
-        rows = [_read_global_model(sim, content, plan.round_index)] * len(plan.members)
+        rows = [_decode_global_model(sim, content, plan.round_index)] * len(plan.members)
     trained = sorted({name for spec in layout for name in spec.names} - layout.shared.held)
     models = (
         (
-            fill_model_in_place(copy_initial_model(sim), layout, shared, parts),
+            load_model_params(copy_initial_model(sim), layout, shared, parts),
             trained,
             compute_merged_deltas(sim.objective.spec, sim.start, shared),
         )
@@ -120,7 +120,7 @@ def write_models(
     """
     plan = request.delivery.plan
     closing = content.config_records[CLOSING]
-    folder = _folder(node_folder / MODELS, str(closing["name"]), request.run)
+    folder = _choose_model_folder(node_folder / MODELS, str(closing["name"]), request.run)
     config = _select_prediction_config(describe_run(compose(request.run_spec.overrides))["config"])
     guarantee = None
     if "epsilon" in closing:
@@ -131,7 +131,7 @@ def write_models(
     members = plan.members.tolist()
     is_shared = not is_personalized or len(members) == 1
     for client, model in zip(members, models, strict=True):
-        metadata = SiteModel(
+        metadata = SiteModelInfo(
             run=request.run,
             site=site,
             clients=members if is_shared else [client],
@@ -144,7 +144,7 @@ def write_models(
         write_site_model(model_folder, *model, inputs, metadata, guarantee)
         if is_shared:
             break
-    print(visible(f"the model after round {plan.round_index} is in {folder}"), flush=True)
+    print(escape_controls(f"the model after round {plan.round_index} is in {folder}"), flush=True)
 
 
 def _select_prediction_config(config: dict[str, Any]) -> dict[str, Any]:
@@ -153,21 +153,23 @@ def _select_prediction_config(config: dict[str, Any]) -> dict[str, Any]:
     return {"model": config["model"], "loss": config.get("loss"), "dataset": reading}
 
 
-def _build_format(sim: Simulation) -> Format:
+def _build_global_model_format(sim: Simulation) -> MessageFormat:
     """Return the format of the global model's parameters and averaged buffers."""
     sample = sim.start, sim.averaged_buffers
     layout = build_dense_layout(sample)
-    size = nbytes(layout, sim.start.dtype)
-    return Format(sample, layout, size, size)
+    size = count_message_bytes(layout, sim.start.dtype)
+    return MessageFormat(sample, layout, size, size)
 
 
-def _read_global_model(
+def _decode_global_model(
     sim: Simulation, content: RecordDict, round_index: int
 ) -> tuple[Tensor, LocalParts]:
     """Decode the closing message's global model; return its parameters [P] and its buffers."""
     array = content.array_records[GLOBAL_MODEL][GLOBAL_MODEL]
     data = read_array_bytes(array, len(array.data))
-    _, (params, buffers) = open_message(_build_format(sim), data, 0, round_index, sim.start)
+    _, (params, buffers) = unpack_checked_message(
+        _build_global_model_format(sim), data, 0, round_index, sim.start
+    )
     return params, LocalParts((), buffers)
 
 
@@ -182,13 +184,15 @@ def _compute_personal_models(
     parts = members.personal_parts
     if (companion := sim.strategy.companion) is not None:
         end = plan.round_index, plan.first_step
-        rows, parts = own_models(companion, sim, plan.members, members.states, rows, parts, end)
+        rows, parts = compute_personalized_models(
+            companion, sim, plan.members, members.states, rows, parts, end
+        )
     return [(row, take(parts, index)) for index, row in enumerate(rows)]
 
 
-def _folder(models_folder: Path, name: str, run: str) -> Path:
+def _choose_model_folder(models_folder: Path, name: str, run: str) -> Path:
     """Return the folder for a run's model, with a suffix if another run has taken the name."""
-    folder = models_folder / (re.sub(r"[^\w.-]", "_", name).lstrip(".-")[:LONGEST_NAME] or run)
+    folder = models_folder / (re.sub(r"[^\w.-]", "_", name).lstrip(".-")[:MAX_NAME_LENGTH] or run)
     stored = (read_site_model(candidate) for candidate in (folder, *folder.glob("*/")))
     is_available = next((one.run == run for one in stored if one is not None), True)
     return folder if is_available else folder.with_name(f"{folder.name}-{run[:8]}")

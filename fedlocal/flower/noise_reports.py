@@ -6,13 +6,13 @@ from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
-from fedlocal.flower.limits.budget import ORDERS, RemainingBudget
+from fedlocal.flower.limits.budget import RENYI_ORDERS, RemainingBudget
 from fedlocal.rounds.privacy.sites import SiteNoise
 
 NOISE = "noise"
 BUDGET = "budget_left"
 # Largest factor by which a site's noise is raised, so that a run fits its budget.
-MOST_RAISE = 2
+MAX_NOISE_FACTOR = 2
 
 
 def add_noise_report(
@@ -34,13 +34,13 @@ def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget |
         raise ValueError(f"noise {site_noise.noise} at sampling rate {site_noise.rate} is invalid")
     remaining_budget = RemainingBudget(*report[BUDGET]) if report.get(BUDGET) else None
     if remaining_budget is not None and not (
-        remaining_budget.order in ORDERS and abs(remaining_budget.divergence) < 1e300
+        remaining_budget.order in RENYI_ORDERS and abs(remaining_budget.divergence) < 1e300
     ):
         raise ValueError(f"the budget {remaining_budget} is invalid")
     return site_noise, remaining_budget
 
 
-def write_expected_noise(content: RecordDict, site_noise: SiteNoise) -> None:
+def add_expected_noise(content: RecordDict, site_noise: SiteNoise) -> None:
     """Add to a request the noise multiplier and sampling rate that the server accounts for."""
     content[NOISE] = ConfigRecord(site_noise._asdict())
 

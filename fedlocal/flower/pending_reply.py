@@ -9,7 +9,7 @@ from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
 from fedlocal.flower.sites import PayloadCount
-from fedlocal.flower.transport import choose_pause, count_payload_bytes, open_reply
+from fedlocal.flower.transport import choose_poll_interval, count_payload_bytes, unwrap_reply
 
 # Seconds for which a poll waits for its download, which then continues in the background.
 _DOWNLOAD_SECONDS = 0.5
@@ -48,14 +48,14 @@ class PendingReply:
         waited = monotonic() - self._sent_at
         is_late = waited >= self._timeout
         if self._download is None and (is_late or monotonic() >= self._next_poll):
-            self._next_poll = monotonic() + choose_pause(waited)
+            self._next_poll = monotonic() + choose_poll_interval(waited)
             self._download = self._start_download()
             wait([self._download], _DOWNLOAD_SECONDS)
         if self._download is not None and self._download.done():
             messages = self._download.result()
             self._download = None
             if messages:
-                self.content, self.failure = open_reply(messages[0], self._payload_count)
+                self.content, self.failure = unwrap_reply(messages[0], self._payload_count)
         # Flower reports an expired message as one that it cannot find.
         has_expired = self.failure and monotonic() - self._sent_at >= self._timeout
         if self.content is None and (is_late or has_expired):

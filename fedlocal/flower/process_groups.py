@@ -20,14 +20,14 @@ from typing import Any
 import psutil
 
 # Function that starts a program of the group, with the arguments of Popen.
-Start = Callable[..., Popen[str]]
+StartProgram = Callable[..., Popen[str]]
 
 # Seconds until killed processes are gone, unless a driver blocks them.
-GRACE = 10.0
+KILL_TIMEOUT_SECONDS = 10.0
 
 
 @contextmanager
-def process_group(folder: Path) -> Iterator[Start]:
+def open_process_group(folder: Path) -> Iterator[StartProgram]:
     """Yield a function that starts programs; none of them, nor their children, outlives the block.
 
     They are not in the terminal's foreground, so Ctrl-C reaches the starting process only.
@@ -75,13 +75,13 @@ def _run_guard(folder: str) -> None:
     # The leader dies with its group; its child leaves the group to finish the cleanup.
     os.setsid()
     os.killpg(group, signal.SIGKILL)
-    deadline = time.monotonic() + GRACE
-    while _alive(group) and time.monotonic() < deadline:
+    deadline = time.monotonic() + KILL_TIMEOUT_SECONDS
+    while _is_group_alive(group) and time.monotonic() < deadline:
         time.sleep(0.01)
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def _alive(group: int) -> bool:
+def _is_group_alive(group: int) -> bool:
     """Return whether a process of the group still runs; a zombie does not count."""
     for process in psutil.process_iter(["status"]):
         with suppress(OSError):

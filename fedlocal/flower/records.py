@@ -14,7 +14,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from torch import Tensor
 
 from fedlocal.data.clients.sequences import BatchOrder
-from fedlocal.flower.inline_payloads import PAYLOADS, STYPE, bytes_array
+from fedlocal.flower.inline_payloads import PAYLOADS, STYPE, bytes_to_array
 from fedlocal.flower.node import Delivery, NodeState
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.run_state import RoundPlan
@@ -26,7 +26,7 @@ BROADCAST = "broadcast"
 CHECKSUM = "checksum"
 RESTART_SEED = "restart-seed"
 POSITIONS = "batch-positions"
-CHANGED = "it was changed on its way"
+CHANGED_IN_TRANSIT = "it was changed on its way"
 # Largest number of bytes of one client's scores.
 MAX_SCORE_BYTES = 1 << 20
 
@@ -57,12 +57,12 @@ class TrainRequest(NamedTuple):
     delivery: Delivery
 
 
-def write_run_spec(run_spec: RunSpec) -> ConfigRecord:
+def encode_run_spec(run_spec: RunSpec) -> ConfigRecord:
     """Encode the run specification as the record that every message to a node contains."""
     return ConfigRecord({"version": VERSION, **run_spec._asdict()})
 
 
-def read_run_spec(content: RecordDict) -> RunSpec:
+def decode_run_spec(content: RecordDict) -> RunSpec:
     """Decode the run specification in a message from the server.
 
     Raises:
@@ -77,7 +77,7 @@ def read_run_spec(content: RecordDict) -> RunSpec:
     return RunSpec(str(record["overrides"]), str(record["digest"]))
 
 
-def write_train_request(
+def encode_train_request(
     train_request: TrainRequest, restart_seed: int | None = None, positions: IntArray | None = None
 ) -> RecordDict:
     """Encode a request as the content of a message to a node.
@@ -91,7 +91,7 @@ def write_train_request(
     delivery = train_request.delivery
     head = ConfigRecord(
         {
-            **write_run_spec(train_request.run_spec),
+            **encode_run_spec(train_request.run_spec),
             "run": train_request.run,
             "round": plan.round_index,
             "first-step": plan.first_step,
@@ -110,19 +110,19 @@ def write_train_request(
         head[RESTART_SEED] = restart_seed
     if positions is not None:
         head[POSITIONS] = positions.tolist()
-    head[CHECKSUM] = checksum(head)
+    head[CHECKSUM] = compute_checksum(head)
     return RecordDict({"pact": head, BROADCAST: _join_payloads(delivery.payloads)})
 
 
-def read_train_request(content: RecordDict) -> TrainRequest:
+def decode_train_request(content: RecordDict) -> TrainRequest:
     """Decode the request in a message from the server, and verify its checksum.
 
     Raises:
         ValueError: The payload array has the wrong length, or the header was changed in transit.
     """
     head = content.config_records["pact"]
-    if head.get(CHECKSUM) != checksum(head):
-        raise ValueError(CHANGED)
+    if head.get(CHECKSUM) != compute_checksum(head):
+        raise ValueError(CHANGED_IN_TRANSIT)
     ints = {key: np.array(head[key], dtype=np.int64) for key in ("invited", "members", "steps")}
     plan = RoundPlan(
         round_index=int(head["round"]),  # type: ignore[arg-type]
@@ -134,12 +134,12 @@ def read_train_request(content: RecordDict) -> TrainRequest:
         members=ints["members"],
         steps=ints["steps"],
     )
-    payloads = tuple(_split(content.array_records[BROADCAST], head["sizes"]))
+    payloads = tuple(_split_payloads(content.array_records[BROADCAST], head["sizes"]))
     run = parse_run_token(head)
     counted = np.array(head["counted"], dtype=np.int64)
     rows = np.array(head["rows"], dtype=np.int64)
     delivery = Delivery(plan, counted, rows, bool(head["whole"]), payloads)
-    return TrainRequest(run, read_run_spec(content), delivery)
+    return TrainRequest(run, decode_run_spec(content), delivery)
 
 
 def parse_run_token(head: Mapping[str, Any]) -> str:
@@ -166,7 +166,7 @@ def read_restart_seed(content: RecordDict) -> int | None:
     raise ValueError(f"{str(seed)[:80]!r} is not a valid seed")
 
 
-def read_request_positions(content: RecordDict, order: BatchOrder) -> IntArray | None:
+def read_batch_positions(content: RecordDict, order: BatchOrder) -> IntArray | None:
     """Return each client's position in its batch sequence, [S]; None with `batch_order=round`.
 
     Raises:
@@ -182,24 +182,24 @@ def read_request_positions(content: RecordDict, order: BatchOrder) -> IntArray |
     return np.array(positions, dtype=np.int64)
 
 
-def checksum(*records: Mapping[str, Any]) -> str:
+def compute_checksum(*records: Mapping[str, Any]) -> str:
     """Return the digest of the records' numbers and texts, ignoring an existing checksum."""
     values = [sorted((k, v) for k, v in record.items() if k != CHECKSUM) for record in records]
     return sha256(json.dumps(values, default=str).encode()).hexdigest()
 
 
-def write_answer(payloads: Sequence[bytes]) -> RecordDict:
+def encode_reply(payloads: Sequence[bytes]) -> RecordDict:
     """Encode a node's reply from one payload per requested client, in the request's order."""
     metadata = MetricRecord({"version": VERSION, "sizes": [len(payload) for payload in payloads]})
     return RecordDict({"uploads": _join_payloads(payloads), "about": metadata})
 
 
-def write_score(score: ClientScore) -> bytes:
+def encode_score(score: ClientScore) -> bytes:
     """Return the scores of a client as bytes."""
     return json.dumps(score._asdict()).encode()
 
 
-def read_score(
+def decode_score(
     data: bytes, names: Iterable[str], is_optional: Callable[[str], bool]
 ) -> ClientScore:
     """Parse a client's scores, which must have the metrics `names`, apart from optional metrics.
@@ -226,7 +226,7 @@ def read_score(
     return ClientScore(values, states)
 
 
-def read_answer(content: RecordDict, count: int) -> Iterator[bytes]:
+def decode_reply(content: RecordDict, count: int) -> Iterator[bytes]:
     """Split a node's reply into the payloads of its `count` requested clients.
 
     Raises:
@@ -240,14 +240,14 @@ def read_answer(content: RecordDict, count: int) -> Iterator[bytes]:
     sizes = metadata.get("sizes")
     if not isinstance(sizes, list) or len(sizes) != count:
         raise ValueError(f"{count} payloads were expected, got the lengths {str(sizes)[:80]}")
-    return _split(content.array_records.get("uploads", {}), sizes)
+    return _split_payloads(content.array_records.get("uploads", {}), sizes)
 
 
 def _join_payloads(payloads: Sequence[bytes]) -> ArrayRecord:
-    return ArrayRecord({PAYLOADS: bytes_array(b"".join(payloads))})
+    return ArrayRecord({PAYLOADS: bytes_to_array(b"".join(payloads))})
 
 
-def _split(arrays: Mapping[str, Array], sizes: Any) -> Iterator[bytes]:
+def _split_payloads(arrays: Mapping[str, Array], sizes: Any) -> Iterator[bytes]:
     """Split the array of `_join_payloads` into payloads of the given lengths.
 
     Raises:
@@ -277,7 +277,7 @@ def read_array_bytes(array: Array, size: int, shortest: int | None = None) -> by
     return array.data
 
 
-def write_state(run: str, state: NodeState) -> RecordDict:
+def encode_node_state(run: str, state: NodeState) -> RecordDict:
     """Return a node's state as records, for Flower's Context or a file."""
     arrays = {
         f"{i:03}": _to_flower_array(leaf)
@@ -292,7 +292,7 @@ def write_state(run: str, state: NodeState) -> RecordDict:
     return RecordDict({"kept": ArrayRecord(arrays), "rounds": ConfigRecord(rounds)})
 
 
-def read_state(records: RecordDict, run: str, like: NodeState) -> NodeState:
+def decode_node_state(records: RecordDict, run: str, like: NodeState) -> NodeState:
     """Decode a node's stored state for a run; return the initial state `like` if there is none."""
     rounds = records.config_records.get("rounds")
     if rounds is None or rounds["run"] != run:

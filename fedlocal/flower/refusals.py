@@ -7,31 +7,38 @@ from flwr.app import ConfigRecord, RecordDict
 from fedlocal.utils.version import __version__
 
 # Causes of refusals.
-STALE = "stale"
-LOST = "lost"
-DIFFERENT = "different"
-BROKEN = "broken"
-OTHER_DATA = "other data"
+STALE_MODEL = "stale"
+LOST_STATE = "lost"
+RUN_MISMATCH = "different"
+REQUEST_FAILED = "broken"
+DATA_CHANGED = "other data"
 OUT_OF_RANGE = "out of range"
 HOOK_FAILED = "hook failed"
 # Causes that end a run, because asking again is useless.
 DECLINED = "declined"
-SPENT = "budget spent"
+BUDGET_SPENT = "budget spent"
 # Causes that a site gives before it computes anything from its data.
-NOT_COMPUTED = (STALE, LOST, DIFFERENT, OTHER_DATA, DECLINED, SPENT)
+CAUSES_BEFORE_COMPUTING = (
+    STALE_MODEL,
+    LOST_STATE,
+    RUN_MISMATCH,
+    DATA_CHANGED,
+    DECLINED,
+    BUDGET_SPENT,
+)
 # Causes after which a new handshake tells what has changed at the site.
-CHANGES = (DIFFERENT, OTHER_DATA)
+SITE_CHANGE_CAUSES = (RUN_MISMATCH, DATA_CHANGED)
 # Beginnings of the reasons for which a node cannot join a run.
 CANNOT_BUILD = "this machine cannot build the run: "
 CANNOT_READ = "this machine cannot read its data: "
 # Characters of a refusal that are shown.
-LONGEST_REASON = 500
+MAX_REASON_LENGTH = 500
 
 
 class Refused(Exception):
     """The site refuses a request; the server receives the message and the code in `cause`."""
 
-    cause = DIFFERENT
+    cause = RUN_MISMATCH
 
 
 class Declined(Refused):
@@ -43,14 +50,14 @@ class Declined(Refused):
 class BudgetSpent(Declined):
     """A privacy budget does not cover a request."""
 
-    cause = SPENT
+    cause = BUDGET_SPENT
 
 
 class HookFailed(Exception):
     """A hook of a `fedlocal.Method` raised an error; the message tells the server where."""
 
 
-def write_refusal(cause: str, text: str) -> RecordDict:
+def encode_refusal(cause: str, text: str) -> RecordDict:
     """Return the content of a reply that refuses a request, with the reason."""
     return RecordDict({"refused": ConfigRecord({"cause": cause, "text": text})})
 
@@ -75,19 +82,19 @@ def is_transient(content: RecordDict) -> bool:
     return bool(content.config_records.get("refused", {}).get("transient"))
 
 
-def read_refusal(content: RecordDict) -> tuple[str, str] | None:
+def decode_refusal(content: RecordDict) -> tuple[str, str] | None:
     """Return a refusal's cause code and its explanation; None for any other reply."""
     refused = content.config_records.get("refused")
     if refused is None:
         return None
     # One line of limited length, whatever the node sends.
-    text = " ".join(str(refused.get("text", "no reason given")).split())[:LONGEST_REASON]
-    return str(refused.get("cause", BROKEN)), text
+    text = " ".join(str(refused.get("text", "no reason given")).split())[:MAX_REASON_LENGTH]
+    return str(refused.get("cause", REQUEST_FAILED)), text
 
 
 def read_refusal_cause(content: RecordDict) -> str:
     """Return the cause of a refusal; "" for any other reply."""
-    return (read_refusal(content) or ("",))[0]
+    return (decode_refusal(content) or ("",))[0]
 
 
 def log_and_redact_error(error: Exception) -> str:

@@ -16,7 +16,7 @@ from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import explain_parse_errors, read_json
 
 # With two sites, each could subtract its own update from a masked sum.
-FEWEST_SITES = 3
+MIN_MASKED_SITES = 3
 # Files in a site's folder.
 ROSTER = "roster.json"
 NODE_KEY = "node.key"
@@ -38,21 +38,21 @@ class Roster:
 
     def __post_init__(self) -> None:
         """Raise ValueError if a name or a key is invalid or occurs twice."""
-        check_names([*self.keys])
+        check_site_names([*self.keys])
         owners: dict[str, str] = {}
         for name, key in self.keys.items():
-            if (owner := owners.setdefault(format_public_key(public_key(key)), name)) != name:
+            if (owner := owners.setdefault(format_public_key(parse_public_key(key)), name)) != name:
                 raise ValueError(f"the sites {owner} and {name} have the same key")
 
     @property
     def fingerprint(self) -> str:
         """Digest of the names, the keys, their order and the root certificate."""
-        return fingerprint(json.dumps([self.authority, *self.keys.items()]))
+        return compute_fingerprint(json.dumps([self.authority, *self.keys.items()]))
 
     def find_site_name(self, key: ec.EllipticCurvePrivateKey) -> str:
         """Return the name of the site with this key; raise ValueError if there is none."""
         for name, text in self.keys.items():
-            if public_key(text) == key.public_key():
+            if parse_public_key(text) == key.public_key():
                 return name
         raise ValueError(
             f"the roster of the sites {', '.join(self.keys)} does not have this site's key; a"
@@ -60,12 +60,12 @@ class Roster:
         )
 
 
-def fingerprint(text: str) -> str:
+def compute_fingerprint(text: str) -> str:
     """Return 160 bits of a text's SHA-256 digest, in groups that can be read aloud."""
     return sha256(text.encode()).digest()[:20].hex("-", 2)
 
 
-def check_names(names: Sequence[str]) -> None:
+def check_site_names(names: Sequence[str]) -> None:
     """Raise ValueError unless the sites' names are distinct and can name files."""
     seen: dict[str, str] = {}
     for name in names:
@@ -79,7 +79,7 @@ def check_names(names: Sequence[str]) -> None:
         seen[name.casefold()] = name
 
 
-def public_key(text: str) -> ec.EllipticCurvePublicKey:
+def parse_public_key(text: str) -> ec.EllipticCurvePublicKey:
     """Parse a site's public key; raise ValueError for any other text."""
     try:
         key = serialization.load_ssh_public_key(text.encode())
@@ -125,6 +125,6 @@ def load_roster(path: Path) -> Roster:
         if "sites" not in content:
             raise ValueError("it lists no sites")
         check_format(path, content["format"])
-        check_names([site["name"] for site in content["sites"]])
+        check_site_names([site["name"] for site in content["sites"]])
         keys = {site["name"]: site["key"] for site in content["sites"]}
         return Roster(keys, str(content["superlink"]), str(content["authority"]))

@@ -20,8 +20,8 @@ from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.runs.checkpoints.fingerprint import (
+    digest_examples,
     digest_with_partition,
-    examples_digest,
 )
 from fedlocal.runs.record.description import digest_values
 from fedlocal.runs.record.settings import list_client_settings, list_model_state
@@ -30,30 +30,32 @@ from fedlocal.utils.version import __version__
 # Record of the handshake with the server's parts, and of a node with two digests that agree.
 PARTS = "run-parts"
 # Values that one row of a sketch covers.
-_BLOCK = 1 << 16
+_SKETCH_BLOCK_SIZE = 1 << 16
 # Largest difference of a projection, relative to the block's norm, by the bytes of a value. In 16
 # bits, a difference in the last bit of float32 occasionally changes a value by half a percent.
 _TOLERANCES = {2: 1e-3, 4: 1e-5, 8: 1e-5}
-_NAMED = 3
+_MAX_LISTED_DIFFERENCES = 3
 
 
 def digest_shared_run(sim: AnySimulation) -> str:
     """Hash the settings, initial model, data and version that the server and nodes must share."""
     parts = list_client_settings(sim) | list_model_state(sim) | {"the version": __version__}
-    if examples := [*_list_examples(sim).values()]:
+    if examples := [*_get_training_tensors(sim).values()]:
         parts["the data"] = digest_with_partition(examples, sim.clients, by_scans=True)
     return digest_values(parts)
 
 
-def describe_parts(sim: AnySimulation) -> str:
+def fingerprint_run_parts(sim: AnySimulation) -> str:
     """Summarize each setting, model tensor and data tensor of a run as JSON, for comparison.
 
     Each part has a digest. A floating-point tensor also has a sketch of random projections.
     """
-    return json.dumps({name: _describe_part(part) for name, part in _list_parts(sim).items()})
+    return json.dumps(
+        {name: _fingerprint_part(part) for name, part in _collect_run_parts(sim).items()}
+    )
 
 
-def explain_mismatch(
+def explain_run_mismatch(
     sim: AnySimulation, digests: list[str], content: RecordDict, stored_records: RecordDict
 ) -> str:
     """Return why a node's run is not the server's; "" if they differ at most by rounding.
@@ -77,15 +79,17 @@ def explain_mismatch(
             f" the server's {server_digest[:12]}; {advice}"
         )
     if names := find_differences(sim, str(content.config_records[PARTS][PARTS])):
-        more = f" and {len(names) - _NAMED} more" * (len(names) > _NAMED)
-        return f"its run differs from the server's in {', '.join(names[:_NAMED])}{more}; {advice}"
+        more = f" and {len(names) - _MAX_LISTED_DIFFERENCES} more" * (
+            len(names) > _MAX_LISTED_DIFFERENCES
+        )
+        return f"its run differs from the server's in {', '.join(names[:_MAX_LISTED_DIFFERENCES])}{more}; {advice}"
     stored_records[PARTS] = ConfigRecord({PARTS: digests})
     return ""
 
 
 def find_differences(sim: AnySimulation, remote_json: str) -> list[str]:
-    """Name the settings and tensors that differ from another machine's `describe_parts` JSON."""
-    local_parts = _list_parts(sim)
+    """Name the settings and tensors that differ from another machine's `fingerprint_run_parts` JSON."""
+    local_parts = _collect_run_parts(sim)
     remote_parts = json.loads(remote_json)
     shared = local_parts.keys() & remote_parts.keys()
     return [
@@ -95,9 +99,9 @@ def find_differences(sim: AnySimulation, remote_json: str) -> list[str]:
     ]
 
 
-def _list_parts(sim: AnySimulation) -> dict[str, Any]:
+def _collect_run_parts(sim: AnySimulation) -> dict[str, Any]:
     """Return the settings, model tensors and data that all machines must share, by name."""
-    parts = list_client_settings(sim) | list_model_state(sim) | _list_examples(sim)
+    parts = list_client_settings(sim) | list_model_state(sim) | _get_training_tensors(sim)
     if isinstance(account := sim.account, SiteAccount):
         # The node's objective has the noise that it has calibrated for itself.
         parts["privacy"] = account.facts["clip"], account.noise, account.calibration
@@ -106,7 +110,7 @@ def _list_parts(sim: AnySimulation) -> dict[str, Any]:
     return parts | {"the version": __version__}
 
 
-def _list_examples(sim: AnySimulation) -> dict[str, Tensor]:
+def _get_training_tensors(sim: AnySimulation) -> dict[str, Tensor]:
     """Return the training examples, unless only the nodes have them."""
     if sim.clients.here is not None:
         return {}
@@ -114,7 +118,7 @@ def _list_examples(sim: AnySimulation) -> dict[str, Tensor]:
     return {"the inputs": source.x, "the targets": source.y}
 
 
-def _describe_part(part: Any) -> tuple[str, list[list[float]]]:
+def _fingerprint_part(part: Any) -> tuple[str, list[list[float]]]:
     """Summarize a setting or tensor for comparison between machines.
 
     Returns:
@@ -126,9 +130,9 @@ def _describe_part(part: Any) -> tuple[str, list[list[float]]]:
     # Subclasses stand for files, whose digests need no arithmetic.
     is_plain = type(part) in (Tensor, nn.Parameter) and part.is_floating_point()
     if not is_plain or part.itemsize not in _TOLERANCES:
-        return fingerprint_windows(part) or examples_digest(part if part.dim() else part[None]), []
+        return fingerprint_windows(part) or digest_examples(part if part.dim() else part[None]), []
     pieces = (rows.reshape(-1).cpu() for rows in split_into_blocks(part.detach()))
-    sketch = [_sketch_block(block) for piece in pieces for block in piece.split(_BLOCK)]
+    sketch = [_sketch_block(block) for piece in pieces for block in piece.split(_SKETCH_BLOCK_SIZE)]
     return f"{part.dtype}{list(part.shape)}", sketch
 
 
@@ -138,19 +142,19 @@ def _sketch_block(block: Tensor) -> list[float]:
     The projections of two blocks differ by about the norm of the blocks' difference.
     """
     values = block.double().nan_to_num(1.0, 2.0, 3.0)
-    return [float(values.norm()), *(_draw_directions()[:, : len(values)] @ values).tolist()]
+    return [float(values.norm()), *(_build_projection_matrix()[:, : len(values)] @ values).tolist()]
 
 
 @cache
-def _draw_directions() -> Tensor:
-    """Return uniform numbers with variance 1, [3, `_BLOCK`], which are equal on all machines."""
-    numbers = np.frombuffer(shake_128(b"fedlocal sketch").digest(6 * _BLOCK), "<i2")
-    return torch.from_numpy(numbers.reshape(3, _BLOCK) * (3**0.5 / 2**15))
+def _build_projection_matrix() -> Tensor:
+    """Return uniform numbers with variance 1, [3, `_SKETCH_BLOCK_SIZE`], which are equal on all machines."""
+    numbers = np.frombuffer(shake_128(b"fedlocal sketch").digest(6 * _SKETCH_BLOCK_SIZE), "<i2")
+    return torch.from_numpy(numbers.reshape(3, _SKETCH_BLOCK_SIZE) * (3**0.5 / 2**15))
 
 
 def _is_close(part: Any, digest: str, sketch: list[list[float]]) -> bool:
     """Return whether a part matches another machine's digest and, up to rounding, its sketch."""
-    local_digest, local_sketch = _describe_part(part)
+    local_digest, local_sketch = _fingerprint_part(part)
     if local_digest != digest or not local_sketch:
         return local_digest == digest
     differences = abs(np.subtract(local_sketch, sketch))

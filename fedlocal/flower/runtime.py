@@ -17,17 +17,17 @@ from fedlocal.config.build import Job
 from fedlocal.config.compose import is_command
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
-from fedlocal.flower.engine import Engine, EngineError, TooBusy, check_system, run_app
-from fedlocal.flower.gpu_needs import estimate_needs
+from fedlocal.flower.engine import Engine, EngineError, TooBusy, check_operating_system, run_app
+from fedlocal.flower.gpu_needs import estimate_gpu_memory
 from fedlocal.flower.gpu_shares import assign_gpus
-from fedlocal.flower.secure.maskable import check_maskable, check_sites
+from fedlocal.flower.secure.maskable import check_maskable, check_site_count
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.clock.arrivals import is_live
+from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.runtime_interface import Runtime
-from fedlocal.runs.results.devices import WITH_NODES, PlansDevices, describe_devices
+from fedlocal.runs.results.devices import NODE_DEVICES_PATTERN, DevicePlanner, describe_devices
 from fedlocal.runtime import Vmapped
 from fedlocal.tracking.stdout import ROUND
 from fedlocal.utils.checks import check_integer
@@ -41,13 +41,13 @@ from fedlocal.utils.run_warnings import get_warning_log
 from fedlocal.utils.warnings_file import append_warnings, read_warnings
 
 # First line of an EngineError whose ServerApp has explained its failure.
-_ONE_LINE = re.compile(r"the Flower run has failed: (?:ConfigError|NodesMissing): (.*)")
+_EXPLAINED_FAILURE = re.compile(r"the Flower run has failed: (?:ConfigError|NodesMissing): (.*)")
 # A line of `report_attendance`.
-_SHARE = re.compile(r"site \S+ sent \d+ of \d+ updates")
+_ATTENDANCE_LINE = re.compile(r"site \S+ sent \d+ of \d+ updates")
 
 
 @dataclass(frozen=True)
-class FlowerEngine(Engine, PlansDevices):
+class FlowerEngine(Engine, DevicePlanner):
     """Runtime that runs a job on Flower's simulation engine (`runtime=flower`).
 
     A few SuperNodes with many clients each are faster than one SuperNode per client.
@@ -77,7 +77,7 @@ class FlowerEngine(Engine, PlansDevices):
             check_integer("min_nodes", self.min_nodes, 1)
         # Only the command starts the engine; a ServerApp and nodes just read these settings.
         if is_command():
-            check_system()
+            check_operating_system()
 
     def _plan_node_devices(self, server: torch.device) -> list[torch.device]:
         is_hidden = self.gpus == 0 and count_gpus(server)
@@ -103,9 +103,9 @@ class FlowerEngine(Engine, PlansDevices):
             )
         if self.secure_aggregation:
             check_maskable(job.strategy_simulation)
-            check_sites(job.strategy_simulation, self.supernodes, self.min_nodes)
+            check_site_count(job.strategy_simulation, self.supernodes, self.min_nodes)
         check_clients_per_node(job.simulation, self.supernodes)
-        needs = estimate_needs(job.simulation, self.supernodes)
+        needs = estimate_gpu_memory(job.simulation, self.supernodes)
         engine = assign_gpus(self, about["config"]["device"], get_device(job.simulation), needs)
         config = {
             "overrides": shlex.join(about["overrides"]),
@@ -128,12 +128,12 @@ class FlowerEngine(Engine, PlansDevices):
                 config["keys"] = keys
             app = write_app(Path(app_folder), "fedlocal", SERVER_APP, CLIENT_APP, config)
             try:
-                run_app(app, engine, partial(_show, shown_devices))
+                run_app(app, engine, partial(_print_relevant_line, shown_devices))
             except TooBusy as error:
                 raise ConfigError(str(error)) from error
             except EngineError as error:
                 # The server's traceback would only hide the line about the user's hook.
-                explanation = _ONE_LINE.match(str(error))
+                explanation = _EXPLAINED_FAILURE.match(str(error))
                 if explanation and isinstance(job.simulation, MethodSimulation):
                     raise ConfigError(explanation[1]) from error
                 raise
@@ -162,26 +162,31 @@ def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]
 
 def check_clients_per_node(sim: AnySimulation, nodes: int) -> None:
     """Raise ConfigError if a run with real arrivals has other than one client on each node."""
-    if is_live(sim.clock) and len(sim.clients) != nodes:
+    if has_live_arrivals(sim.clock) and len(sim.clients) != nodes:
         raise ConfigError(
             f"runtime.arrivals=real needs one client on each node, but K={len(sim.clients)} and"
             f" the run has {format_count(nodes, 'node')}; give K={nodes}"
         )
 
 
-def is_masked(job: Job) -> bool:
+def has_secure_aggregation(job: Job) -> bool:
     """Return whether a job uses secure aggregation."""
     return isinstance(job.engine, FlowerEngine) and job.engine.secure_aggregation
 
 
-def _show(shown_devices: str, line: str) -> None:
+def _print_relevant_line(shown_devices: str, line: str) -> None:
     """Print a line of Flower's log if it reports a round, site attendance, a warning or an error.
 
     Also print a new list of devices, unless it equals `shown_devices`.
     """
-    if line.startswith(ROUND) or _SHARE.match(line) or "WARNING" in line or "ERROR" in line:
+    if (
+        line.startswith(ROUND)
+        or _ATTENDANCE_LINE.match(line)
+        or "WARNING" in line
+        or "ERROR" in line
+    ):
         print(line, flush=True)
         return
-    devices = WITH_NODES.search(line)
+    devices = NODE_DEVICES_PATTERN.search(line)
     if devices and devices[0] != shown_devices and NOTICES.is_new(devices[0]):
         print(devices[0], flush=True)

@@ -11,15 +11,15 @@ from flwr.app import Context, UserConfig
 from flwr.serverapp import Grid, ServerApp
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.deploy.processes import MARK
-from fedlocal.flower.event_log import record_problems
-from fedlocal.flower.message_memory import keep_freeing_messages
+from fedlocal.flower.deploy.processes import MARKER_VARIABLE
+from fedlocal.flower.event_log import record_warnings_and_errors
+from fedlocal.flower.message_memory import start_garbage_collector_thread
 from fedlocal.flower.server.server_run import RunLocation, serve_run
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.jobs.legacy_recipes import select_legacy_recipes
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.run_warnings import collect_warnings, has_output_handler
 
 app = ServerApp()
@@ -28,15 +28,15 @@ app = ServerApp()
 @app.main()
 def main(grid: Grid, context: Context) -> None:
     """Run every line of overrides, one after the other, each in its own folder."""
-    _show_warnings()
+    _install_warning_handler()
     # Elsewhere the process may belong to a user's program.
-    if MARK in os.environ:
-        keep_freeing_messages()
-    logging.getLogger("flwr").addFilter(_in_one_line)
+    if MARKER_VARIABLE in os.environ:
+        start_garbage_collector_thread()
+    logging.getLogger("flwr").addFilter(_shorten_known_errors)
     try:
         # Relative paths are those of the operator's command.
         with chdir(str(context.run_config.get("directory", "")) or "."):
-            _serve_lines(grid, context.run_config)
+            _serve_jobs(grid, context.run_config)
     except Exception as error:
         # Flower's grid raises errors of its own and of its HTTP client.
         if type(error).__module__.partition(".")[0] not in ("flwr", "httpx"):
@@ -44,13 +44,13 @@ def main(grid: Grid, context: Context) -> None:
         raise ConnectionError(f"{SUPERLINK_FAILED}: {error}") from error
 
 
-def _serve_lines(grid: Grid, config: UserConfig) -> None:
+def _serve_jobs(grid: Grid, config: UserConfig) -> None:
     """Run one job per line of the `overrides` setting, each in its own folder."""
     lines = str(config.get("overrides", "")).splitlines() or [""]
-    folder = _folder(str(config.get("folder", "")))
+    folder = _resolve_run_folder(str(config.get("folder", "")))
     sweep = str(config.get("sweep", "")) or None
     sites = str(config.get("sites", "")).split()
-    print(visible(f"run folder: {folder}"), flush=True)
+    print(escape_controls(f"run folder: {folder}"), flush=True)
     if len(lines) > 1:
         # Marks the folder of an earlier version as a sweep, whose new lines read their data alike.
         record_first_version(folder)
@@ -69,13 +69,13 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
         # The line is not composed yet, and may select privacy.
         with (
             collect_warnings(collected, is_private=True),
-            record_problems(None if location.is_simulated else job_folder),
+            record_warnings_and_errors(None if location.is_simulated else job_folder),
         ):
             if not serve_run(grid, line, location):
                 break
 
 
-def _show_warnings() -> None:
+def _install_warning_handler() -> None:
     """Print warnings with a level, as Flower does, in a process without handlers."""
     logger = logging.getLogger("fedlocal")
     if not has_output_handler(logger):
@@ -84,7 +84,7 @@ def _show_warnings() -> None:
         logger.addHandler(handler)
 
 
-def _in_one_line(record: logging.LogRecord) -> bool:
+def _shorten_known_errors(record: logging.LogRecord) -> bool:
     """Shorten Flower's traceback to one line for invalid settings and missing sites.
 
     This is a logging filter, and returns True to keep every record.
@@ -96,6 +96,6 @@ def _in_one_line(record: logging.LogRecord) -> bool:
     return True
 
 
-def _folder(path: str) -> Path:
+def _resolve_run_folder(path: str) -> Path:
     """Return the absolute run folder; an empty path selects a timestamped folder in outputs/."""
     return Path(path or strftime("outputs/%Y-%m-%d/%H-%M-%S")).absolute()

@@ -14,7 +14,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def describe_decision(sim: AnySimulation) -> dict[str, Any]:
+def encode_inferred_scoring(sim: AnySimulation) -> dict[str, Any]:
     """Return the scoring settings that a site has inferred, for its handshake; {} if undecided."""
     decision = get_decision(sim)
     if decision.is_open:
@@ -22,7 +22,7 @@ def describe_decision(sim: AnySimulation) -> dict[str, Any]:
     return {"settings": asdict(decision.scoring), "corrects_0_7": decision.corrects_0_7}
 
 
-def read_decision(outline: str) -> Decision | None:
+def decode_inferred_scoring(outline: str) -> Decision | None:
     """Return the inferred scoring settings in a site's handshake JSON; None if there are none.
 
     Raises:
@@ -49,7 +49,7 @@ def check_site_scoring(
     Raises:
         ConfigError: The values differ, and the run would average the sites' scores.
     """
-    decisions = _list_decisions(sim, outlines)
+    decisions = _collect_inferred_scoring(sim, outlines)
     for key in (key for key, value in asdict(configured).items() if value is None):
         machines = {getattr(one.scoring, key): name for name, one in reversed(decisions.items())}
         if key != "task":
@@ -71,26 +71,30 @@ def adopt_site_scoring(
     sim: AnySimulation, configured: Scoring, outlines: Mapping[str, str]
 ) -> AnySimulation:
     """Return the run with the scoring that its sites infer, if the server has no evaluation set."""
-    decisions = _list_decisions(sim, outlines).values()
-    agreeing = [one for one in decisions if _has_stated_values(one.scoring, configured)]
-    if _has_examples(sim) or not agreeing:
+    decisions = _collect_inferred_scoring(sim, outlines).values()
+    agreeing = [one for one in decisions if _has_configured_values(one.scoring, configured)]
+    if _has_evaluation_set(sim) or not agreeing:
         return sim
     adopted = max(agreeing, key=lambda one: one.scoring.ignore_index is not None)
     return replace_decision(sim, adopted)
 
 
-def _has_stated_values(scoring: Scoring, configured: Scoring) -> bool:
+def _has_configured_values(scoring: Scoring, configured: Scoring) -> bool:
     """Return whether `scoring` has all configured values; an absent site's may be out of date."""
     return all(value in (None, getattr(scoring, key)) for key, value in asdict(configured).items())
 
 
-def _has_examples(sim: AnySimulation) -> bool:
+def _has_evaluation_set(sim: AnySimulation) -> bool:
     return sim.test is not None or sim.validation is not None
 
 
-def _list_decisions(sim: AnySimulation, outlines: Mapping[str, str]) -> dict[str, Decision]:
+def _collect_inferred_scoring(
+    sim: AnySimulation, outlines: Mapping[str, str]
+) -> dict[str, Decision]:
     """Return the scoring settings inferred by each site and by the server, by display name."""
-    decisions = {f"site {name}": read_decision(outline) for name, outline in outlines.items()}
-    if _has_examples(sim) and not get_decision(sim).is_open:
+    decisions = {
+        f"site {name}": decode_inferred_scoring(outline) for name, outline in outlines.items()
+    }
+    if _has_evaluation_set(sim) and not get_decision(sim).is_open:
         decisions["the server"] = get_decision(sim)
     return {name: decision for name, decision in decisions.items() if decision is not None}

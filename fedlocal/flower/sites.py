@@ -21,7 +21,7 @@ RESUMABLE = "The run resumes when you repeat the command"
 SUPERLINK_FAILED = "a request to the SuperLink failed"
 # Record in the messages of a masked run that has lost sites: the names of its first `sites`, and
 # the partition ids of the `lost` ones.
-CONTINUED = "continued"
+LOST_SITES_RECORD = "continued"
 
 
 class Stopped(Exception):
@@ -82,10 +82,10 @@ class PayloadCount:
     is_reported: bool = False
 
 
-def named(sites: Iterable[Site], most: int = 10) -> str:
+def format_site_names(sites: Iterable[Site], most: int = 10) -> str:
     """Format the names of sites for a log or error message.
 
-    >>> named([Site("north")]), named([Site("0"), Site("1"), Site("2")], most=2)
+    >>> format_site_names([Site("north")]), format_site_names([Site("0"), Site("1"), Site("2")], most=2)
     ('site north', 'sites 0, 1 and 1 more')
     """
     names = [site.name for site in sites]
@@ -93,7 +93,7 @@ def named(sites: Iterable[Site], most: int = 10) -> str:
     return f"site{'s' * (len(names) != 1)} {', '.join(names[:most])}{more}"
 
 
-def are_numbered(sites: Sequence[Site]) -> bool:
+def has_default_names(sites: Sequence[Site]) -> bool:
     """Return whether the sites have no names other than their partition ids."""
     return all(site.name == str(partition) for partition, site in enumerate(sites))
 

@@ -12,21 +12,21 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from torch import Tensor
 
-from fedlocal.data.lazy.examples import LazySet
+from fedlocal.data.lazy.examples import LazyDataset
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.listings import find_file
+from fedlocal.data.lazy.listings import find_example_file
 from fedlocal.data.lazy.stream import Stream
 from fedlocal.data.lazy.structures import digest_values
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.runs.checkpoints.fingerprint import examples_digest
+from fedlocal.runs.checkpoints.fingerprint import digest_examples
 from fedlocal.utils.arrays import IntArray
 
 # Stands for the stamp of an example that has entered no reply.
 UNUSED = -1
 
 
-class UsedFiles:
+class UsedFileTracker:
     """Tracker of the data files that a site has read through its streamed tensors.
 
     Attributes:
@@ -44,7 +44,7 @@ class UsedFiles:
                 stream.prefetcher.was_taken = np.zeros(len(stream.targets), bool)
             self._masks.append(stream.prefetcher.was_taken)
         self._row_digests = np.concatenate([*map(_get_row_digests, streams)])
-        values = examples_digest(*(x.rows if isinstance(x, StreamedInputs) else x for x in tensors))
+        values = digest_examples(*(x.rows if isinstance(x, StreamedInputs) else x for x in tensors))
         samples = [(one.sample_digest, one.examples.digest_options()) for one in streams]
         self.digest = digest_values(ascii((values, samples, [*map(basename, self.files)])))
 
@@ -66,16 +66,16 @@ class UsedFiles:
         return self._row_digests[row]
 
 
-_TRACKED = WeakKeyDictionary[AnySimulation, UsedFiles]()
+_TRACKERS = WeakKeyDictionary[AnySimulation, UsedFileTracker]()
 
 
-def track_files(sim: AnySimulation) -> UsedFiles | None:
+def track_files(sim: AnySimulation) -> UsedFileTracker | None:
     """Return a run's file tracker, which the first call starts; None for in-memory data."""
     tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
     tensors = sim.clients.x, sim.clients.y, *tests
-    if sim not in _TRACKED and any(isinstance(one, StreamedInputs) for one in tensors):
-        _TRACKED[sim] = UsedFiles(tensors)
-    return _TRACKED.get(sim)
+    if sim not in _TRACKERS and any(isinstance(one, StreamedInputs) for one in tensors):
+        _TRACKERS[sim] = UsedFileTracker(tensors)
+    return _TRACKERS.get(sim)
 
 
 def _get_row_digests(stream: Stream) -> IntArray:
@@ -84,8 +84,8 @@ def _get_row_digests(stream: Stream) -> IntArray:
     return np.zeros(len(stream.targets), np.int64) if known is None else known
 
 
-def _list_files(source: LazySet) -> Sequence[str]:
+def _list_files(source: LazyDataset) -> Sequence[str]:
     """Return the file path of each example; "" where it is unknown."""
     if isinstance(source.items, ImageFiles):
         return source.items.files
-    return [find_file(source.items, row) or "" for row in range(len(source.items))]
+    return [find_example_file(source.items, row) or "" for row in range(len(source.items))]

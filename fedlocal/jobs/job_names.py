@@ -11,7 +11,7 @@ from omegaconf import OmegaConf
 
 from fedlocal.config.per_strategy import parse_strategy_setting, select_ordinary_overrides
 from fedlocal.utils.run_layout import SWEEP
-from fedlocal.utils.spelling import respell
+from fedlocal.utils.spelling import to_stored_spelling
 from fedlocal.utils.used_settings import apply_used_settings
 
 
@@ -56,7 +56,7 @@ def _read_shared_keys(file: Path, mtime_ns: int) -> set[str]:
         swept.add("strategy")
     shared = {*(one.get_key_element() for one in parsed), *added} - swept
     # The sweep records its aliases as they were typed.
-    return {*shared, *map(respell, shared)} - swept
+    return {*shared, *map(to_stored_spelling, shared)} - swept
 
 
 def _has_one_value(override: Override) -> bool:

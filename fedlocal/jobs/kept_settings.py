@@ -14,43 +14,54 @@ from fedlocal._compat.recipes_v5 import CHANGED_IN, CHANGED_SETTINGS
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.named_clients import NATURAL, pop_open_settings, use_natural_partition
-from fedlocal.config.own_clients import TABLE
+from fedlocal.config.named_clients import (
+    NATURAL_TARGET,
+    pop_data_derived_settings,
+    use_natural_partition,
+)
+from fedlocal.config.own_clients import CSV_TARGET
 from fedlocal.config.protocol import record_changes
-from fedlocal.jobs.provenance import OF_SITES, TARGET, Origin, is_bound, load_origin, same_part
+from fedlocal.jobs.provenance import (
+    SITE_REPORTED_KEYS,
+    TARGET,
+    Origin,
+    is_fixed_on_resume,
+    is_same_target,
+    load_origin,
+)
 from fedlocal.jobs.same_command import has_value, is_same_command
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import (
-    BROUGHT,
     FORMAT,
-    FORMER_CLIENT_TESTS,
-    KNOWN,
-    READING,
-    find_lacking_settings,
-    has_former_client_tests,
+    LEGACY_CLIENT_TESTS_KEY,
+    LEGACY_SETTING_NAMES,
+    LIBRARY_TARGET_PREFIXES,
+    LOADER_VERSION_KEY,
+    apply_legacy_settings,
+    find_missing_legacy_settings,
+    has_legacy_client_tests,
     parse_release,
-    with_former_settings,
 )
 from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, ORIGIN, PREPARATION, SWEEP
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.source_code import hash_own_sources
+from fedlocal.utils.source_code import hash_fedlocal_sources
 from fedlocal.utils.version import __version__
 
 log = get_logger(__name__)
 
 # Keys for the length of a run.
-LENGTH = ("rounds", "steps")
+RUN_LENGTH_KEYS = ("rounds", "steps")
 # Keys for which a run replaces null by a value derived from its data and method, and stores it.
-CHOSEN = ("K", "evaluate.clients", "goal.metric")
+DERIVED_KEYS = ("K", "evaluate.clients", "goal.metric")
 # The `_target_` of dataset=on_nodes.
 ON_NODES = "fedlocal.data.on_nodes"
 # A reference whose value changes when a run is extended, moved or started again.
-_VARYING = re.compile(r"\$\{(rounds\}|steps\}|now:|hydra:)")
+_VARYING_REFERENCE = re.compile(r"\$\{(rounds\}|steps\}|now:|hydra:)")
 
 
-def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
+def restore_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
     """Restore in `cfg` the defaults that a resumed run began with; return them as overrides.
 
     A default may follow from the length of the run, or change in a later version.
@@ -69,20 +80,24 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     first_version = record_first_version(folder.parent) if is_in_sweep else None
     if stored is None or not is_same_command(stored, cfg, overrides):
         first = stored or (_load_first_origin(folder.parent) if is_in_sweep else None)
-        return [] if first is None else _keep_data(cfg, overrides, folder, first, first_version)
-    client_overrides = _keep_clients(cfg, flatten(stored.config))
+        return (
+            []
+            if first is None
+            else _restore_data_settings(cfg, overrides, folder, first, first_version)
+        )
+    client_overrides = _pin_partition(cfg, flatten(stored.config))
     restorable = _select_stored_defaults(stored, overrides)
-    restorable |= _complete_settings(stored, cfg, overrides)
+    restorable |= _backfill_added_settings(stored, cfg, overrides)
     restored = {
         key: value
         for key, value in restorable.items()
         if not has_value(cfg, key, value) and _is_direct_key(cfg, key)
     }
-    derived_keys = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
+    derived_keys = {key for key in DERIVED_KEYS if OmegaConf.select(cfg, key) is None}
     if is_in_sweep:
         is_legacy = first_version is not None and parse_release(first_version) < CHANGED_IN
-        # `_keep_data` gives these to new jobs too.
-        shared = {READING, *(_find_legacy_values(cfg, overrides) if is_legacy else ())}
+        # `_restore_data_settings` gives these to new jobs too.
+        shared = {LOADER_VERSION_KEY, *(_find_legacy_values(cfg, overrides) if is_legacy else ())}
         earlier = {key: restored[key] for key in restored if key not in derived_keys | shared}
         _warn_of_mixed_jobs(cfg, earlier | _find_absent_groups(stored, cfg), folder.parent)
     for key, value in restored.items():
@@ -94,7 +109,9 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     return [*client_overrides, *lines.values()]
 
 
-def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> Path | None:
+def find_stored_preprocessing(
+    cfg: DictConfig, overrides: Sequence[str], folder: Path
+) -> Path | None:
     """Return the file that records how a resumed run read its table; None if there is none.
 
     A run without a checkpoint reads the table from scratch, as does a run stored in format 3.
@@ -104,7 +121,7 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
     from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
 
     path = folder / PREPARATION
-    if cfg.dataset.get(TARGET) != TABLE or not has_checkpoint(folder / CHECKPOINT):
+    if cfg.dataset.get(TARGET) != CSV_TARGET or not has_checkpoint(folder / CHECKPOINT):
         return None
     if not path.is_file() or not is_same_command(_read_origin(folder), cfg, overrides):
         return None
@@ -121,7 +138,7 @@ def _find_absent_groups(stored: Origin, cfg: DictConfig) -> dict[str, str]:
     return {
         f"{group}.{TARGET}": "none"
         for group in groups
-        if is_bound(group) and not stored.config.get(group)
+        if is_fixed_on_resume(group) and not stored.config.get(group)
     }
 
 
@@ -131,7 +148,7 @@ def _warn_of_mixed_jobs(cfg: DictConfig, stored_settings: Mapping[str, Any], swe
     changes = [
         f"{key}: {value} -> {OmegaConf.select(cfg, key, throw_on_resolution_failure=False)}"
         for key, value in stored_settings.items()
-        if key in present and not _VARYING.search(str(present[key]))
+        if key in present and not _VARYING_REFERENCE.search(str(present[key]))
     ]
     if changes:
         log.warning(
@@ -143,7 +160,7 @@ def _warn_of_mixed_jobs(cfg: DictConfig, stored_settings: Mapping[str, Any], swe
         )
 
 
-def _keep_data(
+def _restore_data_settings(
     cfg: DictConfig,
     overrides: Sequence[str],
     folder: Path,
@@ -159,12 +176,12 @@ def _keep_data(
         first: Origin of the run in the folder, or else of the first job of its sweep.
         first_version: Version that began the sweep; None unless fedlocal's code has changed.
     """
-    if first_version is None and not _has_other_code(first):
+    if first_version is None and not _has_code_changed(first):
         return []
     version = first_version or first.versions["fedlocal"]
     is_legacy = _is_legacy_version(version) or _is_legacy_version(first.versions["fedlocal"])
-    restored = _keep_clients(cfg, {}) if is_legacy else []
-    restored += _keep_added_keys(cfg, first)
+    restored = _pin_partition(cfg, {}) if is_legacy else []
+    restored += _restore_added_keys(cfg, first)
     if parse_release(version) < CHANGED_IN:
         for key, value in _find_legacy_values(cfg, overrides).items():
             OmegaConf.update(cfg, key, value)
@@ -172,19 +189,23 @@ def _keep_data(
             restored.append(line)
             record_changes(cfg, {key: line})
             log.warning("%s uses %s, as fedlocal %s did", folder, line, version)
-    if has_former_client_tests(OmegaConf.to_container(cfg), version):
-        OmegaConf.update(cfg, f"partition.{FORMER_CLIENT_TESTS}", True, force_add=True)
-        restored.append(f"partition.{FORMER_CLIENT_TESTS}=true")
+    if has_legacy_client_tests(OmegaConf.to_container(cfg), version):
+        OmegaConf.update(cfg, f"partition.{LEGACY_CLIENT_TESTS_KEY}", True, force_add=True)
+        restored.append(f"partition.{LEGACY_CLIENT_TESTS_KEY}=true")
     reading = None
-    if READING not in map(override_key, overrides):
+    if LOADER_VERSION_KEY not in map(override_key, overrides):
         reading = _find_default_reading(cfg, first, version)
-    if reading in (None, OmegaConf.select(cfg, READING)):
+    if reading in (None, OmegaConf.select(cfg, LOADER_VERSION_KEY)):
         return restored
-    OmegaConf.update(cfg, READING, reading)
+    OmegaConf.update(cfg, LOADER_VERSION_KEY, reading)
     log.warning(
-        "%s uses %s=%s, which is how fedlocal %s read the data", folder, READING, reading, version
+        "%s uses %s=%s, which is how fedlocal %s read the data",
+        folder,
+        LOADER_VERSION_KEY,
+        reading,
+        version,
     )
-    return [*restored, f"{READING}={reading}"]
+    return [*restored, f"{LOADER_VERSION_KEY}={reading}"]
 
 
 def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
@@ -200,7 +221,7 @@ def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, 
     }
 
 
-def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
+def _restore_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
     """Restore keys that fedlocal added to a custom component in the first job; return overrides."""
     stored = flatten(first.config)
     present = _flatten_unresolved(cfg)
@@ -209,26 +230,28 @@ def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
     for key in (key for key in stored if is_added_key(key) and key not in {*present, *overridden}):
         target = f"{key.rpartition('.')[0]}.{TARGET}"
         stored_target = stored.get(target)
-        if stored_target == present.get(target) and not str(stored_target).startswith(KNOWN):
+        if stored_target == present.get(target) and not str(stored_target).startswith(
+            LIBRARY_TARGET_PREFIXES
+        ):
             OmegaConf.update(cfg, key, stored[key], force_add=True)
             lines.append(f"{key}={format_override_value(stored[key])}")
     return lines
 
 
-def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
+def _pin_partition(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
     """Pin the partition and `K`, so they are not inferred from the data again; return overrides.
 
     Args:
         cfg: Configuration of the run; changed in place.
         stored: Settings that the run began with; if empty, the defaults stay, as up to version 0.4.
     """
-    open_keys = pop_open_settings(cfg)
+    open_keys = pop_data_derived_settings(cfg)
     scheme = f"partition.{TARGET}"
     lines = list[str]()
     if "K" in (stored if cfg.K is None else open_keys):
         cfg.K = stored.get("K", cfg.K)
         lines.append(f"K={cfg.K}")
-    if "partition" in open_keys and stored.get(scheme) == NATURAL:
+    if "partition" in open_keys and stored.get(scheme) == NATURAL_TARGET:
         use_natural_partition(cfg)
     elif "partition" in open_keys:
         lines.append(f"{scheme}={OmegaConf.select(cfg, scheme)}")
@@ -249,7 +272,7 @@ def record_first_version(sweep: Path) -> str | None:
     if (sweep / BEGAN).is_file():
         with explain_parse_errors(sweep / BEGAN, "the version that began a sweep"):
             return str(read_json(sweep / BEGAN)["fedlocal"])
-    if (first := _load_first_origin(sweep)) is None or not _has_other_code(first):
+    if (first := _load_first_origin(sweep)) is None or not _has_code_changed(first):
         return None
     version = first.versions["fedlocal"]
     write_atomically(sweep / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n")
@@ -261,10 +284,10 @@ def _is_legacy_version(version: str) -> bool:
     return parse_release(version) < (0, 5)
 
 
-def _has_other_code(origin: Origin) -> bool:
+def _has_code_changed(origin: Origin) -> bool:
     """Return whether a stored run used a different version or source code of fedlocal."""
     current_hashes = {
-        name: sha for name, sha in hash_own_sources().items() if name.startswith("fedlocal/")
+        name: sha for name, sha in hash_fedlocal_sources().items() if name.startswith("fedlocal/")
     }
     return (
         origin.versions["fedlocal"] != __version__
@@ -284,15 +307,15 @@ def _load_first_origin(sweep: Path) -> Origin | None:
 
 def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
     """Return the `dataset.reading` (parser revision) that `version` gave the run `first`."""
-    current = OmegaConf.select(cfg, READING)
+    current = OmegaConf.select(cfg, LOADER_VERSION_KEY)
     target = OmegaConf.select(cfg, f"dataset.{TARGET}")
     if current is None:
         return None
     dataset = first.config.get("dataset", {})
-    is_given = READING in map(override_key, first.overrides)
+    is_given = LOADER_VERSION_KEY in map(override_key, first.overrides)
     # Each dataset numbers the versions of its `reading` separately.
-    if is_given or not same_part("dataset", dataset.get(TARGET, ""), target):
-        dataset = with_former_settings({TARGET: target, "reading": current}, version)
+    if is_given or not is_same_target("dataset", dataset.get(TARGET, ""), target):
+        dataset = apply_legacy_settings({TARGET: target, "reading": current}, version)
     return dataset.get("reading", current)
 
 
@@ -308,26 +331,28 @@ def _select_stored_defaults(stored: Origin, overrides: Sequence[str]) -> dict[st
     """Return the stored settings that neither the original nor the current command overrides."""
     excluded = {*map(override_key, [*stored.overrides, *overrides]), "checkpoint.keep", "baselines"}
     if stored.config.get("dataset", {}).get(TARGET) == ON_NODES:
-        excluded |= {*OF_SITES}
+        excluded |= {*SITE_REPORTED_KEYS}
     same_length = _select_length_overrides(stored.overrides) == _select_length_overrides(overrides)
     return {
         key: value
         for key, value in flatten(stored.config).items()
         # A group that may change, such as tracking, may have another option now.
         if key not in excluded
-        and (is_bound(key) or (same_length and key.split(".")[0] not in excluded))
+        and (is_fixed_on_resume(key) or (same_length and key.split(".")[0] not in excluded))
     }
 
 
-def _complete_settings(stored: Origin, cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
+def _backfill_added_settings(
+    stored: Origin, cfg: DictConfig, overrides: Sequence[str]
+) -> dict[str, Any]:
     """Return, for each setting added since a run began, the value that keeps the old behavior.
 
     The run's version is not enough: a later commit of that version may have added the setting.
     """
-    if not _has_other_code(stored):
+    if not _has_code_changed(stored):
         return {}
     present = _flatten_unresolved(cfg).keys() - set(map(override_key, overrides))
-    legacy = _find_legacy_values(cfg, overrides) | find_lacking_settings(stored.config)
+    legacy = _find_legacy_values(cfg, overrides) | find_missing_legacy_settings(stored.config)
     lacking = present - flatten(stored.config).keys()
     return {key: value for key, value in legacy.items() if key in lacking}
 
@@ -339,7 +364,7 @@ def _flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:
 
 def _select_length_overrides(overrides: Sequence[str]) -> dict[str, str]:
     """Return the overrides of `rounds` and `steps`, by key."""
-    return {override_key(one): one for one in overrides if override_key(one) in LENGTH}
+    return {override_key(one): one for one in overrides if override_key(one) in RUN_LENGTH_KEYS}
 
 
 def _is_direct_key(cfg: DictConfig, key: str) -> bool:
@@ -349,5 +374,5 @@ def _is_direct_key(cfg: DictConfig, key: str) -> bool:
     """
     settings = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")
-    is_later = name in BROUGHT or is_added_key(key)
+    is_later = name in LEGACY_SETTING_NAMES or is_added_key(key)
     return key in settings or (is_later and any(one.startswith(f"{group}.") for one in settings))

@@ -11,7 +11,7 @@ from hydra.errors import HydraException
 from hydra.types import RunMode
 
 from fedlocal._compat.recipes_v4 import (
-    LEGACY,
+    LEGACY_RECIPES_OVERRIDE,
     is_experiment_override,
     is_legacy_override,
     to_legacy_override,
@@ -28,7 +28,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_FOLDERS = ("hydra.run.dir=", "hydra.sweep.dir=")
+_OUTPUT_DIR_PREFIXES = ("hydra.run.dir=", "hydra.sweep.dir=")
 # The version that repaired the recipes.
 _REPAIRED_IN = (0, 5)
 
@@ -44,7 +44,7 @@ def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]
     """
     updated = [*arguments]
     folder_overrides = OverridesParser.create().parse_overrides(
-        [x for x in updated if x.startswith(_FOLDERS)]
+        [x for x in updated if x.startswith(_OUTPUT_DIR_PREFIXES)]
     )
     for folder in (*folders, *(Path(str(one.value())) for one in folder_overrides)):
         if (origin := next(_read_origins(folder), None)) is None:
@@ -55,10 +55,10 @@ def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]
             chosen = " ".join(filter(is_experiment_override, updated))
             log.warning("%s continues with %s, the recipe that it began with", folder, chosen)
         first_release = parse_release(origin.versions["fedlocal"])
-        is_earlier = LEGACY in origin.overrides or first_release < _REPAIRED_IN
+        is_earlier = LEGACY_RECIPES_OVERRIDE in origin.overrides or first_release < _REPAIRED_IN
         if is_earlier and (recipes := " and ".join(sorted({*_find_repaired_recipes(updated)}))):
             log.warning("%s continues with %s, the recipe that it began with", folder, recipes)
-            updated = _insert_override(updated, LEGACY)
+            updated = _insert_override(updated, LEGACY_RECIPES_OVERRIDE)
     return updated
 
 
@@ -99,14 +99,14 @@ def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
         overrides.append(f"hydra.searchpath=[{quote_for_hydra(Path(flags.config_dir).absolute())}]")
     # Composing reports invalid arguments.
     with borrow_hydra() as loader, suppress(HydraException, ValueError):
-        for job in _vary_groups(overrides, loader):
+        for job in _expand_group_sweeps(overrides, loader):
             defaults_list = loader.compute_defaults_list(flags.config_name, job, RunMode.MULTIRUN)
             for entry in defaults_list.defaults:
                 if (legacy := to_legacy_path(entry.config_path)) != entry.config_path:
                     yield legacy.removeprefix("experiment/")
 
 
-def _vary_groups(overrides: list[str], loader: Any) -> Iterator[list[str]]:
+def _expand_group_sweeps(overrides: list[str], loader: Any) -> Iterator[list[str]]:
     """Yield the unswept overrides alone, then with each swept choice of a config group added."""
     parsed = OverridesParser.create(loader).parse_overrides(overrides)
     fixed = [

@@ -10,10 +10,10 @@ from fedlocal.config.build import Job
 from fedlocal.jobs.provenance import (
     TARGET,
     Origin,
+    is_same_target,
     is_upgrade,
+    list_setting_changes,
     load_origin,
-    other_settings,
-    same_part,
 )
 from fedlocal.jobs.stored_run import check_command, check_record, load_origins
 from fedlocal.methods.simulation import AnySimulation
@@ -21,7 +21,7 @@ from fedlocal.rounds.privacy.checks import is_on_nodes
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, apply_restarts
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.checkpoint import CHECKPOINTS
+from fedlocal.runs.checkpoints.checkpoint import DEFAULT_NUM_CHECKPOINTS
 from fedlocal.runs.checkpoints.lost_rounds import (
     bound_next_checkpoint,
     count_rounds_in_files,
@@ -39,7 +39,7 @@ from fedlocal.utils.source_code import identify_code
 log = get_logger(__name__)
 
 # The target of privacy=none.
-NOTHING = "fedlocal.config.components.nothing"
+NO_PRIVACY_TARGET = "fedlocal.config.components.nothing"
 
 
 def find_lost_attempt(
@@ -59,7 +59,7 @@ def find_lost_attempt(
     previous, current = load_origins(folder, origin)
     if is_upgrade(previous, current) and previous.config["seed"] == origin.config["seed"]:
         check_command(folder, origin, record, strict=job.checkpoint.strict, unread=unread)
-    elif other_settings(previous, origin, unread):
+    elif list_setting_changes(previous, origin, unread):
         log.warning(
             "%s held a private run with other settings; epsilon assumes that no result of that run"
             " is published, and does not include its rounds",
@@ -74,7 +74,9 @@ def find_lost_attempt(
 def _is_private(origin: Origin) -> bool:
     """Return whether a run was configured with differential privacy."""
     privacy = origin.config.get("privacy")
-    return bool(privacy) and not same_part("privacy", privacy.get(TARGET, ""), NOTHING)
+    return bool(privacy) and not is_same_target(
+        "privacy", privacy.get(TARGET, ""), NO_PRIVACY_TARGET
+    )
 
 
 def list_round_bounds(
@@ -126,7 +128,7 @@ def _list_earlier_intervals(origin: Origin) -> list[int]:
     intervals = [int(text) for one in texts if (text := one.partition("=")[2]).isdecimal()]
     if (original_rounds := _get_original_rounds(origin)) == origin.config["rounds"]:
         return intervals[:-1]
-    return [*intervals, ceil(original_rounds / CHECKPOINTS)]
+    return [*intervals, ceil(original_rounds / DEFAULT_NUM_CHECKPOINTS)]
 
 
 def apply_recorded_restarts(folder: Path, job: Job) -> AnySimulation:

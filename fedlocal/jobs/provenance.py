@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple, NoReturn
 
 from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_target
-from fedlocal._compat.recipes_v4 import restore_selection
+from fedlocal._compat.recipes_v4 import restore_recipe_selection
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.target_lookup import locate_target
@@ -23,18 +23,18 @@ from fedlocal.utils.flat_config import flatten, is_gpu_selection
 from fedlocal.utils.formats import (
     FORMAT,
     LATER_DEFAULTS,
+    apply_legacy_settings,
     check_format,
+    infer_writer_version,
     parse_release,
-    with_former_settings,
-    writing_version,
 )
 from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import ORIGIN
 from fedlocal.utils.run_warnings import suppress_warnings, warn
-from fedlocal.utils.secret_files import SECRET, is_private
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE, is_private
 from fedlocal.utils.source_code import (
-    OWN_PACKAGES,
-    hash_own_sources,
+    FEDLOCAL_PACKAGES,
+    hash_fedlocal_sources,
     hash_sources,
     list_edited_files,
 )
@@ -45,16 +45,16 @@ from fedlocal.utils.version import __version__
 CHECKSUM = "sha256"
 # Keys that may differ at resume: name and length of the run, tracking, places of files, and the
 # processes that read the data.
-FREE = (
+CHANGEABLE_KEYS = (
     "rounds", "steps", "evaluate", "goal", "tracking", "checkpoint", "spill", "callbacks", "name",
     "baselines", "dataset.workers", "stop_at_steps", "scoring", "model.adapter_only",
 )  # fmt: skip
-# Exceptions to `FREE`, which change the training examples or the columns of metrics.
-BOUND = ("evaluate.clients", "evaluate.client_fraction", "evaluate.fine_tune_steps")
+# Exceptions to `CHANGEABLE_KEYS`, which change the training examples or the columns of metrics.
+FIXED_KEYS = ("evaluate.clients", "evaluate.client_fraction", "evaluate.fine_tune_steps")
 # Keys in other groups that may differ: how long a Flower run waits, and for how many nodes.
-WAITING = ("runtime.timeout_seconds", "runtime.patience_seconds", "runtime.min_nodes")
+FLOWER_WAIT_KEYS = ("runtime.timeout_seconds", "runtime.patience_seconds", "runtime.min_nodes")
 # Keys of `dataset=on_nodes` that the server sets from the sites' answers.
-OF_SITES = ("dataset.sizes", "dataset.tested", "dataset.learnt", "dataset.has_images")
+SITE_REPORTED_KEYS = ("dataset.sizes", "dataset.tested", "dataset.learnt", "dataset.has_images")
 TARGET = "_target_"
 PACKAGES = ("torch", "numpy", "hydra-core")
 
@@ -77,10 +77,13 @@ class Origin(NamedTuple):
     files: Mapping[str, str] = MappingProxyType({})
 
 
-def origin_of(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
+def create_origin(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
     """Return the provenance of a run with this configuration and the currently installed code."""
     packages = sorted({*map(get_package, list_targets(config))})
-    code = {**hash_own_sources(), **dict(pair for module in packages for pair in _files(module))}
+    code = {
+        **hash_fedlocal_sources(),
+        **dict(pair for module in packages for pair in _hash_user_package(module)),
+    }
     json_config = json.loads(json.dumps(dict(config)))
     weights = json_config.get("model", {}).get("initial_weights")
     files = {weights: hashlib.sha256(Path(weights).read_bytes()).hexdigest()} if weights else {}
@@ -103,8 +106,10 @@ def _read_versions() -> dict[str, str]:
 def save_origin(folder: Path, origin: Origin) -> None:
     """Write the origin into a run's folder, with a checksum."""
     content = {"format": FORMAT} | origin._asdict()
-    text = json.dumps({CHECKSUM: _digest(content)} | content, indent=1)
-    write_atomically(folder / ORIGIN, text + "\n", SECRET if is_private(origin.config) else None)
+    text = json.dumps({CHECKSUM: _compute_checksum(content)} | content, indent=1)
+    write_atomically(
+        folder / ORIGIN, text + "\n", OWNER_ONLY_MODE if is_private(origin.config) else None
+    )
 
 
 def load_origin(folder: Path) -> Origin:
@@ -119,16 +124,18 @@ def load_origin(folder: Path) -> Origin:
         check_format(path, content.get("format", 0))
         checksum = content.pop(CHECKSUM, None)
         # Format 1 has no checksum.
-        if (checksum or "format" in content) and checksum != _digest(content):
+        if (checksum or "format" in content) and checksum != _compute_checksum(content):
             raise ValueError("its checksum is wrong")
         format_version = content.pop("format", 1)
-        content["versions"]["fedlocal"] = writing_version(
+        content["versions"]["fedlocal"] = infer_writer_version(
             content["versions"]["fedlocal"], format_version
         )
         origin = Origin(**content)
-        config = with_former_settings(origin.config, origin.versions["fedlocal"])
+        config = apply_legacy_settings(origin.config, origin.versions["fedlocal"])
         release = parse_release(origin.versions["fedlocal"])
-        overrides = [restore_selection(one, release) for one in _repair_null_overrides(origin)]
+        overrides = [
+            restore_recipe_selection(one, release) for one in _repair_null_overrides(origin)
+        ]
         return origin._replace(config=config, overrides=overrides)
 
 
@@ -143,12 +150,12 @@ def _repair_null_overrides(origin: Origin) -> list[str]:
     return repaired
 
 
-def _digest(content: Mapping[str, Any]) -> str:
+def _compute_checksum(content: Mapping[str, Any]) -> str:
     """Return the SHA-256 of a mapping's JSON form with sorted keys."""
     return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 
-def check_same(
+def check_same_run(
     folder: Path, before: Origin, now: Origin, strict: bool, unread: Collection[str] = ()
 ) -> None:
     """Refuse to resume a folder that holds a different run.
@@ -165,8 +172,8 @@ def check_same(
     """
     if is_upgrade(before, now):
         before, now = _select_comparable_parts(before, now)
-    settings = other_settings(before, now, unread)
-    code = other_code(before, now)
+    settings = list_setting_changes(before, now, unread)
+    code = list_code_changes(before, now)
     if settings:
         raise ConfigError(
             f"{folder} holds another run: {join_differences(settings)}; give the same settings, or"
@@ -178,12 +185,12 @@ def check_same(
             " changed; use another folder"
         )
     if code and strict:
-        refuse_other_code(folder, code)
+        refuse_changed_code(folder, code)
     if code:
         warn(f"{folder} is resumed with changed code: {join_differences(code)}", stacklevel=2)
 
 
-def refuse_other_code(folder: Path, differences: list[str]) -> NoReturn:
+def refuse_changed_code(folder: Path, differences: list[str]) -> NoReturn:
     """Raise the ConfigError for a resume with these changed files or packages."""
     raise ConfigError(
         f"{folder} holds a run of other code: {join_differences(differences)}; set"
@@ -193,7 +200,7 @@ def refuse_other_code(folder: Path, differences: list[str]) -> NoReturn:
 
 def omit_user_code(stored: Origin, current: Origin) -> tuple[Origin, Origin]:
     """Return two origins without the user's files and the version of Python."""
-    builtin_files = hash_own_sources().keys() - _find_shadowing_files(current)
+    builtin_files = hash_fedlocal_sources().keys() - _find_shadowing_files(current)
 
     def select(origin: Origin) -> Origin:
         code = {
@@ -212,19 +219,19 @@ def is_upgrade(before: Origin, now: Origin) -> bool:
     if before.versions.get("fedlocal") != now.versions["fedlocal"]:
         return True
     changed = {
-        name for name, _, _ in _changes(before.code, now.code) if _is_in_builtin_package(name)
+        name for name, _, _ in _list_changes(before.code, now.code) if _is_in_builtin_package(name)
     }
     return bool(changed - _find_shadowing_files(now))
 
 
 def _is_in_builtin_package(name: str) -> bool:
     """Return whether a relative source path lies in a package that fedlocal ships."""
-    return name.split("/")[0] in OWN_PACKAGES
+    return name.split("/")[0] in FEDLOCAL_PACKAGES
 
 
 def _find_shadowing_files(origin: Origin) -> set[str]:
     """Return the files of a user package that shadows `strategies` or `partitions`."""
-    builtin_hashes = hash_own_sources()
+    builtin_hashes = hash_fedlocal_sources()
     return {
         name
         for name in filter(_is_in_builtin_package, origin.code)
@@ -255,35 +262,37 @@ def _select_comparable_parts(stored: Origin, current: Origin) -> tuple[Origin, O
     )
 
 
-def is_bound(key: str) -> bool:
+def is_fixed_on_resume(key: str) -> bool:
     """Return whether a resumed run must keep a setting."""
-    return key in BOUND or not (is_free_key(key) or key in WAITING)
+    return key in FIXED_KEYS or not (is_changeable_key(key) or key in FLOWER_WAIT_KEYS)
 
 
-def is_free_key(key: str) -> bool:
-    """Return whether a key or its group is listed in `FREE`, the keys that may change on resume."""
-    return key in FREE or key.partition(".")[0] in FREE
+def is_changeable_key(key: str) -> bool:
+    """Return whether a key or its group is listed in `CHANGEABLE_KEYS`, the keys that may change on resume."""
+    return key in CHANGEABLE_KEYS or key.partition(".")[0] in CHANGEABLE_KEYS
 
 
-def is_bound_override(override: str) -> bool:
+def is_fixed_override(override: str) -> bool:
     """Return whether a resumed run must keep an override; the choice of GPU may change."""
     key = override_key(override)
-    return is_bound(key) and not is_gpu_selection(key, override.partition("=")[2])
+    return is_fixed_on_resume(key) and not is_gpu_selection(key, override.partition("=")[2])
 
 
-def select_bound_overrides(origin: Origin) -> list[str]:
+def select_fixed_overrides(origin: Origin) -> list[str]:
     """Return the overrides that a resumed run must keep."""
-    return [one for one in origin.overrides if is_bound_override(one)]
+    return [one for one in origin.overrides if is_fixed_override(one)]
 
 
-def code_sha256(origin: Origin) -> str:
+def compute_code_sha256(origin: Origin) -> str:
     """Return one SHA-256 over the hashes of all source files of a run."""
     return hashlib.sha256(repr(sorted(origin.code.items())).encode()).hexdigest()
 
 
-def other_settings(before: Origin, now: Origin, unread: Collection[str] = ()) -> list[str]:
+def list_setting_changes(before: Origin, now: Origin, unread: Collection[str] = ()) -> list[str]:
     """Return "key: old -> new" for each change that prevents a resume, except of `unread` keys."""
-    changes = _changes(_select_bound_settings(before.config), _select_bound_settings(now.config))
+    changes = _list_changes(
+        _select_fixed_settings(before.config), _select_fixed_settings(now.config)
+    )
     return [
         f"{key}: {old} -> {new}"
         for key, old, new in changes
@@ -291,24 +300,30 @@ def other_settings(before: Origin, now: Origin, unread: Collection[str] = ()) ->
     ]
 
 
-def other_code(before: Origin, now: Origin) -> list[str]:
+def list_code_changes(before: Origin, now: Origin) -> list[str]:
     """Return the source files and packages that differ, a short line each."""
-    code = _changes(before.code, now.code)
-    versions = _changes(before.versions, now.versions)
+    code = _list_changes(before.code, now.code)
+    versions = _list_changes(before.versions, now.versions)
     return [
         *(f"code of {file}" for file, _, _ in code),
         *(f"{package} {old} -> {new}" for package, old, new in versions),
     ]
 
 
-def _select_bound_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+def _select_fixed_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that a resumed run must keep, by their dotted keys."""
     settings = {**LATER_DEFAULTS, **flatten(config)}
-    reported = OF_SITES if "dataset.own_client" in settings else ()
-    return {key: value for key, value in settings.items() if is_bound(key) and key not in reported}
+    reported = SITE_REPORTED_KEYS if "dataset.own_client" in settings else ()
+    return {
+        key: value
+        for key, value in settings.items()
+        if is_fixed_on_resume(key) and key not in reported
+    }
 
 
-def _changes(stored: Mapping[str, Any], current: Mapping[str, Any]) -> list[tuple[str, Any, Any]]:
+def _list_changes(
+    stored: Mapping[str, Any], current: Mapping[str, Any]
+) -> list[tuple[str, Any, Any]]:
     """Return (key, old, new) for each differing value, except for a `_target_` that only moved."""
     keys = dict.fromkeys([*stored, *current])
     pairs = [(key, stored.get(key, "none"), current.get(key, "none")) for key in keys]
@@ -317,11 +332,11 @@ def _changes(stored: Mapping[str, Any], current: Mapping[str, Any]) -> list[tupl
     return [
         (key, old, new)
         for key, old, new in changes
-        if not (key.endswith(TARGET) and same_part(key, old, new))
+        if not (key.endswith(TARGET) and is_same_target(key, old, new))
     ]
 
 
-def same_part(key: str, old: Any, new: Any) -> bool:
+def is_same_target(key: str, old: Any, new: Any) -> bool:
     """Return whether two dotted paths resolve to the same class or function, as after a rename.
 
     `key` is the config key at which the paths are looked up.
@@ -353,12 +368,12 @@ def _find_targets(value: Any) -> Iterator[str]:
             yield from _find_targets(part)
 
 
-def _files(module: str) -> Iterator[tuple[str, str]]:
+def _hash_user_package(module: str) -> Iterator[tuple[str, str]]:
     """Yield (name, hash) of each source file of a user's package; nothing for installed ones.
 
     Runs without a `RunRecord` rely on these hashes to detect changed code.
     """
-    if module in OWN_PACKAGES and find_shadowing_module(module) is None:
+    if module in FEDLOCAL_PACKAGES and find_shadowing_module(module) is None:
         return
     spec = find_spec(module)
     if spec is not None and spec.origin and "site-packages" not in Path(spec.origin).parts:

@@ -11,15 +11,15 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.jobs.private_runs import apply_recorded_restarts, find_lost_attempt, list_round_bounds
 from fedlocal.jobs.provenance import Origin, load_origin
-from fedlocal.jobs.run_files import DATA
+from fedlocal.jobs.run_files import DATA_DIGEST_KEY
 from fedlocal.jobs.stored_run import check_command, check_record, create_job_record
 from fedlocal.methods.simulation import get_decision
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import Progress, has_all_rounds
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.changed_draws import changed_draws
+from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import SETTINGS, Identity
+from fedlocal.runs.checkpoints.fingerprint import SETTINGS_DIFFERENCE, Identity
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.record.comparison import compare_code, join_differences, warn_of_reuse
 from fedlocal.runs.record.record import RunRecord, load_record
@@ -27,7 +27,7 @@ from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.resume import ResumeRules, resume_run
 from fedlocal.runs.scoring_record import warn_of_finished_scores
 from fedlocal.runs.trainer import ActiveRun
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, SUMMARY
@@ -35,8 +35,8 @@ from fedlocal.utils.run_warnings import collect_warnings
 from fedlocal.utils.source_code import identify_code
 from fedlocal.utils.warnings_file import append_warnings
 
-_REPAIR = "; checkpoint.strict=false accepts replaced files, but no added or removed ones"
-_UNSEEDED = (
+_REPAIR_ADVICE = "; checkpoint.strict=false accepts replaced files, but no added or removed ones"
+_UNSEEDED_ADVICE = (
     ". If the data function drew its split without a seed of its own, the rows with which the run"
     " began cannot be rebuilt"
 )
@@ -68,7 +68,7 @@ def resume_job(
         # The rows decide, because a kept checkpoint may be older than the last round.
         rows = read_rows(folder)
         if read_divergence(folder) or has_all_rounds(apply_recorded_restarts(folder, job), rows):
-            _check_data(folder, job)
+            _check_data_unchanged(folder, job)
             if stored is not None:
                 check_record(folder, stored, record, computes=False)
             _store_reuse_warnings(folder, job, stored, record)
@@ -84,7 +84,7 @@ def resume_job(
     first_version = (
         record_first_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
     )
-    rules = _JobRules(folder, stored, record, job=job, origin=origin, unread=unread)
+    rules = _JobResumeRules(folder, stored, record, job=job, origin=origin, unread=unread)
     run = resume_run(create_trainer(job.simulation), rules, first_version)
     return run, rules.update_record(len(run.progress.history))
 
@@ -103,7 +103,7 @@ def _store_reuse_warnings(
 
 
 @dataclass(frozen=True)
-class _JobRules(ResumeRules):
+class _JobResumeRules(ResumeRules):
     """The checks and error messages for resuming a configured job from its folder.
 
     They assume that `check_command` has already compared the configuration and the code.
@@ -133,7 +133,7 @@ class _JobRules(ResumeRules):
                 f"{self.folder} holds another run: {difference} differ after a change of"
                 f" {join_differences(code)}. Undo that change, or run in another folder"
             )
-        if difference == SETTINGS and (changes := self.describe_changed_settings()):
+        if difference == SETTINGS_DIFFERENCE and (changes := self.describe_changed_settings()):
             difference = f"values that follow from them ({changes})"
         reader = ""
         if saved.version != identify_code():
@@ -141,9 +141,9 @@ class _JobRules(ResumeRules):
             if self.job.preparation is not None:
                 reader += f" (now {'; '.join(self.job.preparation.lines()[:2])})"
         is_streamed = isinstance(self.job.simulation.clients.x, StreamedInputs)
-        advice = _REPAIR if is_streamed else ""
+        advice = _REPAIR_ADVICE if is_streamed else ""
         if self.job.data_function is not None:
-            advice += _UNSEEDED
+            advice += _UNSEEDED_ADVICE
         return ConfigError(
             f"{self.folder} holds another run: settings and code are the same, and {difference}"
             f" differ; an input file has changed{reader}. Restore that file, or run in another"
@@ -157,8 +157,8 @@ class _JobRules(ResumeRules):
         elif not has_same_settings:
             unknown = "; files that the model reads, if any, cannot be shown to be unchanged"
         return (
-            f"{visible(str(self.folder))} was started with fedlocal {saved.version} and is resumed"
-            f" with {identify_code()}{unknown}{changed_draws(saved, self.job.simulation)}"
+            f"{escape_controls(str(self.folder))} was started with fedlocal {saved.version} and is resumed"
+            f" with {identify_code()}{unknown}{describe_changed_sampling(saved, self.job.simulation)}"
         )
 
     def check_resumable(self, saved: Checkpoint, has_same_settings: bool) -> None:
@@ -167,7 +167,7 @@ class _JobRules(ResumeRules):
             self.check_split(saved.identity)
 
     def check_split(self, saved: Identity) -> bool:
-        # Without a digest, only `keep_split` can tell which call of a function gave the rows.
+        # Without a digest, only `restore_data_split` can tell which call of a function gave the rows.
         if self.job.data_function is not None and self.job.data_function.replay is None:
             raise self.build_difference_error("the data", saved)
         if not has_stored_partition(self.job, self.folder):
@@ -182,15 +182,15 @@ class _JobRules(ResumeRules):
         return max(list_round_bounds(self.folder, sim, before, self.origin, progress))
 
 
-def _check_data(folder: Path, job: Job) -> None:
+def _check_data_unchanged(folder: Path, job: Job) -> None:
     """Raise ConfigError if the job's data hash differs from that in the finished run's summary."""
-    stored_digest = read_json(folder / SUMMARY).get(DATA)
+    stored_digest = read_json(folder / SUMMARY).get(DATA_DIGEST_KEY)
     if (
         stored_digest is not None
         and job.compute_data_digest is not None
         and stored_digest != job.compute_data_digest()
     ):
-        advice = "" if job.data_function is None else _UNSEEDED
+        advice = "" if job.data_function is None else _UNSEEDED_ADVICE
         raise ConfigError(
             f"{folder} holds a run on other data: an input file has changed."
             f" Restore that file, or run in another folder{advice}"

@@ -15,33 +15,33 @@ from fedlocal.config.compose import add_option_names
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.run_banner import print_run_banner, print_sweep_banner
 from fedlocal.config.unused_settings import fill_step_counts
-from fedlocal.data.lazy.prefetch import stop_workers_after
+from fedlocal.data.lazy.prefetch import stop_workers_on_exit
 from fedlocal.jobs.job_names import format_log_name
-from fedlocal.jobs.provenance import Origin, origin_of, save_origin
+from fedlocal.jobs.provenance import Origin, create_origin, save_origin
 from fedlocal.jobs.resume import resume_job
-from fedlocal.jobs.run_files import write_data, write_outcome
+from fedlocal.jobs.run_files import write_data_description, write_run_results
 from fedlocal.jobs.split_record import record_split
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import get_decision
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.ranks.group import from_first
+from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
 from fedlocal.runs.callbacks import MetricsFile
-from fedlocal.runs.callbacks.progress_checks import ChangeCheck
+from fedlocal.runs.callbacks.progress_checks import ValueChangeCheck
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import MethodTrainer
-from fedlocal.runs.rank_start import broadcast_start_error, follow_run, lead_run
+from fedlocal.runs.rank_start import broadcast_run_start, broadcast_start_error, receive_run_start
 from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.scoring_record import attach_scoring, record_scoring
 from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runtime.distributed import has_ranks
-from fedlocal.runtime.thread_count import choose_threads
+from fedlocal.runtime.distributed import has_multiple_ranks
+from fedlocal.runtime.thread_count import set_thread_count
 from fedlocal.tracking import Tracking
 from fedlocal.utils.atomic import remove_drafts, write_atomically
 from fedlocal.utils.determinism import use_cudnn_mode
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 from fedlocal.utils.rank_error import RankError
@@ -57,9 +57,9 @@ from fedlocal.utils.run_layout import (
 )
 
 # A finished run keeps a checkpoint below this many bytes by default.
-SMALL = 50_000_000
+MAX_KEPT_CHECKPOINT_BYTES = 50_000_000
 # Errors of the file system, which are reported without a traceback.
-UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
+UNWRITABLE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 
 
 def run_job(
@@ -86,8 +86,8 @@ def run_job(
         ConfigError: The folder holds another run.
         Interrupted: A signal arrived; the run has a checkpoint, or is a finished job of a sweep.
     """
-    with _lock_run(folder), use_cudnn_mode(job.deterministic), stop_workers_after():
-        return _run(job, folder, metadata, sweep, pending_signals)
+    with _lock_run(folder), use_cudnn_mode(job.deterministic), stop_workers_on_exit():
+        return _run_locked_job(job, folder, metadata, sweep, pending_signals)
 
 
 @contextmanager
@@ -105,7 +105,7 @@ def _lock_run(folder: Path) -> Iterator[None]:
     except (BlockingIOError, FileRefused, MethodError) as error:
         raise ConfigError(str(error)) from error
     except OSError as error:
-        if error.errno not in UNWRITABLE and folder.exists():
+        if error.errno not in UNWRITABLE_ERRNOS and folder.exists():
             raise
         reason = os.strerror(error.errno or 0) if folder.exists() else "it has been removed"
         raise ConfigError(
@@ -114,7 +114,7 @@ def _lock_run(folder: Path) -> Iterator[None]:
         ) from error
 
 
-def _run(
+def _run_locked_job(
     job: Job,
     folder: Path,
     metadata: dict[str, Any],
@@ -122,13 +122,13 @@ def _run(
     pending_signals: Sequence[int],
 ) -> list[Row]:
     """Start or resume the job in its locked folder, and return its metric rows; see `run_job`."""
-    origin = origin_of(metadata["overrides"], metadata["config"])
+    origin = create_origin(metadata["overrides"], metadata["config"])
     metadata = metadata | {"used": fill_step_counts(metadata["used"], job.simulation)}
-    choose_threads(job.simulation)
+    set_thread_count(job.simulation)
     with broadcast_start_error(job.simulation):
         run, record = resume_job(folder, job, origin, metadata["used"])
-    if has_ranks(job.simulation):
-        lead_run(run, job.callbacks, returns_results=False)
+    if has_multiple_ranks(job.simulation):
+        broadcast_run_start(run, job.callbacks, returns_results=False)
     if run is None:
         remove_checkpoint(job, folder)
         return read_rows(folder)
@@ -148,7 +148,7 @@ def _run(
 
     def save_result(result: Result) -> None:
         attach_scoring(result, scoring)
-        tracking.summary = write_outcome(job, result, origin, metadata, folder, is_single_run)
+        tracking.summary = write_run_results(job, result, origin, metadata, folder, is_single_run)
 
     drive_run(
         run,
@@ -178,26 +178,26 @@ def _write_initial_files(
     record_split(job, origin.config.get("dataset", {}), folder, is_single_run)
     save_origin(folder, origin)
     save_record(folder, record)
-    write_data(job, folder)
+    write_data_description(job, folder)
     if job.public_template:
         write_atomically(folder / PUBLIC_TEMPLATE, job.public_template)
         if is_single_run:
             print(
-                f"{visible(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in what is"
+                f"{escape_controls(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in what is"
                 " publicly known about them, and pass the file as dataset.preparation"
             )
 
 
 def check_ranks(job: Job) -> None:
     """Raise ConfigError if a job that torchrun started does not use the distributed runtime."""
-    if not has_ranks(job.simulation):
+    if not has_multiple_ranks(job.simulation):
         raise ConfigError(
             "torchrun started several processes; they need runtime=distributed, with which a"
             " resumed run must have begun"
         )
 
 
-def run_without_files(job: Job) -> None:
+def run_follower_rank(job: Job) -> None:
     """Run a job on a rank other than 0; rank 0 writes all files and sends the initial state.
 
     Raises:
@@ -205,16 +205,16 @@ def run_without_files(job: Job) -> None:
         Interrupted: A signal arrived on some rank, and rank 0 has ended.
     """
     check_ranks(job)
-    choose_threads(job.simulation)
+    set_thread_count(job.simulation)
     # Every process must leave tracing at the same moment.
-    checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
+    checks = [each for each in job.callbacks if isinstance(each, ValueChangeCheck)]
     with (
         use_cudnn_mode(job.deterministic),
-        stop_workers_after(),
+        stop_workers_on_exit(),
         defer_signals() as pending_signals,
     ):
         try:
-            run = follow_run(job.strategy_simulation, checks, returns_results=False)
+            run = receive_run_start(job.strategy_simulation, checks, returns_results=False)
         except ValueError as error:
             raise ConfigError(str(error)) from error
         try:
@@ -223,7 +223,7 @@ def run_without_files(job: Job) -> None:
         except Interrupted:
             # A launcher may kill rank 0, which still saves and requeues, once another rank exits.
             with suppress(RankError):
-                from_first(None)
+                broadcast_from_rank_zero(None)
             raise
 
 
@@ -236,6 +236,6 @@ def remove_checkpoint(job: Job, folder: Path) -> None:
     if keep is None and job.simulation.account is None and not read_divergence(folder):
         paths = (folder / CHECKPOINT).glob("*")
         sizes = [path.stat().st_size for path in paths if not path.name.startswith(UPDATE_PREFIX)]
-        keep = sum(sizes) < SMALL
+        keep = sum(sizes) < MAX_KEPT_CHECKPOINT_BYTES
     if not keep:
         shutil.rmtree(folder / CHECKPOINT, ignore_errors=True)

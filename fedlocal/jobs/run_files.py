@@ -10,20 +10,20 @@ from fedlocal.config.build import Job
 from fedlocal.config.partitions_used import digest, save_npz
 from fedlocal.config.protocol import complete_published_record
 from fedlocal.data.folds import Fold, Site
-from fedlocal.jobs.provenance import Origin, code_sha256
+from fedlocal.jobs.provenance import Origin, compute_code_sha256
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.report.figures.curves import draw
+from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.client_names import write_client_names
 from fedlocal.runs.results.coefficients import fit_coefficient_table
-from fedlocal.runs.results.devices import node_devices
+from fedlocal.runs.results.devices import get_node_devices
 from fedlocal.runs.results.method_predictions import predict_with_method
 from fedlocal.runs.results.predictions import compute_predictions
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import format_csv, replace_non_finite, write_summary
-from fedlocal.runs.results.retimed import clock_decided
+from fedlocal.runs.results.retimed import explain_clock_dependence
 from fedlocal.runs.results.sites import summarize_sites
 from fedlocal.runs.results.training_protocol import get_protocol
 from fedlocal.runs.results.workload import summarize_workload
@@ -42,15 +42,15 @@ from fedlocal.utils.run_layout import (
     VOCABULARY,
 )
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.secret_files import SECRET
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 log = get_logger(__name__)
 
 # Key of the dataset's hash in summary.json.
-DATA = "data_sha256"
+DATA_DIGEST_KEY = "data_sha256"
 
 
-def write_data(job: Job, folder: Path) -> None:
+def write_data_description(job: Job, folder: Path) -> None:
     """Write the files that describe a run's data, at the start of the run."""
     write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
     # Nodes with local data do not report which examples they hold out.
@@ -67,7 +67,7 @@ def write_data(job: Job, folder: Path) -> None:
         write_atomically(folder / TABLE_1, job.overview.to_csv())
 
 
-def write_outcome(
+def write_run_results(
     job: Job,
     result: Result,
     origin: Origin,
@@ -108,8 +108,10 @@ def write_outcome(
         )
     if is_single_run:
         run = FinishedRun(folder, summary["name"], result.history, summary)
-        mode = None if sim.account is None else SECRET
-        write_atomically(folder / CURVES, partial(draw, [Group(run.label, {}, (run,))]), mode)
+        mode = None if sim.account is None else OWNER_ONLY_MODE
+        write_atomically(
+            folder / CURVES, partial(draw_training_curves, [Group(run.label, {}, (run,))]), mode
+        )
     write_summary(folder, summary)
     return summary
 
@@ -121,21 +123,21 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     summary: dict[str, Any] = {
         "format": FORMAT,
         **result.summary(),
-        **({"node_devices": [*devices]} if (devices := node_devices(sim)) else {}),
+        **({"node_devices": [*devices]} if (devices := get_node_devices(sim)) else {}),
         "partition_sha256": digest(job.partition),
         # Number of examples that several clients hold, and of their copies beyond the first.
         "shared_examples": job.num_shared_examples,
         "redundant_examples": job.num_redundant_examples,
         # Reason why the run cannot be retimed under another clock; "" if it can.
-        "clock_decided": clock_decided(sim),
+        "clock_decided": explain_clock_dependence(sim),
         "client_weights": np.round(sim.clients.counts, 6).tolist(),
         "protocol": get_protocol(result),
         **summarize_workload(sim),
-        "code_sha256": code_sha256(origin),
+        "code_sha256": compute_code_sha256(origin),
         "versions": origin.versions,
     }
     if job.compute_data_digest is not None:
-        summary[DATA] = job.compute_data_digest()
+        summary[DATA_DIGEST_KEY] = job.compute_data_digest()
     if isinstance(job.test_part, Site):
         summary["held_out"] = str(job.test_part.client)
     if isinstance(job.test_part, Fold):

@@ -5,11 +5,11 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal._compat.recipes_v4 import LEGACY
+from fedlocal._compat.recipes_v4 import LEGACY_RECIPES_OVERRIDE
 from fedlocal.config.baselines import override_key
-from fedlocal.config.named_clients import OPEN
-from fedlocal.config.unused_settings import unread
-from fedlocal.jobs.provenance import TARGET, Origin, same_part, select_bound_overrides
+from fedlocal.config.named_clients import DATA_DERIVED_KEY
+from fedlocal.config.unused_settings import find_unread_settings
+from fedlocal.jobs.provenance import TARGET, Origin, is_same_target, select_fixed_overrides
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 
@@ -30,24 +30,28 @@ def is_same_command(origin: Origin, cfg: DictConfig, overrides: Sequence[str]) -
     if not keys:
         return True
     # The value of an open setting is not known before the data are loaded.
-    if any(key.partition(".")[0] in cfg.get(OPEN, ()) for key in keys):
+    if any(key.partition(".")[0] in cfg.get(DATA_DERIVED_KEY, ()) for key in keys):
         return False
     stored = {**LATER_DEFAULTS, **flatten(origin.config)}
-    return all(_has_stored_value(cfg, key, stored) for key in keys - unread(cfg).keys())
+    return all(
+        _has_stored_value(cfg, key, stored) for key in keys - find_unread_settings(cfg).keys()
+    )
 
 
 def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
     """Return whether the setting `key` equals `value`; a renamed `_target_` counts as equal."""
     current = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
-    return repr(current) == repr(value) or (key.endswith(TARGET) and same_part(key, value, current))
+    return repr(current) == repr(value) or (
+        key.endswith(TARGET) and is_same_target(key, value, current)
+    )
 
 
 def _index_overrides(origin: Origin) -> dict[str, str]:
     """Return the last, and thus effective, override of each key that is fixed on resume."""
     return {
         override_key(one): one.lstrip("+")
-        for one in select_bound_overrides(origin)
-        if one != LEGACY
+        for one in select_fixed_overrides(origin)
+        if one != LEGACY_RECIPES_OVERRIDE
     }
 
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from fedlocal.config.build import Job
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.jobs.run_files import DATA
-from fedlocal.runs.checkpoints.fingerprint import examples_digest
+from fedlocal.jobs.run_files import DATA_DIGEST_KEY
+from fedlocal.runs.checkpoints.fingerprint import digest_examples
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.outputs import NOTICES
@@ -71,10 +71,10 @@ def _digest_data(job: Job) -> dict[str, str]:
     form = type(sim.clients.x).__name__
     if job.compute_data_digest is not None:
         return {form: job.compute_data_digest()}
-    digests = {f"{form} labels": examples_digest(job.labels)}
+    digests = {f"{form} labels": digest_examples(job.labels)}
     if job.preparation is None:
         seed = f" with seed {sim.seed}" if sim.origin.is_redrawn else ""
-        digests[f"{form} {sim.clients.x.dtype}{seed}"] = examples_digest(sim.clients.x)
+        digests[f"{form} {sim.clients.x.dtype}{seed}"] = digest_examples(sim.clients.x)
     return digests
 
 
@@ -118,7 +118,7 @@ def _read_digests(folder: Path, settings: str, keys: Collection[str]) -> dict[st
     if _digest_settings(dataset) != settings:
         return {}
     form = "StreamedInputs" if dataset.get("stream") else "Tensor"
-    if (digest := read_json(folder / SUMMARY).get(DATA)) and form in keys:
+    if (digest := read_json(folder / SUMMARY).get(DATA_DIGEST_KEY)) and form in keys:
         return {form: digest}
     log.warning(
         "the data of jobs that an earlier release has finished in %s cannot be compared; if %s"

@@ -8,13 +8,13 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.jobs.provenance import (
     TARGET,
     Origin,
-    check_same,
+    check_same_run,
     list_targets,
     load_origin,
     omit_user_code,
-    refuse_other_code,
+    refuse_changed_code,
 )
-from fedlocal.runs.record.comparison import compare_code, explain_refusal
+from fedlocal.runs.record.comparison import compare_code, explain_resume_refusal
 from fedlocal.runs.record.description import create_record
 from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.utils.run_layout import RECORD
@@ -37,18 +37,18 @@ def load_origins(folder: Path, current: Origin) -> tuple[Origin, Origin]:
 def check_command(
     folder: Path, origin: Origin, record: RunRecord, strict: bool, unread: Collection[str]
 ) -> None:
-    """Reject a resume if the configuration or the code that it names changed; see `check_same`.
+    """Reject a resume if the configuration or the code that it names changed; see `check_same_run`.
 
     Raises:
         ConfigError: The folder holds another run.
     """
     stored, present = load_origins(folder, origin)
-    check_same(folder, before=stored, now=present, strict=strict, unread=unread)
+    check_same_run(folder, before=stored, now=present, strict=strict, unread=unread)
     if strict and (stored_record := load_record(folder)) is not None:
         packages = {*map(get_package, list_targets(stored.config) + list_targets(origin.config))}
         files = [name for name in compare_code(stored_record, record) if name.endswith(".py")]
         if edited := [name for name in files if get_package(name.replace("/", ".")) in packages]:
-            refuse_other_code(folder, [f"code of {name}" for name in edited])
+            refuse_changed_code(folder, [f"code of {name}" for name in edited])
 
 
 def check_record(folder: Path, stored: RunRecord, record: RunRecord, computes: bool = True) -> None:
@@ -56,5 +56,5 @@ def check_record(folder: Path, stored: RunRecord, record: RunRecord, computes: b
 
     `computes` says whether further rounds may be trained, or finished results are only reused.
     """
-    if reason := explain_refusal(stored, record, computes):
+    if reason := explain_resume_refusal(stored, record, computes):
         raise ConfigError(f"{folder} {reason}")

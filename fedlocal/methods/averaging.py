@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.flags import Flag, compare_numbers, read_flags
-from fedlocal.methods.logs import AVERAGED
+from fedlocal.methods.flags import Flag, compare_elements, read_flags
+from fedlocal.methods.logs import AVERAGED_REPLIES
 from fedlocal.methods.packing import is_dense
 from fedlocal.methods.participants import Server, get_aggregation_weights
 from fedlocal.objective.network.quantized import is_quantized
@@ -38,7 +38,7 @@ class _RunningMean:
         self._total.add_(value, alpha=weight)
         self._weight += weight
         if self.is_constant is not False:
-            self.is_constant &= compare_numbers(value, widen_to_float32(self._target))
+            self.is_constant &= compare_elements(value, widen_to_float32(self._target))
 
     def write_to_model(self) -> None:
         """Copy the mean into the global model's tensor, rounded for an integer dtype."""
@@ -56,11 +56,11 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
     entries = {} if server.model is None else server.model.state_dict(keep_vars=True)
     weights = get_aggregation_weights(server)
     means = dict[str, _RunningMean]()
-    server.log(**{AVERAGED: 1})
+    server.log(**{AVERAGED_REPLIES: 1})
     total_weight = float(weights[server.selected].sum())
     pairs = replies.items() if isinstance(replies, Mapping) else replies
     for client, reply in pairs:
-        for name, value in _select_tensors(client, reply, entries).items():
+        for name, value in _extract_reply_tensors(client, reply, entries).items():
             # Summing shared quantized weights in float32 would take four times their memory.
             if is_quantized(entries[name]) and value.data_ptr() == entries[name].data_ptr():
                 continue
@@ -74,7 +74,9 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
     return len(means)
 
 
-def _select_tensors(client: Any, reply: Any, entries: Mapping[str, Any]) -> dict[str, Tensor]:
+def _extract_reply_tensors(
+    client: Any, reply: Any, entries: Mapping[str, Any]
+) -> dict[str, Tensor]:
     """Return a reply's dense tensors by name.
 
     Raises:
@@ -83,16 +85,18 @@ def _select_tensors(client: Any, reply: Any, entries: Mapping[str, Any]) -> dict
     if reply is None:
         return {}
     if not isinstance(reply, Mapping):
-        raise _refuse(client, f"is a {type(reply).__name__}")
+        raise _create_reply_error(client, f"is a {type(reply).__name__}")
     for name, value in reply.items():
         if name not in entries:
-            raise _refuse(client, f"has the key {name!r}, which the global model lacks")
+            raise _create_reply_error(client, f"has the key {name!r}, which the global model lacks")
         if getattr(value, "shape", None) != getattr(entries[name], "shape", None):
-            raise _refuse(client, f"has {name!r} in another shape than the global model")
+            raise _create_reply_error(
+                client, f"has {name!r} in another shape than the global model"
+            )
     return {name: value for name, value in reply.items() if is_dense(value)}
 
 
-def _refuse(client: Any, problem: str) -> MethodError:
+def _create_reply_error(client: Any, problem: str) -> MethodError:
     """Return the error for a reply that the default aggregation cannot average."""
     return MethodError(
         f"the reply of client {client} {problem}, and the default aggregate averages state_dicts"

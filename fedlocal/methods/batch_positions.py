@@ -13,7 +13,7 @@ from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.utils.arrays import IntArray
 
 
-def read_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None:
+def read_batch_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None:
     """Return how many batches each client has consumed so far, [K]; None if `batch_order=round`."""
     if sim.batch_order == "round":
         return None
@@ -30,7 +30,7 @@ def compute_next_positions(
         The entries to append to the protocol state: one array [K] of positions, or none with
         `batch_order=round`.
     """
-    positions = read_positions(sim, state)
+    positions = read_batch_positions(sim, state)
     if positions is None:
         return []
     for client, count in batches_taken.items():

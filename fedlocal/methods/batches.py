@@ -13,11 +13,11 @@ from torch import Tensor
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
-from fedlocal.data.clients.epochs import Epoch, plan_epoch
+from fedlocal.data.clients.epochs import EpochPlan, plan_epoch
 from fedlocal.data.clients.loaders import draw_client_batches
 from fedlocal.data.clients.sequences import BatchOrder, BatchSequences
 from fedlocal.data.dataset import are_token_targets
-from fedlocal.data.lazy.examples import Request, draw_transform_seeds
+from fedlocal.data.lazy.examples import BatchRequest, draw_transform_seeds
 from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, Source
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.training_dataset import TrainingDataset
@@ -30,13 +30,13 @@ from fedlocal.slots import Period
 from fedlocal.slots.period import Epochs
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import Rows
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 # Offset in the random stream, in blocks, between successive calls of `client.batches()`.
-_STRIDE = 1 << 40
+_BATCHES_RNG_STRIDE = 1 << 40
 # Offset between successive passes over `client.loader()`. Only the first pass shares its random
 # numbers with a call of `client.batches()`.
-_EPOCH_STRIDE = _STRIDE + (1 << 28)
+_EPOCH_RNG_STRIDE = _BATCHES_RNG_STRIDE + (1 << 28)
 
 
 class Poison(NamedTuple):
@@ -147,8 +147,8 @@ class BatchDrawer:
         self._data = data
         self._round_index = round_index
         self._seed = seed
-        self._rng_offsets = itertools.count(0, _STRIDE)
-        self._epoch_rng_offsets = itertools.count(0, _EPOCH_STRIDE)
+        self._rng_offsets = itertools.count(0, _BATCHES_RNG_STRIDE)
+        self._epoch_rng_offsets = itertools.count(0, _EPOCH_RNG_STRIDE)
         self.reported_steps = 0
         self.client = client
         self.cursor = cursor
@@ -162,7 +162,7 @@ class BatchDrawer:
         self.on_batch: Callable[[], None] = lambda: None
 
     @cached_property
-    def epoch(self) -> Epoch:
+    def epoch(self) -> EpochPlan:
         """The length, batch size and sampling order of one epoch over the client's examples."""
         return plan_epoch(self._data.clients, self.client, int(self._data.widths[self.client]))
 
@@ -171,7 +171,7 @@ class BatchDrawer:
         """The client's examples in this round."""
         data = self._data
         examples = self._select_examples(data.clients.examples(self.client))
-        rng = self._create_rng(Purpose.TRANSFORMS, _STRIDE // 2)
+        rng = self._create_rng(Purpose.TRANSFORMS, _BATCHES_RNG_STRIDE // 2)
         return TrainingDataset(examples, data.augment, data.dense, rng)
 
     @property
@@ -216,7 +216,7 @@ class BatchDrawer:
     def draw_order(self) -> IntArray:
         """Return the order of a new epoch, as indices into `dataset`."""
         if self.cursor is not None:
-            refuse_other_loader(self.cursor.sequences.order)
+            reject_custom_loader(self.cursor.sequences.order)
         self.has_used_sampler = True
         return self.epoch.draw_order(
             self._create_rng(Purpose.BATCHES, next(self._epoch_rng_offsets))
@@ -275,7 +275,9 @@ class BatchDrawer:
         rows = examples.rows
         seeds = draw_transform_seeds(self._seed, self.client, self._round_index, rows, skip)
         ends = [length - step * rows.shape[1] for step in range(len(rows))]
-        requests = [Request(rows[step, :end], seeds[step, :end]) for step, end in enumerate(ends)]
+        requests = [
+            BatchRequest(rows[step, :end], seeds[step, :end]) for step, end in enumerate(ends)
+        ]
         draws = None
         for step, batch in enumerate(examples.source.iterate(requests)):
             if data.augment != NoAugment():
@@ -297,10 +299,10 @@ class BatchDrawer:
 
     def _create_rng(self, purpose: Purpose, skip: int) -> np.random.Generator:
         """Return the random generator of this client and round, advanced by `skip` blocks."""
-        return generator(self._seed, purpose, self.client, self._round_index, skip)
+        return create_generator(self._seed, purpose, self.client, self._round_index, skip)
 
 
-def refuse_other_loader(order: BatchOrder) -> NoReturn:
+def reject_custom_loader(order: BatchOrder) -> NoReturn:
     """Raise MethodError because a custom data loader cannot follow the `batch_order` setting."""
     raise MethodError(
         f"batch_order={order} cannot apply to a loader that the hook or a library builds; iterate"

@@ -8,16 +8,16 @@ from typing import Any
 from torch import nn
 
 from fedlocal.data.clients.sequences import BatchSequences
-from fedlocal.methods.batch_positions import read_positions
-from fedlocal.methods.batches import BatchCursor, BatchDrawer, refuse_other_loader
+from fedlocal.methods.batch_positions import read_batch_positions
+from fedlocal.methods.batches import BatchCursor, BatchDrawer, reject_custom_loader
 from fedlocal.methods.evaluation import score_client
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.logs import TAKEN_BATCHES, UNCOUNTED
-from fedlocal.methods.method import overrides
-from fedlocal.methods.model_watch import ClientWatch
+from fedlocal.methods.logs import TAKEN_BATCHES, UNCOUNTED_STEPS
+from fedlocal.methods.method import overrides_hook
+from fedlocal.methods.model_watch import ClientModelWatch
 from fedlocal.methods.module_values import enter_train_mode, list_eval_layers, list_tensors
-from fedlocal.methods.optimizers import ClientOptimizer, follow_schedule
-from fedlocal.methods.packing import Packed, borrow, pack, unpack, view
+from fedlocal.methods.optimizers import ClientOptimizer, apply_lr_schedule
+from fedlocal.methods.packing import Packed, pack, unpack, unpack_read_only, unpack_view
 from fedlocal.methods.participants import Client, get_logs
 from fedlocal.methods.protocol_state import read_protocol_state
 from fedlocal.methods.reset_watch import ResetWatch
@@ -38,7 +38,7 @@ StoredClients = tuple[Packed | None, ...]
 
 
 @dataclass
-class _Setup:
+class _ClientSetup:
     """The objects that one client's `setup_client` created, which are reused in every round.
 
     Attributes:
@@ -88,7 +88,7 @@ class ClientRunner:
         self._sim = sim
         self._reset_watch = ResetWatch(sim)
         self._training_watch = TrainingWatch(sim)
-        self._setups: dict[int, _Setup] = {}
+        self._setups: dict[int, _ClientSetup] = {}
         self._sequences = BatchSequences(
             sim.clients, sim.data.batch_size, sim.batch_order, sim.seed
         )
@@ -117,13 +117,13 @@ class ClientRunner:
             # Restore the client's model and state.
             setup = self._get_or_create_setup(client_id, stored)
             # The default hooks overwrite all parameters, and use the message for nothing else.
-            is_default = not overrides(sim.method, "broadcast", "train")
+            is_default = not overrides_hook(sim.method, "broadcast", "train")
             only_loads_message = (
                 is_default and setup.working_model is not None and setup.working_model.is_plain
             )
             model, state = setup.load(stored, copies_parameters=not only_loads_message)
-            watch = ClientWatch(sim, model)
-            unpack_message = borrow if only_loads_message else unpack
+            watch = ClientModelWatch(sim, model)
+            unpack_message = unpack_read_only if only_loads_message else unpack
             if stored is not None:
                 setup.store.check_resumable(stored)
                 self._reset_watch.restore_notes(client_id, stored)
@@ -141,7 +141,7 @@ class ClientRunner:
                 schedule.activate(),
             ):
                 for optimizer in setup.optimizers:
-                    follow_schedule(optimizer)
+                    apply_lr_schedule(optimizer)
                 reply = sim.hooks.run(
                     call, client, unpack_message(message, sim.constants, sim.device)
                 )
@@ -155,7 +155,9 @@ class ClientRunner:
             logs |= self._training_watch.report(
                 schedule, model, message, has_state=stored is not None
             )
-            logs |= _report_taken_batches(drawer, position, has_uncounted_steps=UNCOUNTED in logs)
+            logs |= _report_taken_batches(
+                drawer, position, has_uncounted_steps=UNCOUNTED_STEPS in logs
+            )
 
             # Store the client's state for its next round.
             model.zero_grad()
@@ -207,7 +209,7 @@ class ClientRunner:
         if link is None:
             return reply, None
         # This also validates the uncompressed replies that an attack reads.
-        update = link.compute_update(reply, view(message, sim.constants))
+        update = link.compute_update(reply, unpack_view(message, sim.constants))
         if not link.is_compressed:
             return reply, None
         state = read_protocol_state(stored, sim.device)
@@ -220,23 +222,23 @@ class ClientRunner:
             reply, update, state, client=client_id, round_index=schedule.steps.round_index
         )
 
-    def _get_or_create_setup(self, client_id: int, stored: Packed | None) -> _Setup:
+    def _get_or_create_setup(self, client_id: int, stored: Packed | None) -> _ClientSetup:
         """Return a client's cached setup; run setup if it or a needed initial state is missing."""
         setup = self._setups.get(client_id)
         if setup is None or (stored is None and setup.initial_state is None):
             setup = self._setups[client_id] = self._set_up_client(client_id)
         return setup
 
-    def _set_up_client(self, client_id: int) -> _Setup:
+    def _set_up_client(self, client_id: int) -> _ClientSetup:
         """Run `setup_client`, and record the objects that it created and their initial values."""
         sim = self._sim
         call = HookCall("setup_client", 0, client_id)
-        if not sim.keeps_models and not overrides(sim.method, "setup_client"):
+        if not sim.keeps_models and not overrides_hook(sim.method, "setup_client"):
             # Without a hook, there is no change to look for.
             self._working_model.reset()
             store = StateStore(sim, "client", {}, self._working_model)
             model = self._working_model.module
-            return _Setup(
+            return _ClientSetup(
                 model=model,
                 working_model=self._working_model,
                 eval_layers=[],
@@ -256,7 +258,7 @@ class ClientRunner:
             eval_layers = list_eval_layers(model)
             optimizers = [*schedule.records]
             used_drawer = drawer if drawer.has_given_data else None
-            return _Setup(
+            return _ClientSetup(
                 model=model,
                 working_model=working,
                 eval_layers=eval_layers,
@@ -322,7 +324,7 @@ def _report_taken_batches(
     has_custom_loader = drawer.has_read_dataset and (drawer.reported_steps or has_uncounted_steps)
     # This process does not see the reads of a loader's workers.
     if has_custom_loader or (drawer.reported_steps and not taken):
-        refuse_other_loader(drawer.cursor.sequences.order)
+        reject_custom_loader(drawer.cursor.sequences.order)
     return {TAKEN_BATCHES: float(taken)}
 
 
@@ -351,7 +353,7 @@ class LocalClients(MethodPopulation):
     ) -> tuple[list[int], Iterable[Update]]:
         runner = self.get_runner(sim)
         ids = sorted(messages)
-        positions = read_positions(sim, state)
+        positions = read_batch_positions(sim, state)
 
         def train_client(client: int) -> Update:
             position = 0 if positions is None else int(positions[client])

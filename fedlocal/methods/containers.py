@@ -8,8 +8,8 @@ from weakref import WeakValueDictionary
 import torch
 
 # The types that JSON stores as they are.
-PLAIN = (type(None), bool, int, float, str)
-MUTABLE = dict | list | deque | set
+PRIMITIVE_TYPES = (type(None), bool, int, float, str)
+MUTABLE_TYPES = dict | list | deque | set
 _CLASSES: dict[str, Any] = {
     kind.__name__: kind
     for kind in (dict, OrderedDict, Counter, defaultdict, list, deque, set, tuple, torch.Size)

@@ -11,13 +11,13 @@ import torch
 from fedlocal.utils.torch_private import (
     Accessors,
     leave_autocast_blocks,
-    list_context_settings,
+    list_context_accessors,
     reenter_autocast_blocks,
 )
 
 
 @contextmanager
-def reset_modes(device: torch.device) -> Iterator[None]:
+def reset_torch_modes(device: torch.device) -> Iterator[None]:
     """Enable gradients, and disable inference mode and autocast, within the block."""
     with ExitStack() as stack:
         if torch.is_inference_mode_enabled():
@@ -31,7 +31,7 @@ def reset_modes(device: torch.device) -> Iterator[None]:
         yield
 
 
-class OuterContext:
+class ContextSnapshot:
     """A snapshot of torch's global settings and the context variables, in which to run code later.
 
     Clients train lazily inside `aggregate`, and must not inherit the contexts that it enters.
@@ -50,7 +50,7 @@ class OuterContext:
                 if (inner := get()) != outer:
                     put(outer)
                     stack.callback(put, inner)
-            stack.enter_context(reset_modes(self._device))
+            stack.enter_context(reset_torch_modes(self._device))
             result = self._variables.run(function)
             # A global flag that one client sets holds for the next, as in a plain loop.
             self._values = self._read_settings()
@@ -69,7 +69,7 @@ def _list_setting_accessors(device: str) -> list[Accessors]:
     flags = [(cudnn, name) for name in ("enabled", "benchmark", "deterministic")]
     flags += [(mkldnn, "enabled"), (mkldnn, "deterministic")]
     return [
-        *list_context_settings(),
+        *list_context_accessors(),
         (torch.get_default_dtype, torch.set_default_dtype),
         (partial(torch.get_autocast_dtype, device), partial(torch.set_autocast_dtype, device)),
         (torch.is_autocast_cache_enabled, torch.set_autocast_cache_enabled),

@@ -11,18 +11,18 @@ from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import average_over_clients, convert_metric_to_float
-from fedlocal.methods.scoring import EVALUATION, DefaultEvaluation
+from fedlocal.methods.scoring import CURRENT_EVALUATION, EvaluationContext
 from fedlocal.methods.simulation import MethodSimulation, SetScores
 from fedlocal.rounds.client_columns import Columns
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
 from fedlocal.rounds.evaluations.batched_metrics import compute_perplexity
-from fedlocal.rounds.evaluations.batching import cut_batches
+from fedlocal.rounds.evaluations.batching import split_evaluation_batches
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
 from fedlocal.rounds.evaluations.l2_term import sum_squares
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
-from fedlocal.rounds.metrics import ATTACK_SUCCESS, name_columns
+from fedlocal.rounds.metrics import ATTACK_SUCCESS, prefix_score_names
 
 # Returns the model with its stored values, whatever the last evaluation did to it.
 LoadModel = Callable[[], nn.Module]
@@ -30,12 +30,12 @@ LoadModel = Callable[[], nn.Module]
 _L2_TERM = "_l2_term"
 
 
-def score_global(sim: MethodSimulation, round_number: int, load: LoadModel) -> Columns:
+def score_global_model(sim: MethodSimulation, round_number: int, load: LoadModel) -> Columns:
     """Evaluate the global model, which `load` returns, and return its metric columns."""
     sets = {"train": sim.train, **_list_shared_sets(sim)}
     call = HookCall("evaluate", round_number)
     with sim.hooks.locate_errors(call):
-        return _name_columns(_score_sets(sim, call, load, sets))
+        return _convert_to_columns(_score_sets(sim, call, load, sets))
 
 
 def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetScores:
@@ -53,7 +53,7 @@ def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetS
 def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]) -> Columns:
     """Average the personal models' metrics over clients; `train_*` are weighted by examples."""
     client_columns = {
-        client: _name_columns(client_values) for client, client_values in scores.items()
+        client: _convert_to_columns(client_values) for client, client_values in scores.items()
     }
     weighted = average_over_clients(client_columns, sim.clients.counts)
     means = average_over_clients(client_columns)
@@ -110,7 +110,7 @@ def _score_set(
     With coupled weight decay, the scores on the training set also include the L2 term.
     """
     metrics = NO_METRICS if name in ("train", "attack") else sim.metrics
-    batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)
+    batches = split_evaluation_batches(sim.data.task, examples, sim.evaluate.batch_size)
     place = f"round {call.round}, {name} set"
     scorer = BatchScorer(
         task=sim.data.task,
@@ -120,17 +120,17 @@ def _score_set(
         place=place,
         is_pooled=name == "client",
     )
-    evaluation = DefaultEvaluation(scorer, batches.sizes)
+    evaluation = EvaluationContext(scorer, batches.sizes)
 
     def load_for_evaluation() -> nn.Module:
         # Train mode first: some models clear there what they cache in eval mode.
         return load().train().eval()
 
-    token = EVALUATION.set(evaluation)
+    token = CURRENT_EVALUATION.set(evaluation)
     try:
         values = check_scores(sim.hooks.run(call, load_for_evaluation(), batches))
     finally:
-        EVALUATION.reset(token)
+        CURRENT_EVALUATION.reset(token)
     values |= compute_model_metrics(
         metrics, load_for_evaluation, batches, sim.seed, sim.device, place
     )
@@ -164,7 +164,7 @@ def check_scores(result: Any) -> Scores:
     }
 
 
-def _name_columns(scores: SetScores) -> Columns:
+def _convert_to_columns(scores: SetScores) -> Columns:
     """Convert scores by set to columns: `train_*`, `test_*`, `validation_*` and attack success."""
     columns: Columns = {}
     for name, (values, _) in scores.items():
@@ -177,7 +177,7 @@ def _name_columns(scores: SetScores) -> Columns:
         elif name == "attack":
             columns[ATTACK_SUCCESS] = values.get("accuracy")
         elif name in ("test", "validation"):
-            columns |= name_columns(name, values)
+            columns |= prefix_score_names(name, values)
     return columns
 
 

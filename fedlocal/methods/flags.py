@@ -19,7 +19,7 @@ def read_flags(flags: Iterable[Flag]) -> list[bool]:
     return [next(values) if isinstance(flag, Tensor) else flag for flag in flags]
 
 
-def compare_numbers(a: Tensor, b: Tensor) -> Flag:
+def compare_elements(a: Tensor, b: Tensor) -> Flag:
     """Return `torch.equal` of two dense tensors on one device, without synchronizing."""
     if a.is_cpu:
         return a.equal(b)
@@ -35,10 +35,10 @@ def compare_tensors(value: Any, tensor: Tensor | None) -> Flag:
         b = tensor.to_sparse_coo().coalesce()
         return compare_tensors(a.indices(), b.indices()) & compare_tensors(a.values(), b.values())
     is_alike = (value.device, value.dtype) == (tensor.device, tensor.dtype)
-    return is_alike and compare_numbers(value, tensor)
+    return is_alike and compare_elements(value, tensor)
 
 
-def check_finite(tensor: Tensor) -> Flag:
+def compute_finite_flag(tensor: Tensor) -> Flag:
     """Return whether all elements are finite; on a GPU as a tensor, without synchronizing."""
     if not (tensor.is_floating_point() or tensor.is_complex()):
         return True

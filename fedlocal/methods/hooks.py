@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from fedlocal.methods.contexts import reset_modes
+from fedlocal.methods.contexts import reset_torch_modes
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.method import Method, overrides
-from fedlocal.methods.rate_reads import report_rate_reads
+from fedlocal.methods.method import Method, overrides_hook
+from fedlocal.methods.rate_reads import report_lr_reads
 from fedlocal.objective.network.quantized_base import QuantizedBase
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.utils.hook_error import HookError
@@ -18,12 +18,12 @@ from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.utils.torch_private import count_writes
 from fedlocal.vectors.global_rng import seed_globals
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 # The position of a hook selects its random numbers, so only append.
 HOOKS = ("setup_server", "setup_client", "broadcast", "train", "aggregate", "evaluate")
 # Approximate number of elements compared to detect a change in a large tensor on `self`.
-_COMPARED = 1 << 12
+_NUM_COMPARED_ELEMENTS = 1 << 12
 
 
 class HookCall(NamedTuple):
@@ -54,7 +54,7 @@ class HookRunner:
         self._seed = seed
         self._device = device
         classes = [kind for kind in type(method).__mro__ if kind not in (Method, object)]
-        self._settings = Snapshot(method, _COMPARED, classes)
+        self._settings = Snapshot(method, _NUM_COMPARED_ELEMENTS, classes)
         self._public = public
         self._warned_topics = set[str]()
         self._quantized_base = QuantizedBase(nn.Module() if model is None else model)
@@ -74,17 +74,17 @@ class HookRunner:
             device_seeding = seed_generators(torch.tensor(seed, device="cpu"), self._device)
         writes_before = self._count_public_writes()
         with (
-            reset_modes(self._device),
+            reset_torch_modes(self._device),
             seed_globals(seed),
             device_seeding,
-            report_rate_reads(self._record_lr_read),
+            report_lr_reads(self._record_lr_read),
             torch.set_grad_enabled(call.hook != "evaluate"),
         ):
             result = getattr(self._method, call.hook)(*arguments)
         self.check_method_unchanged(call)
         if self._count_public_writes() != writes_before:
             raise MethodError("the public data, which all share, were changed; change a clone()")
-        if self._quantized_base.parameters and overrides(self._method, call.hook):
+        if self._quantized_base.parameters and overrides_hook(self._method, call.hook):
             self._quantized_base.check("the initial model")
         return result
 
@@ -104,7 +104,7 @@ class HookRunner:
         """Add the hook, client and round to an error raised in the block, unless it has them."""
         try:
             # A client trains inside `aggregate`, where fedlocal's reads of `lr` must not count.
-            with report_rate_reads(None):
+            with report_lr_reads(None):
                 yield
         except Exception as error:
             if not getattr(error, "is_located", False):
@@ -114,7 +114,7 @@ class HookRunner:
     def _derive_seed(self, call: HookCall) -> int:
         """Return the seed of the global random generators for this hook, client and round."""
         participant = 0 if call.client is None else call.client + 1
-        rng = generator(self._seed, Purpose.HOOKS, participant, call.round)
+        rng = create_generator(self._seed, Purpose.HOOKS, participant, call.round)
         return int(rng.integers(1 << 32, size=HOOKS.index(call.hook) + 1)[-1])
 
     def _record_lr_read(self) -> None:

@@ -8,11 +8,19 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from fedlocal.methods.logs import FACTS, MEAN_RATE, TAKEN_BATCHES, UNFILLED
+from fedlocal.methods.logs import DIAGNOSTICS, MEAN_LR, MISSING_EXAMPLES, TAKEN_BATCHES
 from fedlocal.methods.messages import count_bytes, is_finite
-from fedlocal.methods.method import overrides
-from fedlocal.methods.model_watch import ServerWatch
-from fedlocal.methods.packing import Packed, borrow, copy_tensor, is_dense, pack, unpack, view
+from fedlocal.methods.method import overrides_hook
+from fedlocal.methods.model_watch import GlobalModelWatch
+from fedlocal.methods.packing import (
+    Packed,
+    copy_tensor,
+    is_dense,
+    pack,
+    unpack,
+    unpack_read_only,
+    unpack_view,
+)
 from fedlocal.methods.protocol import is_update_attack
 from fedlocal.methods.simulation import MethodSimulation, Update
 from fedlocal.methods.updates import UpdateLink
@@ -34,8 +42,8 @@ class Inbox:
         round_index: The index of the round, from 0.
         broadcast: The message to all clients, if replies are converted to differences from it.
         attack_state: The state of a model poisoning attack.
-        diagnostics: The largest value that any client has reported for each of `FACTS`.
-        shared_diagnostics: The `FACTS` that all clients have reported.
+        diagnostics: The largest value that any client has reported for each of `DIAGNOSTICS`.
+        shared_diagnostics: The `DIAGNOSTICS` that all clients have reported.
         missing_examples: The total number of examples missing from incomplete batches.
         taken_batches: The number of batches that each client consumed from its sequence.
         steps: Each client's number of local steps.
@@ -47,12 +55,12 @@ class Inbox:
     """
 
     sim: MethodSimulation
-    watch: ServerWatch
+    watch: GlobalModelWatch
     round_index: int
     broadcast: Any
     attack_state: Tree
     diagnostics: dict[str, float] = field(default_factory=dict)
-    shared_diagnostics: set[str] = field(default_factory=FACTS.copy)
+    shared_diagnostics: set[str] = field(default_factory=DIAGNOSTICS.copy)
     missing_examples: float = 0
     taken_batches: dict[int, int] = field(default_factory=dict)
     steps: dict[int, int] = field(default_factory=dict)
@@ -68,7 +76,9 @@ class Inbox:
         link = sim.link
         # The default hook has read a reply before the next client overwrites its tensors.
         unpack_reply = (
-            unpack if overrides(sim.method, "aggregate") or sim.guard.mode == "skip" else borrow
+            unpack
+            if overrides_hook(sim.method, "aggregate") or sim.guard.mode == "skip"
+            else unpack_read_only
         )
         for client, reply, steps, logs, stored in self._apply_attack(ids, updates):
             self.steps[client] = steps
@@ -77,7 +87,7 @@ class Inbox:
             if link is not None and link.is_compressed:
                 # The compressed bytes have a header of their own.
                 self.nbytes[client] -= OVERHEAD
-                sent = view(reply, sim.constants)
+                sent = unpack_view(reply, sim.constants)
                 update = link.decode(sent, client, self.round_index)
                 # `sent[1]` is the reply without its trained parameters.
                 reply = pack(
@@ -94,12 +104,12 @@ class Inbox:
 
     def _extract_diagnostics(self, client: int, logs: dict[str, float]) -> None:
         """Move the internal entries of a client's logs into the inbox, leaving only its metrics."""
-        if MEAN_RATE in logs:
-            self.mean_lrs[client] = logs.pop(MEAN_RATE)
-        self.missing_examples += logs.pop(UNFILLED, 0)
+        if MEAN_LR in logs:
+            self.mean_lrs[client] = logs.pop(MEAN_LR)
+        self.missing_examples += logs.pop(MISSING_EXAMPLES, 0)
         self.taken_batches[client] = int(logs.pop(TAKEN_BATCHES, 0))
         self.shared_diagnostics &= logs.keys()
-        for name in FACTS & logs.keys():
+        for name in DIAGNOSTICS & logs.keys():
             self.diagnostics[name] = max(self.diagnostics.get(name, 0.0), logs.pop(name))
 
     def _apply_attack(self, ids: list[int], updates: Iterable[Update]) -> Iterable[Update]:
@@ -120,7 +130,7 @@ class Inbox:
 
         # Show the attack every client's update as a flat vector.
         received = [*map(_copy_reply, updates)]
-        replies = [view(one.reply, sim.constants) for one in received]
+        replies = [unpack_view(one.reply, sim.constants) for one in received]
         vectors = torch.stack(
             [
                 self._read_update_vector(link, client, reply)
@@ -176,7 +186,7 @@ def _copy_reply(update: Update) -> Update:
 
 def _is_reply_finite(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> bool:
     """Return whether a reply is finite, including its parameter norm, as FedAvg requires."""
-    entries = view(reply, sim.constants) if sim.reply_parameter_names else None
+    entries = unpack_view(reply, sim.constants) if sim.reply_parameter_names else None
     parameters = map(entries.get, sim.reply_parameter_names) if isinstance(entries, dict) else ()
     trained = {id(one): one for one in parameters if is_dense(one) and one.is_floating_point()}
     vectors = (widen_to_float32(one).flatten() for one in trained.values())

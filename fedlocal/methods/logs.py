@@ -7,50 +7,50 @@ from typing import Any
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.rounds.metrics import EPSILON, LOCAL_LOSS, OF_ROUNDS
+from fedlocal.rounds.metrics import EPSILON, LOCAL_LOSS, NON_EVALUATION_COLUMNS
 
 # Prefixes of the columns that evaluations fill.
-_OF_EVALUATIONS = ("train_loss", "test_", "validation_", "client_", "personal_")
+_EVALUATION_PREFIXES = ("train_loss", "test_", "validation_", "client_", "personal_")
 # Names with another meaning in a run's metrics or summary.
-_TAKEN = {
-    *OF_ROUNDS, EPSILON, "seed", "name", "config", "choices", "overrides", "used", "format",
+_RESERVED_NAMES = {
+    *NON_EVALUATION_COLUMNS, EPSILON, "seed", "name", "config", "choices", "overrides", "used", "format",
     "device", "executor", "divergence", "diverged", "privacy", "published", "versions", "sites",
 } - {LOCAL_LOSS}  # fmt: skip
 # Diagnostics: internal log entries that report what a hook did, and never become columns.
-UPDATED = "_updated_statistics"
-UNFROZE = "_unfroze_parameters"
-AVERAGED = "_averaged_replies"
-STEPPED = "_stepped_optimizer"
-READ_RATE = "_read_rate"
-SCHEDULED = "_scheduled_steps"
-MEAN_RATE = "_mean_rate"
-UNCOUNTED = "_trained_without_steps"
-OWN_DATA = "_trained_without_data"
-OWN_RATE = "_trained_without_rate"
+UPDATED_STATISTICS = "_updated_statistics"
+UNFROZE_PARAMETERS = "_unfroze_parameters"
+AVERAGED_REPLIES = "_averaged_replies"
+STEPPED_OPTIMIZER = "_stepped_optimizer"
+READ_LR = "_read_rate"
+SCHEDULED_STEPS = "_scheduled_steps"
+MEAN_LR = "_mean_rate"
+UNCOUNTED_STEPS = "_trained_without_steps"
+CUSTOM_DATA = "_trained_without_data"
+CUSTOM_LR = "_trained_without_rate"
 COUNTED_TWICE = "_counted_twice"
-SKIPPED = "_skipped_all_steps"
-CHANGED_RATE = "_changed_rate"
-HELD_RATE = "_held_rate"
-OWN_SAMPLER = "_trained_without_sampler"
+SKIPPED_ALL_STEPS = "_skipped_all_steps"
+CHANGED_LR = "_changed_rate"
+READ_LR_ONCE = "_held_rate"
+CUSTOM_SAMPLER = "_trained_without_sampler"
 # The number of examples that incomplete batches lack.
-UNFILLED = "_unfilled_examples"
+MISSING_EXAMPLES = "_unfilled_examples"
 # The number of batches that a client has taken from its sequence.
 TAKEN_BATCHES = "_taken_batches"
 # The diagnostics of which the server keeps the maximum over a round's clients.
-FACTS = {
-    UPDATED,
-    UNFROZE,
-    STEPPED,
-    READ_RATE,
-    SCHEDULED,
-    UNCOUNTED,
-    OWN_DATA,
-    OWN_RATE,
+DIAGNOSTICS = {
+    UPDATED_STATISTICS,
+    UNFROZE_PARAMETERS,
+    STEPPED_OPTIMIZER,
+    READ_LR,
+    SCHEDULED_STEPS,
+    UNCOUNTED_STEPS,
+    CUSTOM_DATA,
+    CUSTOM_LR,
     COUNTED_TWICE,
-    SKIPPED,
-    CHANGED_RATE,
-    HELD_RATE,
-    OWN_SAMPLER,
+    SKIPPED_ALL_STEPS,
+    CHANGED_LR,
+    READ_LR_ONCE,
+    CUSTOM_SAMPLER,
 }
 
 
@@ -63,7 +63,7 @@ class Logs:
     def add(self, values: Mapping[str, Any]) -> None:
         """Record one value for each name."""
         for name, value in values.items():
-            column_values = self._values.setdefault(name_column(name), [])
+            column_values = self._values.setdefault(to_column_name(name), [])
             column_values.append(convert_metric_to_float(name, value))
 
     def compute_means(self) -> dict[str, float]:
@@ -71,9 +71,9 @@ class Logs:
         return {column: sum(values) / len(values) for column, values in self._values.items()}
 
 
-def name_column(name: str) -> str:
+def to_column_name(name: str) -> str:
     """Return the column name for a logged metric; raise MethodError if reserved or invalid."""
-    if name in _TAKEN or name.startswith(_OF_EVALUATIONS) or not name.isidentifier():
+    if name in _RESERVED_NAMES or name.startswith(_EVALUATION_PREFIXES) or not name.isidentifier():
         raise MethodError(
             f"log() got the name {name!r}, which the run uses itself or which is no identifier;"
             " choose another name, or log(loss=...) for the training loss"

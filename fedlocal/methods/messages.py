@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.flags import Flag, check_finite, compare_tensors, read_flags
+from fedlocal.methods.flags import Flag, compare_tensors, compute_finite_flag, read_flags
 from fedlocal.methods.packing import Constants, Packed, copy_tensor
 from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.messages.packing import OVERHEAD
@@ -54,7 +54,9 @@ def is_finite(message: Packed) -> bool:
     """Return whether a message has neither NaN nor an infinite number."""
     values = _list_plain_values(json.loads(message.structure))
     numbers = (value for value in values if isinstance(value, float))
-    return all(map(isfinite, numbers)) and all(read_flags(map(check_finite, message.tensors)))
+    return all(map(isfinite, numbers)) and all(
+        read_flags(map(compute_finite_flag, message.tensors))
+    )
 
 
 class Outbox:

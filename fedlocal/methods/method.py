@@ -8,12 +8,12 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.averaging import average_replies
-from fedlocal.methods.optimizers import create_optimizer, fill_gradients
+from fedlocal.methods.optimizers import create_optimizer, densify_gradients
 from fedlocal.methods.participants import Client, Server, find_client_schedule
-from fedlocal.methods.rate_reads import read_attribute
+from fedlocal.methods.rate_reads import get_tracked_attribute
 from fedlocal.methods.scoring import evaluate_batches
 from fedlocal.objective.network.forward import Task
-from fedlocal.objective.network.quantized import omit_quantized
+from fedlocal.objective.network.quantized import get_state_without_quantized
 from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
 from fedlocal.objective.widening import call_widened
 from fedlocal.utils.run_warnings import warn
@@ -61,7 +61,7 @@ class Method:
 
     # Hidden from type checkers, which would otherwise accept any attribute.
     if not TYPE_CHECKING:
-        __getattribute__ = read_attribute
+        __getattribute__ = get_tracked_attribute
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Count the subclass's package as the user's code, even if it is installed."""
@@ -117,12 +117,12 @@ class Method:
                 " uses plain SGD at self.lr, without the run's optimizer settings and forward",
                 stacklevel=2,
             )
-            _take_steps(client, torch.optim.SGD(model.parameters(), self.lr), Task())
+            _run_local_steps(client, torch.optim.SGD(model.parameters(), self.lr), Task())
         else:
             # A hook may call this one in another thread.
             with schedule.activate():
                 optimizer = create_optimizer(model.parameters(), self.lr)
-                _take_steps(client, optimizer, schedule.drawer.task)
+                _run_local_steps(client, optimizer, schedule.drawer.task)
         return None if message is None else _read_weights(self, model)
 
     def aggregate(self, server: Server, replies: Iterable[tuple[int, Any]]) -> None:
@@ -161,8 +161,8 @@ class Method:
 
 def _read_weights(method: Method, model: nn.Module) -> dict[str, Any]:
     """Return the `state_dict` to send, without quantized entries if only default hooks read it."""
-    has_custom_hooks = overrides(method, "broadcast", "train", "aggregate")
-    return model.state_dict() if has_custom_hooks else omit_quantized(model)
+    has_custom_hooks = overrides_hook(method, "broadcast", "train", "aggregate")
+    return model.state_dict() if has_custom_hooks else get_state_without_quantized(model)
 
 
 def _compute_gradients(client: Client, task: Task, batch: Any) -> Tensor:
@@ -180,18 +180,18 @@ def _compute_gradients(client: Client, task: Task, batch: Any) -> Tensor:
     )
 
 
-def _take_steps(client: Client, optimizer: torch.optim.Optimizer, task: Task) -> None:
+def _run_local_steps(client: Client, optimizer: torch.optim.Optimizer, task: Task) -> None:
     """Take an optimizer step on each of the client's batches, and log the mean loss."""
     losses = []
     for batch in client.batches():
         optimizer.zero_grad()
         losses.append(_compute_gradients(client, task, batch))
-        fill_gradients(optimizer)
+        densify_gradients(optimizer)
         optimizer.step()
     client.log(loss=torch.stack(losses).mean())
 
 
-def overrides(method: Method, *hooks: str) -> bool:
+def overrides_hook(method: Method, *hooks: str) -> bool:
     """Return whether a method overrides any of these hooks."""
     functions = {hook: getattr(getattr(method, hook), "__func__", None) for hook in hooks}
     return any(function is not getattr(Method, hook) for hook, function in functions.items())
@@ -199,5 +199,5 @@ def overrides(method: Method, *hooks: str) -> bool:
 
 def has_model_replies(method: Method) -> bool:
     """Return whether the default hooks in use imply that each reply is a trained global model."""
-    has_both = overrides(method, "train") and overrides(method, "aggregate")
-    return not (has_both or method.keeps_models or overrides(method, "broadcast"))
+    has_both = overrides_hook(method, "train") and overrides_hook(method, "aggregate")
+    return not (has_both or method.keeps_models or overrides_hook(method, "broadcast"))

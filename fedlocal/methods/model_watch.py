@@ -4,35 +4,37 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.flags import compare_tensors, read_flags
-from fedlocal.methods.logs import UNFROZE, UPDATED
-from fedlocal.methods.module_structure import outline_module
+from fedlocal.methods.logs import UNFROZE_PARAMETERS, UPDATED_STATISTICS
+from fedlocal.methods.module_structure import summarize_structure
 from fedlocal.methods.packing import Packed, are_equal
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.utils.torch_private import tensor_dicts
+from fedlocal.utils.torch_private import get_tensor_dicts
 
 
-class ClientWatch:
+class ClientModelWatch:
     """Detects whether one call of `train` updates BatchNorm statistics or unfreezes parameters."""
 
     def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
         self._model = model
-        self._statistics = _read_statistics(model)
+        self._statistics = _read_running_means(model)
         named = model.named_parameters()
         self._frozen = [
             one for name, one in named if name in sim.constants or not one.requires_grad
         ]
 
     def report(self) -> dict[str, float]:
-        """Return the diagnostics `UPDATED` and `UNFROZE` that apply, as log entries."""
+        """Return the diagnostics `UPDATED_STATISTICS` and `UNFROZE_PARAMETERS` that apply, as log entries."""
         diagnostics = {
-            UPDATED: len(self._statistics)
-            and not are_equal(_read_statistics(self._model), self._statistics),
-            UNFROZE: any(one.requires_grad or one.grad is not None for one in self._frozen),
+            UPDATED_STATISTICS: len(self._statistics)
+            and not are_equal(_read_running_means(self._model), self._statistics),
+            UNFROZE_PARAMETERS: any(
+                one.requires_grad or one.grad is not None for one in self._frozen
+            ),
         }
         return {name: 1.0 for name, holds in diagnostics.items() if holds}
 
 
-class ServerWatch:
+class GlobalModelWatch:
     """Warns of stale BatchNorm statistics, a stateful loss, and changed or sent frozen parameters.
 
     It compares the global model with its values after setup, and inspects the first messages.
@@ -41,14 +43,14 @@ class ServerWatch:
     def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
         self._sim = sim
         self._model = model
-        self._statistics = _read_statistics(model)
-        self._checksums = _sum_parameters(model) if len(self._statistics) else []
+        self._statistics = _read_running_means(model)
+        self._checksums = _compute_checksums(model) if len(self._statistics) else []
         self._frozen = {
             name: sim.constants[name] if are_equal(one, sim.constants.get(name)) else one.clone()
             for name, one in model.named_parameters()
             if not one.requires_grad and (sim.model is None or name in sim.constants)
         }
-        self._loss_buffers = {name: one.clone() for name, one in _list_buffers(sim.loss)}
+        self._loss_buffers = {name: one.clone() for name, one in _list_loss_buffers(sim.loss)}
         self._is_first_round = True
         self._sent_frozen_names = dict[str, str]()
         if sim.model is not None and sim.client_test is not None and not sim.keeps_models:
@@ -70,14 +72,14 @@ class ServerWatch:
         """Issue warnings after aggregation; `diagnostics` are those that any client reported."""
         self._warn_of_stale_statistics(diagnostics)
         self._warn_of_stateful_loss()
-        if UNFROZE in diagnostics:
+        if UNFROZE_PARAMETERS in diagnostics:
             self._frozen.clear()
         self._warn_of_frozen_parameters()
 
     def _warn_of_changed_layers(self, initial_model: nn.Module) -> None:
         """Warn if `setup_server` changed a layer, since clients evaluate in the initial model."""
-        current = outline_module(self._model)
-        initial = outline_module(initial_model)
+        current = summarize_structure(self._model)
+        initial = summarize_structure(initial_model)
         changes = (key for key in current if "layer" in key and current[key] != initial.get(key))
         if change := next(changes, ""):
             self._sim.hooks.warn_once(
@@ -88,10 +90,10 @@ class ServerWatch:
 
     def _warn_of_stale_statistics(self, diagnostics: set[str]) -> None:
         """Warn if the global model is trained but keeps its initial BatchNorm statistics."""
-        is_stale = UPDATED in diagnostics and are_equal(
-            _read_statistics(self._model), self._statistics
+        is_stale = UPDATED_STATISTICS in diagnostics and are_equal(
+            _read_running_means(self._model), self._statistics
         )
-        if is_stale and self._checksums and _sum_parameters(self._model) != self._checksums:
+        if is_stale and self._checksums and _compute_checksums(self._model) != self._checksums:
             self._sim.hooks.warn_once(
                 "statistics",
                 "server.model is evaluated with its initial running statistics (BatchNorm),"
@@ -101,7 +103,7 @@ class ServerWatch:
 
     def _warn_of_stateful_loss(self) -> None:
         """Warn if a buffer of the loss module, which all clients share, has changed."""
-        for name, buffer in _list_buffers(self._sim.loss):
+        for name, buffer in _list_loss_buffers(self._sim.loss):
             if not are_equal(buffer, self._loss_buffers.get(name, buffer)):
                 self._sim.hooks.warn_once(
                     "loss",
@@ -150,18 +152,18 @@ class ServerWatch:
         return ""
 
 
-def _list_buffers(loss: object) -> list[tuple[str, Tensor]]:
+def _list_loss_buffers(loss: object) -> list[tuple[str, Tensor]]:
     """Return the named buffers of a loss; [] unless it is an `nn.Module`."""
     return [*loss.named_buffers()] if isinstance(loss, nn.Module) else []
 
 
-def _read_statistics(model: nn.Module) -> Tensor:
+def _read_running_means(model: nn.Module) -> Tensor:
     """Return the running means of all normalization layers as one new vector."""
-    means = (tensor_dicts(layer)[1].get("running_mean") for layer in model.modules())
+    means = (get_tensor_dicts(layer)[1].get("running_mean") for layer in model.modules())
     vectors = [one.detach().flatten() for one in means if isinstance(one, Tensor)]
     return torch.cat(vectors) if vectors else torch.empty(0)
 
 
-def _sum_parameters(model: nn.Module) -> list[float]:
+def _compute_checksums(model: nn.Module) -> list[float]:
     """Return the L1 norm of each parameter, as a checksum that reveals changes."""
     return [one.detach().abs().sum(dtype=torch.float32).item() for one in model.parameters()]

@@ -6,16 +6,16 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import MUTABLE, PLAIN, fill_container, list_items
-from fedlocal.utils.torch_private import get_gradient_hooks, tensor_dicts
+from fedlocal.methods.containers import MUTABLE_TYPES, PRIMITIVE_TYPES, fill_container, list_items
+from fedlocal.utils.torch_private import get_gradient_hooks, get_tensor_dicts
 
 # The private attributes of every module: its parameters, buffers, layers and hooks.
-OF_TORCH = {key for key in vars(nn.Module()) if key.startswith("_")}
+TORCH_INTERNAL_ATTRIBUTES = {key for key in vars(nn.Module()) if key.startswith("_")}
 # Names of the methods and hook tables that run when a module is saved, loaded or put in train mode.
-_STATE_CODE = re.compile("state_dict|extra_state|^train$")
+_STATE_MEMBER_PATTERN = re.compile("state_dict|extra_state|^train$")
 
 
-class Structure:
+class StructureSnapshot:
     """A snapshot of one layer or parameter: its class, attributes, hooks and container items.
 
     Attributes:
@@ -28,7 +28,9 @@ class Structure:
         self.attributes = dict(vars(owner))
         # A parametrization gives its layer another class.
         self._class = type(owner)
-        self._containers = [one for one in self.attributes.values() if isinstance(one, MUTABLE)]
+        self._containers = [
+            one for one in self.attributes.values() if isinstance(one, MUTABLE_TYPES)
+        ]
         self._items = {id(one): list_items(one) for one in self._list_containers() if one}
 
     def restore(self) -> None:
@@ -55,10 +57,10 @@ class Structure:
         return {
             key: value
             for key, value in vars(self.owner).items()
-            if key not in OF_TORCH
+            if key not in TORCH_INTERNAL_ATTRIBUTES
             and (
                 value is not self.attributes.get(key, self)
-                or (isinstance(value, MUTABLE) and self._has_changed_items(value))
+                or (isinstance(value, MUTABLE_TYPES) and self._has_changed_items(value))
             )
         }
 
@@ -82,7 +84,7 @@ class Structure:
 
 def _is_different(a: Any, b: Any) -> bool:
     """Return whether two values differ: numbers and strings by value, all else by identity."""
-    return a is not b and not (type(a) is type(b) and type(a) in PLAIN and a == b)
+    return a is not b and not (type(a) is type(b) and type(a) in PRIMITIVE_TYPES and a == b)
 
 
 def is_hook_table(key: str, value: Any) -> bool:
@@ -98,18 +100,20 @@ def list_hooks(owner: Any) -> list[Any]:
     return [hook for table in tables if table for hook in table.values()]
 
 
-def has_plain_state(module: nn.Module) -> bool:
+def has_default_state_handling(module: nn.Module) -> bool:
     """Return whether `state_dict`, `load_state_dict` and `train` run only the code of torch.nn."""
     layers = [*module.modules()]
     classes = {kind for layer in layers for kind in type(layer).__mro__}
     custom = [kind for kind in classes if not kind.__module__.startswith("torch.nn.modules.")]
     entries = (entry for owner in (*layers, *custom) for entry in vars(owner).items())
     return all(
-        is_hook_table(key, value) and not value for key, value in entries if _STATE_CODE.search(key)
+        is_hook_table(key, value) and not value
+        for key, value in entries
+        if _STATE_MEMBER_PATTERN.search(key)
     )
 
 
-def outline_module(module: nn.Module) -> dict[str, Any]:
+def summarize_structure(module: nn.Module) -> dict[str, Any]:
     """Summarize what a stored state omits: layer classes, parameter dtypes and numbers of hooks.
 
     The keys are phrases for warnings, such as "the class of layer fc".
@@ -125,10 +129,12 @@ def outline_module(module: nn.Module) -> dict[str, Any]:
     return outline
 
 
-def list_entries(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
+def list_module_attributes(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
     """Yield (dotted name, holding dict, key) for each parameter, buffer and custom attribute."""
     for name, part in (*module.named_modules(), *module.named_parameters()):
-        tensor_tables = tensor_dicts(part) if isinstance(part, nn.Module) else ()
+        tensor_tables = get_tensor_dicts(part) if isinstance(part, nn.Module) else ()
         for table in (vars(part), *tensor_tables):
-            keys = (key for key in table if key not in OF_TORCH and key != "training")
+            keys = (
+                key for key in table if key not in TORCH_INTERNAL_ATTRIBUTES and key != "training"
+            )
             yield from ((f"{name}.{key}".lstrip("."), table, key) for key in keys)

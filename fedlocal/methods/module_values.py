@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.module_structure import Structure, outline_module
+from fedlocal.methods.module_structure import StructureSnapshot, summarize_structure
 from fedlocal.methods.packing import are_equal, can_pack
 from fedlocal.objective.network.quantized import find_8_bit_states, is_quantized
 from fedlocal.objective.network.quantized_base import QuantizedBase
@@ -29,11 +29,11 @@ class ModuleValues:
         base_parts = () if base is None else base._snapshots.values()
         unchanged = {id(part.owner): part for part in base_parts if not part.has_changed()}
         named = (*module.named_modules(), *module.named_parameters())
-        self._snapshots: dict[str, Structure] = {
-            name: unchanged.get(id(one)) or Structure(one) for name, one in named
+        self._snapshots: dict[str, StructureSnapshot] = {
+            name: unchanged.get(id(one)) or StructureSnapshot(one) for name, one in named
         }
         self._module = module
-        self._outline = outline_module(module)
+        self._outline = summarize_structure(module)
         self._memory = {
             name: (tensor, tensor.data) for name, tensor in _list_writable_tensors(module)
         }
@@ -50,10 +50,12 @@ class ModuleValues:
         self._check_shapes(_collect_shapes(self._module), path)
         self._quantized_base.check(path)
         attributes = {
-            name: {k: v for k, v in part.find_changes().items() if _can_store(v, part.owner)}
+            name: {
+                k: v for k, v in part.find_changes().items() if _can_store_attribute(v, part.owner)
+            }
             for name, part in self._snapshots.items()
         }
-        parameters = dict(_list_unquantized(self._module))
+        parameters = dict(_list_unquantized_parameters(self._module))
         buffers = [name for name, _ in self._module.named_buffers()]
         new_buffers = {*buffers} - self._memory.keys()
         return {
@@ -132,7 +134,7 @@ class ModuleValues:
                 is_setting = is_setting and not isinstance(value, torch.device)
                 if is_setting and not (isinstance(value, Tensor | list) or _is_plain_value(value)):
                     return "the attribute " + f"{name}.{key}".lstrip(".")
-        current = outline_module(self._module)
+        current = summarize_structure(self._module)
         recorded = self._outline
         return next(
             (key for key in (*current, *recorded) if current.get(key) != recorded.get(key)), ""
@@ -178,7 +180,7 @@ def enter_train_mode(module: nn.Module, eval_layers: list[nn.Module]) -> None:
         layer.training = False
 
 
-def _can_store(value: Any, owner: Any) -> bool:
+def _can_store_attribute(value: Any, owner: Any) -> bool:
     """Return whether an attribute value of a layer or parameter is stored under "attributes"."""
     # `list_tensors` yields the tensors of layers.
     return _is_plain_value(value) and (isinstance(owner, Tensor) or not isinstance(value, Tensor))
@@ -197,10 +199,10 @@ def _is_plain_value(value: Any) -> bool:
 
 def _collect_shapes(module: nn.Module) -> dict[str, torch.Size]:
     """Return the shape of each unquantized parameter by name."""
-    return {name: parameter.shape for name, parameter in _list_unquantized(module)}
+    return {name: parameter.shape for name, parameter in _list_unquantized_parameters(module)}
 
 
-def _list_unquantized(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
+def _list_unquantized_parameters(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
     return ((name, one) for name, one in module.named_parameters() if not is_quantized(one))
 
 
@@ -215,7 +217,7 @@ def list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
 
 def _list_writable_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
     """Yield (name, tensor) for unquantized parameters, and dense buffers and tensor attributes."""
-    yield from _list_unquantized(module)
+    yield from _list_unquantized_parameters(module)
     attributes = (
         (f"{name}.{key}".lstrip("."), value)
         for name, layer in module.named_modules()

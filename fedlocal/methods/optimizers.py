@@ -13,12 +13,12 @@ import torch
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.flags import check_finite, read_flags
+from fedlocal.methods.flags import compute_finite_flag, read_flags
 from fedlocal.methods.step_schedule import find_schedule, get_schedule
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.slots import Rate
 from fedlocal.slots.inner import Adam, AdamW, Momentum
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 
 
 class ClientOptimizer(torch.optim.Optimizer):
@@ -64,7 +64,7 @@ class ClientOptimizer(torch.optim.Optimizer):
         record = schedule.get_record(self)
         if not record.is_clipped and schedule.protocol.clip_norm is not None:
             self.clip()
-        follow_schedule(self)
+        apply_lr_schedule(self)
         if isinstance(self, torch.optim.SGD):
             effective_lrs = {
                 _advance_velocity(group, bool(self.state)) for group in self.param_groups
@@ -80,7 +80,7 @@ class ClientOptimizer(torch.optim.Optimizer):
         record.is_clipped = False
         # A schedule need not have a rate after the last step.
         with suppress(IndexError):
-            follow_schedule(self)
+            apply_lr_schedule(self)
         return loss
 
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -94,7 +94,7 @@ class ClientOptimizer(torch.optim.Optimizer):
         super().load_state_dict(state_dict)
         # Outside of a hook there is no current step.
         with suppress(MethodError):
-            follow_schedule(self)
+            apply_lr_schedule(self)
 
 
 class ClientSGD(ClientOptimizer, torch.optim.SGD):
@@ -142,11 +142,11 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
         schedule.has_applied_run_lr |= group["lr"] is lr
         if isinstance(schedule.lr, Rate) and group["lr"] == first_lr:
             group["run_lr"] = first_lr
-    follow_schedule(optimizer)
+    apply_lr_schedule(optimizer)
     return optimizer
 
 
-def follow_schedule(optimizer: ClientOptimizer) -> None:
+def apply_lr_schedule(optimizer: ClientOptimizer) -> None:
     """Set each parameter group's learning rate to the scheduled value for the next step.
 
     A group whose learning rate was set to a multiple of `client.lr` keeps that factor.
@@ -172,10 +172,10 @@ def follow_schedule(optimizer: ClientOptimizer) -> None:
 def has_overflow(parameters: Iterable[Tensor]) -> bool:
     """Return whether a gradient is not finite, so that a `GradScaler` would skip its step."""
     gradients = (one.grad for one in parameters if one.grad is not None and not one.grad.is_sparse)
-    return not all(read_flags(map(check_finite, gradients)))
+    return not all(read_flags(map(compute_finite_flag, gradients)))
 
 
-def fill_gradients(optimizer: torch.optim.Optimizer) -> None:
+def densify_gradients(optimizer: torch.optim.Optimizer) -> None:
     """Replace missing gradients by zeros and sparse ones by dense ones, as strategies do.
 
     Groups of plain SGD, without momentum and weight decay, are left unchanged.
@@ -205,4 +205,4 @@ def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
 def _compute_norm(grad: Tensor) -> Tensor:
     """Return the L2 norm of a dense or sparse gradient, in at least float32."""
     values = grad.coalesce().values() if grad.is_sparse else grad
-    return length(widen_to_float32(values).flatten())
+    return l2_norm(widen_to_float32(values).flatten())

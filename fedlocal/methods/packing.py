@@ -20,7 +20,9 @@ from fedlocal.methods.containers import create_container, describe_container
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.flags import compare_tensors, read_flags
 
-_ALLOWED = "only dicts, lists and tuples of tensors, numbers, strings and None are allowed"
+_ALLOWED_TYPES_HINT = (
+    "only dicts, lists and tuples of tensors, numbers, strings and None are allowed"
+)
 
 
 class Packed(NamedTuple):
@@ -140,7 +142,7 @@ class Packer:
         """Return the type of a value that cannot be packed, and the remedy."""
         if isinstance(value, Tensor):
             return "a sparse or nested tensor; convert it to dense tensors"
-        advice = _ALLOWED
+        advice = _ALLOWED_TYPES_HINT
         if isinstance(value, np.ndarray):
             advice = "convert it with torch.from_numpy()"
         elif hasattr(value, "state_dict"):
@@ -165,28 +167,30 @@ def can_pack(value: Any) -> bool:
 
 def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
     """Return the packed value, with copies of its tensors on a device; see `Constants`."""
-    return rebuild(json.loads(packed.structure), create_readers(packed, constants, device))
+    return rebuild_value(
+        json.loads(packed.structure), create_leaf_readers(packed, constants, device)
+    )
 
 
-def borrow(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
+def unpack_read_only(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
     """Unpack without forcing copies, for a caller that neither changes nor keeps the tensors."""
     tensors = tuple(one.to(device).contiguous() for one in packed.tensors)
-    return view(packed._replace(tensors=tensors), constants)
+    return unpack_view(packed._replace(tensors=tensors), constants)
 
 
-def view(packed: Packed, constants: Mapping[str, Tensor]) -> Any:
+def unpack_view(packed: Packed, constants: Mapping[str, Tensor]) -> Any:
     """Unpack a message without copying or moving its tensors; the result must not be modified."""
     leaves = {"tensor": packed.tensors.__getitem__, "constant": constants.__getitem__}
-    return rebuild(json.loads(packed.structure), leaves)
+    return rebuild_value(json.loads(packed.structure), leaves)
 
 
-def create_readers(
+def create_leaf_readers(
     packed: Packed,
     constants: Mapping[str, Tensor],
     device: torch.device,
     objects: Sequence[Any] = (),
 ) -> dict[str, Callable[[Any], Any]]:
-    """Return a function for each kind of reference, with which `rebuild` copies the tensors.
+    """Return a function for each kind of reference, with which `rebuild_value` copies the tensors.
 
     Only states in the legacy checkpoint format 5 refer to `objects`, the objects from setup.
     """
@@ -203,15 +207,15 @@ def create_readers(
     }
 
 
-def rebuild(structure: Any, leaves: Mapping[str, Callable[[Any], Any]]) -> Any:
+def rebuild_value(structure: Any, leaves: Mapping[str, Callable[[Any], Any]]) -> Any:
     """Rebuild a nested value from its JSON structure; `leaves` resolves each kind of reference."""
     if not isinstance(structure, list):
         return structure
     kind, content, *details = structure
     if kind == "dict":
-        items = [(key, rebuild(part, leaves)) for key, part in content]
+        items = [(key, rebuild_value(part, leaves)) for key, part in content]
     elif kind in ("list", "tuple"):
-        items = [rebuild(part, leaves) for part in content]
+        items = [rebuild_value(part, leaves) for part in content]
     else:
         return leaves[kind](content)
     container = create_container(details[0] if details else [kind], items)

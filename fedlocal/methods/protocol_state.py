@@ -11,9 +11,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.methods.packing import Packed, Packer, create_readers, rebuild
+from fedlocal.methods.packing import Packed, Packer, create_leaf_readers, rebuild_value
 
-_KEY = "protocol"
+_GRAPH_KEY = "protocol"
 
 
 class _ArrayPacker(Packer):
@@ -42,7 +42,7 @@ def add_protocol_state(
     if protocol_state is None or (isinstance(protocol_state, tuple) and not protocol_state):
         return tensors
     packer = _ArrayPacker({})
-    graph[_KEY] = len(tensors), packer.add(protocol_state, "the state of a component")
+    graph[_GRAPH_KEY] = len(tensors), packer.add(protocol_state, "the state of a component")
     return *tensors, *packer.finish(None).tensors
 
 
@@ -51,9 +51,9 @@ def read_protocol_state(stored: Packed | None, device: torch.device) -> Any:
     if stored is None:
         return None
     graph = json.loads(stored.structure)
-    if _KEY not in graph:
+    if _GRAPH_KEY not in graph:
         return None
-    first_tensor, structure = graph[_KEY]
+    first_tensor, structure = graph[_GRAPH_KEY]
     protocol_part = stored._replace(tensors=stored.tensors[first_tensor:])
-    readers = create_readers(protocol_part, {}, device)
-    return rebuild(structure, readers | {"array": lambda at: readers["cpu"](at).numpy()})
+    readers = create_leaf_readers(protocol_part, {}, device)
+    return rebuild_value(structure, readers | {"array": lambda at: readers["cpu"](at).numpy()})

@@ -5,17 +5,17 @@ from inspect import signature
 
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.logs import (
-    AVERAGED,
-    CHANGED_RATE,
+    AVERAGED_REPLIES,
+    CHANGED_LR,
     COUNTED_TWICE,
-    HELD_RATE,
-    OWN_DATA,
-    OWN_RATE,
-    OWN_SAMPLER,
-    READ_RATE,
-    SKIPPED,
-    STEPPED,
-    UNCOUNTED,
+    CUSTOM_DATA,
+    CUSTOM_LR,
+    CUSTOM_SAMPLER,
+    READ_LR,
+    READ_LR_ONCE,
+    SKIPPED_ALL_STEPS,
+    STEPPED_OPTIMIZER,
+    UNCOUNTED_STEPS,
 )
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.utils.run_warnings import get_logger
@@ -28,23 +28,23 @@ _REMEDIES = {
     "clip_norm": "give the run's clip_norm",
 }
 # For each diagnostic, the text that completes the warning "train changes weights ...".
-_BYPASSES = {
-    UNCOUNTED: "without counted steps, so local_steps and the simulated time omit this work (take"
+_BYPASS_WARNINGS = {
+    UNCOUNTED_STEPS: "without counted steps, so local_steps and the simulated time omit this work (take"
     " batches from client.loader() or client.batches(), or call client.count_steps(n))",
-    OWN_DATA: "without the run's data, so the partition and attacks on data have no effect (read"
+    CUSTOM_DATA: "without the run's data, so the partition and attacks on data have no effect (read"
     " client.dataset or client.loader())",
-    OWN_RATE: "without reading the run's lr, so that setting has no effect and the column lr only"
+    CUSTOM_LR: "without reading the run's lr, so that setting has no effect and the column lr only"
     " repeats it (pass client.lr to your optimizer)",
-    OWN_SAMPLER: "without the WeightedRandomSampler of the run's DataLoader (give"
+    CUSTOM_SAMPLER: "without the WeightedRandomSampler of the run's DataLoader (give"
     " client.loader().sampler to your loader)",
-    HELD_RATE: "at one value of client.lr in each round, although the schedule changes within it"
+    READ_LR_ONCE: "at one value of client.lr in each round, although the schedule changes within it"
     " (use client.optimizer(), read client.lr in every step, or set rate.by_round=true)",
 }
 
 log = get_logger(__name__)
 
 
-class ProtocolWatch:
+class UnusedSettingsWatch:
     """Checks the clients' diagnostics of each round for run settings that the hooks ignore.
 
     Attributes:
@@ -71,25 +71,27 @@ class ProtocolWatch:
         """
         if is_first or self._is_postponed:
             # A `GradScaler` skips steps until its scale fits.
-            self._is_postponed = SKIPPED in diagnostics and STEPPED not in diagnostics
-            assumed = diagnostics | {STEPPED} if self._is_postponed else diagnostics
+            self._is_postponed = (
+                SKIPPED_ALL_STEPS in diagnostics and STEPPED_OPTIMIZER not in diagnostics
+            )
+            assumed = diagnostics | {STEPPED_OPTIMIZER} if self._is_postponed else diagnostics
             if faults := _list_unused_settings(self._sim, assumed):
                 place = "first round" if is_first else f"round {round_number}"
                 raise MethodError(f"{self._name}, {place}: {'; '.join(faults)}")
         if self._is_postponed and round_number == self._sim.rounds:
             for fault in _list_unused_settings(self._sim, diagnostics):
                 log.warning("%s: client.optimizer() never took a step, so %s", self._name, fault)
-        self.has_changed_lr |= CHANGED_RATE in diagnostics
+        self.has_changed_lr |= CHANGED_LR in diagnostics
         _warn_of_shadowed_settings(self._sim, diagnostics)
         self._warn_of_bypasses(
-            diagnostics - {OWN_RATE} if self._sim.hooks.has_read_lr else diagnostics
+            diagnostics - {CUSTOM_LR} if self._sim.hooks.has_read_lr else diagnostics
         )
 
     def _warn_of_bypasses(self, diagnostics: set[str]) -> None:
         """Warn once each if `train` miscounts steps or bypasses the run's data, sampler or lr."""
         unreported = diagnostics - self._seen_diagnostics
         self._seen_diagnostics |= diagnostics
-        if bypasses := [text for name, text in _BYPASSES.items() if name in unreported]:
+        if bypasses := [text for name, text in _BYPASS_WARNINGS.items() if name in unreported]:
             log.warning("%s.train changes weights %s", self._name, "; and ".join(bypasses))
         if COUNTED_TWICE in unreported:
             log.warning(
@@ -103,8 +105,12 @@ def _list_unused_settings(sim: MethodSimulation, diagnostics: Collection[str]) -
     """Return error messages for the run settings that a round's diagnostics show to be unused."""
     protocol = sim.protocol
     faults = list[str]()
-    unused = [] if STEPPED in diagnostics else [*protocol.list_step_settings()]
-    if protocol.rate is not None and STEPPED not in diagnostics and READ_RATE not in diagnostics:
+    unused = [] if STEPPED_OPTIMIZER in diagnostics else [*protocol.list_step_settings()]
+    if (
+        protocol.rate is not None
+        and STEPPED_OPTIMIZER not in diagnostics
+        and READ_LR not in diagnostics
+    ):
         unused.append(f"rate={protocol.rate}")
     if unused:
         alternative = ", or read client.lr" if unused[0].startswith("rate=") else ""
@@ -112,7 +118,7 @@ def _list_unused_settings(sim: MethodSimulation, diagnostics: Collection[str]) -
             f"{', '.join(unused)} had no effect: take the steps of train with"
             f" optimizer = client.optimizer(){alternative}"
         )
-    if protocol.weights != "examples" and AVERAGED not in diagnostics:
+    if protocol.weights != "examples" and AVERAGED_REPLIES not in diagnostics:
         faults.append(
             f"strategy.weights={protocol.weights} had no effect: call super().aggregate(), or give"
             " the class a field weights that its aggregate reads"
@@ -125,7 +131,7 @@ def _warn_of_shadowed_settings(sim: MethodSimulation, diagnostics: Collection[st
     method = sim.method
     protocol = sim.protocol
     arguments = signature(type(method)).parameters
-    remedies = _REMEDIES if STEPPED in diagnostics else {}
+    remedies = _REMEDIES if STEPPED_OPTIMIZER in diagnostics else {}
     for name, remedy in remedies.items():
         # A constructor may keep its argument under another name.
         value = protocol.taken.get(name, getattr(method, name, name in arguments))
@@ -135,7 +141,10 @@ def _warn_of_shadowed_settings(sim: MethodSimulation, diagnostics: Collection[st
                 f"{name} is a setting of this class, so the local steps of client.optimizer() and"
                 f" of the default train do not get its value; if they should, {remedy}",
             )
-    if AVERAGED in diagnostics and protocol.taken.get("weights") in ("uniform", "batch_size"):
+    if AVERAGED_REPLIES in diagnostics and protocol.taken.get("weights") in (
+        "uniform",
+        "batch_size",
+    ):
         sim.hooks.warn_once(
             "weights",
             "weights is a setting of this class, so the default aggregate does not get its value,"

@@ -8,7 +8,7 @@ from typing import Any
 _on_read = ContextVar[Callable[[], None] | None]("on_rate_read", default=None)
 
 
-def read_attribute(method: object, name: str) -> Any:
+def get_tracked_attribute(method: object, name: str) -> Any:
     """Implement `Method.__getattribute__`: return the attribute, and report reads of `lr`.
 
     A property cannot do this, because a subclass's dataclass field would hide it.
@@ -19,7 +19,7 @@ def read_attribute(method: object, name: str) -> Any:
 
 
 @contextmanager
-def report_rate_reads(on_read: Callable[[], None] | None) -> Iterator[None]:
+def report_lr_reads(on_read: Callable[[], None] | None) -> Iterator[None]:
     """Call `on_read` whenever the block reads `Method.lr`; None turns the reports off."""
     token = _on_read.set(on_read)
     try:

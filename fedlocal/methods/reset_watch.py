@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.module_structure import list_entries
+from fedlocal.methods.module_structure import list_module_attributes
 from fedlocal.methods.packing import Packed, is_dense
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.network.attributes import omit_metric_state
@@ -56,13 +56,13 @@ class ResetWatch:
         def sample() -> None:
             self._detect_accumulation(last_trained)
             if is_sampled and len(samples) < 2:
-                samples.append(_read_attributes(model, stored))
+                samples.append(_sample_transient_attributes(model, stored))
 
         needs_probe = call.round > 1 and self._has_leftover_gradient
         with self._probe_gradient(model) if needs_probe else nullcontext():
             yield sample
         if is_sampled:
-            self._samples[call.round] = [*samples, _read_attributes(model, stored)]
+            self._samples[call.round] = [*samples, _sample_transient_attributes(model, stored)]
             if len(self._samples) == 2:
                 self._warn_of_reset_attributes()
         if is_model_reset:
@@ -160,7 +160,7 @@ def _is_restarted_state(first: list[Any], second: list[Any]) -> bool:
     return first[:2] == second[:2] and (len({*first}) == 3 or first == [last - 1, last])
 
 
-def _read_attributes(model: nn.Module, stored_names: Container[str]) -> dict[str, Any]:
+def _sample_transient_attributes(model: nn.Module, stored_names: Container[str]) -> dict[str, Any]:
     """Return the model attributes that are in neither the `state_dict` nor `stored_names`.
 
     Numbers are returned as they are, and tensors that may carry state as (shape, repr of the norm).
@@ -169,7 +169,7 @@ def _read_attributes(model: nn.Module, stored_names: Container[str]) -> dict[str
     buffers = dict(model.named_buffers())
     attributes = dict[str, Any]()
     layers = dict(model.named_modules())
-    for name, table, key in list_entries(model):
+    for name, table, key in list_module_attributes(model):
         if name in stored_names or name in state_dict:
             continue
         value = table[key]

@@ -6,22 +6,22 @@ from typing import NamedTuple
 import numpy as np
 from torch import nn
 
-from fedlocal._compat.member_clashes import ours
+from fedlocal._compat.member_clashes import view_as_base
 from fedlocal.methods.batch_positions import compute_next_positions
-from fedlocal.methods.evaluation import average_client_scores, score_global
-from fedlocal.methods.flags import check_finite, read_flags
+from fedlocal.methods.evaluation import average_client_scores, score_global_model
+from fedlocal.methods.flags import compute_finite_flag, read_flags
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.inbox import Inbox
 from fedlocal.methods.logs import (
-    AVERAGED,
-    OWN_DATA,
-    OWN_RATE,
-    SCHEDULED,
-    UNFILLED,
+    AVERAGED_REPLIES,
+    CUSTOM_DATA,
+    CUSTOM_LR,
+    MISSING_EXAMPLES,
+    SCHEDULED_STEPS,
     average_over_clients,
 )
 from fedlocal.methods.messages import count_bytes
-from fedlocal.methods.packing import Packed, view
+from fedlocal.methods.packing import Packed, unpack_view
 from fedlocal.methods.protocol_state import read_protocol_state
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import MethodSimulation, MethodState
@@ -29,7 +29,7 @@ from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.rounds.client_columns import Columns, summarize_clients
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.extensions.availability import Availability
-from fedlocal.rounds.extensions.guard import NAMED
+from fedlocal.rounds.extensions.guard import MAX_LISTED_CLIENTS
 from fedlocal.rounds.goal import has_spent_budget
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import LOCAL_LOSS, Row, is_early_stop, is_evaluation_due
@@ -43,7 +43,7 @@ from fedlocal.vectors.trees import Tree
 log = get_logger(__name__)
 
 
-class _Carried(NamedTuple):
+class _ProtocolState(NamedTuple):
     """The internal state that the server carries between rounds, hidden from hooks.
 
     Attributes:
@@ -62,7 +62,7 @@ def run_round(
 ) -> tuple[MethodState, Row, RoundRecord]:
     """Train one round and evaluate if due; return the next state, metrics row and ledger record."""
     start_time = read_synchronized_time(sim.device)
-    next_state, training_columns, record = _train(sim, server, state)
+    next_state, training_columns, record = _train_round(sim, server, state)
     server.objective_column.observe_logs(training_columns, next_state.round_index)
     training_end = read_synchronized_time(sim.device)
 
@@ -132,7 +132,9 @@ def _score_models(
         assert server.model is not None
         return server.model
 
-    columns = score_global(sim, state.round_index, load_global) if server.has_global_model else {}
+    columns = (
+        score_global_model(sim, state.round_index, load_global) if server.has_global_model else {}
+    )
     if sim.keeps_models:
         honest = [*filter(sim.protocol.is_honest, range(len(sim.clients)))]
         scores = sim.population.score(sim, state, honest, None)
@@ -151,7 +153,7 @@ def _score_models(
     return state._replace(client_scores=test_scores), columns
 
 
-def _train(
+def _train_round(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns, RoundRecord]:
     """Run a round without evaluation; return the next state, training metrics and ledger record."""
@@ -173,21 +175,23 @@ def _train(
     server.watch.begin_round()
     selected = _select_clients(sim, available, round_index)
     messages = server.broadcast(round_number, selected)
-    inbox = _exchange(sim, server, state, messages=messages, protocol_state=protocol_state)
+    inbox = _train_and_aggregate(
+        sim, server, state, messages=messages, protocol_state=protocol_state
+    )
 
     # Record the round's costs and metrics.
-    record = _create_record(sim, messages, inbox)
+    record = _create_ledger_record(sim, messages, inbox)
     if not len(available):
         wait_seconds = availability.wait(num_clients, state.sim_seconds)
         record = record._replace(duration_bounds=(wait_seconds, inf))
-    columns = _collect_columns(sim, server, inbox, is_first=not state.steps)
+    columns = _collect_training_columns(sim, server, inbox, is_first=not state.steps)
     has_default_availability = availability == Availability()
     if not has_default_availability:
         columns["available"] = len(available)
 
     # Build the state from which the next round starts.
-    protocol_state = _Carried(
-        first_step=protocol_state.first_step + int(inbox.diagnostics.get(SCHEDULED, 0)),
+    protocol_state = _ProtocolState(
+        first_step=protocol_state.first_step + int(inbox.diagnostics.get(SCHEDULED_STEPS, 0)),
         availability=availability.advance(protocol_state.availability, sim.seed, round_number),
         attack=inbox.attack_state,
     )
@@ -212,18 +216,18 @@ def _train(
 
 
 def _has_protocol_state(sim: MethodSimulation) -> bool:
-    """Return whether the run's settings require storing `_Carried` between rounds."""
+    """Return whether the run's settings require storing `_ProtocolState` between rounds."""
     return (
         isinstance(sim.lr, Rate) or bool(sim.protocol.list_changes()) or sim.batch_order != "round"
     )
 
 
-def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _Carried:
+def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _ProtocolState:
     """Return the stored schedule position, availability and attack states, or initial ones."""
     if _has_protocol_state(sim) and (stored := read_protocol_state(state.server, sim.device)):
-        return _Carried(*stored[: len(_Carried._fields)])
+        return _ProtocolState(*stored[: len(_ProtocolState._fields)])
     availability = sim.protocol.availability.init(len(sim.clients), sim.seed)
-    return _Carried(first_step=state.steps, availability=availability, attack=())
+    return _ProtocolState(first_step=state.steps, availability=availability, attack=())
 
 
 def _select_clients(sim: MethodSimulation, available: IntArray, round_index: int) -> list[int]:
@@ -237,15 +241,19 @@ def _select_clients(sim: MethodSimulation, available: IntArray, round_index: int
         counts=sim.clients.counts,
         weigh=lambda ids: sim.weights[ids] / sim.weights[ids].sum(),
     )
-    return ours(sim.protocol.sampling).choose((), candidates).tolist() if len(available) else []
+    return (
+        view_as_base(sim.protocol.sampling).choose((), candidates).tolist()
+        if len(available)
+        else []
+    )
 
 
-def _exchange(
+def _train_and_aggregate(
     sim: MethodSimulation,
     server: ServerRunner,
     state: MethodState,
     messages: dict[int, Packed],
-    protocol_state: _Carried,
+    protocol_state: _ProtocolState,
 ) -> Inbox:
     """Train the selected clients that do not drop out, aggregate, and return the filled inbox."""
     round_index = state.round_index
@@ -254,7 +262,7 @@ def _exchange(
     scheduled = active if isinstance(sim.lr, Rate) else ()
     longest = max((sim.data.count_steps(k, round_index, sim.seed) for k in scheduled), default=1)
     steps = RoundSteps(round_index, protocol_state.first_step, longest)
-    broadcast = view(messages[active[0]], sim.constants) if sim.link and active else None
+    broadcast = unpack_view(messages[active[0]], sim.constants) if sim.link and active else None
     inbox = Inbox(
         sim=sim,
         watch=server.watch,
@@ -276,7 +284,9 @@ def _exchange(
     return inbox
 
 
-def _create_record(sim: MethodSimulation, messages: dict[int, Packed], inbox: Inbox) -> RoundRecord:
+def _create_ledger_record(
+    sim: MethodSimulation, messages: dict[int, Packed], inbox: Inbox
+) -> RoundRecord:
     """Return the round's ledger record: the steps and bytes of each selected client."""
     downlink_bytes = [count_bytes(message, sim.like.dtype) for message in messages.values()]
     return RoundRecord(
@@ -288,7 +298,7 @@ def _create_record(sim: MethodSimulation, messages: dict[int, Packed], inbox: In
     )
 
 
-def _collect_columns(
+def _collect_training_columns(
     sim: MethodSimulation, server: ServerRunner, inbox: Inbox, is_first: bool
 ) -> Columns:
     """Return the training metrics; in the first round, also check that no setting was ignored."""
@@ -297,17 +307,17 @@ def _collect_columns(
     if inbox.client_states:
         # A single client may ignore its data on purpose, as a free rider does.
         diagnostics = {*inbox.diagnostics, *logged} - (
-            {OWN_DATA, OWN_RATE} - inbox.shared_diagnostics
+            {CUSTOM_DATA, CUSTOM_LR} - inbox.shared_diagnostics
         )
         server.protocol_watch.check_round(diagnostics, inbox.round_index + 1, is_first)
-    logged.pop(AVERAGED, None)
+    logged.pop(AVERAGED_REPLIES, None)
     busiest = max(inbox.mean_lrs, key=inbox.steps.__getitem__, default=-1)
     return {
         "lr": inbox.mean_lrs.get(busiest) if inbox.client_states else None,
         "answered": len(inbox.client_states),
         **({"left_out": len(inbox.non_finite_clients)} if sim.guard.mode == "skip" else {}),
         **logged,
-        **({UNFILLED: inbox.missing_examples} if inbox.missing_examples else {}),
+        **({MISSING_EXAMPLES: inbox.missing_examples} if inbox.missing_examples else {}),
     }
 
 
@@ -317,8 +327,12 @@ def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inb
     if diverged and len(diverged) == len(inbox.steps):
         return "no client's reply and loss are finite; a smaller lr usually helps"
     if diverged and sim.guard.mode == "stop":
-        more = f" and {len(diverged) - NAMED} more" if len(diverged) > NAMED else ""
-        listed = ", ".join(map(str, diverged[:NAMED]))
+        more = (
+            f" and {len(diverged) - MAX_LISTED_CLIENTS} more"
+            if len(diverged) > MAX_LISTED_CLIENTS
+            else ""
+        )
+        listed = ", ".join(map(str, diverged[:MAX_LISTED_CLIENTS]))
         return (
             f"the reply or loss of client {listed}{more} is not finite;"
             " check lr and that client's data, or leave such replies out with guard=skip"
@@ -326,6 +340,8 @@ def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inb
     if server.model is None or sim.guard.mode == "off":
         return ""
     parameters = server.model.parameters()
-    if all(read_flags(check_finite(one.detach()) for one in parameters if one.requires_grad)):
+    if all(
+        read_flags(compute_finite_flag(one.detach()) for one in parameters if one.requires_grad)
+    ):
         return ""
     return "the replies are finite, but server.model is not; check aggregate"

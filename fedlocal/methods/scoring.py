@@ -15,7 +15,7 @@ from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
 
 
 @dataclass
-class DefaultEvaluation:
+class EvaluationContext:
     """The context that the default `Method.evaluate` needs in addition to the model and batches.
 
     Attributes:
@@ -30,7 +30,7 @@ class DefaultEvaluation:
 
 
 # The context of the `evaluate` call that is running.
-EVALUATION = ContextVar[DefaultEvaluation]("evaluation")
+CURRENT_EVALUATION = ContextVar[EvaluationContext]("evaluation")
 
 
 class WidenedLoss(partial[Tensor]):
@@ -47,7 +47,7 @@ class WidenedLoss(partial[Tensor]):
 
 def evaluate_batches(model: Any, batches: Iterable[Any]) -> Scores:
     """Return loss, accuracy and the run's metrics on all batches; r2 or perplexity if defined."""
-    if (evaluation := EVALUATION.get(None)) is None:
+    if (evaluation := CURRENT_EVALUATION.get(None)) is None:
         raise MethodError("the default evaluate needs the run's loss; call it only from evaluate")
     evaluation.score = evaluation.scorer.score(model, batches, evaluation.sizes)
     return dict(evaluation.score.values)

@@ -8,19 +8,19 @@ from typing import Any, cast
 import torch
 from torch import nn
 
-from fedlocal.methods.contexts import OuterContext
+from fedlocal.methods.contexts import ContextSnapshot
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import Logs
 from fedlocal.methods.messages import Outbox
-from fedlocal.methods.method import overrides
-from fedlocal.methods.model_watch import ServerWatch
-from fedlocal.methods.module_structure import has_plain_state
+from fedlocal.methods.method import overrides_hook
+from fedlocal.methods.model_watch import GlobalModelWatch
+from fedlocal.methods.module_structure import has_default_state_handling
 from fedlocal.methods.module_values import ModuleValues, enter_train_mode, list_eval_layers
 from fedlocal.methods.objective_column import ObjectiveColumn
 from fedlocal.methods.packing import Packed, are_equal, can_pack, pack
 from fedlocal.methods.participants import Server
-from fedlocal.methods.protocol_use import ProtocolWatch
+from fedlocal.methods.protocol_use import UnusedSettingsWatch
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.state_store import StateStore
 
@@ -59,10 +59,10 @@ class ServerRunner:
             self._store = StateStore(sim, "server", self._state, self.model)
             self._model_values = None if self.model is None else ModuleValues(self.model)
         self._eval_layers = list_eval_layers(self.model)
-        self.protocol_watch = ProtocolWatch(sim)
+        self.protocol_watch = UnusedSettingsWatch(sim)
         self.objective_column = ObjectiveColumn()
         watched_model = cast(nn.Module, self.model) if self.has_global_model else nn.Module()
-        self.watch = ServerWatch(sim, watched_model)
+        self.watch = GlobalModelWatch(sim, watched_model)
 
     def load(self, stored: Packed) -> dict[Any, Any]:
         """Restore `server.model` and `server.state`, clear the logs, and return `server.state`."""
@@ -108,8 +108,8 @@ class ServerRunner:
         server = self._create_server_view(number, selected)
         outbox = Outbox()
         messages = {}
-        is_plain = self.model is None or has_plain_state(self.model)
-        is_shared = is_plain and not overrides(sim.method, "broadcast")
+        is_plain = self.model is None or has_default_state_handling(self.model)
+        is_shared = is_plain and not overrides_hook(sim.method, "broadcast")
         # If all clients get the same message, one call of the hook is enough.
         receivers = selected[:1] if is_shared else selected
         for client in receivers:
@@ -172,7 +172,7 @@ class Replies:
         self._pairs = pairs
         self._count = count
         self._check = check
-        self._outer = OuterContext(device)
+        self._outer = ContextSnapshot(device)
         self._has_begun = False
         self._error: BaseException | None = None
 

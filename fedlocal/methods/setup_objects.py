@@ -16,16 +16,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import MUTABLE, PLAIN
+from fedlocal.methods.containers import MUTABLE_TYPES, PRIMITIVE_TYPES
 from fedlocal.methods.module_structure import is_hook_table, list_hooks
 from fedlocal.methods.participants import Client, Server
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.utils.user_code import is_user_module
 
 # Pairs (path, object).
-Named = Iterable[tuple[str, Any]]
+NamedObjects = Iterable[tuple[str, Any]]
 # Elements of an array that are compared to find a change.
-_COMPARED = 1 << 12
+_NUM_COMPARED_ELEMENTS = 1 << 12
 
 
 class SetupObjects:
@@ -39,7 +39,7 @@ class SetupObjects:
         attribute_names: The attribute names that each traversed object had after setup, by path.
     """
 
-    def __init__(self, roots: Named, fixed: Iterable[int] = ()) -> None:
+    def __init__(self, roots: NamedObjects, fixed: Iterable[int] = ()) -> None:
         self.by_path = dict[str, Any]()
         self.paths = dict[int, str]()
         self.opaque_ids = {*fixed}
@@ -49,7 +49,7 @@ class SetupObjects:
         queue = deque(roots)
         while queue:
             path, value = queue.popleft()
-            if type(value) in PLAIN or id(value) in self.paths:
+            if type(value) in PRIMITIVE_TYPES or id(value) in self.paths:
                 continue
             while path in self.by_path:
                 path += "'"
@@ -63,7 +63,10 @@ class SetupObjects:
                     self.attribute_names[path] = {*attributes}
                 elif attributes is None and _is_third_party(value):
                     public = SimpleNamespace(**_read_public_attributes(value))
-                    self._watched[id(value)] = public, Snapshot(public, _COMPARED, is_deep=False)
+                    self._watched[id(value)] = (
+                        public,
+                        Snapshot(public, _NUM_COMPARED_ELEMENTS, is_deep=False),
+                    )
         self.opaque_ids = self.opaque_ids & self.paths.keys()
 
     def read_attributes_to_store(self, value: Any) -> dict[str, Any] | None:
@@ -121,7 +124,7 @@ def list_named_items(container: Any, path: str) -> Iterator[tuple[str, Any]]:
     keys = container if isinstance(container, dict) else range(len(container))
     values = container.values() if isinstance(container, dict) else container
     for index, (key, value) in enumerate(zip(keys, values, strict=True)):
-        label = key if type(key) in PLAIN else index
+        label = key if type(key) in PRIMITIVE_TYPES else index
         yield f"{path}[{label!r}]", value
 
 
@@ -131,7 +134,7 @@ def list_named_hooks(owner: Any, path: str) -> list[tuple[str, Any]]:
     return [*list_named_items(list_hooks(owner), f"{path}.hooks")] if has_hooks else []
 
 
-def list_captured(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+def list_captured_objects(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Yield the objects that a closure, bound method or partial captures, with their paths."""
     if isinstance(value, MethodType):
         yield f"{path}.__self__", value.__self__
@@ -146,7 +149,7 @@ def list_captured(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, object) for a value's items, attributes, captured variables and hooks."""
-    if isinstance(value, MUTABLE | tuple):
+    if isinstance(value, MUTABLE_TYPES | tuple):
         yield from list_named_items(value, path)
         if isinstance(value, defaultdict):
             yield f"{path}.default_factory", value.default_factory
@@ -156,7 +159,7 @@ def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
         yield from ((f"{path}.{member.name}", member) for member in type(value))
     else:
         yield from ((f"{path}.{key}", one) for key, one in (read_attributes(value) or {}).items())
-        yield from (*list_captured(value, path), *list_named_hooks(value, path))
+        yield from (*list_captured_objects(value, path), *list_named_hooks(value, path))
 
 
 def _read_public_attributes(value: Any) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_sizes import find_base_size
+from fedlocal.data.clients.batch_sizes import find_smallest_batch_size
 from fedlocal.data.clients.sequences import BatchOrder
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.sources import DataOrigin, ExampleSet, Source
@@ -26,9 +26,9 @@ from fedlocal.methods.scoring import WidenedLoss
 from fedlocal.methods.setup_objects import SetupObjects, find_shared_objects
 from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.methods.updates import UpdateLink
-from fedlocal.objective.scoring.decision import OPEN, Decision
+from fedlocal.objective.scoring.decision import OPEN_DECISION, Decision
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
+from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Evaluate
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
@@ -163,14 +163,14 @@ class MethodSimulation:
     faults: DropOut
     guard: Guard
     evaluate: Evaluate
-    metrics: OwnMetrics
+    metrics: CustomMetrics
     goal: Goal
     keep_best: KeepBest | None
     origin: DataOrigin
     protocol: RunProtocol
     link: UpdateLink | None
     triggered: ExampleSet | None = None
-    decision: Decision = OPEN
+    decision: Decision = OPEN_DECISION
     batch_order: BatchOrder = "round"
     # fedlocal cannot give a privacy guarantee for the user's training code.
     account: ClassVar[None] = None
@@ -255,7 +255,9 @@ class MethodSimulation:
     @cached_property
     def timer(self) -> Clock:
         """The simulated clock, configured with the clients' batch sizes."""
-        return self.clock.on_batches(self.data.widths, find_base_size(self.data.batch_size))
+        return self.clock.on_batches(
+            self.data.widths, find_smallest_batch_size(self.data.batch_size)
+        )
 
 
 # A run of a strategy or of a `fedlocal.Method`.

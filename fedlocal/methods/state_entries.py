@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from fedlocal.methods.containers import MUTABLE, describe_container
+from fedlocal.methods.containers import MUTABLE_TYPES, describe_container
 from fedlocal.methods.loading import is_client_data
 from fedlocal.methods.setup_objects import has_state_dict, list_named_items, read_attributes
 from fedlocal.methods.state_writer import read_rng_state
@@ -16,7 +16,7 @@ from fedlocal.methods.state_writer import read_rng_state
 
 def needs_setup(value: Any) -> bool:
     """Return whether a state entry cannot be rebuilt from stored data, so setup must create it."""
-    if isinstance(value, MUTABLE):
+    if isinstance(value, MUTABLE_TYPES):
         return describe_container(value) is None
     if is_client_data(value):
         return True
@@ -25,7 +25,7 @@ def needs_setup(value: Any) -> bool:
     return not isinstance(value, tuple) and read_attributes(value) is not None
 
 
-def select_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
+def select_stateful_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
     """Return the modules, optimizers, schedulers and trained tensors among (path, value) pairs."""
     optimizers = (one for _, one in entries if isinstance(one, torch.optim.Optimizer))
     optimized = {id(p) for one in optimizers for group in one.param_groups for p in group["params"]}
@@ -33,16 +33,16 @@ def select_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
     def is_object(value: Any) -> bool:
         if isinstance(value, Tensor):
             return id(value) in optimized or (value.requires_grad and value.is_leaf)
-        return not isinstance(value, MUTABLE | tuple) and has_state_dict(value)
+        return not isinstance(value, MUTABLE_TYPES | tuple) and has_state_dict(value)
 
     return {path: one for path, one in entries if is_object(one)}
 
 
-def list_values(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
+def list_nested_values(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
     """Yield (path, value) for a value and all nested items; `seen` collects ids to skip repeats."""
     if id(value) not in seen:
         seen.add(id(value))
         yield path, value
-        if isinstance(value, MUTABLE | tuple):
+        if isinstance(value, MUTABLE_TYPES | tuple):
             for item_path, item in list_named_items(value, path):
-                yield from list_values(item, item_path, seen)
+                yield from list_nested_values(item, item_path, seen)

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.containers import (
-    MUTABLE,
+    MUTABLE_TYPES,
     create_container,
     describe_container,
     fill_container,
@@ -24,7 +24,7 @@ from fedlocal.methods.state_writer import Node
 _DTYPES = {name: one for name, one in vars(torch).items() if isinstance(one, torch.dtype)}
 
 
-class MissingObject(LookupError):
+class MissingObjectError(LookupError):
     """A stored state refers to an object that does not exist in this process."""
 
 
@@ -57,7 +57,7 @@ class StateReader:
         if index not in self._values:
             try:
                 self._values[index] = self._build_value(index, self.nodes[index])
-            except MissingObject:
+            except MissingObjectError:
                 self._values.pop(index, None)
                 raise
         return self._values[index]
@@ -90,7 +90,7 @@ class StateReader:
             case "unstored" if "data" in node and self.accepts_base_class:
                 return self.unpack(node["data"])
         if setup_object is None or node["kind"] == "unstored":
-            raise MissingObject
+            raise MissingObjectError
         self._values[index] = setup_object
         if target is not None:
             self._restore_object(node, target)
@@ -139,7 +139,7 @@ class StateReader:
         """Restore a container and its items; a mutable `target` is refilled in place."""
         form = node["form"] or ["dict" if "keys" in node else "list"]
         container = create_container(form, []) if target is None else target
-        if not isinstance(container, MUTABLE):
+        if not isinstance(container, MUTABLE_TYPES):
             return create_container(form, [*map(self.read, node["items"])])
         self._values[index] = container
         items = [*map(self.read, node["items"])]
@@ -165,10 +165,10 @@ class StateReader:
                 ):
                     object.__delattr__(target, key)
         for reference in node.get("inner", ()):
-            with suppress(MissingObject):
+            with suppress(MissingObjectError):
                 self.read(reference)
         for key, reference in node.get("attributes", {}).items():
-            with suppress(MissingObject):
+            with suppress(MissingObjectError):
                 value = self.read(reference)
                 if self._is_opaque(reference, value, f"{node.get('path')}.{key}"):
                     continue
@@ -187,7 +187,7 @@ class StateReader:
         return is_data and node.get("kind") == "reference" and node["path"] == path
 
 
-def load_format_5(target: Any, content: Any) -> None:
+def load_legacy_state_dict(target: Any, content: Any) -> None:
     """Load a `state_dict` from the legacy checkpoint format 5 into `target`.
 
     That format omits the classes of containers, so they are taken from `target.state_dict()`.

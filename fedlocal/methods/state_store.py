@@ -14,24 +14,24 @@ from uuid import uuid4
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import PLAIN
+from fedlocal.methods.containers import PRIMITIVE_TYPES
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.module_structure import list_entries
+from fedlocal.methods.module_structure import list_module_attributes
 from fedlocal.methods.module_values import ModuleValues, list_tensors
 from fedlocal.methods.packing import (
     Packed,
     Packer,
     can_pack,
     copy_tensor,
-    create_readers,
+    create_leaf_readers,
     is_dense,
-    rebuild,
+    rebuild_value,
 )
 from fedlocal.methods.protocol_state import add_protocol_state
 from fedlocal.methods.setup_objects import SetupObjects, list_named_hooks
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.methods.state_entries import list_values, needs_setup, select_objects
-from fedlocal.methods.state_reader import MissingObject, StateReader, load_format_5
+from fedlocal.methods.state_entries import list_nested_values, needs_setup, select_stateful_objects
+from fedlocal.methods.state_reader import MissingObjectError, StateReader, load_legacy_state_dict
 from fedlocal.methods.state_writer import StateWriter
 from fedlocal.methods.working_model import WorkingModel
 
@@ -50,9 +50,9 @@ class StateStore:
         """
         self._sim = sim
         self._role = role
-        entries = [*list_values(state, f"{role}.state", set())]
+        entries = [*list_nested_values(state, f"{role}.state", set())]
         self._objects = {f"{role}.model": model} if isinstance(model, nn.Module) else {}
-        self._objects |= select_objects(entries)
+        self._objects |= select_stateful_objects(entries)
         self._persistent_modules = {
             path: one for path, one in self._objects.items() if isinstance(one, nn.Module)
         }
@@ -117,7 +117,7 @@ class StateStore:
         """Load what `save` returned into the objects and the model; return the state."""
         try:
             return {} if stored is self._empty_state else self._deserialize_state(stored)
-        except MissingObject:
+        except MissingObjectError:
             raise MethodError(
                 f"setup_{self._role} creates other modules or optimizers than the stored run has;"
                 " restore the method, or run in another folder"
@@ -151,7 +151,7 @@ class StateStore:
             MissingObject: `contents` does not have one packed structure for each object.
         """
         if len(contents) != len(self._objects):
-            raise MissingObject
+            raise MissingObjectError
         for (path, target), content in zip(self._objects.items(), contents, strict=True):
             if isinstance(target, nn.Module):
                 self._module_values[path].write(unpack(content), path)
@@ -161,15 +161,15 @@ class StateStore:
                     target.grad = None
                     target.data = data
             elif is_format_5:
-                load_format_5(target, unpack(content))
+                load_legacy_state_dict(target, unpack(content))
 
     def _read_graph(self, graph: dict[str, Any], reader: StateReader) -> dict[Any, Any]:
         """Restore the attributes and gradients of the setup objects, and return the state dict."""
         for reference in graph["roots"]:
-            with suppress(MissingObject):
+            with suppress(MissingObjectError):
                 reader.read(reference)
         for name, (table, key) in self._added_attributes.items():
-            with suppress(MissingObject, KeyError):
+            with suppress(MissingObjectError, KeyError):
                 table[key] = reader.read(graph["added"][name])
         reader.accepts_base_class = True
         for access, references in zip(self._module_values.values(), graph["extras"], strict=True):
@@ -253,7 +253,7 @@ class StateStore:
         )
         for target, content in zip(self._objects.values(), graph["objects"], strict=True):
             if not isinstance(target, nn.Module | Tensor):
-                with suppress(MissingObject):
+                with suppress(MissingObjectError):
                     target.load_state_dict(reader.read(content))
 
     def _record_lost_objects(self, state: dict[Any, Any], stored: Packed) -> None:
@@ -278,7 +278,9 @@ class StateStore:
         """Return a function that rebuilds a value from a structure in `stored`, copying tensors."""
         sim = self._sim
         objects = [*self._objects.values()]
-        return partial(rebuild, leaves=create_readers(stored, sim.constants, sim.device, objects))
+        return partial(
+            rebuild_value, leaves=create_leaf_readers(stored, sim.constants, sim.device, objects)
+        )
 
     def _index_setup_objects(self, roots: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:
         """Return all objects that setup has built, and the roots from which they are reachable."""
@@ -294,8 +296,15 @@ class StateStore:
                 parts.append((part_path, one))
                 roots += list_named_hooks(one, part_path)
         for path, module in self._persistent_modules.items():
-            values = ((f"{path}.{name}", table[key]) for name, table, key in list_entries(module))
-            roots += ((name, one) for name, one in values if not isinstance(one, (*PLAIN, Tensor)))
+            values = (
+                (f"{path}.{name}", table[key])
+                for name, table, key in list_module_attributes(module)
+            )
+            roots += (
+                (name, one)
+                for name, one in values
+                if not isinstance(one, (*PRIMITIVE_TYPES, Tensor))
+            )
         fixed = {id(one) for _, one in parts} - {id(one) for _, one in added if is_dense(one)}
         return SetupObjects([*parts, *roots, *added], fixed | shared), roots
 

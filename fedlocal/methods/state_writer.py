@@ -14,12 +14,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import MUTABLE, PLAIN, describe_container
+from fedlocal.methods.containers import MUTABLE_TYPES, PRIMITIVE_TYPES, describe_container
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.packing import Packer, can_pack, is_dense
 from fedlocal.methods.setup_objects import (
     SetupObjects,
-    list_captured,
+    list_captured_objects,
     list_named_hooks,
     list_named_items,
 )
@@ -78,7 +78,7 @@ class StateWriter:
             # Optimizers index by `id(parameter)`, which differs in another process.
             self.nodes.append(Node(kind="id", path=self._setup_objects.paths[value]))
             return [len(self.nodes) - 1]
-        if type(value) in PLAIN:
+        if type(value) in PRIMITIVE_TYPES:
             return value
         if is_entry and isinstance(value, Tensor) and self._is_external_tensor(value):
             value = value.detach()
@@ -172,7 +172,7 @@ class StateWriter:
             factory = self.add(value.default_factory, path)
             items = self._describe_items(value, path, is_entry)
             return items | Node(form=["defaultdict"], factory=factory)
-        if form or (is_known and isinstance(value, MUTABLE)):
+        if form or (is_known and isinstance(value, MUTABLE_TYPES)):
             return self._describe_items(value, path, is_entry) | {"form": form}
         if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufc":
             data = self._packer.add_tensor(torch.from_numpy(np.array(value)))
@@ -183,7 +183,7 @@ class StateWriter:
             return Node(kind="generator", state=self.add(state, path))
         if is_known and (node := self._describe_object(value, path)):
             return node
-        if is_entry and isinstance(value, PLAIN):
+        if is_entry and isinstance(value, PRIMITIVE_TYPES):
             return Node(kind="plain", value=value)
         if is_entry:
             raise MethodError(f"{path} is {self._packer.describe_unsupported(value)}")
@@ -212,7 +212,7 @@ class StateWriter:
 
     def _describe_object(self, value: Any, path: str) -> Node | None:
         """Return the node of an object from setup; None for an iterator that cannot be stored."""
-        inner = (*list_captured(value, path), *list_named_hooks(value, path))
+        inner = (*list_captured_objects(value, path), *list_named_hooks(value, path))
         node = Node(kind="reference", inner=[self.add(one, at) for at, one in inner])
         if (attributes := self._setup_objects.read_attributes_to_store(value)) is not None:
             references = self._describe_attributes(attributes, path)

@@ -16,20 +16,20 @@ from torch.utils.weak import WeakIdKeyDictionary
 from fedlocal.methods.batches import BatchDrawer
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.logs import (
-    CHANGED_RATE,
-    HELD_RATE,
-    MEAN_RATE,
-    READ_RATE,
-    SCHEDULED,
-    STEPPED,
-    UNFILLED,
+    CHANGED_LR,
+    MEAN_LR,
+    MISSING_EXAMPLES,
+    READ_LR,
+    READ_LR_ONCE,
+    SCHEDULED_STEPS,
+    STEPPED_OPTIMIZER,
 )
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.rounds.server import average_learning_rates
 from fedlocal.slots import Rate
 from fedlocal.utils.arrays import FloatArray
 
-_ACTIVE: ContextVar["StepSchedule"] = ContextVar("schedule")
+_ACTIVE_SCHEDULE: ContextVar["StepSchedule"] = ContextVar("schedule")
 
 
 class RoundSteps(NamedTuple):
@@ -105,11 +105,11 @@ class StepSchedule:
     @contextmanager
     def activate(self) -> Iterator[None]:
         """Make this the schedule that `client.lr` and the optimizers use, within the block."""
-        token = _ACTIVE.set(self)
+        token = _ACTIVE_SCHEDULE.set(self)
         try:
             yield
         finally:
-            _ACTIVE.reset(token)
+            _ACTIVE_SCHEDULE.reset(token)
 
     def get_record(self, optimizer: Any) -> OptimizerRecord:
         """Return an optimizer's progress in this round, and register the optimizer if it is new."""
@@ -167,18 +167,18 @@ class StepSchedule:
     def report(self) -> dict[str, float]:
         """Return the diagnostics on steps and learning rates, as entries for `Update.logs`."""
         diagnostics = {
-            STEPPED: bool(self.stepped_lrs),
-            READ_RATE: bool(self.queried_lrs),
-            SCHEDULED: self.num_steps,
+            STEPPED_OPTIMIZER: bool(self.stepped_lrs),
+            READ_LR: bool(self.queried_lrs),
+            SCHEDULED_STEPS: self.num_steps,
         }
         custom_lrs = self._list_custom_lrs()
-        diagnostics[CHANGED_RATE] = bool(custom_lrs)
-        diagnostics[HELD_RATE] = self._has_read_lr_only_once()
-        diagnostics[UNFILLED] = self.drawer.missing_examples
+        diagnostics[CHANGED_LR] = bool(custom_lrs)
+        diagnostics[READ_LR_ONCE] = self._has_read_lr_only_once()
+        diagnostics[MISSING_EXAMPLES] = self.drawer.missing_examples
         mean = (
             average_learning_rates(np.array(custom_lrs)) if custom_lrs else self.compute_mean_lr()
         )
-        lr_entry = {} if isnan(mean) else {MEAN_RATE: mean}
+        lr_entry = {} if isnan(mean) else {MEAN_LR: mean}
         return {name: float(value) for name, value in diagnostics.items() if value} | lr_entry
 
     @property
@@ -215,7 +215,7 @@ class StepSchedule:
 
 def find_schedule() -> StepSchedule | None:
     """Return the learning rate schedule of the client hook running in this thread, or None."""
-    return _ACTIVE.get(None)
+    return _ACTIVE_SCHEDULE.get(None)
 
 
 def get_schedule() -> StepSchedule:

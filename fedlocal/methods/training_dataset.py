@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import get_worker_info
 
-from fedlocal.data.lazy.examples import Request
+from fedlocal.data.lazy.examples import BatchRequest
 from fedlocal.data.lazy.sources import ExampleDataset, ExampleSet
 from fedlocal.data.lazy.structures import is_plain_pair
 from fedlocal.methods.errors import MethodError
@@ -43,7 +43,7 @@ class TrainingDataset(ExampleDataset):
         self.was_read = True
         rng = self._create_rng()
         seeds = rng.integers(1 << 32, size=len(positions))
-        items = self.open_reader().read(Request(positions, seeds))
+        items = self.open_reader().read(BatchRequest(positions, seeds))
         if self._augment == NoAugment():
             return items
         return [self._augment_item(item, rng) for item in items]

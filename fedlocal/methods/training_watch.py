@@ -8,9 +8,16 @@ from typing import Any
 from torch import nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from fedlocal.methods.logs import COUNTED_TWICE, OWN_DATA, OWN_RATE, OWN_SAMPLER, SKIPPED, UNCOUNTED
+from fedlocal.methods.logs import (
+    COUNTED_TWICE,
+    CUSTOM_DATA,
+    CUSTOM_LR,
+    CUSTOM_SAMPLER,
+    SKIPPED_ALL_STEPS,
+    UNCOUNTED_STEPS,
+)
 from fedlocal.methods.optimizers import has_overflow
-from fedlocal.methods.packing import Packed, is_dense, view
+from fedlocal.methods.packing import Packed, is_dense, unpack_view
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.step_schedule import StepSchedule, find_schedule
 
@@ -36,7 +43,9 @@ class TrainingWatch:
             if find_schedule() is schedule:
                 self._optimizer_steps += 1
                 # The method's constructor may have copied the rate.
-                self._has_used_lr = self._has_used_lr or _has_rate(optimizer, schedule.method_lr)
+                self._has_used_lr = self._has_used_lr or _has_initial_lr(
+                    optimizer, schedule.method_lr
+                )
 
         self._optimizer_steps = 0
         with register_optimizer_step_pre_hook(note_step):
@@ -57,10 +66,10 @@ class TrainingWatch:
         drawer = schedule.drawer
         has_custom_loader = drawer.has_read_dataset and self._optimizer_steps > 2 * drawer.steps
         bypasses = {
-            UNCOUNTED: not drawer.steps or (has_custom_loader and not drawer.reported_steps),
-            OWN_DATA: not (has_state or self._has_used_data),
-            OWN_RATE: not (has_state or self._has_used_lr or self._sim.hooks.has_read_lr),
-            OWN_SAMPLER: drawer.reported_steps
+            UNCOUNTED_STEPS: not drawer.steps or (has_custom_loader and not drawer.reported_steps),
+            CUSTOM_DATA: not (has_state or self._has_used_data),
+            CUSTOM_LR: not (has_state or self._has_used_lr or self._sim.hooks.has_read_lr),
+            CUSTOM_SAMPLER: drawer.reported_steps
             and drawer.epoch.is_weighted
             and not drawer.has_used_sampler,
         }
@@ -71,7 +80,7 @@ class TrainingWatch:
         ):
             diagnostics |= bypasses
         if schedule.has_optimizer and drawer.steps and not self._optimizer_steps:
-            diagnostics[SKIPPED] = (
+            diagnostics[SKIPPED_ALL_STEPS] = (
                 schedule.has_overflow
                 or has_overflow(model.parameters())
                 or self._has_new_weights(model, message) is False
@@ -81,7 +90,7 @@ class TrainingWatch:
     def _has_new_weights(self, model: nn.Module, message: Packed) -> bool | None:
         """Return whether a weight differs from its broadcast and initial value; None if unknown."""
         sim = self._sim
-        broadcast = view(message, sim.constants)
+        broadcast = unpack_view(message, sim.constants)
         if sim.model is None or sim.keeps_models or not isinstance(broadcast, dict):
             return None
         initial = dict(sim.model.named_parameters())
@@ -97,7 +106,7 @@ class TrainingWatch:
         return False if is_known else None
 
 
-def _has_rate(optimizer: Optimizer, lr: Any) -> bool:
+def _has_initial_lr(optimizer: Optimizer, lr: Any) -> bool:
     """Return whether any parameter group's initial learning rate equals `lr`."""
     group_lrs = (group.get("initial_lr", group.get("lr")) for group in optimizer.param_groups)
     return isinstance(lr, Real) and any(isinstance(one, Real) and one == lr for one in group_lrs)

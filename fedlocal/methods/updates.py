@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.flags import compare_tensors, read_flags
 from fedlocal.methods.packing import is_dense
-from fedlocal.rounds.messages.formats import Format, draw_link_noise
+from fedlocal.rounds.messages.formats import MessageFormat, draw_link_noise
 from fedlocal.rounds.messages.packing import DTYPES, Header, pack
-from fedlocal.rounds.messages.payload import open_message
+from fedlocal.rounds.messages.payload import unpack_checked_message
 from fedlocal.slots import Compressor
 from fedlocal.slots.compress import Identity
 from fedlocal.vectors.rng import Purpose
@@ -120,7 +120,9 @@ class UpdateLink:
         match compressed:
             case (Tensor(dtype=torch.uint8) as data, dict()):
                 content = data.numpy(force=True).tobytes()
-                return open_message(self._format, content, client, round_index, self.start)[1]
+                return unpack_checked_message(
+                    self._format, content, client, round_index, self.start
+                )[1]
         raise ValueError("the reply is not compressed")
 
     def decode(self, compressed: Any, client: int, round_index: int) -> Tensor:
@@ -148,9 +150,9 @@ class UpdateLink:
         return noise[0]
 
     @cached_property
-    def _format(self) -> Format:
+    def _format(self) -> MessageFormat:
         """The shapes, dtypes and byte layout of the compressor's messages."""
         uplink = self.uplink
         x = self.start
         sample, _ = uplink.encode(torch.zeros_like(x), uplink.init(x), self._draw_noise(0, 0))
-        return Format(sample, uplink.layout(len(x)), nbytes=0, min_nbytes=0)
+        return MessageFormat(sample, uplink.layout(len(x)), nbytes=0, min_nbytes=0)

@@ -4,7 +4,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.methods.module_structure import has_plain_state, list_entries
+from fedlocal.methods.module_structure import has_default_state_handling, list_module_attributes
 from fedlocal.methods.module_values import ModuleValues
 from fedlocal.methods.packing import are_equal, is_dense
 
@@ -36,7 +36,7 @@ class WorkingModel:
         self._tensors = self._values["tensors"]
         # An expanded view of a parameter can be reset only through that parameter.
         is_expanded = any(0 in one.stride() for one in self._tensors.values() if is_dense(one))
-        self.is_plain = has_plain_state(module) and not is_expanded
+        self.is_plain = has_default_state_handling(module) and not is_expanded
         for name, tensor in self._tensors.items():
             # A wrapper, such as an adapter, gives the tensors of its layer other names.
             initial_name = base._names.get(tensor.data_ptr(), name) if base else name
@@ -46,7 +46,9 @@ class WorkingModel:
         self.setup_index: Any = None
         if base is None:
             self._names = {one.data_ptr(): name for name, one in module.named_parameters()}
-            self._entries = {name: table[key] for name, table, key in list_entries(module)}
+            self._entries = {
+                name: table[key] for name, table, key in list_module_attributes(module)
+            }
         else:
             self.added_attributes = base._find_added_attributes()
 
@@ -66,6 +68,6 @@ class WorkingModel:
         tensors = {id(one) for one in self._entries.values() if isinstance(one, Tensor)}
         return {
             name: (table, key)
-            for name, table, key in list_entries(self.module)
+            for name, table, key in list_module_attributes(self.module)
             if table[key] is not self._entries.get(name, self) and id(table[key]) not in tensors
         }

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.network.memory_options import enable_checkpointing
-from fedlocal.objective.network.model import cast
+from fedlocal.objective.network.model import cast_model
 from fedlocal.objective.network.upcasting import (
     enable_upcasting,
     parse_frozen_dtype,
@@ -23,7 +23,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-LORA = {"r": 8, "alpha": None, "targets": None, "dropout": 0.0}
+LORA_DEFAULTS = {"r": 8, "alpha": None, "targets": None, "dropout": 0.0}
 
 
 class CausalLM(nn.Module):
@@ -74,7 +74,7 @@ def causal_lm(
     """
     if not all(map(find_spec, ["transformers", *(["peft"] if lora is not None else [])])):
         raise ImportError("model=causal_lm needs packages: uv pip install 'fedlocal[language]'")
-    settings = None if lora is None else _settings(lora)
+    settings = None if lora is None else _parse_lora_settings(lora)
     if (storage := parse_frozen_dtype(frozen_dtype)) and settings is None:
         log.warning("frozen_dtype has no effect with lora=None, which freezes no parameters")
         storage = None
@@ -82,7 +82,7 @@ def causal_lm(
         model = _load_pretrained(str(name), storage or torch.float32)
         if storage is not None:
             enable_upcasting(model.requires_grad_(False), storage)
-            cast(model, torch.float32)
+            cast_model(model, torch.float32)
         _check_sizes(name, model, input_shape[0], num_tokens)
         _check_causal(name, model)
         # peft would round the initial adapters to the dtype of their base layers.
@@ -93,11 +93,13 @@ def causal_lm(
     return CausalLM(model, has_stored_base=settings is not None)
 
 
-def _settings(lora: Mapping[str, Any]) -> dict[str, Any]:
+def _parse_lora_settings(lora: Mapping[str, Any]) -> dict[str, Any]:
     """Validate the `model.lora` settings, and return the arguments of peft's `LoraConfig`."""
-    if not isinstance(lora, Mapping) or lora.keys() - LORA.keys():
-        raise ValueError(f"model.lora has the keys {', '.join(LORA)} or is null, got {lora!r}")
-    r, alpha, targets, dropout = (lora.get(key, default) for key, default in LORA.items())
+    if not isinstance(lora, Mapping) or lora.keys() - LORA_DEFAULTS.keys():
+        raise ValueError(
+            f"model.lora has the keys {', '.join(LORA_DEFAULTS)} or is null, got {lora!r}"
+        )
+    r, alpha, targets, dropout = (lora.get(key, default) for key, default in LORA_DEFAULTS.items())
     check_integer("model.lora.r", r, 1, "; model.lora=null trains everything")
     alpha = 2 * r if alpha is None else alpha
     check_number("model.lora.alpha", alpha, "; null is 2 r", above=0)

@@ -131,11 +131,11 @@ class DecoderBlock(nn.Module):
         # Two maps of each block add to the residual stream, whose variance shall not grow.
         residual_std = 0.02 / sqrt(2 * layers)
         self.norm1 = nn.LayerNorm(width)
-        self.project = _linear(width, 3 * width, 0.02)
-        self.out = _linear(width, width, residual_std)
+        self.project = _build_linear(width, 3 * width, 0.02)
+        self.out = _build_linear(width, width, residual_std)
         self.norm2 = nn.LayerNorm(width)
-        self.up = _linear(width, 4 * width, 0.02)
-        self.down = _linear(4 * width, width, residual_std)
+        self.up = _build_linear(width, 4 * width, 0.02)
+        self.down = _build_linear(4 * width, width, residual_std)
 
     def forward(self, x: Tensor) -> Tensor:
         """Map [batch, length, width] to the same shape."""
@@ -144,11 +144,11 @@ class DecoderBlock(nn.Module):
         if self.checkpointing and torch.is_grad_enabled():
             # The backward pass would not convert parameters that are stored in `frozen_dtype`.
             weights = [tensor.to(tensor.dtype) for tensor in weights]
-            return Recomputed.apply(partial(_block, self.heads), x, *weights)
-        return _block(self.heads, x, *weights)
+            return CheckpointFunction.apply(partial(_apply_block, self.heads), x, *weights)
+        return _apply_block(self.heads, x, *weights)
 
 
-def _linear(in_features: int, out_features: int, std: float) -> nn.Linear:
+def _build_linear(in_features: int, out_features: int, std: float) -> nn.Linear:
     """Build a linear layer with normally distributed weights and zero bias."""
     layer = nn.Linear(in_features, out_features)
     nn.init.normal_(layer.weight, std=std)
@@ -156,7 +156,7 @@ def _linear(in_features: int, out_features: int, std: float) -> nn.Linear:
     return layer
 
 
-def _block(heads: int, x: Tensor, *weights: Tensor) -> Tensor:
+def _apply_block(heads: int, x: Tensor, *weights: Tensor) -> Tensor:
     """Apply a `DecoderBlock` as a pure function; `weights` has each layer's weight, then bias."""
     norm1, project, out, norm2, up, down = zip(weights[::2], weights[1::2], strict=True)
     batch, length, width = x.shape
@@ -170,7 +170,7 @@ def _block(heads: int, x: Tensor, *weights: Tensor) -> Tensor:
     return x + F.linear(F.gelu(F.linear(F.layer_norm(x, (width,), *norm2), *up)), *down)
 
 
-class Recomputed(torch.autograd.Function):
+class CheckpointFunction(torch.autograd.Function):
     """Gradient checkpointing: a function that saves only its inputs for the backward pass.
 
     `torch.utils.checkpoint` does not run within `torch.func`, and would recompute with the module's

@@ -39,7 +39,7 @@ def char_gru(
     parse_sequence_length(input_shape, "char_gru")
     check_sizes("char_gru", {"embedding": embedding, "hidden": hidden, "layers": layers})
     check_model_fits(4 * layers * 3 * hidden**2)
-    return _stacked(GRU, num_outputs, num_tokens, embedding, hidden, layers)
+    return _build_stacked_rnn(GRU, num_outputs, num_tokens, embedding, hidden, layers)
 
 
 def char_lstm(
@@ -70,10 +70,10 @@ def char_lstm(
     parse_sequence_length(input_shape, "char_lstm")
     check_sizes("char_lstm", {"embedding": embedding, "hidden": hidden, "layers": layers})
     check_model_fits(4 * layers * 4 * hidden**2)
-    return _stacked(LSTM, num_outputs, num_tokens, embedding, hidden, layers)
+    return _build_stacked_rnn(LSTM, num_outputs, num_tokens, embedding, hidden, layers)
 
 
-def _stacked(
+def _build_stacked_rnn(
     layer_class: Callable[[int, int], nn.Module],
     num_outputs: int,
     num_tokens: int,

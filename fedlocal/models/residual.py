@@ -83,13 +83,14 @@ class Block(nn.Module):
     ) -> None:
         super().__init__()
         self.conv1 = _build_conv(in_channels, out_channels, 3, stride)
-        self.norm1 = _norm(groups, out_channels)
+        self.norm1 = _build_group_norm(groups, out_channels)
         self.conv2 = _build_conv(out_channels, out_channels, 3)
-        self.norm2 = _norm(groups, out_channels)
+        self.norm2 = _build_group_norm(groups, out_channels)
         self.shortcut: nn.Module = nn.Identity()
         if stride != 1 and project:
             self.shortcut = nn.Sequential(
-                _build_conv(in_channels, out_channels, 1, stride), _norm(groups, out_channels)
+                _build_conv(in_channels, out_channels, 1, stride),
+                _build_group_norm(groups, out_channels),
             )
         elif stride != 1:
             self.shortcut = PadShortcut(in_channels, out_channels)
@@ -119,7 +120,7 @@ def _build_resnet(
     layers = [
         *build_channel_layers(input_shape),
         _build_conv(channels, widths[0], 3),
-        _norm(groups, widths[0]),
+        _build_group_norm(groups, widths[0]),
         nn.ReLU(),
     ]
     in_channels = widths[0]
@@ -144,6 +145,6 @@ def _build_conv(
     return conv
 
 
-def _norm(groups: int, channels: int) -> nn.GroupNorm:
+def _build_group_norm(groups: int, channels: int) -> nn.GroupNorm:
     """Build a GroupNorm with gcd(groups, channels) groups."""
     return nn.GroupNorm(math.gcd(groups, channels), channels)

@@ -15,7 +15,7 @@ from fedlocal.models.adaptation import (
     warn_of_unloaded_weights,
 )
 
-_OFFLINE = (
+_OFFLINE_ADVICE = (
     "if the Hugging Face Hub cannot be reached, copy the model's repository to this machine and"
     " give model.name=local-dir:FOLDER"
 )
@@ -84,10 +84,10 @@ def _create_network(name: str, num_outputs: int, pretrained: bool, image_size: i
     if ":" not in name:
         config = _get_pretrained_config(name, pretrained)
         size = {"img_size": image_size} if config.fixed_input_size else {}
-        return create(_OFFLINE if pretrained else "check model.image_size", **size)
+        return create(_OFFLINE_ADVICE if pretrained else "check model.image_size", **size)
     # A name with a source is not in timm's registry; only its network tells which sizes fit.
     random_state = torch.get_rng_state()
-    network = create(_OFFLINE)
+    network = create(_OFFLINE_ADVICE)
     is_fixed = network.pretrained_cfg.get("fixed_input_size")
     if image_size is None or not is_fixed or _accepts_size(network, image_size):
         return network

@@ -16,7 +16,7 @@ from fedlocal.models.adaptation import (
 )
 
 # Networks that also return the outputs of auxiliary heads, and the names of those heads.
-_AUXILIARY = {"googlenet": ("aux1", "aux2"), "inception_v3": ("AuxLogits",)}
+_AUXILIARY_HEADS = {"googlenet": ("aux1", "aux2"), "inception_v3": ("AuxLogits",)}
 # Input size of the transformers whose layers depend on it, unless their weights state another.
 _FIXED_SIZE = 224
 
@@ -99,7 +99,7 @@ def _build_untrained(
         size = {"image_size": side} if name.startswith("vit_") else {"input_size": (side, side)}
         with explain_load_errors(name, "choose another model.image_size"):
             return get_model(name, num_classes=num_outputs, **size), (side, side)
-    options = {"aux_logits": False, "init_weights": True} if name in _AUXILIARY else {}
+    options = {"aux_logits": False, "init_weights": True} if name in _AUXILIARY_HEADS else {}
     return get_model(name, num_classes=num_outputs, **options), None
 
 
@@ -112,8 +112,8 @@ def _load_pretrained(name: str, weights: Any) -> nn.Module:
     with explain_load_errors(name, advice):
         network = get_model(name, weights=weights, progress=False)
     # torchvision loads these weights only into a network that has the auxiliary heads.
-    if name in _AUXILIARY:
-        for head in _AUXILIARY[name]:
+    if name in _AUXILIARY_HEADS:
+        for head in _AUXILIARY_HEADS[name]:
             setattr(network, head, None)
         vars(network)["aux_logits"] = False
     return network

@@ -1,7 +1,7 @@
 """The objective: a user's model and loss as pure functions of flat vectors."""
 
 from fedlocal.objective.checks.padding_check import padding_is_exact
-from fedlocal.objective.construction import BuiltObjective, check_test, objective_of
+from fedlocal.objective.construction import BuiltObjective, build_objective, check_test_set
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import StepOptions
@@ -13,8 +13,8 @@ __all__ = [
     "Loss",
     "Objective",
     "StepOptions",
-    "check_test",
+    "build_objective",
+    "check_test_set",
     "clip_to_norm",
-    "objective_of",
     "padding_is_exact",
 ]

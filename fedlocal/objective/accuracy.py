@@ -9,10 +9,10 @@ from torch import Tensor
 
 PROBABILITY_THRESHOLD = 0.5
 # The label of a target that the metrics leave out; -1 may be a class.
-_LEFT_OUT = -2
+_IGNORED_LABEL = -2
 
 
-class Count(NamedTuple):
+class AccuracyCounts(NamedTuple):
     """Counts from which accuracy is computed.
 
     Attributes:
@@ -24,7 +24,7 @@ class Count(NamedTuple):
     counted: int
 
 
-class Rule(NamedTuple):
+class PredictionRule(NamedTuple):
     """Rule that converts a model's output into predicted classes.
 
     Attributes:
@@ -41,35 +41,35 @@ class Rule(NamedTuple):
     lowest: int = 0
 
 
-def read_labels(output: Tensor, targets: Tensor, rule: Rule) -> Tensor:
+def read_labels(output: Tensor, targets: Tensor, rule: PredictionRule) -> Tensor:
     """Convert targets to one integer label per prediction; see `is_counted` for missing labels.
 
     Targets may be floats, a column, one-hot or fractions. A value that is no class has no label.
 
-    >>> read_labels(torch.zeros(2, 3), torch.tensor([[0.0, 0.0, 1.0], [0.0, 1.0, 0.0]]), Rule(1))
+    >>> read_labels(torch.zeros(2, 3), torch.tensor([[0.0, 0.0, 1.0], [0.0, 1.0, 0.0]]), PredictionRule(1))
     tensor([2, 1])
     """
     targets = targets if targets.is_floating_point() else targets.long()
     if rule.axis is not None and targets.shape == output.shape:
         largest, labels = targets.max(rule.axis)
-        return labels.masked_fill(~((largest > 0) & (largest <= 1)), _LEFT_OUT)
+        return labels.masked_fill(~((largest > 0) & (largest <= 1)), _IGNORED_LABEL)
     if rule.axis is not None:
         targets = targets.reshape(output.select(rule.axis, 0).shape)
     highest = 1 if rule.axis is None else output.shape[rule.axis] - 1
-    labels = targets.masked_fill(~((targets >= rule.lowest) & (targets <= highest)), _LEFT_OUT)
+    labels = targets.masked_fill(~((targets >= rule.lowest) & (targets <= highest)), _IGNORED_LABEL)
     return labels.round().long() if labels.is_floating_point() else labels
 
 
-def count_right(output: Tensor, targets: Tensor, rule: Rule) -> Count:
+def count_correct(output: Tensor, targets: Tensor, rule: PredictionRule) -> AccuracyCounts:
     """Count the correct predictions, excluding the elements whose target is ignored."""
     labels = read_labels(output, targets, rule)
     counted = is_counted(labels, rule)
     correct = (predict_classes(output, labels, rule) == labels) & counted
     is_known = has_predictions(output, labels, rule)
-    return Count(int(correct.sum()) if is_known else nan, int(counted.sum()))
+    return AccuracyCounts(int(correct.sum()) if is_known else nan, int(counted.sum()))
 
 
-def has_predictions(output: Tensor, targets: Tensor, rule: Rule | None) -> bool:
+def has_predictions(output: Tensor, targets: Tensor, rule: PredictionRule | None) -> bool:
     """Return whether the output has a prediction for every element whose target is not ignored.
 
     NaN is not a prediction. With several classes the largest score must be finite: otherwise the
@@ -77,7 +77,7 @@ def has_predictions(output: Tensor, targets: Tensor, rule: Rule | None) -> bool:
     excludes a class. In the binary case, an infinite score is a certain prediction.
 
     >>> outputs, targets = torch.tensor([[0.0, -torch.inf], [torch.nan, 0.0]]), torch.tensor([0, 0])
-    >>> [has_predictions(outputs[:n], targets[:n], Rule(axis=1)) for n in (1, 2)]
+    >>> [has_predictions(outputs[:n], targets[:n], PredictionRule(axis=1)) for n in (1, 2)]
     [True, False]
     """
     if rule is None:
@@ -91,7 +91,7 @@ def has_predictions(output: Tensor, targets: Tensor, rule: Rule | None) -> bool:
     return not bool((missing & is_counted(read_labels(output, targets, rule), rule)).any())
 
 
-def predict_classes(output: Tensor, labels: Tensor, rule: Rule) -> Tensor:
+def predict_classes(output: Tensor, labels: Tensor, rule: PredictionRule) -> Tensor:
     """Return the predicted class of every element, in the shape of `read_labels`."""
     if rule.axis is None:
         above = (output > rule.threshold).reshape(labels.shape).long()
@@ -99,14 +99,18 @@ def predict_classes(output: Tensor, labels: Tensor, rule: Rule) -> Tensor:
     return output.argmax(rule.axis)
 
 
-def select_counted_classes(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
+def select_counted_classes(
+    output: Tensor, targets: Tensor, rule: PredictionRule
+) -> tuple[Tensor, Tensor]:
     """Return the predicted classes [m] and true classes [m] of the m non-ignored targets."""
     labels = read_labels(output, targets, rule)
     counted = is_counted(labels, rule)
     return predict_classes(output, labels, rule)[counted], labels[counted]
 
 
-def select_counted_scores(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
+def select_counted_scores(
+    output: Tensor, targets: Tensor, rule: PredictionRule
+) -> tuple[Tensor, Tensor]:
     """Return the scores and the true classes [m] of the m non-ignored targets.
 
     Scores are [m, C], or [m] where each element has one score, of class 1 against class 0.
@@ -125,7 +129,7 @@ def convert_to_logits(probabilities: Tensor) -> Tensor:
     return logits if logits.dim() > 1 else logits - (1 - probabilities).clamp(tiny).log()
 
 
-def is_counted(labels: Tensor, rule: Rule) -> Tensor:
+def is_counted(labels: Tensor, rule: PredictionRule) -> Tensor:
     """Return a mask of the labels that metrics count: valid classes that are not ignored."""
     counted = labels >= rule.lowest
     return counted if rule.ignored is None else counted & (labels != rule.ignored)

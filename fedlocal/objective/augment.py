@@ -21,7 +21,7 @@ from fedlocal.objective.resampling import (
     Fill,
     crop_images,
     encode_rotations,
-    rotated,
+    rotate_images,
     take_columns,
     take_pixels,
     take_rows,
@@ -31,7 +31,7 @@ from fedlocal.utils.checks import check_number
 from fedlocal.utils.stable_repr import stable_repr
 
 # Regions that `ResizedCrop` draws for an image before it keeps the whole image.
-_TRIES = 10
+_MAX_CROP_ATTEMPTS = 10
 
 
 @dataclass(frozen=True)
@@ -155,20 +155,20 @@ class CropFlip(Augment, MovesTargets):
     def __init_subclass__(cls, **options: Any) -> None:
         """Let a subclass reuse the names of the keyword-only fields for its own members."""
         super().__init_subclass__(**options)
-        _LATER.adapt_subclass(cls)
+        _LATER_FIELDS.adapt_subclass(cls)
 
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
         if self.padding < 0:
             raise ValueError(f"augment.padding must be >= 0, got {self.padding}; the default is 4")
-        if (mode := _LATER.read(self, "padding_mode")) not in ("constant", "reflect"):
+        if (mode := _LATER_FIELDS.read(self, "padding_mode")) not in ("constant", "reflect"):
             raise ValueError(f"augment.padding_mode must be constant or reflect, got {mode!r}")
         for key, most in (("rotation", 180), ("crop_probability", 1)):
-            value = _LATER.read(self, key)
+            value = _LATER_FIELDS.read(self, key)
             check_number(f"augment.{key}", value)
             if not 0 <= value <= most:
                 raise ValueError(f"augment.{key} must be in [0, {most}], got {value}")
-        if _LATER.is_repurposed(type(self), "fill"):
+        if _LATER_FIELDS.is_repurposed(type(self), "fill"):
             return
         object.__setattr__(self, "fill", _parse_fill(self.fill))
         if mode == "reflect" and self.fill != 0:
@@ -184,7 +184,10 @@ class CropFlip(Augment, MovesTargets):
                 f"augment.padding={self.padding} may crop away all of an image of {x.shape[2]} x"
                 f" {x.shape[3]}; a typical padding is an eighth of the image size"
             )
-        if isinstance(fill := _LATER.read(self, "fill"), Sequence) and len(fill) != x.shape[1]:
+        if (
+            isinstance(fill := _LATER_FIELDS.read(self, "fill"), Sequence)
+            and len(fill) != x.shape[1]
+        ):
             raise ValueError(
                 f"augment.fill has values for {len(fill)} channels, but the images have"
                 f" {x.shape[1]}; give one number, or one for each channel"
@@ -194,8 +197,8 @@ class CropFlip(Augment, MovesTargets):
         self, rng: np.random.Generator, steps: int, batch: int, size: tuple[int, int]
     ) -> IntArray:
         """Draw top, left and whether to mirror, [steps, batch, 3]; a rotation adds two numbers."""
-        rotation = _LATER.read(self, "rotation")
-        probability = _LATER.read(self, "crop_probability")
+        rotation = _LATER_FIELDS.read(self, "rotation")
+        probability = _LATER_FIELDS.read(self, "crop_probability")
         is_plain = rotation == 0 and probability == 1
         uniforms = rng.random((steps, batch, 3 if is_plain else 5))
         choices = np.array([2 * self.padding + 1, 2 * self.padding + 1, 1 + self.flip])
@@ -207,31 +210,37 @@ class CropFlip(Augment, MovesTargets):
         return np.concatenate([drawn, encode_rotations((2 * uniforms[..., 4] - 1) * rotation)], -1)
 
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
-        return _move_pixels(self, x, draws, _choose_fill(self))
+        return _apply_crop_flip(self, x, draws, _choose_fill(self))
 
     def apply_with_targets(
         self, x: Tensor, y: Tensor, draws: Tensor, targets: DenseTargets
     ) -> tuple[Tensor, Tensor]:
         if (fill := _choose_fill(self)) is None or targets.ignored is None:
-            return _move_pixels(self, x, draws, None), _move_pixels(self, y, draws, None)
-        return _move_pixels(self, x, draws, fill), _move_pixels(self, y, draws, targets.ignored)
+            return _apply_crop_flip(self, x, draws, None), _apply_crop_flip(self, y, draws, None)
+        return _apply_crop_flip(self, x, draws, fill), _apply_crop_flip(
+            self, y, draws, targets.ignored
+        )
 
 
-_LATER = LaterFields(CropFlip, ("apply", "draw"))
+_LATER_FIELDS = LaterFields(CropFlip, ("apply", "draw"))
 
 
 def _choose_fill(crop: CropFlip) -> Fill:
     """Return the value of the padding; None reflects the image."""
-    return None if _LATER.read(crop, "padding_mode") == "reflect" else _LATER.read(crop, "fill")
+    return (
+        None
+        if _LATER_FIELDS.read(crop, "padding_mode") == "reflect"
+        else _LATER_FIELDS.read(crop, "fill")
+    )
 
 
-def _move_pixels(crop: CropFlip, x: Tensor, draws: Tensor, fill: Fill) -> Tensor:
+def _apply_crop_flip(crop: CropFlip, x: Tensor, draws: Tensor, fill: Fill) -> Tensor:
     """Rotate, crop and mirror images [B, C, H, W] by the random parameters of `CropFlip.draw`."""
     top, left, mirrored = draws[:, :3].unbind(-1)
     height, width = x.shape[-2:]
     rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
-    columns = left.unsqueeze(1) + _order(width, mirrored)
-    turned = rotated(x, draws[:, 3:], fill) if _LATER.read(crop, "rotation") else x
+    columns = left.unsqueeze(1) + _order_columns(width, mirrored)
+    turned = rotate_images(x, draws[:, 3:], fill) if _LATER_FIELDS.read(crop, "rotation") else x
     return crop_images(turned, rows, columns, crop.padding, fill)
 
 
@@ -265,8 +274,8 @@ class ResizedCrop(Augment, MovesTargets):
         self, rng: np.random.Generator, steps: int, batch: int, size: tuple[int, int]
     ) -> IntArray:
         """Draw top, left, height, width and whether to mirror, [steps, batch, 5]."""
-        uniforms = rng.random((steps, batch, 2 * _TRIES + 3))
-        area_fraction, ratio = np.split(uniforms[..., : 2 * _TRIES], 2, axis=-1)
+        uniforms = rng.random((steps, batch, 2 * _MAX_CROP_ATTEMPTS + 3))
+        area_fraction, ratio = np.split(uniforms[..., : 2 * _MAX_CROP_ATTEMPTS], 2, axis=-1)
         area = (self.least_area + (1 - self.least_area) * area_fraction) * size[0] * size[1]
         stretch = np.exp((2 * ratio - 1) * log(4 / 3) / 2)
         sides = np.rint(np.sqrt(area)[..., None] * np.stack([1 / stretch, stretch], -1))
@@ -287,7 +296,7 @@ class ResizedCrop(Augment, MovesTargets):
             take_rows(x, upper), take_rows(x, lower), row_weight[:, None, :, None]
         )
         first, second, column_weight = _find_lerp_indices(
-            left, crop_width, _order(width, mirrored), width, x
+            left, crop_width, _order_columns(width, mirrored), width, x
         )
         return torch.lerp(
             take_columns(stretched, first),
@@ -305,7 +314,7 @@ class ResizedCrop(Augment, MovesTargets):
         rows = _find_nearest_indices(
             top, crop_height, torch.arange(height, device=y.device), height
         )
-        columns = _find_nearest_indices(left, crop_width, _order(width, mirrored), width)
+        columns = _find_nearest_indices(left, crop_width, _order_columns(width, mirrored), width)
         return self.apply(x, draws), take_pixels(y, rows[:, :, None], columns[:, None, :])
 
 
@@ -355,7 +364,7 @@ def _find_lerp_indices(
     return first, torch.minimum(first + 1, last), position - first
 
 
-def _order(width: int, mirrored: Tensor) -> Tensor:
+def _order_columns(width: int, mirrored: Tensor) -> Tensor:
     """Return column indices [B, width], reversed for the images that are `mirrored` [B]."""
     forwards = torch.arange(width, device=mirrored.device)
     return torch.where(mirrored.unsqueeze(1) > 0, width - 1 - forwards, forwards)

@@ -8,12 +8,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fedlocal.data.target_check import are_classes, iterate_target_blocks
+from fedlocal.data.target_check import are_valid_class_indices, iterate_target_blocks
 from fedlocal.objective.criteria import Criterion
 from fedlocal.utils.device import to_float64
 
 # Default ignore_index of torch; no valid target is negative.
-NOTHING = -100
+TORCH_IGNORE_INDEX = -100
 
 
 class Classes(Criterion, ABC):
@@ -106,7 +106,7 @@ class Classes(Criterion, ABC):
                 "needs a score for each of two or more classes, but the model has one output; use"
                 " loss=bce, which takes one logit"
             )
-        if are_classes(targets, classes):
+        if are_valid_class_indices(targets, classes):
             return
         counted = targets[targets != self.ignore_index]
         if len(counted) and not 0 <= int(counted.min()) <= int(counted.max()) < classes:
@@ -154,7 +154,7 @@ class CrossEntropy(Classes):
             raise ValueError(f"label_smoothing must be in [0, 1), got {label_smoothing}")
         self.class_weights = class_weights
         self.label_smoothing = float(label_smoothing)
-        self.register_buffer("weights", _weights(class_weights))
+        self.register_buffer("weights", _parse_class_weights(class_weights))
 
     def settings(self) -> dict[str, Any]:
         weights = self.class_weights
@@ -180,7 +180,7 @@ class CrossEntropy(Classes):
             output,
             target,
             None if self.weights is None else self.weights.to(output.dtype),
-            ignore_index=NOTHING if self.ignore_index is None else self.ignore_index,
+            ignore_index=TORCH_IGNORE_INDEX if self.ignore_index is None else self.ignore_index,
             reduction="none",
             label_smoothing=self.label_smoothing,
         )
@@ -206,7 +206,7 @@ class NLL(Classes):
     """Negative log-likelihood of log-probabilities: `torch.nn.functional.nll_loss`."""
 
     def each(self, output: Tensor, target: Tensor) -> Tensor:
-        ignored = NOTHING if self.ignore_index is None else self.ignore_index
+        ignored = TORCH_IGNORE_INDEX if self.ignore_index is None else self.ignore_index
         return F.nll_loss(output, target, ignore_index=ignored, reduction="none")
 
     def fit(self, output: Tensor, targets: Tensor) -> None:
@@ -230,7 +230,7 @@ def _suggest_target_fix(output: Tensor, target: Tensor) -> str:
     return "for classes pass y.long(); " if has_index_shape and target.is_floating_point() else ""
 
 
-def _weights(class_weights: Sequence[float] | str | None) -> Tensor | None:
+def _parse_class_weights(class_weights: Sequence[float] | str | None) -> Tensor | None:
     """Validate `class_weights` and return them as a tensor; None for None or "balanced"."""
     if class_weights is None or class_weights == "balanced":
         return None

@@ -18,19 +18,19 @@ from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.loss_context import (
     ForwardPass,
     LossContext,
-    layers_of,
-    num_classes,
+    infer_num_classes,
+    record_layers,
 )
 from fedlocal.slots.mixing import ClassMeans
 
-NAME = "class_means"
+CLASS_MEANS_NAME = "class_means"
 # Scale of the sums, so large that the old means to which they are added are lost in rounding.
-SCALE = 2.0**10
+CLASS_SUM_SCALE = 2.0**10
 
 
-def without_class_means(model: nn.Module) -> nn.Module:
+def remove_class_means(model: nn.Module) -> nn.Module:
     """Remove the parameter `class_means` from a model in place, and return the model."""
-    delattr(model, NAME)
+    delattr(model, CLASS_MEANS_NAME)
     return model
 
 
@@ -49,20 +49,22 @@ class NearClassMeans:
         assert context is not None
         context_args = (context,) if self._in_context else ()
         features = context.features(self.options.layer).flatten(1)
-        means = context.received.parameters[NAME]
+        means = context.received.parameters[CLASS_MEANS_NAME]
         classes = torch.arange(len(means), device=target.device)
         one_hot = (target.unsqueeze(1) == classes).to(features.dtype)
         prototypes = one_hot @ means
         # A class that has no prototype yet adds no distance.
         distance = prototypes[:, -1] * (features - prototypes[:, :-1]).square().mean(1)
         summands = torch.cat([features.detach(), torch.ones_like(features[:, :1])], 1)
-        accumulator = context.parameters[NAME]
-        collected = ((accumulator.detach() - accumulator) * (SCALE * one_hot.T @ summands)).sum()
+        accumulator = context.parameters[CLASS_MEANS_NAME]
+        collected = (
+            (accumulator.detach() - accumulator) * (CLASS_SUM_SCALE * one_hot.T @ summands)
+        ).sum()
         loss = self.loss(output, target, *context_args)
         return loss + self.options.weight * distance.mean() + collected
 
 
-def with_class_means(
+def add_class_means(
     model: nn.Module, loss: Callable[..., Tensor], options: ClassMeans, inputs: Tensor, y: Tensor
 ) -> NearClassMeans:
     """Add the prototype parameter `class_means` to a model; return the prototype loss.
@@ -84,9 +86,9 @@ def with_class_means(
             " as local_only"
         )
     model_copy = deep_copy(model).eval()
-    with torch.no_grad(), layers_of(model_copy) as layers:
+    with torch.no_grad(), record_layers(model_copy) as layers:
         output = model_copy(inputs.clone())
         features = ForwardPass(output, layers).features(options.layer).flatten(1)
-    shape = num_classes(output, y, 2), features.shape[1] + 1
-    model.register_parameter(NAME, nn.Parameter(features.new_zeros(shape)))
+    shape = infer_num_classes(output, y, 2), features.shape[1] + 1
+    model.register_parameter(CLASS_MEANS_NAME, nn.Parameter(features.new_zeros(shape)))
     return NearClassMeans(loss, options)

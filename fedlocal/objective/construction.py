@@ -14,26 +14,26 @@ from fedlocal.data.arrays import place_like
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.memory_check import explain_full_device
+from fedlocal.data.memory_check import suggest_streaming_on_oom
 from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.checks.accumulation_check import check_accumulation
-from fedlocal.objective.checks.alignment import find_aligned, set_aligned
+from fedlocal.objective.checks.alignment import find_parameters_to_align, set_parameters_to_align
 from fedlocal.objective.checks.batch_checks import (
-    check_real_buffers,
+    check_buffers_not_complex,
     check_test_examples,
     inspect_context_loss,
     inspect_training,
     list_running_statistics,
 )
-from fedlocal.objective.checks.default_loss import choose_loss, fit_class_axis
+from fedlocal.objective.checks.default_loss import choose_cross_entropy, choose_default_loss
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.gradient_check import check_gradient
-from fedlocal.objective.checks.layer_keywords import check_keywords
+from fedlocal.objective.checks.layer_keywords import check_layer_keywords
 from fedlocal.objective.checks.micro_batch_check import ACCUMULATION_CHECK
 from fedlocal.objective.checks.model_traits import check_frozen_unchanged
 from fedlocal.objective.checks.rowwise_check import (
+    PROBE_BATCH_SIZES,
     ROWWISE_SUBJECT,
-    WIDTHS,
     is_rowwise,
     is_separable,
     set_separable,
@@ -41,19 +41,23 @@ from fedlocal.objective.checks.rowwise_check import (
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     choose_trial_sizes,
-    iterate_probes,
+    iterate_probe_batches,
     select_diverse_batch,
     select_first_examples,
-    spread_examples,
+    select_spread_examples,
     trim_examples,
 )
-from fedlocal.objective.checks.trial_memory import cover_examples, retry_smaller, run_check
-from fedlocal.objective.checks.trimming_check import trimming_of
-from fedlocal.objective.class_means import with_class_means
+from fedlocal.objective.checks.trial_memory import (
+    cover_with_batches,
+    retry_with_smaller_batches,
+    run_check,
+)
+from fedlocal.objective.checks.trimming_check import detect_trimming
+from fedlocal.objective.class_means import add_class_means
 from fedlocal.objective.context_argument import (
+    drop_context_argument,
     takes_context,
     warn_of_unannotated_context,
-    without_context,
 )
 from fedlocal.objective.criteria import place_loss
 from fedlocal.objective.dense_targets import detect_dense_targets
@@ -64,7 +68,7 @@ from fedlocal.objective.network.attributes import omit_metric_state, restore_att
 from fedlocal.objective.network.evaluation_state import (
     alias_to_vector,
     check_mode_switch,
-    has_only_known_code,
+    has_only_builtin_layers,
     isolate_evaluations,
 )
 from fedlocal.objective.network.forward import Task
@@ -73,16 +77,16 @@ from fedlocal.objective.network.model import (
     check_model,
     check_parameter_dtype,
     check_parameters,
-    freeze,
+    copy_sharing_tensors,
+    copy_with_separate_parameters,
+    freeze_parameters,
     parse_dtype,
     place_model,
-    separate_parameters,
     set_train_mode,
-    share_tensors,
     split_parameters,
 )
 from fedlocal.objective.network.upcasting import list_upcast_parameters
-from fedlocal.objective.network.writes import set_writes, warn_of_attribute
+from fedlocal.objective.network.writes import set_writes, warn_of_stateful_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
 from fedlocal.slots.adapters import Adapters
@@ -97,7 +101,7 @@ from fedlocal.vectors.trees import BufferSpec
 log = get_logger(__name__)
 
 # Fewest copies of the trained parameters that a run holds; most runs hold 20 to 35.
-FEWEST_COPIES = 6
+MIN_MODEL_COPIES = 6
 # From this parameter count on, a run warns that its dry runs on a CPU are slow.
 _SLOW_TO_CHECK = 200_000_000
 
@@ -116,7 +120,7 @@ class BuiltObjective(NamedTuple):
     own: LocalParts
 
 
-def objective_of(
+def build_objective(
     model: nn.Module,
     loss: Loss | None,
     clients: Clients,
@@ -129,11 +133,11 @@ def objective_of(
     adapters: Adapters | None = None,
     copies_frozen: bool = False,
     task: Task | None = None,
-    evaluation_size: int = max(WIDTHS),
+    evaluation_size: int = max(PROBE_BATCH_SIZES),
 ) -> BuiltObjective:
     """Build the objective: copy the model to the device, flatten its tensors, and run one batch.
 
-    If `loss` is None, it is chosen from the targets: see `choose_loss`. If clients exchange class
+    If `loss` is None, it is chosen from the targets: see `choose_default_loss`. If clients exchange class
     prototypes (`exchanged`) instead of parameters, all of the model's parameters are personal. See
     `Problem` for `copies_frozen`. With a `task`, its trial has already fitted the loss.
     `evaluation_size` is the batch size of evaluations.
@@ -156,7 +160,7 @@ def objective_of(
     check_parameter_dtype(like.dtype)
     if like.is_cpu and (total := sum(map(Tensor.numel, named.values()))) >= _SLOW_TO_CHECK:
         log.warning("checking a model of %s parameters, which may take minutes", f"{total:,}")
-    with explain_full_device(clients.x.nbytes + clients.y.nbytes):
+    with suggest_streaming_on_oom(clients.x.nbytes + clients.y.nbytes):
         x = place_like(clients.x, like, "x")
         y = place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
@@ -167,7 +171,7 @@ def objective_of(
         layout = Layout(shared, personal, BufferSpec.from_names(changed, model))
         untried = Objective(
             model,
-            share_tensors(model).eval(),
+            copy_sharing_tensors(model).eval(),
             run_loss,
             x,
             y,
@@ -182,7 +186,7 @@ def objective_of(
         return BuiltObjective(untried.with_loss(run_loss), *_flatten_model(model, layout, like))
     is_plain = exchanged is None and steps.augment == NoAugment()
     is_plain = is_plain and task is None and not isinstance(x, StreamedInputs)
-    trimming = trimming_of(model, run_loss, x, y) if is_plain else None
+    trimming = detect_trimming(model, run_loss, x, y) if is_plain else None
 
     def examples(rows: IntArray) -> tuple[Tensor, Tensor]:
         ids = torch.from_numpy(rows).to(x.device)
@@ -195,11 +199,15 @@ def objective_of(
         sample = select_first_examples(clients, int(clients.sizes.argmax()), sizes.forward)
     else:
         compute = partial(_compute_first_output, DryRun(model, cross_entropy, *examples(sample)))
-        output = retry_smaller(compute, len(sample), sizes.least)
+        output = retry_with_smaller_batches(compute, len(sample), sizes.least)
         if run_loss is None or (run_loss is cross_entropy and y.dim() > 2):
-            run_loss = choose_loss(output, y) if run_loss is None else fit_class_axis(output, y)
+            run_loss = (
+                choose_default_loss(output, y)
+                if run_loss is None
+                else choose_cross_entropy(output, y)
+            )
             y = y[:, None] if run_loss is squared_error and y.dim() == 1 else y
-    criterion: Loss = without_context(run_loss)
+    criterion: Loss = drop_context_argument(run_loss)
     warn_of_unannotated_context(run_loss)
     trial = DryRun(model, criterion, *examples(sample), task)
     if output is not None:
@@ -212,28 +220,35 @@ def objective_of(
     )
     # A write may have happened in the first trial, and have had no effect in the later ones.
     check_frozen_unchanged(model, checksums)
-    check_real_buffers(traits.changed, model)
-    check("of frozen and personal layers", lambda size: check_keywords(trial.split(size), options))
-    if not like.is_cpu and (task is not None or not has_only_known_code(model)):
-        aligned = check("of memory alignment", lambda size: find_aligned(trial.select(slice(size))))
+    check_buffers_not_complex(traits.changed, model)
+    check(
+        "of frozen and personal layers",
+        lambda size: check_layer_keywords(trial.split(size), options),
+    )
+    if not like.is_cpu and (task is not None or not has_only_builtin_layers(model)):
+        aligned = check(
+            "of memory alignment", lambda size: find_parameters_to_align(trial.select(slice(size)))
+        )
         # A write to a copy would be lost.
-        set_aligned(model, {*(aligned or ())} - {*writes.parameters})
+        set_parameters_to_align(model, {*(aligned or ())} - {*writes.parameters})
     rowwise = separable = task is not None and task.is_rowwise
     if task is None:
-        probes = iterate_probes(clients, examples, model, evaluation_size)
-        verdicts = [_probe_batches(model, probe, traits.random.in_eval) for probe in probes]
+        probes = iterate_probe_batches(clients, examples, model, evaluation_size)
+        verdicts = [
+            _probe_batch_independence(model, probe, traits.random.in_eval) for probe in probes
+        ]
         rowwise, separable = map(all, zip(*verdicts, strict=True))
     in_context = run_loss if takes_context(run_loss) else None
     if exchanged is not None:
-        add_means = partial(with_class_means, model, run_loss, exchanged)
-        in_context = retry_smaller(
+        add_means = partial(add_class_means, model, run_loss, exchanged)
+        in_context = retry_with_smaller_batches(
             lambda size: add_means(*examples(sample[:size])), len(sample), sizes.least
         )
         shared, personal = split_parameters(model, shared.names + personal.names)
     layout = Layout(shared, personal, BufferSpec.from_names(traits.changed, model))
     objective = Objective(
         model=set_train_mode(model, eval_modules),
-        evaluated=share_tensors(model).eval(),
+        evaluated=copy_sharing_tensors(model).eval(),
         loss=criterion,
         x=x,
         y=y,
@@ -270,7 +285,7 @@ def objective_of(
             partial(_check_gradients, built, rows[: sizes.covered]),
         )
     if state := omit_metric_state(model, writes.attributes):
-        warn_of_attribute(state[0])
+        warn_of_stateful_attribute(state[0])
     if steps.accumulate > 1:
         built = built._replace(objective=replace(objective, accumulate=steps.accumulate))
         run_check(
@@ -291,7 +306,9 @@ def _compute_first_output(dry_run: DryRun, size: int) -> Tensor:
         return replace(dry_run, model=model).select(slice(size)).compute_output()
 
 
-def _probe_batches(model: nn.Module, inputs: Tensor, is_random: bool) -> tuple[bool, bool]:
+def _probe_batch_independence(
+    model: nn.Module, inputs: Tensor, is_random: bool
+) -> tuple[bool, bool]:
     """Return (outputs depend only on their own example, evaluations may run in batches)."""
 
     def probe(size: int) -> tuple[bool, bool]:
@@ -303,14 +320,14 @@ def _probe_batches(model: nn.Module, inputs: Tensor, is_random: bool) -> tuple[b
 
 def _check_gradients(built: BuiltObjective, rows: Tensor, size: int) -> None:
     """Compare the gradient with `backward()` on the examples `rows`, in batches of `size`."""
-    for batch in cover_examples(len(rows), size):
+    for batch in cover_with_batches(len(rows), size):
         check_gradient(*built, rows[batch])
 
 
 def _check_micro_batches(built: BuiltObjective, clients: Clients, size: int) -> None:
     """Raise ValueError if gradient accumulation changes the gradient of `size` examples."""
     # Examples of different clients may have no common collation.
-    select = spread_examples if built.objective.task is None else select_diverse_batch
+    select = select_spread_examples if built.objective.task is None else select_diverse_batch
     rows = torch.from_numpy(select(clients, size))
     check_accumulation(*built, rows.to(built.shared.device))
 
@@ -337,17 +354,17 @@ def _prepare_model(
     dtype: torch.dtype | str | None,
     adapters: Adapters | None,
 ) -> tuple[nn.Module, tuple[Adapter, ...]]:
-    """Return the run's copy of a model and its adapters; see `separate_parameters`."""
+    """Return the run's copy of a model and its adapters; see `copy_with_separate_parameters`."""
     check_model(model)
     # A user's `prepare` may write to any parameter.
     shared = () if adapters is not None and find_custom_components(adapters) else model.parameters()
     model = place_model(model, device, parse_dtype(dtype), shared)
-    freeze(model, options.frozen)
+    freeze_parameters(model, options.frozen)
     check_parameters(model)
     adapted = () if adapters is None else adapters.prepare(model)
     trained = (one for one in model.parameters() if one.requires_grad and one.is_cpu)
-    check_model_fits(sum(one.nbytes for one in trained), FEWEST_COPIES)
-    model = separate_parameters(model)
+    check_model_fits(sum(one.nbytes for one in trained), MIN_MODEL_COPIES)
+    model = copy_with_separate_parameters(model)
     check_mode_switch(model)
     # A model's own `train()` may freeze further parameters.
     frozen = [one for one in model.parameters() if not one.requires_grad]
@@ -373,7 +390,7 @@ def _read_l2_attribute(model: nn.Module) -> float:
     return number
 
 
-def check_test(start: BuiltObjective, x: Tensor, y: Tensor, name: str = "test") -> None:
+def check_test_set(start: BuiltObjective, x: Tensor, y: Tensor, name: str = "test") -> None:
     """Check all test targets against the model's output, and try the loss on the first examples.
 
     Args:

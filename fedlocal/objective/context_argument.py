@@ -18,8 +18,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Attribute of a loss whose argument `context` always gets the `LossContext`, even if optional.
-BY_NAME = "_context_by_name_"
-BY_PLACE = Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
+CONTEXT_BY_NAME_ATTRIBUTE = "_context_by_name_"
+POSITIONAL_KINDS = Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 
 
 def takes_context(loss: Callable[..., Tensor]) -> bool:
@@ -33,7 +33,7 @@ def takes_context(loss: Callable[..., Tensor]) -> bool:
     return _find_context_argument(loss) is not None
 
 
-def without_context(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
+def drop_context_argument(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
     """Return the loss as evaluations call it, (output, target) -> scalar, without a context."""
     argument = _find_context_argument(loss)
     if argument is None or argument.default is not Parameter.empty:
@@ -44,15 +44,19 @@ def without_context(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tensor], T
 def warn_of_unannotated_context(loss: Callable[..., Tensor]) -> None:
     """Warn if a loss has an optional argument `context` that will not get the `LossContext`."""
     argument = _inspect_arguments(loss).get("context")
-    if argument is not None and argument.kind in BY_PLACE and _find_context_argument(loss) is None:
+    if (
+        argument is not None
+        and argument.kind in POSITIONAL_KINDS
+        and _find_context_argument(loss) is None
+    ):
         log.warning(
             "loss %s: its optional argument context is treated as an ordinary setting; annotate"
             " the argument as LossContext to receive the client's context",
-            name_of(loss),
+            get_loss_name(loss),
         )
 
 
-def name_of(loss: Callable[..., Tensor]) -> str:
+def get_loss_name(loss: Callable[..., Tensor]) -> str:
     """Return the name of a loss for messages."""
     function = getattr(loss, "func", loss)
     return getattr(function, "__name__", type(function).__name__)
@@ -66,24 +70,26 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
             that is not a context.
     """
     arguments = [*_inspect_arguments(loss).values()]
-    third = next((each for each in arguments[2:3] if each.kind in BY_PLACE), None)
+    third = next((each for each in arguments[2:3] if each.kind in POSITIONAL_KINDS), None)
     for other in arguments:
         if other is not third and _has_context_annotation(other):
             raise ValueError(
-                f"the loss {name_of(loss)} has its LossContext in a position other than the third;"
+                f"the loss {get_loss_name(loss)} has its LossContext in a position other than the third;"
                 f" write (output, target, {other.name}, ...)"
             )
     if third is None or _has_context_annotation(third):
         return third
-    required = [each.default is Parameter.empty for each in arguments if each.kind in BY_PLACE]
+    required = [
+        each.default is Parameter.empty for each in arguments if each.kind in POSITIONAL_KINDS
+    ]
     if third.name == "context":
         is_context = required[2] or third.annotation in (Any, "Any")
-        if is_context or getattr(loss, BY_NAME, False) or _inherits_context(loss):
+        if is_context or getattr(loss, CONTEXT_BY_NAME_ATTRIBUTE, False) or _inherits_context(loss):
             return third
         return None
     if sum(required) == 3 and not isinstance(loss, nn.Module):
         raise ValueError(
-            f"the loss {name_of(loss)} needs a third argument {third.name}; name it context to"
+            f"the loss {get_loss_name(loss)} needs a third argument {third.name}; name it context to"
             " receive the client's LossContext, or give it a default"
         )
     return None

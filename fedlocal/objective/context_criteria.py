@@ -10,14 +10,14 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fedlocal.objective.class_criteria import NOTHING, Classes
+from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX, Classes
 from fedlocal.objective.loss_context import LossContext
 from fedlocal.utils.checks import check_number
 
 # Logit of a class that a softmax leaves out. Infinity would make gradients NaN.
-LEFT_OUT = -1e9
+MASKED_LOGIT = -1e9
 # Count of a class that a client lacks, which removes it from the softmax.
-ABSENT = 1e-8
+ABSENT_CLASS_COUNT = 1e-8
 
 
 class InContext(Classes, ABC):
@@ -32,7 +32,7 @@ class InContext(Classes, ABC):
     trains_features: ClassVar[bool] = False
 
     def each(self, output: Tensor, target: Tensor) -> Tensor:
-        ignored = NOTHING if self.ignore_index is None else self.ignore_index
+        ignored = TORCH_IGNORE_INDEX if self.ignore_index is None else self.ignore_index
         return F.cross_entropy(output, target, ignore_index=ignored, reduction="none")
 
     def forward(self, output: Tensor, target: Tensor, context: LossContext | None = None) -> Tensor:
@@ -134,7 +134,7 @@ class FedNTD(InContext):
         is_true = (classes.unsqueeze(-1) == class_ids).movedim(-1, 1)
 
         def compute_log_probs(logits: Tensor) -> Tensor:
-            return F.log_softmax((logits / self.temperature).masked_fill(is_true, LEFT_OUT), 1)
+            return F.log_softmax((logits / self.temperature).masked_fill(is_true, MASKED_LOGIT), 1)
 
         received = compute_log_probs(received_scores)
         local = compute_log_probs(scores)
@@ -242,7 +242,7 @@ class FedLC(Calibrated):
         return arguments | super().settings()
 
     def calibrated(self, logits: Tensor, counts: Tensor) -> Tensor:
-        clamped = counts.clamp(min=ABSENT)
+        clamped = counts.clamp(min=ABSENT_CLASS_COUNT)
         if self.logit_adjustment:
             return logits + self.tau * (clamped / counts.sum()).log()
         return logits - self.tau * clamped.pow(-0.25)

@@ -67,7 +67,7 @@ class Elementwise(Criterion, ABC):
         if output.shape != target.shape:
             raise self.refusal(
                 f"needs equal shapes, got output {list(output.shape)} and target"
-                f" {list(target.shape)}{equal_shapes(output, target)}"
+                f" {list(target.shape)}{suggest_shape_fix(output, target)}"
             )
         return self.each(output, target).mean()
 
@@ -162,7 +162,7 @@ class BinaryCrossEntropy(Elementwise):
             )
 
 
-def equal_shapes(output: Tensor, target: Tensor) -> str:
+def suggest_shape_fix(output: Tensor, target: Tensor) -> str:
     """Return advice on how to make the shapes of output and target equal."""
     if output.shape == (*target.shape, 1):
         return "; give the target a last dimension of 1: y.unsqueeze(-1)"

@@ -9,9 +9,9 @@ from torch.nn import functional as F
 from fedlocal.data.target_check import iterate_target_blocks
 from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
 from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
-from fedlocal.objective.class_criteria import NOTHING
+from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX
 from fedlocal.objective.context_argument import takes_context
-from fedlocal.utils.opt_in import opted_in
+from fedlocal.utils.opt_in import find_opted_in_class
 from fedlocal.utils.run_warnings import warn
 
 
@@ -25,14 +25,14 @@ def detect_dense_targets(
     if augment == NoAugment() or len(image) != 3 or y.dim() < 3 or 1 in y.shape[-2:]:
         return None
     if y.dim() > 4 or y.shape[-2:] != image[1:]:
-        _warn(
+        _warn_of_unmoved_targets(
             augment,
             y,
             f"only targets [H, W] or [C, H, W] of the images' size {[*image[1:]]} move with their"
             " images",
         )
-    elif opted_in(augment, "apply", MovesTargets) is None:
-        _warn(
+    elif find_opted_in_class(augment, "apply", MovesTargets) is None:
+        _warn_of_unmoved_targets(
             augment,
             y,
             "if the augmentation moves pixels, add fedlocal.objective.augment.MovesTargets to its"
@@ -45,7 +45,7 @@ def detect_dense_targets(
     return None
 
 
-def _warn(augment: Augment, y: Tensor, reason: str) -> None:
+def _warn_of_unmoved_targets(augment: Augment, y: Tensor, reason: str) -> None:
     """Warn that an augmentation transforms the images but not their per-pixel targets."""
     warn(
         f"augment={augment} changes the images and leaves their targets {[*y.shape[1:]]} in place;"
@@ -66,4 +66,8 @@ def _find_ignore_index(loss: Any) -> int | None:
     if takes_context(loss):
         return None
     is_torchs = unwrap_partial(loss) in (F.cross_entropy, F.nll_loss)
-    return NOTHING if is_torchs and get_ignore_index(loss) is None else get_ignore_index(loss)
+    return (
+        TORCH_IGNORE_INDEX
+        if is_torchs and get_ignore_index(loss) is None
+        else get_ignore_index(loss)
+    )

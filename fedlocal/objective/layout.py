@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.utils.torch_private import tensor_dicts
+from fedlocal.utils.torch_private import get_tensor_dicts
 from fedlocal.vectors.trees import BufferSpec, ParamSpec, Tree, is_absent
 
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
@@ -58,7 +58,7 @@ class ModelTensors:
         # A tensor's name, the dictionary that holds it, and its key there.
         self._places: list[tuple[str, dict[str, Any], str]] = []
         for module in model.modules():
-            for store in tensor_dicts(module):
+            for store in get_tensor_dicts(module):
                 places = [(names[id(t)], store, key) for key, t in store.items() if t is not None]
                 self._places += places
 
@@ -97,26 +97,26 @@ def is_resized(before: Tensor, after: Tensor) -> bool:
     return before.numel() not in (1, after.numel())
 
 
-def _last_layer(model: nn.Module) -> list[str]:
+def _select_last_layer(model: nn.Module) -> list[str]:
     """Return the parameter names of the last registered module that has parameters."""
     return _group_names_by_module(model)[-1]
 
 
-def _first_layers(model: nn.Module) -> list[str]:
+def _select_first_layers(model: nn.Module) -> list[str]:
     """Return the names of all parameters except those of the last layer."""
     return [name for names in _group_names_by_module(model)[:-1] for name in names]
 
 
-def _norm_layers(model: nn.Module) -> list[str]:
+def _select_norm_layers(model: nn.Module) -> list[str]:
     """Return the parameter names of the BatchNorm, LayerNorm and GroupNorm layers."""
     return [name for names in _group_names_by_module(model, NORMS) for name in names]
 
 
 # Keywords that select parameters in any model. A parameter or module of that name has priority.
-WORDS: dict[str, Callable[[nn.Module], list[str]]] = {
-    "last_layer": _last_layer,
-    "first_layers": _first_layers,
-    "norm_layers": _norm_layers,
+LAYER_KEYWORDS: dict[str, Callable[[nn.Module], list[str]]] = {
+    "last_layer": _select_last_layer,
+    "first_layers": _select_first_layers,
+    "norm_layers": _select_norm_layers,
 }
 
 
@@ -142,7 +142,7 @@ def match_names(
 ) -> list[str]:
     """Return the names that match one of the patterns; a module's name matches all inside of it.
 
-    If `model` is given, a pattern may also be one of the keywords in `WORDS`.
+    If `model` is given, a pattern may also be one of the keywords in `LAYER_KEYWORDS`.
 
     >>> match_names("frozen", ["body", "head.b*"], ["body.0.weight", "head.weight", "head.bias"])
     ['body.0.weight', 'head.bias']
@@ -163,9 +163,9 @@ def match_names(
         )
     for pattern in patterns:
         matches = match_pattern(pattern, names)
-        if not matches and model is not None and pattern in WORDS:
-            matches = {*WORDS[pattern](model)}
-        if not matches and pattern in WORDS and model is not None:
+        if not matches and model is not None and pattern in LAYER_KEYWORDS:
+            matches = {*LAYER_KEYWORDS[pattern](model)}
+        if not matches and pattern in LAYER_KEYWORDS and model is not None:
             raise ValueError(f"{key}={pattern}: the model has no such layer")
         if not matches:
             suggestions = get_close_matches(pattern, names, n=3, cutoff=0.3) or names[:3]

@@ -39,7 +39,7 @@ class ClientContext(NamedTuple):
     label_counts: Tree = ()
 
 
-class Layer(NamedTuple):
+class LayerCall(NamedTuple):
     """Record of a module's most recent call.
 
     Attributes:
@@ -64,7 +64,7 @@ class ForwardPass(NamedTuple):
     """
 
     output: Tensor
-    layers: dict[str, Layer]
+    layers: dict[str, LayerCall]
 
     def features(self, layer: str | None = None) -> Tensor:
         """Return the output of `layer`, [B, ...]; for None, the input of the last layer.
@@ -79,12 +79,14 @@ class ForwardPass(NamedTuple):
             if not last or not isinstance(last[0], Tensor):
                 raise ValueError(
                     "the model's last layer does not take a tensor as its input; name a layer:"
-                    f" {_names(self.layers)}"
+                    f" {_format_layer_names(self.layers)}"
                 )
             return self._to_output_dtype(last[0])
         if layer not in self.layers:
             close = did_you_mean(layer, self.layers)
-            raise ValueError(f"no layer is named {layer!r}{close}; there are {_names(self.layers)}")
+            raise ValueError(
+                f"no layer is named {layer!r}{close}; there are {_format_layer_names(self.layers)}"
+            )
         call = self.layers[layer]
         if not isinstance(call.output, Tensor):
             kind = type(call.output).__name__
@@ -206,15 +208,15 @@ class LossContext:
         if is_absent(counts):
             raise ValueError("context.label_counts needs classes, but the targets are numbers")
         # Pad for classes that no client has, and drop the counts of larger, ignored targets.
-        wanted = num_classes(self._own.output, self._target, len(counts))
+        wanted = infer_num_classes(self._own.output, self._target, len(counts))
         return F.pad(counts, (0, wanted - len(counts)))
 
 
-def num_classes(output: Tensor, target: Tensor, otherwise: int) -> int:
+def infer_num_classes(output: Tensor, target: Tensor, otherwise: int) -> int:
     """Infer the number of classes from the shapes; return `otherwise` if they do not show it.
 
     >>> from torch import zeros
-    >>> num_classes(zeros(8, 3), zeros(8), 7)
+    >>> infer_num_classes(zeros(8, 3), zeros(8), 7)
     3
     """
     shape = tuple(output.shape)
@@ -226,12 +228,12 @@ def num_classes(output: Tensor, target: Tensor, otherwise: int) -> int:
 
 
 @contextmanager
-def layers_of(model: nn.Module, observed: bool = True) -> Iterator[dict[str, Layer]]:
+def record_layers(model: nn.Module, observed: bool = True) -> Iterator[dict[str, LayerCall]]:
     """Record the input and output of each submodule inside the `with` block, if `observed`.
 
     A model without submodules is recorded itself, under the empty name.
     """
-    layers: dict[str, Layer] = {}
+    layers: dict[str, LayerCall] = {}
 
     def collect(name: str, module: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
         inside = (one for other, one in layers.items() if other.startswith(f"{name}."))
@@ -240,7 +242,7 @@ def layers_of(model: nn.Module, observed: bool = True) -> Iterator[dict[str, Lay
         layers.pop(name, None)
         first = next(iter((*args, *kwargs.values())), None)
         version = count_writes(output) if isinstance(output, Tensor) else 0
-        layers[name] = Layer(first, output, is_last, version)
+        layers[name] = LayerCall(first, output, is_last, version)
 
     modules = [*model.named_modules()] if observed else []
     parts = [(name, one) for name, one in modules[1:] if "parametrizations" not in name.split(".")]
@@ -255,20 +257,23 @@ def layers_of(model: nn.Module, observed: bool = True) -> Iterator[dict[str, Lay
             hook.remove()
 
 
-def _names(layers: dict[str, Layer]) -> str:
+def _format_layer_names(layers: dict[str, LayerCall]) -> str:
     """Format the layer names for an error message."""
     return ", ".join(filter(None, layers)) or "none"
 
 
-def loss_in_trials(
-    loss: ContextLoss, known: ClientContext, layers: dict[str, Layer], parameters: dict[str, Tensor]
+def bind_trial_context(
+    loss: ContextLoss,
+    known: ClientContext,
+    layers: dict[str, LayerCall],
+    parameters: dict[str, Tensor],
 ) -> Callable[[Tensor, Tensor], Tensor]:
     """Return (output, target) -> loss for dry runs; every model in its context is the same model.
 
     Args:
         loss: Loss with an argument `context`.
         known: Tensors of a client.
-        layers: Layers recorded in the model's last call, from `layers_of`.
+        layers: Layers recorded in the model's last call, from `record_layers`.
         parameters: Trained parameters by name, without gradients.
     """
 

@@ -12,7 +12,14 @@ from torch.nn import functional as F
 
 from fedlocal.objective.class_criteria import NLL, CrossEntropy
 from fedlocal.objective.context_criteria import MOON, FedDecorr, FedLC, FedNTD, FedRS
-from fedlocal.objective.criteria import MAE, MSE, BinaryCrossEntropy, Criterion, Huber, equal_shapes
+from fedlocal.objective.criteria import (
+    MAE,
+    MSE,
+    BinaryCrossEntropy,
+    Criterion,
+    Huber,
+    suggest_shape_fix,
+)
 
 __all__ = [
     "MAE",
@@ -88,7 +95,7 @@ def squared_error(output: Tensor, target: Tensor) -> Tensor:
     if output.shape != target.shape:
         raise ValueError(
             f"squared_error needs equal shapes, got output {list(output.shape)} and target"
-            f" {list(target.shape)}{equal_shapes(output, target)}"
+            f" {list(target.shape)}{suggest_shape_fix(output, target)}"
         )
     return 0.5 * (output - target).square().sum(-1).mean()
 

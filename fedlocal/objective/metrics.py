@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.accuracy import (
-    Rule,
+    PredictionRule,
     convert_to_logits,
     has_predictions,
     is_counted,
@@ -29,8 +29,8 @@ from fedlocal.utils.checks import check_integer
 from fedlocal.utils.device import to_float64
 
 # scikit-learn refuses infinite scores; scores are clamped to this magnitude.
-LARGEST = 1e300
-NO_TARGET = "it needs a target that the loss does not ignore"
+MAX_SCORE = 1e300
+NO_TARGET_REASON = "it needs a target that the loss does not ignore"
 
 
 class Undefined(ValueError):
@@ -48,7 +48,7 @@ class Evaluated(NamedTuple):
 
     outputs: Tensor
     targets: Tensor
-    rule: Rule | None
+    rule: PredictionRule | None
 
     @property
     def is_defined(self) -> bool:
@@ -120,7 +120,7 @@ class Evaluated(NamedTuple):
         """Return a mask of the targets that regression metrics count; None if all count."""
         return None
 
-    def _require_rule(self) -> Rule:
+    def _require_rule(self) -> PredictionRule:
         """Return the prediction rule; raise if targets are not classes, or are all ignored."""
         if self.rule is None:
             raise ValueError(
@@ -128,7 +128,7 @@ class Evaluated(NamedTuple):
                 " regression use mse, mae or r2, and for classes give scoring.task"
             )
         if not is_counted(read_labels(self.outputs, self.targets, self.rule), self.rule).any():
-            raise Undefined(NO_TARGET)
+            raise Undefined(NO_TARGET_REASON)
         return self.rule
 
 
@@ -230,7 +230,7 @@ class AUROC(Metric):
                     f"it needs both values of every label, but label {constant[0]} has only one"
                     " value"
                 )
-            ranked = [(true, scores.clip(-LARGEST, LARGEST)) for true, _, scores in labels]
+            ranked = [(true, scores.clip(-MAX_SCORE, MAX_SCORE)) for true, _, scores in labels]
             return float(np.mean([roc_auc_score(*pair) for pair in ranked]))
         scores, true = evaluated.scores()
         classes = 2 if scores.ndim == 1 else scores.shape[1]
@@ -245,7 +245,7 @@ class AUROC(Metric):
             scores = convert_to_logits(to_float64(scores))
         if classes == 2:
             ranked = scores if scores.ndim == 1 else scores[:, 1] - scores[:, 0]
-            ranked = to_float64(ranked).clamp(-LARGEST, LARGEST)
+            ranked = to_float64(ranked).clamp(-MAX_SCORE, MAX_SCORE)
             return float(roc_auc_score(true.cpu().numpy(), ranked.cpu().numpy()))
         probabilities = torch.softmax(to_float64(scores), 1).cpu().numpy()
         return float(roc_auc_score(true.cpu().numpy(), probabilities, multi_class="ovr"))
@@ -311,7 +311,7 @@ def _compute_errors(evaluated: Evaluated) -> Tensor:
     if (counted := evaluated._find_regression_mask()) is None:
         return errors
     if not counted.any():
-        raise Undefined(NO_TARGET)
+        raise Undefined(NO_TARGET_REASON)
     return errors[counted.to(errors.device)]
 
 

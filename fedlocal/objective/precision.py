@@ -15,12 +15,17 @@ Precision = Literal["full", "tf32", "bf16"]
 # The owners of torch's settings `fp32_precision`. An unset setting inherits the value of its
 # backend, or else the global value, and would stop inheriting if that value were written back. The
 # owners are therefore listed, and changed, from the most general to the most specific.
-_ALL: Any = torch.backends
-_BACKENDS = _ALL, _ALL.cudnn
-_PRODUCTS = _ALL.cuda.matmul, _ALL.mkldnn.matmul
-_LAYERS = _ALL.cudnn.conv, _ALL.cudnn.rnn, _ALL.mkldnn.conv, _ALL.mkldnn.rnn
+_TORCH_BACKENDS: Any = torch.backends
+_BACKENDS = _TORCH_BACKENDS, _TORCH_BACKENDS.cudnn
+_MATMUL_BACKENDS = _TORCH_BACKENDS.cuda.matmul, _TORCH_BACKENDS.mkldnn.matmul
+_LAYER_BACKENDS = (
+    _TORCH_BACKENDS.cudnn.conv,
+    _TORCH_BACKENDS.cudnn.rnn,
+    _TORCH_BACKENDS.mkldnn.conv,
+    _TORCH_BACKENDS.mkldnn.rnn,
+)
 # Arguments with which `cudnn.flags` changes nothing; they differ between versions of torch.
-_UNCHANGED_FLAGS = dict.fromkeys(signature(_ALL.cudnn.flags).parameters)
+_UNCHANGED_FLAGS = dict.fromkeys(signature(_TORCH_BACKENDS.cudnn.flags).parameters)
 
 
 def check_precision(precision: str, dtype: torch.dtype) -> None:
@@ -34,7 +39,7 @@ def check_precision(precision: str, dtype: torch.dtype) -> None:
         )
 
 
-def products_in(precision: Precision) -> AbstractContextManager[None]:
+def use_product_precision(precision: Precision) -> AbstractContextManager[None]:
     """Return a context manager that sets the precision of float32 matrix products.
 
     With `tf32` torch may round the factors to 10 bits; the other precisions keep the program's
@@ -46,7 +51,7 @@ def products_in(precision: Precision) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def comparable() -> Iterator[None]:
+def use_full_precision() -> Iterator[None]:
     """Force full float32 precision, so that equivalent computations differ by rounding only.
 
     A GPU uses TF32 (factors rounded to 10 bits) in float32 convolutions by default, and in other
@@ -54,7 +59,9 @@ def comparable() -> Iterator[None]:
     """
     with ExitStack() as undo:
         undo.enter_context(_disable_legacy_tf32())
-        undo.enter_context(_use_fp32_precision("ieee", *_BACKENDS, *_PRODUCTS, *_LAYERS))
+        undo.enter_context(
+            _use_fp32_precision("ieee", *_BACKENDS, *_MATMUL_BACKENDS, *_LAYER_BACKENDS)
+        )
         if torch.get_float32_matmul_precision() != "highest":
             undo.enter_context(_use_matmul_precision("highest"))
         yield
@@ -69,11 +76,13 @@ def _disable_legacy_tf32() -> Iterator[None]:
     with ExitStack() as undo:
         # The program's own settings may disagree already.
         with suppress(RuntimeError):
-            if _ALL.cudnn.allow_tf32:
+            if _TORCH_BACKENDS.cudnn.allow_tf32:
                 # Unlike an assignment, this also restores which settings inherit their values.
-                undo.enter_context(_ALL.cudnn.flags(**_UNCHANGED_FLAGS | {"allow_tf32": False}))
+                undo.enter_context(
+                    _TORCH_BACKENDS.cudnn.flags(**_UNCHANGED_FLAGS | {"allow_tf32": False})
+                )
                 # It reads the flag again at its end, when the layers may inherit TF32.
-                for owner in (_ALL.cudnn.conv, _ALL.cudnn.rnn):
+                for owner in (_TORCH_BACKENDS.cudnn.conv, _TORCH_BACKENDS.cudnn.rnn):
                     undo.callback(setattr, owner, "fp32_precision", "ieee")
         yield
 
@@ -98,7 +107,7 @@ def _use_matmul_precision(name: str) -> Iterator[None]:
     """
     with ExitStack() as undo:
         with _use_fp32_precision("none", *_BACKENDS):
-            for owner in _PRODUCTS:
+            for owner in _MATMUL_BACKENDS:
                 undo.callback(setattr, owner, "fp32_precision", owner.fp32_precision)
                 # This contradicts no value of the legacy flag.
                 owner.fp32_precision = "ieee"

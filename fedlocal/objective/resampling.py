@@ -13,7 +13,7 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 Fill = float | Sequence[float] | None
 
 # Rotations are computed in fixed point, so every device and dtype picks the same pixels.
-_ONE = 2**30
+_FIXED_POINT_ONE = 2**30
 
 
 def crop_images(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fill) -> Tensor:
@@ -28,12 +28,14 @@ def crop_images(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fi
 
 
 def encode_rotations(degrees: FloatArray) -> IntArray:
-    """Return the fixed-point cosines and sines of angles [...] for `rotated`, [..., 2]."""
+    """Return the fixed-point cosines and sines of angles [...] for `rotate_images`, [..., 2]."""
     angles = np.deg2rad(degrees)
-    return np.rint(_ONE * np.stack([np.cos(angles), np.sin(angles)], -1)).astype(np.int64)
+    return np.rint(_FIXED_POINT_ONE * np.stack([np.cos(angles), np.sin(angles)], -1)).astype(
+        np.int64
+    )
 
 
-def rotated(x: Tensor, turns: Tensor, fill: Fill) -> Tensor:
+def rotate_images(x: Tensor, turns: Tensor, fill: Fill) -> Tensor:
     """Rotate images [B, C, H, W] counterclockwise, with nearest-neighbor sampling.
 
     `turns` [B, 2] holds the cosines and sines from `encode_rotations`.
@@ -43,8 +45,8 @@ def rotated(x: Tensor, turns: Tensor, fill: Fill) -> Tensor:
     # Twice the distances from the center, which are whole numbers.
     down = torch.arange(1 - height, height, 2, device=x.device).unsqueeze(1)
     across = torch.arange(1 - width, width, 2, device=x.device)
-    rows = (sin * across + cos * down + height * _ONE) // (2 * _ONE)
-    columns = (cos * across - sin * down + width * _ONE) // (2 * _ONE)
+    rows = (sin * across + cos * down + height * _FIXED_POINT_ONE) // (2 * _FIXED_POINT_ONE)
+    columns = (cos * across - sin * down + width * _FIXED_POINT_ONE) // (2 * _FIXED_POINT_ONE)
     if fill is None:
         return take_pixels(x, _reflect_indices(rows, height), _reflect_indices(columns, width))
     rows = (rows + 1).clamp(0, height + 1)

@@ -9,7 +9,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedlocal.utils.hook_error import HookError
 
-MIXED_RESULTS = (
+MIXED_RESULTS_MESSAGE = (
     "forward returns the loss in some calls and (output, target) in others; return the same kind of"
     " result in train and eval mode. With the loss, a fedlocal.ModelMetric can give other scores"
 )
@@ -38,7 +38,7 @@ def call_widened(function: Callable[..., Any], output: Tensor, *others: Any) -> 
         return _call_in_float32(function, output, *others)
     except Exception as error:
         if others and is_precomputed_loss(output, others[0]):
-            raise HookError(MIXED_RESULTS) from error
+            raise HookError(MIXED_RESULTS_MESSAGE) from error
         raise
 
 
@@ -47,11 +47,11 @@ def _call_in_float32(function: Callable[..., Any], output: Tensor, *others: Any)
     if (widened := widen_to_float32(output)) is output:
         return function(output, *others)
     arguments = [*map(widen_to_float32, others)]
-    with _Widening():
+    with _WideningMode():
         return function(widened, *arguments)
 
 
-class _Widening(TorchFunctionMode):
+class _WideningMode(TorchFunctionMode):
     """Function mode that upcasts 16-bit tensors, such as class weights, used with float32 ones."""
 
     def __torch_function__(

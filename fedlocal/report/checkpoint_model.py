@@ -18,10 +18,10 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.build import Job, build
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.own_clients import TABLE
-from fedlocal.config.stored_split import UNRECORDED, keep_split
+from fedlocal.config.own_clients import CSV_TARGET
+from fedlocal.config.stored_split import UNRECORDED, restore_data_split
 from fedlocal.config.user_modules import keep_modules
-from fedlocal.data.clients.batch_sizes import list_sizes
+from fedlocal.data.clients.batch_sizes import list_batch_sizes
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
@@ -34,10 +34,10 @@ from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, loa
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.slots.capabilities import LearnsOnReceipt
 from fedlocal.utils.formats import (
+    apply_legacy_settings,
     check_format,
-    with_former_settings,
-    with_present_targets,
-    writing_version,
+    infer_writer_version,
+    update_target_paths,
 )
 from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import CHECKPOINT, CLIENT_NAMES, IMAGE_FORMAT, ORIGIN, PREPARATION
@@ -47,9 +47,9 @@ from fedlocal.vectors.global_rng import seed_globals
 log = get_logger(__name__)
 
 # Fewest placeholders of a client.
-_PLACEHOLDERS = 10
+_MIN_PLACEHOLDERS = 10
 # Settings of where a run computes and records, which do not change its models.
-_HERE = {"device": "cpu", **UNRECORDED}
+_LOCAL_SETTINGS = {"device": "cpu", **UNRECORDED}
 
 
 @keep_modules()
@@ -70,7 +70,7 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
         ValueError: It has no checkpoint, or needs training data that are missing or have changed.
     """
     cfg = _read_run_config(folder)
-    if cfg.dataset.get("_target_") != TABLE:
+    if cfg.dataset.get("_target_") != CSV_TARGET:
         read_preprocessing(folder)
     if not has_checkpoint(folder / CHECKPOINT):
         raise ValueError(
@@ -84,7 +84,7 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
             raise ValueError(
                 f"{folder} is unfinished, and using its checkpoint needs its training data: {error}"
             ) from error
-        checkpoint = _checkpoint(folder)
+        checkpoint = _load_run_checkpoint(folder)
     sim = job.simulation
     if _is_missing_site_models(sim, checkpoint.progress.state.clients):
         raise ValueError(
@@ -120,18 +120,18 @@ def _read_run_config(folder: Path) -> DictConfig:
     with explain_parse_errors(folder / ORIGIN, "the origin of a run"):
         origin = read_json(folder / ORIGIN)
         check_format(folder / ORIGIN, number := origin.get("format", 1))
-        version = writing_version(origin["versions"]["fedlocal"], number)
-        stored = with_present_targets(with_former_settings(origin["config"], version))
-    merged: Any = OmegaConf.to_container(OmegaConf.merge(_read_defaults(), stored))
-    return DictConfig(merged | _HERE)
+        version = infer_writer_version(origin["versions"]["fedlocal"], number)
+        stored = update_target_paths(apply_legacy_settings(origin["config"], version))
+    merged: Any = OmegaConf.to_container(OmegaConf.merge(_read_default_config(), stored))
+    return DictConfig(merged | _LOCAL_SETTINGS)
 
 
-def _read_defaults() -> dict[str, Any]:
+def _read_default_config() -> dict[str, Any]:
     config = yaml.safe_load(files("fedlocal.conf").joinpath("config.yaml").read_bytes())
     return {key: value for key, value in config.items() if key not in ("defaults", "hydra")}
 
 
-def _checkpoint(folder: Path) -> Checkpoint:
+def _load_run_checkpoint(folder: Path) -> Checkpoint:
     """Load the last checkpoint. Build the run first, which imports the classes of its states."""
     saved = load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
     assert saved is not None
@@ -155,7 +155,7 @@ def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpo
         ConfigError: The data are missing, or are not those of the checkpoint.
     """
     preprocessing_path = (folder / PREPARATION).absolute()
-    is_table = cfg.dataset.get("_target_") == TABLE and preprocessing_path.exists()
+    is_table = cfg.dataset.get("_target_") == CSV_TARGET and preprocessing_path.exists()
     # A run of format 3 reads its table anew.
     reused_preprocessing = (
         preprocessing_path if is_table and read_preparation(preprocessing_path).layouts else None
@@ -166,9 +166,9 @@ def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpo
     needs_original_cwd = not Path(path).expanduser().exists() and Path(original_cwd, path).exists()
     run_config = deepcopy(cfg)
     with chdir(original_cwd if needs_original_cwd else "."):
-        keep_split(run_config, preprocessing_path.parent)
+        restore_data_split(run_config, preprocessing_path.parent)
         job = build(run_config, reused_preprocessing)
-    checkpoint = _checkpoint(folder)
+    checkpoint = _load_run_checkpoint(folder)
     trainer = create_trainer(job.simulation)
     if checkpoint.identity.data not in ("", trainer.identify(checkpoint.identity).data):
         source = cfg.dataset.get("path") or cfg.dataset.get("repo") or "the dataset"
@@ -183,7 +183,7 @@ def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
     preprocessing = read_preparation(folder / PREPARATION)
     dataset = {
         "_target_": f"{__name__}.{placeholder_rows.__name__}",
-        "count": cfg.K * max(*list_sizes(cfg.batch_size), _PLACEHOLDERS),
+        "count": cfg.K * max(*list_batch_sizes(cfg.batch_size), _MIN_PLACEHOLDERS),
         "inputs": len(preprocessing.feature_names),
         "classes": None
         if preprocessing.target.classes is None
@@ -191,7 +191,7 @@ def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
         "validation_fraction": 0.0,
     }
     config: Any = OmegaConf.to_container(cfg)
-    monitoring = {key: _read_defaults()[key] for key in ("evaluate", "goal", "checkpoint")}
+    monitoring = {key: _read_default_config()[key] for key in ("evaluate", "goal", "checkpoint")}
     monitoring["evaluate"]["clients"] = False
     # These defaults need fedlocal's resolvers, which `predict` does not register.
     monitoring["evaluate"]["every"] = monitoring["checkpoint"]["every"] = 1

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.units import bytes_per_second, seconds
-from fedlocal.utils.escaping import is_number, visible
+from fedlocal.report.units import parse_bandwidth, parse_seconds
+from fedlocal.utils.escaping import escape_controls, is_number
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.spelling import ALIAS, match_spelling
+from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
 
 # Option, key of the clock, parser, help.
-CLOCK: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
+CLOCK_OPTIONS: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
     (
         "--clock",
         "path",
@@ -27,13 +27,13 @@ CLOCK: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
     (
         "--latency",
         "latency_seconds",
-        seconds,
+        parse_seconds,
         "one-way latency, for example 50ms; the units are us, ms and s",
     ),
     (
         "--bandwidth",
         "bandwidth_bytes",
-        bytes_per_second,
+        parse_bandwidth,
         "bandwidth of a client's link in each direction: 100Mbit is 100 million bits per second,"
         " and 12.5MB is the same in bytes; the units are bit, kbit, Mbit, Gbit, B, kB, MB and GB,"
         " all decimal",
@@ -41,29 +41,29 @@ CLOCK: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
     (
         "--seconds-per-step",
         "seconds_per_step",
-        seconds,
+        parse_seconds,
         "mean duration of a local step, for example 10ms; the units are us, ms and s",
     ),
     (
         "--seconds-per-example",
         "seconds_per_example",
-        seconds,
+        parse_seconds,
         "time added to a local step for each example in its batch, for example 50us",
     ),
     (
         "--region-latency",
         "region_latency_seconds",
-        seconds,
+        parse_seconds,
         "latency between a region and the global server",
     ),
     (
         "--region-bandwidth",
         "region_bandwidth_bytes",
-        bytes_per_second,
+        parse_bandwidth,
         "bandwidth of a region's link to the global server",
     ),
 )
-WIDTHS = {"column": 3.3, "page": 7.0}
+FIGURE_WIDTHS = {"column": 3.3, "page": 7.0}
 _NAME = re.compile(r"[\w.]+")
 
 
@@ -73,22 +73,26 @@ def main(arguments: list[str] | None = None) -> None:
     # These take a second to import, which --help need not wait for.
     from fedlocal.report.analysis.final_metrics import (
         declare_directions,
-        direction,
         explain_unknown_direction,
+        get_metric_direction,
     )
-    from fedlocal.report.analysis.series import is_evaluation
-    from fedlocal.report.figures.panels import draw_groups
+    from fedlocal.report.analysis.series import is_evaluation_metric
+    from fedlocal.report.figures.panels import draw_paper_figure
     from fedlocal.report.report import ReportOptions, build_report
-    from fedlocal.report.selection.groups import select
+    from fedlocal.report.selection.groups import filter_runs
     from fedlocal.report.selection.unfinished import read_all_runs
-    from fedlocal.report.show import show, show_published, show_table
+    from fedlocal.report.show import show_published, show_report, show_table
     from fedlocal.report.tabular.for_paper import build_paper_tables
-    from fedlocal.report.write import hide_private_report, note_outdated_comparison, write_report
+    from fedlocal.report.write import (
+        note_outdated_comparison,
+        restrict_report_permissions,
+        write_report,
+    )
 
     try:
         clock = {
             key: parse(text)
-            for option, key, parse, _ in CLOCK
+            for option, key, parse, _ in CLOCK_OPTIONS
             if (text := getattr(options, option.strip("-").replace("-", "_"))) is not None
         }
         if options.html:
@@ -97,7 +101,9 @@ def main(arguments: list[str] | None = None) -> None:
             check_plotly()
         runs, notes = read_all_runs(options.folders)
         _resolve_aliases(options, runs)
-        runs = declare_directions(select(runs, options.only), options.maximize, options.minimize)
+        runs = declare_directions(
+            filter_runs(runs, options.only), options.maximize, options.minimize
+        )
         out_dir = _choose_output_folder(options.out, options.folders, runs, bool(clock))
         if options.by and not options.best:
             raise ValueError(
@@ -123,17 +129,17 @@ def main(arguments: list[str] | None = None) -> None:
         _print_notes([*notes, *report.notes])
         paper = build_paper_tables(report, options.columns, options.across, options.against)
         ranked_columns = [
-            key for key in options.columns if is_evaluation(key) and not key.endswith("_std")
+            key for key in options.columns if is_evaluation_metric(key) and not key.endswith("_std")
         ]
         _print_notes(
             [
                 explain_unknown_direction(key)
                 for key in ranked_columns
-                if not direction(key, report.groups)
+                if not get_metric_direction(key, report.groups)
             ]
         )
-        table = options.table and _inside(options.out, options.table)
-        with hide_private_report(report, out_dir):
+        table = options.table and _resolve_output_path(options.out, options.table)
+        with restrict_report_permissions(report, out_dir):
             write_report(report, out_dir, options.html)
             paper.write(out_dir, table)
             _print_notes([f"warning of {line}" for line in report.warnings])
@@ -142,9 +148,9 @@ def main(arguments: list[str] | None = None) -> None:
                 design = report.figure_options._replace(
                     panels=options.panel, width=_parse_figure_width(options.width)
                 )
-                figure = _inside(options.out, options.figure)
+                figure = _resolve_output_path(options.out, options.figure)
                 _print_notes(
-                    draw_groups(report.displayed_groups, figure, options.y, options.x, design)
+                    draw_paper_figure(report.displayed_groups, figure, options.y, options.x, design)
                 )
     except (ValueError, OSError) as error:
         _print_notes([str(error)])
@@ -153,14 +159,14 @@ def main(arguments: list[str] | None = None) -> None:
         for paper_table in filter(None, [paper.results, paper.comparison]):
             show_table(paper_table)
         show_published(report.published_comparisons, report.figure_options.names)
-        print(visible(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {out_dir}"))
+        print(escape_controls(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {out_dir}"))
     else:
-        show(report, out_dir)
+        show_report(report, out_dir)
 
 
 def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> None:
     """Respell the config keys in `options` (American or British) as the runs stored them."""
-    if not ALIAS.search(str(options)):
+    if not ALIAS_PATTERN.search(str(options)):
         return
     configs = (flatten(run.summary.get("config", {})) for run in runs)
     names = {name for config in configs for name in _NAME.findall(str(config))}
@@ -176,17 +182,17 @@ def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> No
 
 def _print_notes(lines: list[str]) -> None:
     for line in lines:
-        print(visible(f"fedlocal-report: {line}"), file=sys.stderr)
+        print(escape_controls(f"fedlocal-report: {line}"), file=sys.stderr)
 
 
-def _keys(text: str) -> list[str]:
+def _parse_comma_list(text: str) -> list[str]:
     """Parse a comma-separated list into its distinct, nonempty items."""
     return [*dict.fromkeys(filter(None, map(str.strip, text.split(","))))]
 
 
 def _parse_figure_width(width: str) -> float:
     """Parse `--width` into inches."""
-    inches = WIDTHS.get(width) or (float(width) if is_number(width) else 0.0)
+    inches = FIGURE_WIDTHS.get(width) or (float(width) if is_number(width) else 0.0)
     if not 2 <= inches <= 50:
         raise ValueError(f"--width must be column, page, or 2 to 50 inches, got {width}")
     return inches
@@ -231,7 +237,7 @@ def _build_parser() -> argparse.ArgumentParser:
         " best accuracy that half of the configurations reach)",
     )
     parser.add_argument(
-        "--compare", type=_keys, default=[], metavar="KEY",
+        "--compare", type=_parse_comma_list, default=[], metavar="KEY",
         help="write comparison.csv with the differences between the values of this"
             " setting (for example strategy), with confidence intervals and p-values, for each"
             " combination of the other settings",
@@ -242,7 +248,7 @@ def _build_parser() -> argparse.ArgumentParser:
             " (default: the best value)",
     )  # fmt: skip
     parser.add_argument(
-        "--best", type=_keys, default=[], metavar="KEY",
+        "--best", type=_parse_comma_list, default=[], metavar="KEY",
         help="show each method at its best value of this hyperparameter, for example"
             " lr",
     )  # fmt: skip
@@ -253,7 +259,7 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     for option, better in (("--maximize", "larger"), ("--minimize", "smaller")):
         parser.add_argument(
-            option, type=_keys, default=[], metavar="METRIC,METRIC",
+            option, type=_parse_comma_list, default=[], metavar="METRIC,METRIC",
             help=f"metrics whose {better} values are better, if their names do not say so",
         )  # fmt: skip
     parser.add_argument(
@@ -292,7 +298,7 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     figure.add_argument(
         "--panel",
-        type=_keys,
+        type=_parse_comma_list,
         default=[],
         metavar="KEY,KEY",
         help="draw one panel for each value of these settings",
@@ -314,14 +320,14 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     table.add_argument(
         "--columns",
-        type=_keys,
+        type=_parse_comma_list,
         default=[],
         metavar="METRIC,METRIC",
         help="metrics to show; rounds, steps, bytes and seconds are the costs of"
         " reaching --target (default: accuracies and costs)",
     )
     table.add_argument(
-        "--across", type=_keys, default=[], metavar="KEY,KEY",
+        "--across", type=_parse_comma_list, default=[], metavar="KEY,KEY",
         help="settings that get one column for each value, or the word client for one"
             " column per client",
     )  # fmt: skip
@@ -330,7 +336,7 @@ def _build_parser() -> argparse.ArgumentParser:
         "Recompute the simulated seconds with these clock settings; the other settings of each"
         " run's clock are unchanged. Comma-separated values are assigned to the clients in turn.",
     )
-    for option, key, _, help_text in CLOCK:
+    for option, key, _, help_text in CLOCK_OPTIONS:
         clock.add_argument(option, metavar="FILE" if key == "path" else "VALUE", help=help_text)
     return parser
 
@@ -354,7 +360,7 @@ def _choose_output_folder(
     return out_dir
 
 
-def _inside(out: Path | None, file: Path) -> Path:
+def _resolve_output_path(out: Path | None, file: Path) -> Path:
     """Return the path for an output file: a bare file name goes into `out`, if that is given."""
     return out / file if out is not None and file.name == str(file) else file
 

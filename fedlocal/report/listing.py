@@ -13,16 +13,16 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, METRICS_CSV, ORIGIN, SUMMARY
 from fedlocal.utils.used_settings import apply_used_settings, read_used_settings
 
 # Where runs and sweeps go by default.
-USUAL = ("outputs", "multirun")
+DEFAULT_FOLDERS = ("outputs", "multirun")
 # The first metric that a run has is its result.
-RESULTS = {
+RESULT_FORMATS = {
     "client_accuracy_mean": "client acc {:.4f}",
     "test_accuracy": "acc {:.4f}",
     "test_r2": "R2 {:.4f}",
@@ -31,11 +31,11 @@ RESULTS = {
     "local_loss": "local loss {:.4g}",
 }
 # Width of a piped table, and minimum width of the settings column, in characters.
-WIDE = 200
-LEAST = 20
+PIPED_WIDTH = 200
+MIN_SETTINGS_WIDTH = 20
 
 
-class Listed(NamedTuple):
+class RunEntry(NamedTuple):
     """One run's row in the output of `fedlocal-runs`.
 
     Attributes:
@@ -68,17 +68,21 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument(
         "folders", nargs="*", type=Path, metavar="DIR", help="(outputs and multirun)"
     )
-    folders = parser.parse_args(arguments).folders or [Path(name) for name in USUAL]
+    folders = parser.parse_args(arguments).folders or [Path(name) for name in DEFAULT_FOLDERS]
     runs = sorted(
-        (listed(run_folder) for folder in folders for run_folder in find_run_folders(folder)),
+        (
+            read_run_entry(run_folder)
+            for folder in folders
+            for run_folder in find_run_folders(folder)
+        ),
         reverse=True,
     )
     if not runs:
         searched = ", ".join(map(str, folders))
-        print(visible(f"fedlocal-runs: no run in {searched}"), file=sys.stderr)
+        print(escape_controls(f"fedlocal-runs: no run in {searched}"), file=sys.stderr)
         sys.exit(2)
     try:
-        print("\n".join(lines(runs)), flush=True)
+        print("\n".join(format_run_list(runs)), flush=True)
     except BrokenPipeError:
         # The reader closed the pipe, as `head` does; Python would flush again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -92,7 +96,7 @@ def find_run_folders(folder: Path) -> Iterator[Path]:
             yield Path(path)
 
 
-def listed(folder: Path) -> Listed:
+def read_run_entry(folder: Path) -> RunEntry:
     """Return a run's entry in the list, from the files of its folder."""
     file = folder / SUMMARY
     try:
@@ -102,7 +106,7 @@ def listed(folder: Path) -> Listed:
         else:
             row = _read_last_row(folder)
             state = _read_unfinished_status(folder)
-            record = _begun(folder)
+            record = _read_start_settings(folder)
         overrides = apply_used_settings(record.get("overrides") or [], read_used_settings(record))
         plain = [one.lstrip("+") for one in overrides]
         name = next((one[5:] for one in plain if one.startswith("name=")), "")
@@ -113,24 +117,24 @@ def listed(folder: Path) -> Listed:
     except (OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError):
         name = result = rounds = settings = ""
         state = "damaged"
-    return Listed(_began(folder), name, result, state, rounds, str(folder), settings)
+    return RunEntry(_read_start_time(folder), name, result, state, rounds, str(folder), settings)
 
 
-def lines(runs: list[Listed]) -> list[str]:
+def format_run_list(runs: list[RunEntry]) -> list[str]:
     """Return the lines of the table of runs; long settings are cut at the end of the line."""
-    line_width = get_terminal_size().columns if sys.stdout.isatty() else WIDE
+    line_width = get_terminal_size().columns if sys.stdout.isatty() else PIPED_WIDTH
     dates = [f"{datetime.fromtimestamp(run.start_time):%Y-%m-%d %H:%M}" for run in runs]
-    cells = [[date, *map(visible, run[1:])] for date, run in zip(dates, runs, strict=True)]
+    cells = [[date, *map(escape_controls, run[1:])] for date, run in zip(dates, runs, strict=True)]
     *columns, settings = zip(*cells, strict=True)
     padded = [
         [cell.ljust(max(map(len, column))) for cell in column] for column in columns if any(column)
     ]
-    max_length = max(LEAST, line_width - sum(len(column[0]) + 2 for column in padded))
+    max_length = max(MIN_SETTINGS_WIDTH, line_width - sum(len(column[0]) + 2 for column in padded))
     cut = [text if len(text) <= max_length else f"{text[: max_length - 1]}…" for text in settings]
     return ["  ".join(row).rstrip() for row in zip(*padded, cut, strict=True)]
 
 
-def _begun(folder: Path) -> dict[str, Any]:
+def _read_start_settings(folder: Path) -> dict[str, Any]:
     """Read the settings that a run recorded at its start, or else only Hydra's overrides."""
     origin = folder / ORIGIN
     if origin.exists():
@@ -139,7 +143,7 @@ def _begun(folder: Path) -> dict[str, Any]:
     return {"overrides": yaml.safe_load(text)}
 
 
-def _began(folder: Path) -> float:
+def _read_start_time(folder: Path) -> float:
     """Return when the first file of a run was written."""
     for name in (f"{HYDRA_RECORDS}/overrides.yaml", ORIGIN, SUMMARY):
         if (folder / name).exists():
@@ -164,6 +168,8 @@ def _read_unfinished_status(folder: Path) -> str:
 
 
 def _format_result(row: dict[str, Any]) -> str:
-    """Format the first metric of `RESULTS` that the row has; "" if it has none."""
-    known = (text.format(row[key]) for key, text in RESULTS.items() if row.get(key) is not None)
+    """Format the first metric of `RESULT_FORMATS` that the row has; "" if it has none."""
+    known = (
+        text.format(row[key]) for key, text in RESULT_FORMATS.items() if row.get(key) is not None
+    )
     return next(known, "")

@@ -9,10 +9,10 @@ from fedlocal.report.runs import FinishedRun
 
 STRATEGY = "strategy"
 TARGET = "strategy._target_"
-OWN = "own"
+CUSTOM_OPTION = "own"
 
 
-class OwnMethods(NamedTuple):
+class CustomStrategies(NamedTuple):
     """The custom strategies in a report; each has an import path such as `mine.Mine`.
 
     Attributes:
@@ -26,7 +26,7 @@ class OwnMethods(NamedTuple):
     def find_path(self, choice: str) -> str:
         """Resolve `strategy=own` to its import path if that is unique; else return `choice`."""
         targets = self.targets.get(choice, set())
-        return min(targets) if choice == OWN and len(targets) == 1 else choice
+        return min(targets) if choice == CUSTOM_OPTION and len(targets) == 1 else choice
 
     def merge_implied_keys(self, row: Mapping[str, str]) -> dict[str, str]:
         """Return settings in which `strategy` alone identifies a custom strategy.
@@ -37,13 +37,15 @@ class OwnMethods(NamedTuple):
             return {**row}
         choice = row[STRATEGY]
         is_unique = len(self.targets.get(choice, ())) <= 1
-        path = choice if is_unique or choice != OWN else row.get(TARGET, choice)
-        implied = [TARGET] * (is_unique or choice == OWN)
+        path = choice if is_unique or choice != CUSTOM_OPTION else row.get(TARGET, choice)
+        implied = [TARGET] * (is_unique or choice == CUSTOM_OPTION)
         implied += [NAME] * (row.get(NAME) == self.names.get(self.find_path(path)))
         return {**row, STRATEGY: path} | {key: "" for key in implied if key in row}
 
 
-def find_user_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str]) -> OwnMethods:
+def find_custom_strategies(
+    runs: Sequence[FinishedRun], spellings: Mapping[str, str]
+) -> CustomStrategies:
     """Return the runs' custom strategies, named by the last part of their import paths.
 
     A method keeps its whole path if another method of the report has the same name. If only some
@@ -59,7 +61,7 @@ def find_user_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str])
         choice = get_resolved_value(run, STRATEGY)
         target = get_resolved_value(run, TARGET)
         targets.setdefault(choice, set()).add(target)
-        path = target or choice if choice == OWN else choice
+        path = target or choice if choice == CUSTOM_OPTION else choice
         run_names.setdefault(path, set()).add(get_resolved_value(run, NAME))
     short = {path: _shorten_path(path) for path in run_names}
     name_counts = Counter(
@@ -68,12 +70,12 @@ def find_user_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str])
         for name in {last.lower(), spellings.get(path, last).lower()}
     )
     names = {
-        path: _find_given_name(path, run_names)
+        path: _find_unique_run_name(path, run_names)
         or (last if name_counts[last.lower()] == 1 else path)
         for path, last in short.items()
         if last != path
     }
-    return OwnMethods(names, targets)
+    return CustomStrategies(names, targets)
 
 
 def _shorten_path(path: str) -> str:
@@ -82,7 +84,7 @@ def _shorten_path(path: str) -> str:
     return parts[-1] if all(map(str.isidentifier, parts)) else path
 
 
-def _find_given_name(path: str, run_names: Mapping[str, set[str]]) -> str:
+def _find_unique_run_name(path: str, run_names: Mapping[str, set[str]]) -> str:
     """Return the run name that identifies the strategy at `path`, or "".
 
     All runs of the strategy and no other runs must have that name, and some other run must be

@@ -13,10 +13,10 @@ from torch import Tensor
 
 from fedlocal.config.image_format import ImageReading, read_image_format
 from fedlocal.data.loaders.vision.image_cache import crop, read_rgb, stretch
-from fedlocal.data.loaders.vision.imagefolder import hidden
+from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.pixels import Pixels, standardize_bytes
 from fedlocal.data.tables.class_answers import tabulate_classes
-from fedlocal.data.tables.columns import Frame, listed
+from fedlocal.data.tables.columns import Frame, format_name_list
 from fedlocal.data.tables.files.frames import read_sheet
 from fedlocal.data.tables.preparation import Preparation, read_preparation
 from fedlocal.data.tables.schema_check import log_schema_warnings
@@ -26,11 +26,11 @@ from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.run_layout import IMAGE_FORMAT, MODEL, PREPARATION
 
 # Rows and images in one batch.
-_ROWS = 10_000
-_IMAGES = 32
+_ROWS_PER_BATCH = 10_000
+_IMAGES_PER_BATCH = 32
 
 
-class NewInputs(NamedTuple):
+class PredictionInputs(NamedTuple):
     """Preprocessed inputs for `fedlocal.predict`.
 
     Attributes:
@@ -71,19 +71,22 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
 
 def read_inputs(
     source: Any, preprocessing: Preparation | ImageReading, dataset: DictConfig
-) -> NewInputs:
+) -> PredictionInputs:
     """Read the rows or images passed to `predict`, and preprocess them as in training."""
     if isinstance(preprocessing, Preparation):
         return _read_rows(source, preprocessing, dataset)
     files = _list_images(source)
-    blocks = (files[first : first + _IMAGES] for first in range(0, len(files), _IMAGES))
+    blocks = (
+        files[first : first + _IMAGES_PER_BATCH]
+        for first in range(0, len(files), _IMAGES_PER_BATCH)
+    )
     batches = (
         torch.stack([_read_image(file, preprocessing) for file in block]) for block in blocks
     )
     tabulate = partial(
         tabulate_classes, classes=preprocessing.classes, name="class", index=[*map(str, files)]
     )
-    return NewInputs(
+    return PredictionInputs(
         batches, preprocessing.shape, preprocessing.classes, tabulate, preprocessing.scaling
     )
 
@@ -102,7 +105,9 @@ def _list_images(source: Any) -> list[Path]:
     for path in (Path(one).expanduser() for one in paths):
         images = (one for one in sorted(path.rglob("*")) if one.suffix.lower() in IMG_EXTENSIONS)
         visible = [
-            one for one in images if not any(map(hidden, map(Path, one.parts[len(path.parts) :])))
+            one
+            for one in images
+            if not any(map(is_hidden, map(Path, one.parts[len(path.parts) :])))
         ]
         if path.is_dir() and not visible:
             raise FileNotFoundError(f"{path} has no images in a format that is read, such as PNG")
@@ -131,7 +136,7 @@ def _read_image(file: Path, preprocessing: ImageReading) -> Tensor:
     ).view(preprocessing.shape)
 
 
-def _read_rows(rows: Any, preprocessing: Preparation, dataset: DictConfig) -> NewInputs:
+def _read_rows(rows: Any, preprocessing: Preparation, dataset: DictConfig) -> PredictionInputs:
     """Encode a table file, a DataFrame or dicts of rows like the training table."""
     if isinstance(rows, str | Path):
         read_options = {key: dataset.get(key) for key in ("header", "encoding", "decimal")}
@@ -148,7 +153,9 @@ def _read_rows(rows: Any, preprocessing: Preparation, dataset: DictConfig) -> Ne
     log_schema_warnings(sheet, preprocessing)
     index = sheet.frame.index if sheet.row_positions is None else sheet.row_positions
     tabulate = partial(preprocessing.answers, index=index)
-    return NewInputs(x.split(_ROWS), (x.shape[1],), preprocessing.target.classes, tabulate)
+    return PredictionInputs(
+        x.split(_ROWS_PER_BATCH), (x.shape[1],), preprocessing.target.classes, tabulate
+    )
 
 
 def _build_frame(rows: Any) -> Frame:
@@ -172,7 +179,7 @@ def _normalize_frame(frame: Frame, preprocessing: Preparation) -> Frame:
         if not {*inputs} <= {*names}:
             raise ValueError(
                 f"the frame has {len(names)} unnamed columns, but the training table has column"
-                f" names; pass pandas.DataFrame(rows, columns=[...]) with {listed(inputs)}"
+                f" names; pass pandas.DataFrame(rows, columns=[...]) with {format_name_list(inputs)}"
             )
     if duplicates := [name for name in inputs if names.count(name) > 1]:
         raise ValueError(f"the frame has several columns {duplicates[0]}; keep the right one")

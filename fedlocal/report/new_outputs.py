@@ -13,7 +13,7 @@ from fedlocal.objective.scoring.evidence import (
     sums_to_one,
 )
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.report.new_inputs import NewInputs
+from fedlocal.report.new_inputs import PredictionInputs
 from fedlocal.runs.scoring_record import read_scoring
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checksums import check_unchanged
@@ -25,7 +25,7 @@ log = get_logger(__name__)
 
 @torch.no_grad()
 def compute_outputs(
-    folder: Path, model: nn.Module, inputs: NewInputs, user_scoring: Scoring
+    folder: Path, model: nn.Module, inputs: PredictionInputs, user_scoring: Scoring
 ) -> FloatArray:
     """Return a row of outputs for each input; this may change the model's parameters.
 

@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fedlocal.config.baselines import override_key
-from fedlocal.config.per_strategy import PER_STRATEGY, MethodSetting, parse_strategy_setting
+from fedlocal.config.per_strategy import PER_STRATEGY, StrategySetting, parse_strategy_setting
 from fedlocal.config.rounding import round_override, round_setting
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.escaping import escape_surrogates, is_number
 from fedlocal.utils.flat_config import flatten
 
 # Texts within a list that need no quotes: names and paths.
-WORD = re.compile("(?!(true|false|null|nan|inf)$)[a-z_/][a-z0-9_./-]*", re.IGNORECASE)
+PLAIN_WORD = re.compile("(?!(true|false|null|nan|inf)$)[a-z_/][a-z0-9_./-]*", re.IGNORECASE)
 
 # Key of the name that a run was given.
 NAME = "name"
@@ -21,13 +21,13 @@ NAME = "name"
 # of an extended run was made for. No name stands for them.
 UNFINISHED = "unfinished"
 SCHEDULED_FOR = "scheduled_for"
-ADDED = (UNFINISHED, SCHEDULED_FOR)
-# With more than `FEW` rows, labels omit a value that at least the fraction `USUAL` of rows have.
-USUAL = 0.75
-FEW = 4
+REPORT_KEYS = (UNFINISHED, SCHEDULED_FOR)
+# With more than `FEW_ROWS` rows, labels omit a value that at least the fraction `MAJORITY_FRACTION` of rows have.
+MAJORITY_FRACTION = 0.75
+FEW_ROWS = 4
 
 
-def overrides(run: FinishedRun) -> dict[str, str]:
+def parse_run_overrides(run: FinishedRun) -> dict[str, str]:
     """Return the values that were given on the run's command line, by key."""
     stored = run.summary.get("overrides", [])
     # A setting of the run's own strategy is also stored as an ordinary override.
@@ -49,7 +49,7 @@ def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
     return [add_setting(run, PER_STRATEGY, keys) for run in runs]
 
 
-def _parse_applied_setting(override: str, overrides: Sequence[str]) -> MethodSetting | None:
+def _parse_applied_setting(override: str, overrides: Sequence[str]) -> StrategySetting | None:
     """Return the setting of an override `+per_strategy.NAME.KEY=VALUE` that was applied."""
     setting = parse_strategy_setting(override)
     keys = () if setting is None else map(override_key, overrides)
@@ -72,7 +72,7 @@ def is_unfinished(run: FinishedRun) -> bool:
 
 def list_override_keys(runs: list[FinishedRun]) -> list[str]:
     """Return the keys that any of the runs overrides, in order."""
-    return list(dict.fromkeys(key for run in runs for key in overrides(run)))
+    return list(dict.fromkeys(key for run in runs for key in parse_run_overrides(run)))
 
 
 def get_resolved_value(run: FinishedRun, key: str) -> str:
@@ -81,8 +81,8 @@ def get_resolved_value(run: FinishedRun, key: str) -> str:
     if choice is not None:
         return str(choice)
     if "config" not in run.summary:
-        return overrides(run).get(key, "")
-    return format_setting_value(round_setting(_value(run, key)))
+        return parse_run_overrides(run).get(key, "")
+    return format_setting_value(round_setting(_get_config_value(run, key)))
 
 
 def get_resolved_settings(run: FinishedRun, runs: list[FinishedRun]) -> dict[str, str]:
@@ -155,52 +155,56 @@ def list_varied_keys(rows: list[dict[str, str]]) -> list[str]:
     ]
     if NAME not in varied or not all(row[NAME] for row in rows):
         return varied
-    return [key for key in varied if key in (NAME, *ADDED) or not is_determined(rows, key, NAME)]
+    return [
+        key
+        for key in varied
+        if key in (NAME, *REPORT_KEYS) or not is_determined_by_key(rows, key, NAME)
+    ]
 
 
-def find_usual_values(rows: list[dict[str, str]]) -> dict[str, str]:
+def find_majority_values(rows: list[dict[str, str]]) -> dict[str, str]:
     """Return {key: value} for varying settings that most rows share, which labels omit."""
     majority = dict[str, str]()
     for key in list_varied_keys(rows):
         (value, count), *others = Counter(row[key] for row in rows).most_common()
         # An empty value cannot be named in its place.
         can_name_others = not value or all(other for other, _ in others)
-        is_common = count >= USUAL * len(rows) and len(rows) > FEW
+        is_common = count >= MAJORITY_FRACTION * len(rows) and len(rows) > FEW_ROWS
         if (
             is_common
             and can_name_others
-            and key not in (NAME, "strategy", *ADDED)
+            and key not in (NAME, "strategy", *REPORT_KEYS)
             and not _find_single_target_options(rows, key)
         ):
             majority[key] = value
     return majority
 
 
-def describe_usual_values(rows: list[dict[str, str]]) -> str:
+def describe_majority_values(rows: list[dict[str, str]]) -> str:
     """Return a legend line with the majority settings that labels omit; "" if there are none."""
-    majority = {key: value for key, value in find_usual_values(rows).items() if value}
+    majority = {key: value for key, value in find_majority_values(rows).items() if value}
     short = shorten_keys([*majority])
     values = "  ".join(f"{short[key]}={value}" for key, value in majority.items())
     return f"unless named: {values}" if values else ""
 
 
-def labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -> list[str]:
+def build_labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -> list[str]:
     """Return a label for each row: its name, and its nonempty values of the keys that differ.
 
-    Labels omit the values of `find_usual_values`, and a `_target_` that its group's option
+    Labels omit the values of `find_majority_values`, and a `_target_` that its group's option
     implies. `heads` has the prefix for the values of each key, in place of "key=".
 
-    >>> labels([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
+    >>> build_labels([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
     ['alpha=1', 'alpha=5']
     """
-    majority = find_usual_values(rows)
+    majority = find_majority_values(rows)
     keys = sorted(list_varied_keys(rows), key=lambda key: key != NAME)
     heads = heads or {key: f"{name}=" for key, name in shorten_keys(keys).items()} | {NAME: ""}
     keys_by_name = {"": {*keys}}
-    for name in _values(rows, NAME) - {""}:
+    for name in _collect_distinct_values(rows, NAME) - {""}:
         keys_by_name[name] = {
             NAME,
-            *ADDED,
+            *REPORT_KEYS,
             *list_varied_keys([row for row in rows if row.get(NAME) == name]),
         }
     implying_options = {key: _find_single_target_options(rows, key) for key in keys}
@@ -225,20 +229,20 @@ def _shorten_numbers(values: list[str]) -> dict[str, str]:
     return short if len({*short.values()}) == len(short) else {value: value for value in values}
 
 
-def _values(rows: list[dict[str, str]], key: str) -> set[str]:
+def _collect_distinct_values(rows: list[dict[str, str]], key: str) -> set[str]:
     """Return the distinct values of a key; a row without the key gives ""."""
     return {row.get(key, "") for row in rows}
 
 
-def is_determined(rows: list[dict[str, str]], key: str, by: str) -> bool:
+def is_determined_by_key(rows: list[dict[str, str]], key: str, by: str) -> bool:
     """Return whether rows with the same value of `by` always have the same value of `key`."""
-    return len({(row[by], row[key]) for row in rows}) == len(_values(rows, by))
+    return len({(row[by], row[key]) for row in rows}) == len(_collect_distinct_values(rows, by))
 
 
 def _is_implied_by_option(rows: list[dict[str, str]], key: str) -> bool:
-    """Return whether `key` is a `GROUP._target_` that follows from the group's chosen option."""
+    """Return whether `key` is a `CLOCK_PREFIX._target_` that follows from the group's chosen option."""
     group, _, last = key.rpartition(".")
-    return last == "_target_" and group in rows[0] and is_determined(rows, key, group)
+    return last == "_target_" and group in rows[0] and is_determined_by_key(rows, key, group)
 
 
 def _is_copy_of_top_level(rows: list[dict[str, str]], key: str) -> bool:
@@ -260,13 +264,13 @@ def _find_single_target_options(rows: list[dict[str, str]], key: str) -> set[str
 
 def _format_nested_value(value: Any) -> str:
     """Format an item of a list or mapping, and quote a string unless it is a plain word."""
-    if not isinstance(value, str) or WORD.fullmatch(value):
+    if not isinstance(value, str) or PLAIN_WORD.fullmatch(value):
         return "null" if value is None else format_setting_value(value)
     quoted = format_setting_value(value).replace("'", "\\'")
     return f"'{quoted}'"
 
 
-def _value(run: FinishedRun, key: str) -> Any:
+def _get_config_value(run: FinishedRun, key: str) -> Any:
     """Return the value of a dotted key in a run's configuration; None if it is missing."""
     value = run.summary.get("config", {})
     for part in key.split("."):

@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from functools import cache
 from math import floor, isfinite, isnan, log10
 
-from fedlocal._compat.package_shadowing import HOME
+from fedlocal._compat.package_shadowing import INSTALL_ROOT
 from fedlocal.report.analysis.series import COSTS, METRICS, REGION_COSTS
-from fedlocal.report.method_names import STRATEGY, TARGET, OwnMethods
-from fedlocal.report.overrides import NAME, labels, shorten_keys
+from fedlocal.report.method_names import STRATEGY, TARGET, CustomStrategies
+from fedlocal.report.overrides import NAME, build_labels, shorten_keys
 from fedlocal.report.runs import Group
 from fedlocal.utils.checks import did_you_mean
 
-WORDS = (
+METRIC_LABELS = (
     METRICS
     | COSTS
     | REGION_COSTS
@@ -28,15 +28,15 @@ WORDS = (
     }
 )
 # Metrics that `--percent` converts; a column that ends in _n counts clients.
-FRACTIONS = re.compile(
+FRACTION_METRICS = re.compile(
     r"((best|test|validation|train|local|client)_(\w+_)?(accuracy|top_k|f1)"
     r"|accuracy|attack_success|sensitivity|specificity)"
     r"(_(mean|std|min|max|pooled|p\d+|worst10|best10))*"
 )
 # Last parts of keys that mislead by themselves.
-VAGUE = ("seed", "clients")
+AMBIGUOUS_KEYS = ("seed", "clients")
 # The key of a method's variant, and the option of `strategy` that equals each variant.
-VARIANT = "strategy.optimiser"
+VARIANT_KEY = "strategy.optimiser"
 VARIANTS = {
     ("fedopt", "adam"): "fedadam",
     ("fedopt", "yogi"): "fedyogi",
@@ -44,16 +44,16 @@ VARIANTS = {
     ("fedopt", "sgd"): "fedavgm",
 }
 # Significant digits of the smallest mean of a column, at most.
-DIGITS = 4
+MAX_DIGITS = 4
 # Limits on decimals and on the ratio of means, beyond which a column uses scientific notation.
-LONGEST = 6
-WIDEST = 1e5
+MAX_DECIMALS = 6
+MAX_RATIO = 1e5
 # A standard deviation below this fraction of the mean is a rounding error.
-NOISE = 1e-9
+ROUNDING_TOLERANCE = 1e-9
 
 
 @dataclass(frozen=True)
-class Names:
+class DisplayNames:
     """The display names and units of settings, strategies and metrics in tables and figures.
 
     Texts from `--label` take precedence. Otherwise, strategies are spelled as in their papers.
@@ -66,12 +66,14 @@ class Names:
     """
 
     custom_labels: Mapping[str, str] = field(default_factory=dict)
-    custom_strategies: OwnMethods = field(default_factory=lambda: OwnMethods({}, {}))
+    custom_strategies: CustomStrategies = field(default_factory=lambda: CustomStrategies({}, {}))
     percent: bool = False
     time_kind: str = "simulated"
 
     @classmethod
-    def from_label_arguments(cls, arguments: Sequence[str], allowed: Iterable[str]) -> "Names":
+    def from_label_arguments(
+        cls, arguments: Sequence[str], allowed: Iterable[str]
+    ) -> "DisplayNames":
         """Parse the `--label` arguments, each of the form "OLD=NEW".
 
         Raises:
@@ -102,7 +104,7 @@ class Names:
         """Return the display name of each key."""
         is_method = self.custom_strategies.names and STRATEGY not in keys
         short = shorten_keys([*keys]) | {TARGET if is_method else STRATEGY: "method"}
-        short |= {key: key for key in keys if short[key] in VAGUE}
+        short |= {key: key for key in keys if short[key] in AMBIGUOUS_KEYS}
         return {
             key: self.custom_labels.get(key) or self.custom_labels.get(short[key], short[key])
             for key in keys
@@ -110,7 +112,11 @@ class Names:
 
     def format_metric(self, key: str) -> str:
         """Return the display name of a metric or a cost."""
-        name = self.apply_time_kind(WORDS[key]) if key in WORDS else name_of(key)
+        name = (
+            self.apply_time_kind(METRIC_LABELS[key])
+            if key in METRIC_LABELS
+            else get_metric_label(key)
+        )
         return self.custom_labels.get(key) or name
 
     def apply_time_kind(self, label: str) -> str:
@@ -119,7 +125,7 @@ class Names:
 
     def get_display_factor(self, metric: str) -> int:
         """Return 100 if a metric is displayed in percent, and 1 otherwise."""
-        return 100 if self.percent and FRACTIONS.fullmatch(metric) else 1
+        return 100 if self.percent and FRACTION_METRICS.fullmatch(metric) else 1
 
     def add_unit(self, metric: str, label: str) -> str:
         """Return the label of a metric, marked if the metric is shown in percent."""
@@ -134,7 +140,7 @@ class Names:
     ) -> str:
         """Format `keys` as "name = value, ..."; `empty` replaces a missing value ("" omits it).
 
-        >>> Names().format_settings({"strategy": "vrl_sgd", "partition.alpha": "1"}, ["partition.alpha"])
+        >>> DisplayNames().format_settings({"strategy": "vrl_sgd", "partition.alpha": "1"}, ["partition.alpha"])
         'alpha = 1'
         """
         (row,) = self.merge_method_keys([{key: row[key] for key in keys}])
@@ -153,7 +159,8 @@ class Names:
         spelled = [{key: self.format_value(key, row[key]) for key in keys} for row in rows]
         varied = [key for key in keys if len({row[key] for row in rows}) > 1]
         return [
-            one.replace("  ", ", ") for one in labels(spelled, self._build_key_prefixes(varied))
+            one.replace("  ", ", ")
+            for one in build_labels(spelled, self._build_key_prefixes(varied))
         ]
 
     def merge_method_keys(self, rows: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
@@ -177,10 +184,10 @@ class Names:
 
     def _name_variant(self, row: Mapping[str, str]) -> Mapping[str, str]:
         """Replace `fedopt` and its optimizer with the variant's name, unless either has a label."""
-        variant = row.get("strategy", ""), row.get(VARIANT, "")
+        variant = row.get("strategy", ""), row.get(VARIANT_KEY, "")
         if variant not in VARIANTS or self.custom_labels.keys() & {*variant}:
             return row
-        return {**row, "strategy": VARIANTS[variant], VARIANT: ""}
+        return {**row, "strategy": VARIANTS[variant], VARIANT_KEY: ""}
 
     def _build_key_prefixes(self, keys: Sequence[str]) -> dict[str, str]:
         """Return the prefix "name = " of each key; "" if its values need no prefix."""
@@ -191,38 +198,40 @@ class Names:
         }
 
 
-PLAIN = Names()
+DEFAULT_NAMES = DisplayNames()
 
 
 @cache
 def read_strategy_spellings() -> dict[str, str]:
     """Return the names of the methods as their papers spell them."""
-    return tomllib.loads((HOME / "strategies/spellings.toml").read_text(encoding="utf-8"))
+    return tomllib.loads((INSTALL_ROOT / "strategies/spellings.toml").read_text(encoding="utf-8"))
 
 
-def name_of(metric: str) -> str:
+def get_metric_label(metric: str) -> str:
     """Return the default display name of a metric or cost."""
-    return WORDS.get(metric, metric.replace("_", " "))
+    return METRIC_LABELS.get(metric, metric.replace("_", " "))
 
 
-def column(values: Sequence[tuple[float, float]]) -> list[str]:
+def format_mean_column(values: Sequence[tuple[float, float]]) -> list[str]:
     """Format (mean, deviation) pairs with a common number of decimals; "-" for a nan mean.
 
     A deviation of nan means a single run. The smallest deviation gets one significant digit, and
     the smallest mean at most four.
 
-    >>> column([(0.9044, 0.0073), (0.8963, 0.0112), (0.5, 0.0), (0.5, float("nan"))])
+    >>> format_mean_column([(0.9044, 0.0073), (0.8963, 0.0112), (0.5, 0.0), (0.5, float("nan"))])
     ['0.904 ± 0.007', '0.896 ± 0.011', '0.500 ± 0.000', '0.500']
-    >>> column([(12.52, 2.2e-15), (3.0, 0.0)]), column([(3419.0, 105.4)])
+    >>> format_mean_column([(12.52, 2.2e-15), (3.0, 0.0)]), format_mean_column([(3419.0, 105.4)])
     (['12.52', '3.00'], ['3419 ± 105'])
-    >>> column([(1.552e-12, 5e-14), (0.25, float("nan"))])
+    >>> format_mean_column([(1.552e-12, 5e-14), (0.25, float("nan"))])
     ['1.55e-12 ± 5e-14', '2.50e-01']
     """
-    clean = [(mean, 0.0 if one <= NOISE * abs(mean) else one) for mean, one in values]
+    clean = [(mean, 0.0 if one <= ROUNDING_TOLERANCE * abs(mean) else one) for mean, one in values]
     finite = [(mean, deviation) for mean, deviation in clean if isfinite(mean)]
     sizes = [abs(mean) for mean, _ in finite if mean] or [1.0]
     decimals = _choose_decimal_places(finite, min(sizes))
-    is_fixed_point = decimals <= LONGEST and (max(sizes) < WIDEST * min(sizes) or not decimals)
+    is_fixed_point = decimals <= MAX_DECIMALS and (
+        max(sizes) < MAX_RATIO * min(sizes) or not decimals
+    )
     if is_fixed_point and max(sizes) < 1e15:
         mean_format = deviation_format = f".{decimals}f"
     else:
@@ -242,7 +251,7 @@ def column(values: Sequence[tuple[float, float]]) -> list[str]:
 
 def _choose_decimal_places(values: Sequence[tuple[float, float]], smallest: float) -> int:
     """Return the decimals for (mean, deviation) pairs, given the smallest nonzero |mean|."""
-    limit = max(0, DIGITS - 1 - floor(log10(smallest)))
+    limit = max(0, MAX_DIGITS - 1 - floor(log10(smallest)))
     if deviations := [one for _, one in values if 0 < one < float("inf")]:
         return min(limit, max(0, -floor(log10(min(deviations)))))
     sufficient = (n for n in range(limit) if all(round(x, n) == round(x, limit) for x, _ in values))
@@ -257,10 +266,12 @@ def format_interval_columns(rows: Sequence[Sequence[float]]) -> tuple[list[str],
     >>> format_interval_columns([(0.0213, 0.0191, 0.0235), (-0.2, -0.5, 0.1)])
     (['0.0213', '-0.2000'], ['[0.0191, 0.0235]', '[-0.5000, 0.1000]'])
     """
-    widths = [(high - low) / 4 for mean, low, high in rows if high - low > NOISE * abs(mean)]
+    widths = [
+        (high - low) / 4 for mean, low, high in rows if high - low > ROUNDING_TOLERANCE * abs(mean)
+    ]
     sizes = widths or [abs(mean) / 10 for mean, _, _ in rows if isfinite(mean) and mean] or [10.0]
     decimals = max(0, 1 - floor(log10(min(sizes))))
-    form = f"z.{decimals}f" if decimals <= LONGEST else "z.2e"
+    form = f"z.{decimals}f" if decimals <= MAX_DECIMALS else "z.2e"
     return (
         ["-" if isnan(mean) else f"{mean:{form}}" for mean, _, _ in rows],
         ["-" if isnan(low) else f"[{low:{form}}, {high:{form}}]" for _, low, high in rows],

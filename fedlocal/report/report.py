@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
-from fedlocal.report.analysis.budgets import note_budgets
+from fedlocal.report.analysis.budgets import list_budget_notes
 from fedlocal.report.analysis.by_client import split_by_client
 from fedlocal.report.analysis.comparable import drop_incomparable_metrics
 from fedlocal.report.analysis.comparison_keys import (
@@ -16,9 +16,9 @@ from fedlocal.report.analysis.comparison_keys import (
     split_comparison_keys,
 )
 from fedlocal.report.analysis.dense_broadcast import note_dense_broadcast
-from fedlocal.report.analysis.final_metrics import Finals
+from fedlocal.report.analysis.final_metrics import FinalResults
 from fedlocal.report.analysis.measured_seconds import (
-    describe_time,
+    describe_time_kind,
     has_measured_seconds,
     note_measured_seconds,
 )
@@ -29,22 +29,22 @@ from fedlocal.report.analysis.target import (
     check_target,
     choose_target_accuracy,
     find_shared_target,
-    tabulate_target,
+    tabulate_target_costs,
 )
-from fedlocal.report.analysis.tuning import Tuned, select_best_values
-from fedlocal.report.analysis.unequal import note_conditions, note_protocols
+from fedlocal.report.analysis.tuning import TuningResult, select_best_values
+from fedlocal.report.analysis.unequal import note_unequal_conditions, note_unequal_protocols
 from fedlocal.report.analysis.update_shares import note_update_shares
 from fedlocal.report.figures.heat_maps import (
     choose_default_metric,
     choose_heat_map_keys,
     explain_skipped_heat_maps,
 )
-from fedlocal.report.figures.lines import USUAL, Design
-from fedlocal.report.method_names import find_user_methods
+from fedlocal.report.figures.lines import DEFAULT_FIGURE_OPTIONS, FigureOptions
+from fedlocal.report.method_names import find_custom_strategies
 from fedlocal.report.overrides import add_per_strategy_keys, flatten_to_text, get_resolved_value
-from fedlocal.report.printing import Names, read_strategy_spellings
+from fedlocal.report.printing import DisplayNames, read_strategy_spellings
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.selection.conditions import expose_conditions
+from fedlocal.report.selection.conditions import add_condition_overrides
 from fedlocal.report.selection.groups import (
     group_runs,
     mark_data_versions,
@@ -58,7 +58,7 @@ from fedlocal.report.selection.lengths import drop_unused_round_limits, separate
 from fedlocal.report.selection.record_notes import list_record_notes
 from fedlocal.report.selection.scoring_notes import list_scoring_notes
 from fedlocal.report.selection.stored_warnings import list_warnings
-from fedlocal.report.tabular.published import Comparison, compare_with_published
+from fedlocal.report.tabular.published import PublishedComparison, compare_with_published
 from fedlocal.report.tabular.tables import tabulate_groups, tabulate_runs
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.utils.run_layout import LEDGER
@@ -117,8 +117,8 @@ class Report:
     heat_map_keys: tuple[str, str] | None
     metric: str
     notes: list[str]
-    figure_options: Design = USUAL
-    tuning: Tuned | None = None
+    figure_options: FigureOptions = DEFAULT_FIGURE_OPTIONS
+    tuning: TuningResult | None = None
 
     @cached_property
     def displayed_groups(self) -> list[Group]:
@@ -131,7 +131,7 @@ class Report:
         return _select_heat_groups(self.groups, self.figure_options.names, self.heat_map_keys)
 
     @cached_property
-    def published_comparisons(self) -> list[Comparison]:
+    def published_comparisons(self) -> list[PublishedComparison]:
         """Comparisons of the groups with the published results that their recipes state."""
         return compare_with_published(self.groups)
 
@@ -147,10 +147,10 @@ class Report:
         return [
             *note_missing_keys(self.runs),
             *note_identical_weights(self.runs),
-            *note_budgets(self.runs),
+            *list_budget_notes(self.runs),
             *list_record_notes(select_finished(self.groups)),
-            *note_conditions(self.displayed_groups, comparison_keys, names),
-            *note_protocols(finished, comparison_keys, names),
+            *note_unequal_conditions(self.displayed_groups, comparison_keys, names),
+            *note_unequal_protocols(finished, comparison_keys, names),
             *note_dense_broadcast(self.runs, names),
             *note_update_shares(self.runs),
         ]
@@ -172,17 +172,17 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     Raises:
         ValueError: An option does not fit the runs; names the values that would.
     """
-    runs, notes = _timed(runs, options.clock)
+    runs, notes = _apply_clock_changes(runs, options.clock)
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
     runs, new_notes = mark_data_versions(runs)
-    runs, compared = expose_conditions(runs, options.compared)
+    runs, compared = add_condition_overrides(runs, options.compared)
     runs, compared, schedule_notes = separate_by_schedule_length(runs, compared)
     uncapped, limit_notes = drop_unused_round_limits(runs)
     groups = group_runs(uncapped)
     notes = notes + new_notes + schedule_notes + limit_notes + note_unequal_repeats(groups)
-    names = _read_labels(options.labels, groups)
-    names = replace(names, percent=percent, time_kind=describe_time(runs))
+    names = _build_display_names(options.labels, groups)
+    names = replace(names, percent=percent, time_kind=describe_time_kind(runs))
     tuned = select_best_values(groups, options.best, options.by) if options.best else None
     if tuned is not None:
         groups = tuned.groups
@@ -203,11 +203,11 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
             raise ValueError(reason)
         heat_keys = None
         notes = [*notes, reason]
-    target, reason = _target(select_finished(groups) or groups, options.target)
+    target, reason = _choose_target(select_finished(groups) or groups, options.target)
     has_time_per_example = options.clock is not None and "seconds_per_example" in options.clock
     remarks = note_mixed_datasets(runs) + note_unequal_training_sets(runs) + notes
     remarks += list_scoring_notes(runs) + note_measured_seconds(runs)
-    remarks += _note_untimed_copies(runs)
+    remarks += _note_untimed_duplicates(runs)
     if not has_time_per_example:
         remarks += _note_untimed_batch_sizes(runs)
     return Report(
@@ -217,17 +217,17 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         tabulate_groups(groups if tuned is None else tuned.groups_with_best_values),
         target,
         reason,
-        None if target is None else tabulate_target(groups, target),
+        None if target is None else tabulate_target_costs(groups, target),
         heat_keys,
         _choose_heat_map_metric(groups, options.metric),
         remarks,
-        Design(names=names, compared=compared),
+        FigureOptions(names=names, compared=compared),
         tuned,
     )
 
 
 def _select_heat_groups(
-    groups: list[Group], names: Names, keys: tuple[str, str] | None
+    groups: list[Group], names: DisplayNames, keys: tuple[str, str] | None
 ) -> list[Group]:
     """Merge the keys that identify each group's method, unless that alters a heat map axis."""
     merged = names.relabel_groups(groups)
@@ -238,14 +238,14 @@ def _select_heat_groups(
     return merged
 
 
-def _read_labels(arguments: Sequence[str], groups: list[Group]) -> Names:
+def _build_display_names(arguments: Sequence[str], groups: list[Group]) -> DisplayNames:
     """Build the display names from the `--label` arguments and the runs' custom strategies."""
     runs = [run for group in groups for run in group.runs]
-    custom = find_user_methods(runs, read_strategy_spellings())
+    custom = find_custom_strategies(runs, read_strategy_spellings())
     allowed = (
         {*_list_labelable_names(groups), *custom.names, *custom.names.values()} if arguments else ()
     )
-    return replace(Names.from_label_arguments(arguments, allowed), custom_strategies=custom)
+    return replace(DisplayNames.from_label_arguments(arguments, allowed), custom_strategies=custom)
 
 
 def _list_labelable_names(groups: list[Group]) -> set[str]:
@@ -253,12 +253,12 @@ def _list_labelable_names(groups: list[Group]) -> set[str]:
     rows = [group.settings for group in (*groups, *split_by_client(groups))]
     keys = {name for key in rows[-1] for name in (key, key.rpartition(".")[2])}
     values = {value for row in rows for value in row.values()}
-    return {*keys, *values, *Finals(groups, 1.0).metrics, *(axis.key for axis in AXES)}
+    return {*keys, *values, *FinalResults(groups, 1.0).metrics, *(axis.key for axis in AXES)}
 
 
-def _note_untimed_copies(runs: list[FinishedRun]) -> list[str]:
+def _note_untimed_duplicates(runs: list[FinishedRun]) -> list[str]:
     """Return a note on runs from before 0.4, whose simulated time ignores duplicated examples."""
-    paths = {run.label: run.folder / LEDGER for run in runs if _has_copies(run)}
+    paths = {run.label: run.folder / LEDGER for run in runs if _has_duplicated_examples(run)}
     legacy = [label for label, path in paths.items() if load_ledger(path).examples is None]
     if not legacy:
         return []
@@ -282,7 +282,7 @@ def _note_untimed_batch_sizes(runs: list[FinishedRun]) -> list[str]:
     ]
 
 
-def _has_copies(run: FinishedRun) -> bool:
+def _has_duplicated_examples(run: FinishedRun) -> bool:
     """Return whether a run trained in mini-batches on duplicated examples, and has a ledger."""
     # A full batch is one step, whatever it holds.
     batches = run.summary.get("config", {}).get("batch_size") != 0
@@ -290,14 +290,18 @@ def _has_copies(run: FinishedRun) -> bool:
     return bool(copies) and (run.folder / LEDGER).exists()
 
 
-def _timed(
+def _apply_clock_changes(
     runs: list[FinishedRun], clock: dict[str, Any] | None
 ) -> tuple[list[FinishedRun], list[str]]:
     """Return (runs, notes), with the simulated time recomputed if `clock` has any settings."""
     if not clock:
         return runs, []
     # A clock imports torch.
-    from fedlocal.report.analysis.retimed import describe_reasons, list_extrapolations, retime_runs
+    from fedlocal.report.analysis.retimed import (
+        format_skip_reasons,
+        list_extrapolation_warnings,
+        retime_runs,
+    )
 
     runs, left_out = retime_runs(runs, clock)
     settings = ", ".join(f"{key}={value}" for key, value in flatten_to_text(clock).items())
@@ -305,16 +309,16 @@ def _timed(
         f"simulated seconds are recomputed for a clock with {settings}, instead of the runs' own"
         " clock"
     ]
-    notes += list_extrapolations([run for run in runs if run.label not in left_out])
+    notes += list_extrapolation_warnings([run for run in runs if run.label not in left_out])
     if left_out:
-        reasons = describe_reasons(left_out)
+        reasons = format_skip_reasons(left_out)
         notes.append(
             f"some runs have no simulated seconds, since they cannot be timed again: {reasons}"
         )
     return runs, notes
 
 
-def _target(groups: list[Group], requested: float | None) -> tuple[float | None, str]:
+def _choose_target(groups: list[Group], requested: float | None) -> tuple[float | None, str]:
     """Return (target for time to accuracy, description of how it was chosen).
 
     The target is `requested`, else the runs' `goal.target`, else an accuracy that half of the

@@ -11,7 +11,7 @@ from fedlocal._compat.import_hooks import present_name
 from fedlocal.report.selection.later_settings import fill_missing_defaults
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import escape_surrogates
-from fedlocal.utils.formats import check_format, with_lost_metrics
+from fedlocal.utils.formats import check_format, mask_diverged_metrics
 from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
 from fedlocal.utils.used_settings import read_used_settings
@@ -30,9 +30,9 @@ SUMMARY_TYPES = {
     "cross_validation": dict,
 }
 # Columns of metrics.csv without which a row has no place on any axis.
-PLACES = ("round", "local_steps", "uplink_bytes", "downlink_bytes")
+PROGRESS_COLUMNS = ("round", "local_steps", "uplink_bytes", "downlink_bytes")
 # Columns that say nothing of the model.
-NO_RESULT = (*PLACES, "period", "lr", "sim_seconds", "wall_seconds")
+NON_RESULT_COLUMNS = (*PROGRESS_COLUMNS, "period", "lr", "sim_seconds", "wall_seconds")
 
 
 class Repeat(NamedTuple):
@@ -114,7 +114,7 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
             f"no finished run in {searched}: no summary.json there or below; give the folder of a"
             " run or of a sweep"
         )
-    return [*map(read_run, run_folders, labels_of(run_folders))]
+    return [*map(read_run, run_folders, build_run_labels(run_folders))]
 
 
 def find_folders(folders: list[Path], *names: str) -> list[Path]:
@@ -123,13 +123,13 @@ def find_folders(folders: list[Path], *names: str) -> list[Path]:
     return sorted({path.parent.resolve() for path in files}, key=_build_natural_sort_key)
 
 
-def labels_of(folders: list[Path]) -> list[str]:
+def build_run_labels(folders: list[Path]) -> list[str]:
     """Return a label for each run folder: its path relative to the common parent folder."""
     common = commonpath([folder.parent for folder in folders])
     return [escape_surrogates(str(folder.relative_to(common))) for folder in folders]
 
 
-def unfinished_notes(folders: list[Path]) -> list[str]:
+def note_unfinished_runs(folders: list[Path]) -> list[str]:
     """Return a note on the unfinished runs in or below the folders; [] if there are none."""
     started = {path.parent for folder in folders for path in folder.rglob(ORIGIN)}
     unfinished = sorted(
@@ -165,12 +165,12 @@ def parse_rows(path: Path, text: str) -> list[dict[str, Any]]:
         cells = csv.DictReader(io.StringIO(text))
         rows = [{key: _parse_number(cell) for key, cell in row.items()} for row in cells]
         for number, row in enumerate(rows, start=1):
-            missing = [key for key in PLACES if row.get(key) is None]
+            missing = [key for key in PROGRESS_COLUMNS if row.get(key) is None]
             # This one may be empty.
             missing += {"sim_seconds"} - row.keys()
             if missing:
                 raise ValueError(f"row {number} has no {missing[0]}")
-        return [with_lost_metrics(row) for row in rows]
+        return [mask_diverged_metrics(row) for row in rows]
 
 
 def _build_natural_sort_key(path: Path) -> list[Any]:
@@ -188,7 +188,7 @@ def read_run(folder: Path, label: str) -> FinishedRun:
         _check_summary(summary, rows)
         check_format(path, summary.get("format", 0))
     last_row = rows[-1] if rows else {}
-    for key in PLACES:
+    for key in PROGRESS_COLUMNS:
         if summary.get(key, last_row.get(key)) != last_row.get(key):
             raise ValueError(
                 f"{folder / METRICS_CSV} ends with {key} {last_row.get(key)}, and summary.json with"
@@ -196,7 +196,9 @@ def read_run(folder: Path, label: str) -> FinishedRun:
             )
     if summary.get("divergence") and rows:
         # The last metrics of a diverged run may be finite, but are not a valid result.
-        invalid = [k for k, v in rows[-1].items() if isinstance(v, float) and k not in NO_RESULT]
+        invalid = [
+            k for k, v in rows[-1].items() if isinstance(v, float) and k not in NON_RESULT_COLUMNS
+        ]
         rows[-1] |= dict.fromkeys(invalid, nan)
         summary |= dict.fromkeys(invalid)
     return FinishedRun(folder, label, rows, upgrade_summary_settings(summary))

@@ -11,16 +11,21 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from fedlocal.config.per_strategy import PER_STRATEGY
-from fedlocal.report.analysis.series import is_evaluation
-from fedlocal.report.overrides import describe_usual_values, labels, list_varied_keys, shorten_keys
-from fedlocal.report.printing import PLAIN, Names
-from fedlocal.utils.escaping import terminal, visible
+from fedlocal.report.analysis.series import is_evaluation_metric
+from fedlocal.report.overrides import (
+    build_labels,
+    describe_majority_values,
+    list_varied_keys,
+    shorten_keys,
+)
+from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
+from fedlocal.utils.escaping import escape_controls, escape_rich
 from fedlocal.utils.plurals import format_count
 
 if TYPE_CHECKING:
     from fedlocal.report.report import Report
     from fedlocal.report.tabular.paper_table import PaperTable
-    from fedlocal.report.tabular.published import Comparison
+    from fedlocal.report.tabular.published import PublishedComparison
 
 # Key in the row: heading, format.
 COLUMNS = {
@@ -47,7 +52,7 @@ COLUMNS = {
 }
 # Columns that are shown where another one is empty. Data or parts of models on other machines have
 # no train loss, and numbers to predict no accuracy.
-IN_PLACE_OF = {
+FALLBACK_COLUMNS = {
     "local_loss": "train_loss",
     "test_loss": "test_accuracy",
     "client_loss_mean": "client_accuracy_mean",
@@ -55,30 +60,30 @@ IN_PLACE_OF = {
     "client_accuracy_p10": "client_accuracy_worst10",
 }
 # Columns that give a run's folder and length, and are not settings.
-PLACE = ("run", "round", "local_steps")
+RUN_COLUMNS = ("run", "round", "local_steps")
 # Settings of up to this many characters are never wrapped.
-WHOLE = 20
+MAX_UNWRAPPED_CHARS = 20
 
 
-def show(report: "Report", folder: Path) -> None:
+def show_report(report: "Report", folder: Path) -> None:
     """Print a report: the shared settings, a table of results, and notes.
 
     Runs that differ in seed and fold alone have one row.
     """
-    from fedlocal.report.tabular.tables import apply_names
+    from fedlocal.report.tabular.tables import apply_display_names
 
     names = report.figure_options.names
-    table = apply_names(report.run_table, names).to_dict("records")
-    settings = [key for key in table[0] if key not in COLUMNS and not is_evaluation(key)]
+    table = apply_display_names(report.run_table, names).to_dict("records")
+    settings = [key for key in table[0] if key not in COLUMNS and not is_evaluation_metric(key)]
     texts = [{key: str(row[key]) for key in settings} for row in table]
     shared_keys = [
         key for key in settings if len({row[key] for row in texts}) == 1 and texts[0][key]
     ]
     shared = _describe_shared_settings({key: table[0][key] for key in shared_keys}, len(table))
     shows_means = len(report.groups) < len(table) and any(group.size > 1 for group in report.groups)
-    majority_note = "" if shows_means else describe_usual_values(_drop_run_columns(texts))
+    majority_note = "" if shows_means else describe_majority_values(_drop_run_columns(texts))
     if head := "; ".join(filter(None, (shared, majority_note))):
-        print(visible(head))
+        print(escape_controls(head))
     if shows_means:
         from fedlocal.report.tabular.for_paper import build_paper_tables
 
@@ -86,16 +91,16 @@ def show(report: "Report", folder: Path) -> None:
     else:
         print_rows(table, list_varied_keys(texts), names)
     show_published(report.published_comparisons, names)
-    print(visible(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
+    print(escape_controls(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
     if not shows_means:
         for remark in report.run_table_notes:
-            print(visible(remark))
+            print(escape_controls(remark))
 
 
 def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
     """Return the settings and the length that all runs have in common; "" if there are none."""
     settings = [
-        f"{key}={value}" for key, value in shared.items() if key not in (*PLACE, PER_STRATEGY)
+        f"{key}={value}" for key, value in shared.items() if key not in (*RUN_COLUMNS, PER_STRATEGY)
     ]
     nouns = {"round": "round", "local_steps": "local step"}
     length = [
@@ -108,7 +113,9 @@ def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
     return f"all runs: {text}" if text and run_count > 1 else text
 
 
-def show_published(comparisons: "Sequence[Comparison]", names: Names = PLAIN) -> None:
+def show_published(
+    comparisons: "Sequence[PublishedComparison]", names: DisplayNames = DEFAULT_NAMES
+) -> None:
     """Print our results next to the published ones, if the runs' recipes state any."""
     from fedlocal.report.tabular.published import build_published_table
 
@@ -130,16 +137,18 @@ def show_published_run(folder: Path) -> None:
 
 def show_table(table: "PaperTable") -> None:
     """Print a table for a paper with its notes; an asterisk replaces bold type."""
-    texts = table.texts.map(visible)
+    texts = table.texts.map(escape_controls)
     marks = table.is_bold.apply(lambda bold: bold.map({True: "*", False: " " * bool(bold.any())}))
-    columns = {visible(str(name)): [*texts[name] + marks[name]] for name in texts}
+    columns = {escape_controls(str(name)): [*texts[name] + marks[name]] for name in texts}
     count = len(texts.columns) - table.result_column_count
     _print_columns(dict([*columns.items()][:count]), dict([*columns.items()][count:]), count)
     for note in table.notes:
-        print(visible(note.replace("Bold:", "*:")))
+        print(escape_controls(note.replace("Bold:", "*:")))
 
 
-def show_rounds(history: list[dict[str, Any]], count: int = 10, names: Names = PLAIN) -> None:
+def show_rounds(
+    history: list[dict[str, Any]], count: int = 10, names: DisplayNames = DEFAULT_NAMES
+) -> None:
     """Print about `count` evaluated rounds of a run, evenly spaced, the last among them.
 
     Without any evaluated round it prints about `count` of all rounds.
@@ -172,13 +181,15 @@ def format_time_spent(summary: dict[str, Any]) -> str:
     return f"  {summary['wall_seconds']:.1f} s ({each})"
 
 
-def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = PLAIN) -> None:
+def print_rows(
+    rows: list[dict[str, Any]], settings: list[str], names: DisplayNames = DEFAULT_NAMES
+) -> None:
     """Print a table of runs or rounds: the columns in `settings`, then all defined metrics."""
     shown = [key for key in _list_metrics(rows) if any(row.get(key) is not None for row in rows)]
-    shown = [key for key in shown if IN_PLACE_OF.get(key) not in shown]
+    shown = [key for key in shown if FALLBACK_COLUMNS.get(key) not in shown]
     metrics = {
-        names.add_unit(key, names.apply_time_kind(_get_style(key)[0])): [
-            _cell(key, row.get(key), names) for row in rows
+        names.add_unit(key, names.apply_time_kind(_get_column_format(key)[0])): [
+            _format_cell(key, row.get(key), names) for row in rows
         ]
         for key in shown
     }
@@ -186,12 +197,14 @@ def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = P
     headings = {
         key: key if name in metrics else name for key, name in shorten_keys(settings).items()
     }
-    texts = {name: [visible(str(row[key])) for row in rows] for key, name in headings.items()}
-    min_width = sum(min(WHOLE, _width(cells)) + 2 for cells in texts.values())
-    min_width += sum(_width([name, *cells]) + 2 for name, cells in metrics.items())
+    texts = {
+        name: [escape_controls(str(row[key])) for row in rows] for key, name in headings.items()
+    }
+    min_width = sum(min(MAX_UNWRAPPED_CHARS, _measure_width(cells)) + 2 for cells in texts.values())
+    min_width += sum(_measure_width([name, *cells]) + 2 for name, cells in metrics.items())
     others = _drop_run_columns([{key: str(row[key]) for key in settings} for row in rows])
-    if "run" in texts and (min_width > _create_console().width or describe_usual_values(others)):
-        texts = {"run": texts["run"], "settings": labels(others)}
+    if "run" in texts and (min_width > _create_console().width or describe_majority_values(others)):
+        texts = {"run": texts["run"], "settings": build_labels(others)}
     _print_columns(texts, metrics)
 
 
@@ -208,9 +221,9 @@ def _list_metrics(rows: list[dict[str, Any]]) -> list[str]:
     return [*usual[:place], *further, *usual[place:]]
 
 
-def _get_style(key: str) -> tuple[str, Callable[[Any], str]]:
+def _get_column_format(key: str) -> tuple[str, Callable[[Any], str]]:
     """Return (heading, function that formats a value) for a metric column."""
-    return COLUMNS.get(key, (visible(key.replace("_", " ", 1)), "{:.4g}".format))
+    return COLUMNS.get(key, (escape_controls(key.replace("_", " ", 1)), "{:.4g}".format))
 
 
 def _create_console() -> Console:
@@ -228,17 +241,21 @@ def _print_columns(
     """
     console = _create_console()
     while metrics:
-        settings_width = sum(min(WHOLE, _width(cells)) + 2 for cells in settings.values())
-        part = _fitting(metrics, console.width - settings_width)
+        settings_width = sum(
+            min(MAX_UNWRAPPED_CHARS, _measure_width(cells)) + 2 for cells in settings.values()
+        )
+        part = _select_fitting_columns(metrics, console.width - settings_width)
         table = Table(box=None, header_style="bold")
         for name, cells in settings.items():
             # In a narrow terminal long texts go over several lines, and numbers stay whole.
-            min_width = min(WHOLE, _width(cells))
-            table.add_column(terminal(name), justify="right", overflow="fold", min_width=min_width)
+            min_width = min(MAX_UNWRAPPED_CHARS, _measure_width(cells))
+            table.add_column(
+                escape_rich(name), justify="right", overflow="fold", min_width=min_width
+            )
         for name in part:
-            table.add_column(terminal(name), justify="right", no_wrap=True)
+            table.add_column(escape_rich(name), justify="right", no_wrap=True)
         for cells in zip(*settings.values(), *part.values(), strict=True):
-            table.add_row(*map(terminal, cells))
+            table.add_row(*map(escape_rich, cells))
         console.print(table)
         metrics = {name: cells for name, cells in metrics.items() if name not in part}
         settings = dict([*settings.items()][:repeated])
@@ -246,23 +263,25 @@ def _print_columns(
 
 def _drop_run_columns(rows: list[dict[str, str]]) -> list[dict[str, str]]:
     """Return the settings without the folder and the length of each run."""
-    return [{key: row[key] for key in row if key not in PLACE} for row in rows]
+    return [{key: row[key] for key in row if key not in RUN_COLUMNS} for row in rows]
 
 
-def _fitting(metrics: dict[str, list[str]], max_width: int) -> dict[str, list[str]]:
+def _select_fitting_columns(metrics: dict[str, list[str]], max_width: int) -> dict[str, list[str]]:
     """Return the first columns that fit into the given width, at least one."""
-    widths = accumulate(_width([name, *cells]) + 2 for name, cells in metrics.items())
+    widths = accumulate(_measure_width([name, *cells]) + 2 for name, cells in metrics.items())
     count = sum(width <= max_width for width in widths)
     return dict([*metrics.items()][: max(1, count)])
 
 
-def _width(texts: list[str]) -> int:
+def _measure_width(texts: list[str]) -> int:
     """Return the width of the widest text, in terminal cells."""
     return max(map(cell_len, texts))
 
 
-def _cell(key: str, value: Any, names: Names) -> str:
+def _format_cell(key: str, value: Any, names: DisplayNames) -> str:
     """Format a metric's value for the terminal; "" for None."""
     if value is None:
         return ""
-    return _get_style(key)[1](value) if names.get_display_factor(key) == 1 else f"{value:.2f}"
+    return (
+        _get_column_format(key)[1](value) if names.get_display_factor(key) == 1 else f"{value:.2f}"
+    )

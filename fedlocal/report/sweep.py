@@ -11,7 +11,7 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.search import allow_failed_grid_trials
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.run_layout import FAILED, SUMMARY, SWEEP
-from fedlocal.utils.secret_files import SUBMITIT, hide_seed, is_private
+from fedlocal.utils.secret_files import SUBMITIT, is_private, protect_seed_files
 
 
 class SweepReport(Callback):
@@ -44,24 +44,24 @@ class SweepReport(Callback):
         # Every command imports this file, and few end a sweep.
         from fedlocal.report.report import ReportOptions, build_report
         from fedlocal.report.runs import read_runs
-        from fedlocal.report.show import show
+        from fedlocal.report.show import show_report
         from fedlocal.report.write import (
-            hide_private_report,
             note_outdated_comparison,
+            restrict_report_permissions,
             write_report,
         )
-        from fedlocal.utils.escaping import visible
+        from fedlocal.utils.escaping import escape_controls
 
         folder = Path(config.hydra.sweep.dir)
         if any(folder.rglob(SUMMARY)):
             report = build_report(read_runs([folder]), ReportOptions())
             for note in [*report.notes, *note_outdated_comparison(report, folder)]:
-                print(visible(f"fedlocal: {note}"), file=sys.stderr)
+                print(escape_controls(f"fedlocal: {note}"), file=sys.stderr)
             # First the table: the figures take a few seconds.
-            show(report, folder)
+            show_report(report, folder)
             show_failed_jobs(folder / FAILED)
             SweepReport.needs_failure_list = False
-            with hide_private_report(report, folder):
+            with restrict_report_permissions(report, folder):
                 write_report(report, folder)
 
 
@@ -80,7 +80,7 @@ def _prepare_secret_records(folder: Path, has_submitit: bool) -> None:
     (folder / SUBMITIT if has_submitit else folder).mkdir(parents=True, exist_ok=True)
     if not (folder / SWEEP).exists():
         (folder / SWEEP).touch()
-    hide_seed(folder)
+    protect_seed_files(folder)
 
 
 def show_failed_jobs(file: Path) -> None:

@@ -13,7 +13,7 @@ from omegaconf import DictConfig, OmegaConf
 from safetensors.torch import load_file
 from torch import nn
 
-from fedlocal.config.components import loss_function
+from fedlocal.config.components import instantiate_loss
 from fedlocal.config.model import (
     build_model_factory,
     has_client_id_parameter,
@@ -21,21 +21,21 @@ from fedlocal.config.model import (
     select_scaling,
 )
 from fedlocal.config.target_lookup import search_working_directory
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.report.checkpoint_model import export_checkpoint
-from fedlocal.report.new_inputs import NewInputs, read_inputs, read_preprocessing
+from fedlocal.report.new_inputs import PredictionInputs, read_inputs, read_preprocessing
 from fedlocal.report.new_outputs import compute_outputs
 from fedlocal.report.runs import read_runs
-from fedlocal.runs.results.adapter_only import check_whole_model
+from fedlocal.runs.results.adapter_only import check_not_adapter_only
 from fedlocal.runs.results.client_names import read_client_names
 from fedlocal.runs.results.method_files import get_client_file
 from fedlocal.runs.results.site_folder import read_site_model
 from fedlocal.utils.checks import check_types
 from fedlocal.utils.checksums import check_unchanged
-from fedlocal.utils.escaping import csv_cell
-from fedlocal.utils.formats import with_present_targets
+from fedlocal.utils.escaping import escape_csv_cell
+from fedlocal.utils.formats import update_target_paths
 from fedlocal.utils.run_layout import (
     CLIENT_SCORES,
     MODEL,
@@ -128,39 +128,39 @@ def _predict_from_files(
 
     `model_dir` is the run's `folder`, or a temporary export of an unfinished run's checkpoint.
     """
-    cfg = OmegaConf.create(with_present_targets(summary["config"]))
+    cfg = OmegaConf.create(update_target_paths(summary["config"]))
     assert isinstance(cfg, DictConfig)
     preprocessing = read_preprocessing(model_dir)
-    suffix = _choose_round(folder, summary.get("best_round"), best)
+    suffix = _choose_model_suffix(folder, summary.get("best_round"), best)
     client_index = (
         None if client is None else _resolve_client_index(client, folder, model_dir, cfg.K)
     )
     inputs = read_inputs(rows, preprocessing, cfg.dataset)
-    model = _choose_model(folder, model_dir, suffix, summary, cfg, inputs, client_index)
+    model = _load_requested_model(folder, model_dir, suffix, summary, cfg, inputs, client_index)
     return inputs.tabulate(compute_outputs(folder, model, inputs, scoring or Scoring()))
 
 
-def _choose_model(
+def _load_requested_model(
     folder: Path,
     model_dir: Path,
     suffix: str,
     summary: Mapping[str, Any],
     cfg: DictConfig,
-    inputs: NewInputs,
+    inputs: PredictionInputs,
     client: int | None,
 ) -> nn.Module:
     """Load the global model, or the personalized model of `client`, from `model_dir`.
 
     `suffix` is ".best" for the best round and "" for the last. `folder` names the run in errors.
     """
-    check_whole_model(get_client_file(model_dir, client or 0, suffix).with_suffix(""))
-    check_whole_model(model_dir / insert_suffix(MODEL, suffix))
+    check_not_adapter_only(get_client_file(model_dir, client or 0, suffix).with_suffix(""))
+    check_not_adapter_only(model_dir / insert_suffix(MODEL, suffix))
     # Folders of earlier versions do not record which personal state the clients have.
     is_global = client is None and summary.get("own_models") == "beside"
     if get_client_file(model_dir, 0, suffix).exists() and not is_global:
         if client is None:
             raise _build_missing_client_error(folder, cfg.K)
-        return _model(get_client_file(model_dir, client, suffix), cfg, inputs, client)
+        return _load_model(get_client_file(model_dir, client, suffix), cfg, inputs, client)
     path = model_dir / insert_suffix(MODEL, suffix)
     personal = model_dir / insert_suffix(PERSONAL, suffix)
     if "own_models" in summary and not (is_global or personal.exists()):
@@ -168,7 +168,7 @@ def _choose_model(
             f"{folder}: the personalized models are on the clients' machines, and not in this"
             " folder; each site has its own in models/"
         )
-    model = _model(path, cfg, inputs, summary.get("client", 0))
+    model = _load_model(path, cfg, inputs, summary.get("client", 0))
     if personal.exists() and not is_global:
         _load_personal_state(model, folder, personal, client)
     return model
@@ -181,7 +181,7 @@ def _build_missing_client_error(folder: Path, client_count: int) -> ValueError:
     )
 
 
-def _choose_round(folder: Path, best_round: int | None, best: bool | None) -> str:
+def _choose_model_suffix(folder: Path, best_round: int | None, best: bool | None) -> str:
     """Return the suffix in the names of the chosen round's files: ".best" or "".
 
     Raises:
@@ -202,13 +202,13 @@ def _choose_round(folder: Path, best_round: int | None, best: bool | None) -> st
     return ".best" if best else ""
 
 
-def _model(path: Path, cfg: DictConfig, inputs: NewInputs, client: int) -> nn.Module:
+def _load_model(path: Path, cfg: DictConfig, inputs: PredictionInputs, client: int) -> nn.Module:
     """Build the model in eval mode with the weights at `path`.
 
     `client` selects the architecture if the clients have different ones.
     """
     classes = inputs.classes
-    binary = cfg.get("loss") and isinstance(loss_function(cfg.loss), BinaryCrossEntropy)
+    binary = cfg.get("loss") and isinstance(instantiate_loss(cfg.loss), BinaryCrossEntropy)
     outputs = 1 if classes is None or binary else len(classes)
     model_kwargs = {"client_id": client} if has_client_id_parameter(cfg) else {}
     model_kwargs |= select_scaling(cfg, inputs.scaling)
@@ -234,12 +234,14 @@ def _resolve_client_index(
     # A finished run has always accepted a number that is the name of an untested client.
     if isinstance(client, str) or model_dir != folder:
         stored = read_client_names(folder, client_count) or ()
-        names |= {csv_cell(name): number for number, name in enumerate(stored)}
+        names |= {escape_csv_cell(name): number for number, name in enumerate(stored)}
     # A client may hold the rows of several names, and some of them with another client.
     parts = [(part, number) for name, number in names.items() for part in name.split(", ")]
     name_counts = Counter(part for part, _ in parts)
     unique_names = {part: number for part, number in parts if name_counts[part] == 1}
-    number = (unique_names | names).get(csv_cell(client)) if isinstance(client, str) else client
+    number = (
+        (unique_names | names).get(escape_csv_cell(client)) if isinstance(client, str) else client
+    )
     if number is client and unique_names.get(str(client), client) != client:
         raise ValueError(
             f"{folder}: client={client} is ambiguous: the client with this name is not client"
@@ -247,7 +249,7 @@ def _resolve_client_index(
         )
     if isinstance(number, int | np.integer) and 0 <= number < client_count:
         return int(number)
-    named = f", or one of the names {listed(names)}" if names else ""
+    named = f", or one of the names {format_name_list(names)}" if names else ""
     raise ValueError(
         f"{folder}: there is no client {client!r}; give client=0 to {client_count - 1}{named}"
     )

@@ -2,9 +2,9 @@
 
 from re import fullmatch
 
-SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
+SECONDS_PER_UNIT = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
 # Networks count bits, files bytes; all prefixes are decimal.
-BYTES = {
+BYTES_PER_UNIT = {
     f"{prefix}{unit}": factor * size
     for unit, size in (("bit", 0.125), ("B", 1.0))
     for prefix, factor in (("", 1.0), ("k", 1e3), ("M", 1e6), ("G", 1e9))
@@ -13,28 +13,30 @@ BYTES = {
 Numbers = float | list[float]
 
 
-def seconds(text: str) -> Numbers:
+def parse_seconds(text: str) -> Numbers:
     """Parse a time, or a list of times between commas, into seconds.
 
     Raises:
         ValueError: A part is not a number with a unit of time.
 
-    >>> seconds("50ms"), seconds("0")
+    >>> parse_seconds("50ms"), parse_seconds("0")
     (0.05, 0.0)
     """
-    return _parse_quantities(text, SECONDS, "a time", "50ms")
+    return _parse_quantities(text, SECONDS_PER_UNIT, "a time", "50ms")
 
 
-def bytes_per_second(text: str) -> Numbers:
+def parse_bandwidth(text: str) -> Numbers:
     """Parse a bandwidth, or a list of these between commas, into bytes per second.
 
     Raises:
         ValueError: A part is not a number with a unit of bits or bytes.
 
-    >>> bytes_per_second("100Mbit"), bytes_per_second("12.5MB/s")
+    >>> parse_bandwidth("100Mbit"), parse_bandwidth("12.5MB/s")
     (12500000.0, 12500000.0)
     """
-    return _parse_quantities(text, BYTES, "a bandwidth", "100Mbit or 12.5MB", after="(?:/s)?")
+    return _parse_quantities(
+        text, BYTES_PER_UNIT, "a bandwidth", "100Mbit or 12.5MB", after="(?:/s)?"
+    )
 
 
 def _parse_quantities(

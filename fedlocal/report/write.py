@@ -4,47 +4,50 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from fedlocal.report.analysis.by_client import list_prediction_metrics, split_by_client
-from fedlocal.report.analysis.final_metrics import direction
-from fedlocal.report.figures.client_curves import draw_clients, has_client_scores
-from fedlocal.report.figures.curves import draw
-from fedlocal.report.figures.heat_maps import draw_heat, heat_maps
-from fedlocal.report.figures.lines import save_picture
+from fedlocal.report.analysis.final_metrics import get_metric_direction
+from fedlocal.report.figures.client_curves import draw_client_distribution, has_client_scores
+from fedlocal.report.figures.curves import draw_training_curves
+from fedlocal.report.figures.heat_maps import build_heat_maps, draw_heat_maps
+from fedlocal.report.figures.lines import save_png
 from fedlocal.report.figures.panels import (
-    OF_CLASSIFIER,
+    CLASSIFIER_CURVES,
     add_client_panels,
     build_classifier_plot,
-    figure_of,
+    render_figure,
 )
 from fedlocal.report.report import Report
 from fedlocal.report.selection.stored_warnings import is_private_run
 from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.published import write_published
 from fedlocal.report.tabular.tables import (
-    apply_names,
+    apply_display_names,
     format_cell,
     format_table,
     mark_units,
     write_table,
 )
 from fedlocal.utils.checksums import renew_checksums
-from fedlocal.utils.escaping import markdown
+from fedlocal.utils.escaping import escape_markdown
 from fedlocal.utils.run_layout import CURVES, SUMMARY
-from fedlocal.utils.secret_files import hide_new_files, hide_seed
+from fedlocal.utils.secret_files import protect_seed_files, use_owner_only_umask
 
-KINDS = ("csv", "md", "tex")
-TABLES = {f"{name}.{kind}" for name in ("summary", "groups") for kind in KINDS}
+TABLE_FORMATS = ("csv", "md", "tex")
+TABLE_FILES = {f"{name}.{kind}" for name in ("summary", "groups") for kind in TABLE_FORMATS}
 WARNING_LIST = "warnings.md"
-SOMETIMES = {
+OPTIONAL_FILES = {
     WARNING_LIST,
     "clients.png",
     "heat.png",
-    *(f"{name}.{kind}" for name in ("target", "published") for kind in KINDS),
+    *(f"{name}.{kind}" for name in ("target", "published") for kind in TABLE_FORMATS),
 }
-FILES = TABLES | SOMETIMES | {CURVES, "report.html"}
-FILES |= {*(f"{name}.png" for name in OF_CLASSIFIER), *(f"by_client.{kind}" for kind in KINDS)}
+FILES = TABLE_FILES | OPTIONAL_FILES | {CURVES, "report.html"}
+FILES |= {
+    *(f"{name}.png" for name in CLASSIFIER_CURVES),
+    *(f"by_client.{kind}" for kind in TABLE_FORMATS),
+}
 
 
-def hide_private_report(report: Report, into: Path) -> AbstractContextManager[None]:
+def restrict_report_permissions(report: Report, into: Path) -> AbstractContextManager[None]:
     """Return a context in which new files are owner-only if a run uses differential privacy.
 
     A report's files may show the seeds of such runs. Existing report files are restricted at once.
@@ -53,8 +56,8 @@ def hide_private_report(report: Report, into: Path) -> AbstractContextManager[No
         return nullcontext()
     into.mkdir(parents=True, exist_ok=True)
     # Files that are written again keep their modes.
-    hide_seed(into, FILES | {f"comparison.{kind}" for kind in KINDS})
-    return hide_new_files()
+    protect_seed_files(into, FILES | {f"comparison.{kind}" for kind in TABLE_FORMATS})
+    return use_owner_only_umask()
 
 
 def write_report(report: Report, into: Path, html: bool = False) -> None:
@@ -67,38 +70,38 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     The runs' warnings, if any, are in warnings.md.
     """
     into.mkdir(parents=True, exist_ok=True)
-    for name in SOMETIMES:
+    for name in OPTIONAL_FILES:
         # Remove the optional files of an earlier report in this folder.
         (into / name).unlink(missing_ok=True)
     names = report.figure_options.names
-    runs = apply_names(report.run_table, names).map(format_cell)
+    runs = apply_display_names(report.run_table, names).map(format_cell)
     write_table(report.run_table, mark_units(runs, names), into / "summary", report.run_table_notes)
     for stem, means in (("groups", report.group_table), ("target", report.target_table)):
         if means is not None:
-            texts = format_table(apply_names(means, names))
+            texts = format_table(apply_display_names(means, names))
             write_table(means, mark_units(texts, names), into / stem, report.comparability_notes)
     if report.warnings:
-        items = "".join(f"- {markdown(line)}\n" for line in report.warnings)
+        items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)
         (into / WARNING_LIST).write_text(items, encoding="utf-8")
     if report.published_comparisons:
         write_published(report.published_comparisons, names, into)
-    draw(report.displayed_groups, into / CURVES, report.figure_options)
+    draw_training_curves(report.displayed_groups, into / CURVES, report.figure_options)
     if has_client_scores(report.groups):
-        draw_clients(report.groups, into / "clients.png", names)
+        draw_client_distribution(report.groups, into / "clients.png", names)
     if parts := split_by_client(report.displayed_groups):
         write_client_table(parts, names, into, report.comparability_notes)
     if "auc" in list_prediction_metrics(report.groups):
-        for kind in OF_CLASSIFIER:
+        for kind in CLASSIFIER_CURVES:
             plot = build_classifier_plot(report.displayed_groups, kind)
             figure_options = add_client_panels(plot, report.figure_options)
-            save_picture(figure_of(plot, figure_options), into / f"{kind}.png")
+            save_png(render_figure(plot, figure_options), into / f"{kind}.png")
     if report.heat_map_keys is not None:
-        maps = heat_maps(report.heat_groups, report.heat_map_keys, report.metric, names)
-        sign = direction(report.metric, report.groups)
+        maps = build_heat_maps(report.heat_groups, report.heat_map_keys, report.metric, names)
+        sign = get_metric_direction(report.metric, report.groups)
         is_time = report.metric.startswith("sim_seconds")
         name = names.format_metric(report.metric) if is_time else report.metric.replace("_", " ")
         label = names.add_unit(report.metric, name)
-        draw_heat(maps, label, into / "heat.png", sign)
+        draw_heat_maps(maps, label, into / "heat.png", sign)
     if html:
         # Its graphs are built from their strategies, which need torch.
         from fedlocal.report.webpage.page import write_page

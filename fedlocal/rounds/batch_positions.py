@@ -12,7 +12,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 
 # Key in `RunState.extensions`; no class of an extension can have this name.
-_KEY = "batch positions"
+_POSITIONS_KEY = "batch positions"
 
 
 def read_positions(sim: Simulation, state: RunState, members: IntArray) -> IntArray | None:
@@ -28,10 +28,10 @@ def advance_positions(
         return state
     positions = _read_all_positions(sim, state).copy()
     np.add.at(positions, clients, steps)
-    return state._replace(extensions={**dict(state.extensions), _KEY: positions})
+    return state._replace(extensions={**dict(state.extensions), _POSITIONS_KEY: positions})
 
 
-def draw_from_positions(sim: Simulation, plan: RoundPlan, positions: IntArray) -> list[IntArray]:
+def draw_next_batches(sim: Simulation, plan: RoundPlan, positions: IntArray) -> list[IntArray]:
     """Return the example indices of each member's next mini-batches, [steps_i, b_i]."""
     sequences = sim.once(_create_sequences)
     members = zip(plan.members.tolist(), positions.tolist(), plan.steps.tolist(), strict=True)
@@ -40,8 +40,8 @@ def draw_from_positions(sim: Simulation, plan: RoundPlan, positions: IntArray) -
 
 def _read_all_positions(sim: Simulation, state: RunState) -> IntArray:
     """Return every client's position in its batch sequence, [K]."""
-    if _KEY in state.extensions:
-        return state.extensions[_KEY]
+    if _POSITIONS_KEY in state.extensions:
+        return state.extensions[_POSITIONS_KEY]
     return np.zeros(len(sim.clients), np.int64)
 
 

@@ -7,10 +7,14 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.rounds.directions import BUILT_IN, OF_STATISTICS, get_declared_directions
+from fedlocal.rounds.directions import (
+    BUILT_IN_DIRECTIONS,
+    STATISTIC_DIRECTIONS,
+    get_declared_directions,
+)
 from fedlocal.rounds.evaluations.batched_metrics import has_perplexity
-from fedlocal.rounds.evaluations.client_scores import GLOBAL, TUNED
-from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
+from fedlocal.rounds.evaluations.client_scores import GLOBAL_PREFIX, TUNED_PREFIX
+from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation
 
@@ -19,16 +23,22 @@ Statistics = dict[str, Callable[[Any], Any]]
 
 # Statistics over the clients: for every metric, and for metrics whose direction is unknown,
 # larger-is-better and smaller-is-better.
-OF_ALL: Statistics = {"n": len, "mean": np.mean, "std": np.std}
-OF_OTHERS = OF_ALL | {"min": np.min, "p10": lambda values: np.percentile(values, 10)}
-OF_GAINS = OF_OTHERS | {
+COMMON_STATISTICS: Statistics = {"n": len, "mean": np.mean, "std": np.std}
+DEFAULT_STATISTICS = COMMON_STATISTICS | {
+    "min": np.min,
+    "p10": lambda values: np.percentile(values, 10),
+}
+SCORE_STATISTICS = DEFAULT_STATISTICS | {
     "worst10": lambda values: average_extreme_decile(values),
     "best10": lambda values: average_extreme_decile(values, best=True),
 }
-OF_LOSSES = OF_ALL | {"max": np.max, "p90": lambda values: np.percentile(values, 90)}
+LOSS_STATISTICS = COMMON_STATISTICS | {
+    "max": np.max,
+    "p90": lambda values: np.percentile(values, 90),
+}
 
 
-def summarize_clients(metrics: OwnMetrics, scores: Sequence[ClientScore]) -> Columns:
+def summarize_clients(metrics: CustomMetrics, scores: Sequence[ClientScore]) -> Columns:
     """Return statistics of each metric over the clients for whom it is defined."""
     columns: Columns = {}
     for name in list_score_names(scores):
@@ -39,7 +49,9 @@ def summarize_clients(metrics: OwnMetrics, scores: Sequence[ClientScore]) -> Col
                 column = format_client_column(name, statistic)
                 columns[column] = float(compute(defined)) if defined else None
         if _is_pooled(metrics, name):
-            columns[format_client_column(name, "pooled")] = _pool(metrics, name, scores)
+            columns[format_client_column(name, "pooled")] = _compute_pooled_metric(
+                metrics, name, scores
+            )
     return columns
 
 
@@ -48,19 +60,21 @@ def list_score_names(scores: Iterable[ClientScore]) -> list[str]:
     return [*dict.fromkeys(name for score in scores for name in score.values)]
 
 
-def list_client_columns(metrics: OwnMetrics, name: str) -> dict[str, bool | None]:
+def list_client_columns(metrics: CustomMetrics, name: str) -> dict[str, bool | None]:
     """Map each summary column of a client metric to whether larger is better; None if unknown."""
     is_larger = _get_direction(metrics, name)
     statistics = list(_select_statistics(metrics, name))
     if _is_pooled(metrics, name):
         statistics.append("pooled")
     return {
-        format_client_column(name, statistic): OF_STATISTICS.get(statistic, is_larger)
+        format_client_column(name, statistic): STATISTIC_DIRECTIONS.get(statistic, is_larger)
         for statistic in statistics
     }
 
 
-def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> float | None:
+def _compute_pooled_metric(
+    metrics: CustomMetrics, name: str, scores: Sequence[ClientScore]
+) -> float | None:
     """Compute a metric on the test examples of all clients, from their summed metric states.
 
     None if a client with examples has no state.
@@ -80,7 +94,7 @@ def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> floa
 
 
 def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
-    """Return the accuracy on all examples, from each client's `Count` as a dict."""
+    """Return the accuracy on all examples, from each client's `AccuracyCounts` as a dict."""
     counted = sum(state["counted"] for state in states)
     return sum(state["right"] for state in states) / counted if counted else None
 
@@ -98,7 +112,9 @@ def list_metric_directions(sim: Simulation, is_measured: bool = True) -> dict[st
         names.append("r2")
     if is_measured and has_perplexity(sim.objective):
         names.append("perplexity")
-    return {name: BUILT_IN[name] for name in names} | get_declared_directions(sim.metrics.metrics)
+    return {name: BUILT_IN_DIRECTIONS[name] for name in names} | get_declared_directions(
+        sim.metrics.metrics
+    )
 
 
 def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
@@ -107,9 +123,9 @@ def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
         return []
     prefixes = [""]
     if sim.strategy.companion is not None:
-        prefixes.append(GLOBAL)
+        prefixes.append(GLOBAL_PREFIX)
     if sim.evaluate.fine_tune_steps:
-        prefixes.append(TUNED)
+        prefixes.append(TUNED_PREFIX)
     return [prefix + name for prefix, name in product(prefixes, names)]
 
 
@@ -126,29 +142,31 @@ def format_client_column(name: str, statistic: str) -> str:
     >>> format_client_column("accuracy", "mean"), format_client_column("global.accuracy", "mean")
     ('client_accuracy_mean', 'global_client_accuracy_mean')
     """
-    column = f"client_{name.removeprefix(GLOBAL)}_{statistic}"
-    return f"global_{column}" if name.startswith(GLOBAL) else column
+    column = f"client_{name.removeprefix(GLOBAL_PREFIX)}_{statistic}"
+    return f"global_{column}" if name.startswith(GLOBAL_PREFIX) else column
 
 
 def _strip_metric_prefix(name: str) -> str:
     """Remove the prefix for the fine-tuned or global model from a client metric's name."""
-    return name.removeprefix(TUNED).removeprefix(GLOBAL)
+    return name.removeprefix(TUNED_PREFIX).removeprefix(GLOBAL_PREFIX)
 
 
-def _get_direction(metrics: OwnMetrics, name: str) -> bool | None:
+def _get_direction(metrics: CustomMetrics, name: str) -> bool | None:
     """Return whether a metric declares that larger is better; None if it declares nothing."""
-    directions = BUILT_IN | get_declared_directions({**metrics.metrics, **metrics.model_metrics})
+    directions = BUILT_IN_DIRECTIONS | get_declared_directions(
+        {**metrics.metrics, **metrics.model_metrics}
+    )
     return directions.get(_strip_metric_prefix(name))
 
 
-def _select_statistics(metrics: OwnMetrics, name: str) -> Statistics:
+def _select_statistics(metrics: CustomMetrics, name: str) -> Statistics:
     """Return the statistics over the clients that a metric gets, by the name of their column."""
     if (is_larger := _get_direction(metrics, name)) is not None:
-        return OF_GAINS if is_larger else OF_LOSSES
+        return SCORE_STATISTICS if is_larger else LOSS_STATISTICS
     if (is_larger := metrics.find_direction(_strip_metric_prefix(name))) is None:
-        return OF_OTHERS
+        return DEFAULT_STATISTICS
     # A direction inferred from the name may be wrong, so keep the default statistics too.
-    return OF_OTHERS | (OF_GAINS if is_larger else OF_LOSSES)
+    return DEFAULT_STATISTICS | (SCORE_STATISTICS if is_larger else LOSS_STATISTICS)
 
 
 def average_extreme_decile(values: Sequence[float], best: bool = False) -> float:
@@ -167,6 +185,6 @@ def average_extreme_decile(values: Sequence[float], best: bool = False) -> float
     return nan if np.isnan(ordered[-1]) else float(np.mean(part))
 
 
-def _is_pooled(metrics: OwnMetrics, name: str) -> bool:
+def _is_pooled(metrics: CustomMetrics, name: str) -> bool:
     """Return whether a client metric also has a value on the test examples of all clients."""
     return _strip_metric_prefix(name) in ("accuracy", *metrics.stateful_names)

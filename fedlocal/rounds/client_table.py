@@ -27,7 +27,7 @@ from fedlocal.vectors.trees import Tree, concatenate, leaves, tree_map
 # Asynchronous clients add one block each, and one file each if states are offloaded to disk.
 MAX_BLOCKS = 1000
 # A state of at least this many bytes gets a separate block, which is freed on replacement.
-LARGE_STATE = 1 << 20
+LARGE_STATE_BYTES = 1 << 20
 
 
 class Block(NamedTuple):
@@ -86,7 +86,7 @@ class ClientTable:
     @property
     def has_large_states(self) -> bool:
         """True if each state needs a separate block, so that it can be freed independently."""
-        return self.state_nbytes >= LARGE_STATE
+        return self.state_nbytes >= LARGE_STATE_BYTES
 
     def take(self, ids: IntArray) -> Tree:
         """Return the states of these clients, every tensor [S, ...]. Read only: they may be shared.
@@ -102,7 +102,7 @@ class ClientTable:
         row = self.row[ids]
         used_blocks, source_indices = np.unique(block, return_inverse=True)
         sources = [self._get_block(number) for number in used_blocks]
-        if _is_whole(sources, row):
+        if _is_whole_block(sources, row):
             return self._move_to_device(sources[0].states)
         locations = list(zip(source_indices.tolist(), row.tolist(), strict=True))
         spilled = any(source.spilled for source in sources)
@@ -139,7 +139,7 @@ class ClientTable:
         # The last bin counts clients without a block.
         live_rows = np.bincount(block % (new_block + 2), minlength=new_block + 2)[: new_block + 1]
         max_blocks = len(self) + 1 if self.has_large_states and spill is None else MAX_BLOCKS
-        is_dropped = np.append(_given_up(sizes, live_rows, max_blocks), False)
+        is_dropped = np.append(_select_blocks_to_drop(sizes, live_rows, max_blocks), False)
         moved_ids = np.flatnonzero(is_dropped[block])
         parts: Iterable[Tree] = [states]
         if len(moved_ids):
@@ -228,12 +228,14 @@ class ClientTable:
         return tree_map(lambda t, like: t.to(like.device), states, self.fresh)
 
 
-def _is_whole(sources: list[Block], row: IntArray) -> bool:
+def _is_whole_block(sources: list[Block], row: IntArray) -> bool:
     """Return whether the rows are one whole block in order, which needs no copy."""
     return len(sources) == 1 and np.array_equal(row, np.arange(sources[0].size))
 
 
-def _given_up(sizes: IntArray, live_rows: IntArray, max_blocks: int) -> NDArray[np.bool_]:
+def _select_blocks_to_drop(
+    sizes: IntArray, live_rows: IntArray, max_blocks: int
+) -> NDArray[np.bool_]:
     """Return a mask of the blocks to drop, [B], after their live rows move to the last block.
 
     Dropped are blocks without a live row, the emptiest ones while more than half of all rows are

@@ -14,10 +14,15 @@ from fedlocal.objective.network.writes import get_writes
 from fedlocal.objective.steps.trimming import bind_fixed_length
 from fedlocal.rounds.client import Client
 from fedlocal.rounds.component_watch import WatchedClient, needs_watch
-from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE, Runner, RunSize
+from fedlocal.rounds.runtime_interface import FULL_BATCH_CHUNK_SIZE, Runner, RunSize
 from fedlocal.rounds.trace_status import attach_status
 from fedlocal.utils.huge_pages import are_huge_pages_requested
-from fedlocal.utils.memory import LARGEST_BLOCK, free_memory, keep_freed, keep_large_blocks
+from fedlocal.utils.memory import (
+    LARGEST_BLOCK_BYTES,
+    keep_large_blocks,
+    read_available_memory,
+    retain_freed_memory,
+)
 from fedlocal.vectors.trees import leaves
 
 if TYPE_CHECKING:
@@ -36,7 +41,7 @@ def build_runner(sim: "Simulation") -> Runner:
 
 def _tune_allocator(sim: "Simulation") -> None:
     """Make malloc keep freed memory for reuse in later rounds."""
-    keep_freed()
+    retain_freed_memory()
     if sim.start.is_cpu:
         reuse_large_blocks(
             sim.start.nbytes,
@@ -111,9 +116,11 @@ def reuse_large_blocks(
 ) -> None:
     """Let malloc reuse large blocks, which is faster, if twice `estimate_round_bytes` is free."""
     # Kept blocks fragment the heap, and save little time where fresh pages are huge.
-    if model_bytes <= LARGEST_BLOCK or are_huge_pages_requested():
+    if model_bytes <= LARGEST_BLOCK_BYTES or are_huge_pages_requested():
         return
-    if free_memory() > 2 * estimate_round_bytes(model_bytes, cohort_size, count_state_bytes()):
+    if read_available_memory() > 2 * estimate_round_bytes(
+        model_bytes, cohort_size, count_state_bytes()
+    ):
         keep_large_blocks()
 
 
@@ -139,6 +146,6 @@ def _list_batch_sizes(sim: "Simulation") -> list[int]:
     exchanges_gradients = strategy.correction.needs_gradient_exchange
     measures_gradients = any(each.takes_full_gradients for each in sim.extensions)
     if strategy.reads_all_data or exchanges_gradients or measures_gradients:
-        chunk_sizes = np.minimum(sim.clients.sizes[sim.clients.present], EXAMPLES_AT_ONCE)
+        chunk_sizes = np.minimum(sim.clients.sizes[sim.clients.present], FULL_BATCH_CHUNK_SIZE)
         sizes = np.concatenate([sizes, chunk_sizes])
     return np.unique(sizes).tolist()

@@ -11,12 +11,12 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.loss_context import ClientContext
-from fedlocal.objective.precision import products_in
+from fedlocal.objective.precision import use_product_precision
 from fedlocal.rounds.cohort import count_labels, list_training_examples, select_members
 from fedlocal.rounds.run_state import ClientState, RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.capabilities import BatchGradient, LearnsOnReceipt
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import Tree, stack, take
 
 
@@ -48,7 +48,7 @@ def train_companions(
         draw = partial(_draw_batches, sim, member_plan, member_parts, context)
         return companion.learn(state.companion.state, model, draw)
 
-    with products_in(sim.objective.precision):
+    with use_product_precision(sim.objective.precision):
         learned = stack([train_member(row) for row in range(len(plan.members))])
     return states._replace(companion=states.companion._replace(state=learned))
 
@@ -63,7 +63,7 @@ def _draw_batches(
     """
     client = int(plan.members[0])
     (examples,) = list_training_examples(sim, plan)
-    rng = generator(sim.seed, Purpose.COMPANION, client, plan.round_index)
+    rng = create_generator(sim.seed, Purpose.COMPANION, client, plan.round_index)
     batch_size = min(int(sim.widths[client]), len(examples))
     num_batches = max(int(fraction * len(examples)) // batch_size, 1)
     sample = rng.permutation(examples)[: num_batches * batch_size]

@@ -23,13 +23,13 @@ from fedlocal.utils.snapshot import Snapshot
 from fedlocal.vectors.trees import tree_map
 
 # Elements of an array that are copied for a trial, and for a check in every round.
-_COPIED_ONCE = 1 << 27
-_COPIED_OFTEN = 1 << 12
+_TRIAL_COPY_LIMIT = 1 << 27
+_ROUND_COPY_LIMIT = 1 << 12
 _CLIENT_SLOTS = ("inner", "correction", "uplink", "companion")
 _CLIENT_HOOKS_OF_MIXING = ("begin", "transmitted_model", "end")
 
 
-class _Watched(NamedTuple):
+class _WatchedComponent(NamedTuple):
     """A custom object in a strategy's slot; `on_clients` is True if a client's round calls it."""
 
     slot: str
@@ -80,7 +80,7 @@ class ComponentWatch:
         Args:
             reports: Whether the changes are reported.
         """
-        max_elements = _COPIED_OFTEN if self._rounds and not self.reason else _COPIED_ONCE
+        max_elements = _ROUND_COPY_LIMIT if self._rounds and not self.reason else _TRIAL_COPY_LIMIT
         snapshots = [(part, part.take_snapshot(max_elements)) for part in self._components]
         try:
             yield
@@ -89,13 +89,13 @@ class ComponentWatch:
             for _, snapshot in snapshots:
                 snapshot.restore()
 
-    def _take_round_snapshots(self) -> list[tuple[_Watched, Snapshot]]:
+    def _take_round_snapshots(self) -> list[tuple[_WatchedComponent, Snapshot]]:
         """Snapshot the components without a reported change; deeply in rounds 1, 2, 4, 8, ..."""
         # A deep record of a component that holds a network can take longer than a round.
         is_deep = self._rounds.bit_count() <= 1
-        return [(part, part.take_snapshot(_COPIED_OFTEN, is_deep)) for part in self._unreported]
+        return [(part, part.take_snapshot(_ROUND_COPY_LIMIT, is_deep)) for part in self._unreported]
 
-    def _report_changes(self, snapshots: list[tuple[_Watched, Snapshot]]) -> None:
+    def _report_changes(self, snapshots: list[tuple[_WatchedComponent, Snapshot]]) -> None:
         """Warn once about each component that differs from its snapshot."""
         for component, snapshot in snapshots:
             others = [other for other in self._unreported if other is not component]
@@ -105,7 +105,7 @@ class ComponentWatch:
             change = f"{component.slot}={type(component.value).__name__} changes {path}"
             if component.on_clients:
                 self.reason = self.reason or change
-            _warn(change, component.on_clients)
+            _warn_of_mutation(change, component.on_clients)
 
 
 @dataclass(frozen=True, eq=False)
@@ -120,7 +120,7 @@ def get_component_watch(client: object) -> ComponentWatch | None:
     return client.watch if isinstance(client, WatchedClient) else None
 
 
-def unit_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
+def build_unit_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
     """Return a gradient of ones for a dry run; zeros would hide a sum that is kept on `self`."""
     shared = torch.ones_like(x)
     personal = tree_map(torch.ones_like, parts.personal)
@@ -132,20 +132,20 @@ def needs_watch(strategy: Strategy) -> bool:
     return bool(_find_watched_components(strategy))
 
 
-def _find_watched_components(strategy: Strategy) -> list[_Watched]:
+def _find_watched_components(strategy: Strategy) -> list[_WatchedComponent]:
     """Return the outermost objects in each slot whose classes are not in `fedlocal`."""
-    watched: list[_Watched] = []
+    watched: list[_WatchedComponent] = []
     for slot, component in strategy.components():
         on_clients = slot in _CLIENT_SLOTS or _has_client_hooks(component)
         nested = set[int]()
         for value in walk_fields(component):
-            if id(value) not in nested and _is_foreign(value):
-                watched.append(_Watched(slot, value, on_clients))
+            if id(value) not in nested and _is_custom_object(value):
+                watched.append(_WatchedComponent(slot, value, on_clients))
                 nested |= set(map(id, walk_fields(value)))
     return watched
 
 
-def _is_foreign(value: Any) -> bool:
+def _is_custom_object(value: Any) -> bool:
     """Return whether a value is an instance of a class that a user may have written."""
     kind = type(value)
     is_data = kind.__module__.partition(".")[0] in ("builtins", "numpy", "scipy", "torch")
@@ -163,7 +163,7 @@ def _has_client_hooks(component: Component) -> bool:
     return isinstance(component, KeepsLocalModel) or any(overrides)
 
 
-def _warn(change: str, on_clients: bool) -> None:
+def _warn_of_mutation(change: str, on_clients: bool) -> None:
     """Warn that a component changes its attributes, and explain the consequences."""
     effect = (
         "so clients train eagerly and one at a time, which is slower. All clients of a process"

@@ -13,7 +13,7 @@ COST_FIELDS = {
 # Key of the summary.
 COST_BUDGET = "cost_budget"
 # Relative rounding error of summed seconds: ten rounds of 0.1 s add up to less than 1.
-_ROUNDING = 1e-9
+_SECONDS_TOLERANCE = 1e-9
 
 
 class CostBudget(NamedTuple):
@@ -28,7 +28,7 @@ class CostBudget(NamedTuple):
 
     def is_spent(self, cost: float) -> bool:
         """Return whether a value of the column has reached the limit."""
-        slack = _ROUNDING * self.limit if self.column == "sim_seconds" else 0
+        slack = _SECONDS_TOLERANCE * self.limit if self.column == "sim_seconds" else 0
         return cost >= self.limit - slack
 
 

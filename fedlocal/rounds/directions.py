@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from fedlocal.rounds.model_metric import ModelMetric
 
 # Key in a summary of the columns whose declared direction their names would not give.
-DECLARED = "higher_is_better"
+DIRECTIONS_KEY = "higher_is_better"
 # The training loss plus the L2 term. A user's other "objective" may be one to maximize.
 TRAIN_OBJECTIVE = "train_objective"
 
 # Built-in metrics; True means that larger values are better.
-BUILT_IN = {"loss": False, "accuracy": True, "r2": True, "perplexity": False}
+BUILT_IN_DIRECTIONS = {"loss": False, "accuracy": True, "r2": True, "perplexity": False}
 # Each pattern must match whole words. Some accept compounds, such as `logloss` and `nrmse`.
 _SMALLER = (
     "(?!gloss)[a-z]*loss(?!less|y|om)[a-z]*|[a-z]*(perplexity|brier|epsilon)[a-z]*"
@@ -46,14 +46,16 @@ _REVERSED = (
     f"|({_SMALLER}|{_OFTEN_SMALLER}|{_COSTS})_(drop|reduction|decrease|improvement|saved)"
     "|(steps|rounds)_per_seconds?"
 )
-_OF_CLIENTS = re.compile(r"(?:global_)?client_(.+)_(n|std|mean|min|max|pooled|(?:p|worst|best)\d+)")
+_CLIENT_COLUMN = re.compile(
+    r"(?:global_)?client_(.+)_(n|std|mean|min|max|pooled|(?:p|worst|best)\d+)"
+)
 # Statistics over the clients whose direction is the same for every metric.
-OF_STATISTICS = {"n": True, "std": False}
+STATISTIC_DIRECTIONS = {"n": True, "std": False}
 
 
 def get_declared_directions(metrics: Mapping[str, object]) -> dict[str, bool | None]:
     """Return `higher_is_better` of each metric; None for a metric without it."""
-    return {name: getattr(metric, DECLARED, None) for name, metric in metrics.items()}
+    return {name: getattr(metric, DIRECTIONS_KEY, None) for name, metric in metrics.items()}
 
 
 def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bool | None:
@@ -68,10 +70,10 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
     """
     if column.removeprefix("personal_") == TRAIN_OBJECTIVE and column not in declared:
         return False
-    if match := _OF_CLIENTS.fullmatch(column):
+    if match := _CLIENT_COLUMN.fullmatch(column):
         metric, statistic = match.groups()
-        if statistic in OF_STATISTICS:
-            return OF_STATISTICS[statistic]
+        if statistic in STATISTIC_DIRECTIONS:
+            return STATISTIC_DIRECTIONS[statistic]
         column = metric
     contained_names = [name for name in declared if f"_{name}_" in f"_{column}_"]
     suffixes = (name for name in contained_names if column.endswith(name))

@@ -2,7 +2,7 @@
 
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.evaluations.l2_term import has_objective_column
-from fedlocal.rounds.metrics import columns_of
+from fedlocal.rounds.metrics import list_evaluation_columns
 from fedlocal.rounds.simulation import Simulation
 
 
@@ -30,7 +30,9 @@ def check_columns_measured(sim: Simulation, away: bool) -> None:
 def list_empty_columns(sim: Simulation, away: bool) -> tuple[str, ...]:
     """Return the columns that cannot be measured; `away` if clients are on other machines."""
     if sim.has_personal and away:
-        return tuple(name for name in columns_of(sim) if not name.startswith("client_"))
+        return tuple(
+            name for name in list_evaluation_columns(sim) if not name.startswith("client_")
+        )
     if sim.train is not None:
         return ()
     return ("train_loss", TRAIN_OBJECTIVE) if has_objective_column(sim) else ("train_loss",)

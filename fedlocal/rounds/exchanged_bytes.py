@@ -10,10 +10,10 @@ from fedlocal.rounds.simulation import Simulation
 EXCHANGED_BYTES = "exchanged_bytes"
 EXCHANGED_FROM_ROUND = "exchanged_from_round"
 # Key in `RunState.extensions` of the number of bytes, and of the first round that they include.
-_KEY = "exchanged bytes"
+_BYTE_COUNT_KEY = "exchanged bytes"
 
 
-class CountsEvaluations(ABC):
+class EvaluationByteCounter(ABC):
     """A population that counts the bytes of evaluations apart from those of training."""
 
     @abstractmethod
@@ -26,9 +26,9 @@ class CountsEvaluations(ABC):
         """
 
 
-def count_evaluation(sim: Simulation, state: RunState) -> AbstractContextManager[None]:
+def count_evaluation_bytes(sim: Simulation, state: RunState) -> AbstractContextManager[None]:
     """Return a context in which all exchanged bytes belong to the evaluation of this state."""
-    if not isinstance(sim.population, CountsEvaluations):
+    if not isinstance(sim.population, EvaluationByteCounter):
         return nullcontext()
     return sim.population.count_evaluation_bytes(state.round_index, sim.evaluate.every)
 
@@ -36,21 +36,21 @@ def count_evaluation(sim: Simulation, state: RunState) -> AbstractContextManager
 def add_exchanged_bytes(state: RunState, nbytes: int) -> RunState:
     """Add `nbytes` to the total of exchanged bytes in the state, which checkpoints store."""
     extensions = dict(state.extensions)
-    total, first_round = extensions.get(_KEY, (0, state.round_index))
-    extensions[_KEY] = (total + nbytes, first_round)
+    total, first_round = extensions.get(_BYTE_COUNT_KEY, (0, state.round_index))
+    extensions[_BYTE_COUNT_KEY] = (total + nbytes, first_round)
     return state._replace(extensions=extensions)
 
 
 def has_exchanged_bytes(state: RunState) -> bool:
     """Return whether the bytes of any round were counted."""
-    return _KEY in state.extensions
+    return _BYTE_COUNT_KEY in state.extensions
 
 
 def summarize_exchanged_bytes(state: RunState) -> dict[str, int]:
     """Return the run summary's entries for exchanged bytes; {} for a run in one process."""
     if not has_exchanged_bytes(state):
         return {}
-    return summarize_byte_count(*state.extensions[_KEY])
+    return summarize_byte_count(*state.extensions[_BYTE_COUNT_KEY])
 
 
 def summarize_byte_count(total: int, first_round: int) -> dict[str, int]:

@@ -11,7 +11,7 @@ from fedlocal.utils.checks import check_number
 
 Mode = Literal["auto", "max", "min"]
 # Keys of the summary.
-TO_TARGET = ("rounds_to_target", "bytes_to_target", "sim_seconds_to_target")
+TARGET_COST_KEYS = ("rounds_to_target", "bytes_to_target", "sim_seconds_to_target")
 
 
 Rows = Sequence[Mapping[str, Any]]
@@ -129,7 +129,7 @@ class Goal:
         if self.target is None:
             return {}
         spent = (_read_costs(row) for row in rows if self.reached(row))
-        return next(spent, dict.fromkeys(TO_TARGET))
+        return next(spent, dict.fromkeys(TARGET_COST_KEYS))
 
     def _is_patience_exhausted(self, rows: Rows) -> bool:
         """Return whether the last `patience` evaluations brought no improvement."""
@@ -182,6 +182,6 @@ def _check_budget(goal: Goal) -> None:
 
 
 def _read_costs(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a metrics row's rounds, bytes and simulated seconds, keyed by `TO_TARGET`."""
+    """Return a metrics row's rounds, bytes and simulated seconds, keyed by `TARGET_COST_KEYS`."""
     total_bytes = row["uplink_bytes"] + row["downlink_bytes"]
-    return dict(zip(TO_TARGET, (row["round"], total_bytes, row["sim_seconds"]), strict=True))
+    return dict(zip(TARGET_COST_KEYS, (row["round"], total_bytes, row["sim_seconds"]), strict=True))

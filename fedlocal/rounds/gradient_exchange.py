@@ -5,23 +5,23 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.cohort import select_members
-from fedlocal.rounds.extensions.guard import LEAVES_OUT, get_guard, reason
-from fedlocal.rounds.memory_needs import single_update_readers
-from fedlocal.rounds.population import InProcess, in_parts
-from fedlocal.rounds.ranks.group import Ranks, SpansRanks
+from fedlocal.rounds.extensions.guard import SKIPPING_MODES, describe_bad_updates, get_guard
+from fedlocal.rounds.memory_needs import list_single_update_readers
+from fedlocal.rounds.population import InProcessPopulation, iterate_member_chunks
+from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.server import build_round_info
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import list_stack_readers
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.running_sums import (
     Rows,
     RunningSums,
-    is_large,
+    is_too_large_to_stack,
     split_row_indices,
 )
-from fedlocal.vectors.stacking import summed
+from fedlocal.vectors.stacking import accumulate_rows
 
 
 def exchange_gradients(
@@ -36,14 +36,16 @@ def exchange_gradients(
     correction = sim.strategy.correction
     if len(plan.members) == 0:
         return state, plan
-    members, gradients = _gradients(sim, state, plan)
+    members, gradients = _collect_gradients(sim, state, plan)
     plan = plan._replace(members=members, steps=plan.steps_of(members))
     if len(members) == 0:
         return state, plan
     mode = get_guard(sim).mode
-    is_invalid = ~length(gradients).isfinite().cpu().numpy() & (mode != "off")
-    if is_invalid.any() and mode not in LEAVES_OUT:
-        state = state._replace(divergence=reason(sim, members, is_invalid, "gradient"))
+    is_invalid = ~l2_norm(gradients).isfinite().cpu().numpy() & (mode != "off")
+    if is_invalid.any() and mode not in SKIPPING_MODES:
+        state = state._replace(
+            divergence=describe_bad_updates(sim, members, is_invalid, "gradient")
+        )
     elif is_invalid.any():
         assert isinstance(gradients, Tensor), "a guard that leaves updates out reads the stack"
         is_valid = torch.as_tensor(~is_invalid, device=gradients.device)
@@ -55,22 +57,28 @@ def exchange_gradients(
     if isinstance(gradients, Tensor) and _can_sum_gradients(sim, len(members)):
         stack = gradients
         blocks = split_row_indices(len(members), len(sim.start))
-        gradients = summed(((rows, stack[rows]) for rows in blocks), info.weights)
+        gradients = accumulate_rows(((rows, stack[rows]) for rows in blocks), info.weights)
     gradients = sim.hooks.screen_reports(gradients, info)
     control = correction.combine_gradients(state.server.correction, gradients, info.weights)
     return state._replace(server=state.server._replace(correction=control)), plan
 
 
-def _gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntArray, Rows]:
+def _collect_gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntArray, Rows]:
     """Return the ids of the members that reply, and their gradients, summed if that suffices."""
-    if isinstance(sim.population, SpansRanks) and not sim.once(single_update_readers):
+    if isinstance(sim.population, DistributedPopulation) and not sim.once(
+        list_single_update_readers
+    ):
         return plan.members, _sum_over_ranks(sim, state, plan, sim.population.ranks)
-    can_stream = type(sim.population) is InProcess and get_guard(sim).mode not in LEAVES_OUT
+    can_stream = (
+        type(sim.population) is InProcessPopulation and get_guard(sim).mode not in SKIPPING_MODES
+    )
     if not (can_stream and _can_sum_gradients(sim, len(plan.members))):
         return sim.population.compute_gradients(sim, state, plan)
-    parts = ((rows, group.compute_gradients()) for rows, group in in_parts(sim, state, plan))
+    parts = (
+        (rows, group.compute_gradients()) for rows, group in iterate_member_chunks(sim, state, plan)
+    )
     weights = build_round_info(sim, state, plan, plan.members).weights
-    return plan.members, summed(parts, weights)
+    return plan.members, accumulate_rows(parts, weights)
 
 
 def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ranks) -> RunningSums:
@@ -79,11 +87,11 @@ def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ra
     rank_plan = select_members(plan, indices)
     parts = (
         (indices[rows], group.compute_gradients())
-        for rows, group in in_parts(sim, state, rank_plan)
+        for rows, group in iterate_member_chunks(sim, state, rank_plan)
     )
     zero_part = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(indices) == 0 else None
     weights = build_round_info(sim, state, plan, plan.members, lazy=True).weights
-    sums = summed(zero_part or parts, weights)
+    sums = accumulate_rows(zero_part or parts, weights)
     # The norms of the other ranks' rows are zero here.
     sums.all_reduce(ranks.all_reduce_sum(sums.lengths), ranks.all_reduce_sum)
     return sums
@@ -91,4 +99,4 @@ def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ra
 
 def _can_sum_gradients(sim: Simulation, count: int) -> bool:
     """Return whether `count` gradients are accumulated in a running sum instead of stacked."""
-    return is_large(count, len(sim.start)) and not list_stack_readers(sim.strategy)
+    return is_too_large_to_stack(count, len(sim.start)) and not list_stack_readers(sim.strategy)

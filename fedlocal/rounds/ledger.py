@@ -20,7 +20,7 @@ from fedlocal.utils.formats import FORMAT, check_format
 Array = NDArray[Any]
 
 # Fields of a record with one number per member.
-BY_MEMBER = ("clients", "steps", "uplink_bytes", "downlink_bytes")
+PER_CLIENT_FIELDS = ("clients", "steps", "uplink_bytes", "downlink_bytes")
 # Columns of the links between regions and the global server, in ledgers and metrics that have any.
 REGION_BYTES = ("region_uplink_bytes", "region_downlink_bytes")
 
@@ -75,7 +75,7 @@ def append_record(records: list[RoundRecord], record: RoundRecord) -> None:
     """
     if records:
         last = records[-1]
-        pairs = ((key, getattr(last, key)) for key in BY_MEMBER)
+        pairs = ((key, getattr(last, key)) for key in PER_CLIENT_FIELDS)
         equal = {key: old for key, old in pairs if np.array_equal(old, getattr(record, key))}
         record = record._replace(**equal)
     records.append(record)
@@ -113,9 +113,10 @@ def save_ledger(ledger: Ledger, path: Path) -> None:
     Cohorts may differ in size; `members` [R] holds the size of each round's.
     """
     records = ledger.records
-    columns = by_round(records)
+    columns = build_round_columns(records)
     columns |= {
-        key: _concatenate_arrays([getattr(one, key) for one in records]) for key in BY_MEMBER
+        key: _concatenate_arrays([getattr(one, key) for one in records])
+        for key in PER_CLIENT_FIELDS
     }
     if ledger.examples is not None:
         columns |= {"examples": ledger.examples, "batch_size": np.array(ledger.batch_size)}
@@ -133,16 +134,16 @@ def load_ledger(path: Path) -> Ledger:
     """
     with np.load(path) as file:
         check_format(path, int(file["format"]) if "format" in file else 0)
-        missing = {*by_round([]), *BY_MEMBER} - set(file)
+        missing = {*build_round_columns([]), *PER_CLIENT_FIELDS} - set(file)
         if missing:
             raise ValueError(
                 f"{path} is not a ledger: it has no {', '.join(sorted(missing))}; a run's ledger"
                 " is ledger.npz in its folder"
             )
         columns = {key: file[key] for key in file}
-    members = [_split(columns[key], columns["members"]) for key in BY_MEMBER]
+    members = [_split_by_lengths(columns[key], columns["members"]) for key in PER_CLIENT_FIELDS]
     batch_size = int(columns.get("batch_size", 0))
-    return Ledger(tuple(_records(columns, members)), columns.get("examples"), batch_size)
+    return Ledger(tuple(_iterate_records(columns, members)), columns.get("examples"), batch_size)
 
 
 def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
@@ -150,8 +151,8 @@ def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
 
     So a checkpoint of a long run is small, and takes little time.
     """
-    columns = by_round(records)
-    for key in BY_MEMBER:
+    columns = build_round_columns(records)
+    for key in PER_CLIENT_FIELDS:
         arrays = [getattr(one, key) for one in records]
         is_new = [index == 0 or one is not arrays[index - 1] for index, one in enumerate(arrays)]
         columns[f"new_{key}"] = np.array(is_new, dtype=np.bool_)
@@ -162,14 +163,14 @@ def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
 def unpack_records(columns: Mapping[str, Array]) -> list[RoundRecord]:
     """Restore the records from the arrays that `pack_records` returned."""
     members = []
-    for key in BY_MEMBER:
+    for key in PER_CLIENT_FIELDS:
         is_new = columns[f"new_{key}"]
-        arrays = _split(columns[key], columns["members"][is_new])
+        arrays = _split_by_lengths(columns[key], columns["members"][is_new])
         members.append([arrays[index] for index in is_new.cumsum() - 1])
-    return list(_records(columns, members))
+    return list(_iterate_records(columns, members))
 
 
-def by_round(records: Sequence[RoundRecord]) -> dict[str, Any]:
+def build_round_columns(records: Sequence[RoundRecord]) -> dict[str, Any]:
     """Return the columns of a ledger with one row per round."""
     bounds = np.array([record.duration_bounds for record in records], dtype=np.float64)
     delays = np.array([record.delay for record in records], dtype=np.int64)
@@ -186,10 +187,10 @@ def by_round(records: Sequence[RoundRecord]) -> dict[str, Any]:
     }
 
 
-def _records(
+def _iterate_records(
     columns: Mapping[str, Array], members: Sequence[Sequence[IntArray]]
 ) -> Iterator[RoundRecord]:
-    """Yield the records; `members` holds the per-round arrays of each key in `BY_MEMBER`."""
+    """Yield the records; `members` holds the per-round arrays of each key in `PER_CLIENT_FIELDS`."""
     rounds = (columns[key].tolist() for key in ("round_index", "overlapped", "lasts"))
     delays = columns.get("delay", np.zeros_like(columns["round_index"])).tolist()
     links: list[RegionRecord | None] = [None] * len(delays)
@@ -207,7 +208,7 @@ def _concatenate_arrays(parts: list[IntArray]) -> IntArray:
     return np.concatenate(parts) if parts else np.array([], dtype=np.int64)
 
 
-def _split(joined: IntArray, lengths: IntArray) -> list[IntArray]:
+def _split_by_lengths(joined: IntArray, lengths: IntArray) -> list[IntArray]:
     """Split a concatenated array into consecutive parts of the given lengths."""
     ends = zip(lengths.tolist(), lengths.cumsum().tolist(), strict=True)
     return [joined[end - length : end] for length, end in ends]

@@ -176,7 +176,7 @@ class LocalStep:
         companion = self.strategy.companion
         if companion is None or type(companion).shared_gradient is Companion.shared_gradient:
             return view
-        return view._replace(gradient=_replaced)
+        return view._replace(gradient=_reject_extra_gradient)
 
     @cached_property
     def _draws_pairs(self) -> bool:
@@ -205,7 +205,7 @@ class LocalStep:
         return self.strategy.companion is None and type(correction) is NoCorrection
 
 
-def _replaced(point: Tensor) -> Tensor:
+def _reject_extra_gradient(point: Tensor) -> Tensor:
     """Raise ValueError: a correction asks for a gradient at a point other than the step's."""
     raise ValueError(
         "the correction computes a gradient at a second point, but this method replaces only the"

@@ -3,76 +3,85 @@
 from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.availability import AvailabilityFilter
 from fedlocal.rounds.extensions.base import Extension, has_cohorts
-from fedlocal.rounds.extensions.deadline import StillBusy, WithinDeadline
+from fedlocal.rounds.extensions.deadline import BusyClientFilter, DeadlineCutoff
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.faults import Failures
-from fedlocal.rounds.extensions.guard import Guarded, SkipBadUpdates, StopOnDivergence
-from fedlocal.rounds.extensions.implicit import EnoughUpdates, Epsilon, Polls, SamplerFeedback
+from fedlocal.rounds.extensions.guard import GuardExtension, SkipBadUpdates, StopOnDivergence
+from fedlocal.rounds.extensions.implicit import (
+    EpsilonColumn,
+    LossPollTraffic,
+    MinimumUpdateCheck,
+    SamplerFeedback,
+)
 from fedlocal.rounds.extensions.known_minimum import KnownMinimum
-from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.extensions.quorum import QuorumCutoff
 from fedlocal.rounds.extensions.regions import RegionLinks
-from fedlocal.rounds.extensions.server_training import ServerTrains
-from fedlocal.rounds.extensions.stacks import SentStacks
+from fedlocal.rounds.extensions.server_training import ServerTraining
+from fedlocal.rounds.extensions.stacks import AdapterStackTraffic
 from fedlocal.rounds.extensions.tokens import TrainedTokens
-from fedlocal.rounds.population import InProcess
-from fedlocal.rounds.ranks.population import OnRanks
+from fedlocal.rounds.population import InProcessPopulation
+from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.region_rows import can_share_rows
-from fedlocal.rounds.runtime_interface import TrainsInGroups
+from fedlocal.rounds.runtime_interface import GroupRunner
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import list_stack_readers
-from fedlocal.utils.opt_in import opted_in
+from fedlocal.utils.opt_in import find_opted_in_class
 
 # Extensions that read no more of an update than its norm and its loss, and no old client state.
 # Classes are compared exactly: a subclass, like any extension of a user, may read everything.
-READ_NEITHER = (
-    AtQuorum, AvailabilityFilter, Epsilon, Failures, Guarded, KnownMinimum, Polls, RegionLinks,
-    SamplerFeedback, SentStacks, ServerTrains, StillBusy, StopOnDivergence, TrainedTokens,
+STREAMABLE_EXTENSIONS = (
+    QuorumCutoff, AvailabilityFilter, EpsilonColumn, Failures, GuardExtension, KnownMinimum, LossPollTraffic, RegionLinks,
+    SamplerFeedback, AdapterStackTraffic, ServerTraining, BusyClientFilter, StopOnDivergence, TrainedTokens,
 )  # fmt: skip
 # Extensions that may read single updates, but no old client state.
-READ_UPDATES = (Diagnostics, ByzantineAttack, WithinDeadline)
+UPDATE_READING_EXTENSIONS = (Diagnostics, ByzantineAttack, DeadlineCutoff)
 
 
-def find_group_runner(sim: Simulation) -> type[TrainsInGroups] | None:
+def find_group_runner(sim: Simulation) -> type[GroupRunner] | None:
     """Return the runner's class if it delivers results group by group in this process."""
-    is_in_process = type(sim.population) in (InProcess, OnRanks) and has_cohorts(sim)
-    return opted_in(sim.cohort, "run", TrainsInGroups) if is_in_process else None
+    is_in_process = type(sim.population) in (InProcessPopulation, RankPopulation) and has_cohorts(
+        sim
+    )
+    return find_opted_in_class(sim.cohort, "run", GroupRunner) if is_in_process else None
 
 
-def single_update_readers(sim: Simulation) -> list[str]:
+def list_single_update_readers(sim: Simulation) -> list[str]:
     """Return the names of the components and extensions that read the update of each client."""
     names = (describe_extension(sim, each) for each in sim.extensions if _is_update_reader(each))
     return [*dict.fromkeys([*list_stack_readers(sim.strategy), *names])]
 
 
-def old_state_readers(sim: Simulation) -> list[str]:
+def list_old_state_readers(sim: Simulation) -> list[str]:
     """Return the names of the extensions that read client states from before a round."""
-    harmless = READ_NEITHER + READ_UPDATES
+    harmless = STREAMABLE_EXTENSIONS + UPDATE_READING_EXTENSIONS
     return [describe_extension(sim, each) for each in sim.extensions if type(each) not in harmless]
 
 
 def list_state_readers(sim: Simulation) -> list[str]:
     """Return the names of the extensions that may read the states of all clients in any round."""
     # The last two only restore states, which each rank can do for its own clients.
-    harmless = ByzantineAttack, WithinDeadline, SkipBadUpdates, EnoughUpdates
+    harmless = ByzantineAttack, DeadlineCutoff, SkipBadUpdates, MinimumUpdateCheck
     readers = (each for each in sim.extensions if type(each) not in harmless)
     return [describe_extension(sim, each) for each in readers if _is_update_reader(each)]
 
 
 def can_store_region_rows(sim: Simulation) -> bool:
     """Return whether the server's state may have one stored row for each region."""
-    is_read = not find_group_runner(sim) or single_update_readers(sim) or old_state_readers(sim)
+    is_read = (
+        not find_group_runner(sim) or list_single_update_readers(sim) or list_old_state_readers(sim)
+    )
     return can_share_rows(sim.strategy, len(sim.clients), len(sim.start)) and not is_read
 
 
 def _is_update_reader(extension: Extension) -> bool:
     """Return whether an extension may read individual client updates, and not only their sum."""
-    if type(extension) is WithinDeadline:
+    if type(extension) is DeadlineCutoff:
         return extension.options.late == "next_round"
     if type(extension) is Diagnostics:
         # The other diagnostics hold an update, a gradient or a model of every client.
         return {*extension.names} != {"staleness"}
-    # `EnoughUpdates` only counts the updates.
-    return type(extension) not in (*READ_NEITHER, EnoughUpdates)
+    # `MinimumUpdateCheck` only counts the updates.
+    return type(extension) not in (*STREAMABLE_EXTENSIONS, MinimumUpdateCheck)
 
 
 def describe_extension(sim: Simulation, extension: Extension) -> str:
@@ -82,7 +91,7 @@ def describe_extension(sim: Simulation, extension: Extension) -> str:
     settings = {
         Diagnostics: "diagnostics",
         ByzantineAttack: "attack",
-        EnoughUpdates: f"mixing={type(sim.strategy.mixing).__name__}",
-        WithinDeadline: "deadline.late=next_round",
+        MinimumUpdateCheck: f"mixing={type(sim.strategy.mixing).__name__}",
+        DeadlineCutoff: "deadline.late=next_round",
     }
     return settings.get(type(extension), f"the extension {type(extension).__name__}")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_sizes import find_base_size
+from fedlocal.data.clients.batch_sizes import find_smallest_batch_size
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.run_state import NO_CLIENTS
 from fedlocal.slots.correction import NoCorrection, decay_of, with_decay
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
 
-def derive_single_process(sim: "Simulation") -> "Simulation":
+def derive_single_process_run(sim: "Simulation") -> "Simulation":
     """Return a copy of the run with a single-process runtime, which waits for no other rank."""
     return replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
 
@@ -46,7 +46,7 @@ def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
     )
 
 
-def derive_adaptation(sim: "Simulation") -> "Simulation | None":
+def derive_adaptation_run(sim: "Simulation") -> "Simulation | None":
     """Return the run that fine-tunes personalized models; None if the strategy does not."""
     companion = sim.strategy.companion
     if companion is None or companion.tuning_steps == 0:
@@ -58,13 +58,13 @@ def derive_adaptation(sim: "Simulation") -> "Simulation | None":
     return plain
 
 
-def derive_single_client(sim: "Simulation", examples: Examples, period: Period) -> "Simulation":
+def derive_single_client_run(sim: "Simulation", examples: Examples, period: Period) -> "Simulation":
     """Return the run with plain local steps and a single client, which holds the examples."""
     whole = (np.arange(len(examples.x)),)
     return replace(
         derive_plain_run(sim, period),
         objective=replace(sim.objective, x=examples.x, y=examples.y, private=None),
         clients=Clients(*examples, (whole,), np.ones(1), sim.clients.pixels),
-        batch_size=find_base_size(sim.batch_size) or None,
+        batch_size=find_smallest_batch_size(sim.batch_size) or None,
         byzantine=NO_CLIENTS,
     )

@@ -6,13 +6,13 @@ from typing import NamedTuple, Protocol
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import Row, columns_of
+from fedlocal.rounds.metrics import Row, list_evaluation_columns
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
-from fedlocal.vectors.shared_rows import unshared
+from fedlocal.vectors.shared_rows import materialize_shared_rows
 
 
-class Best(NamedTuple):
+class BestRound(NamedTuple):
     """The best value of a metric so far, and the state of the run after that round."""
 
     value: float
@@ -34,7 +34,7 @@ class Progress(NamedTuple):
     state: RunState
     history: list[Row]
     records: list[RoundRecord]
-    best: Best | None = None
+    best: BestRound | None = None
     executor: str = ""
 
 
@@ -58,7 +58,7 @@ def initial_progress(sim: Simulation) -> Progress:
 
 def add_new_columns(sim: Simulation, progress: Progress) -> Progress:
     """Add empty cells to a resumed history for the metric columns that its checkpoint lacks."""
-    columns = columns_of(sim)
+    columns = list_evaluation_columns(sim)
     return progress._replace(
         history=[row | dict.fromkeys(columns.keys() - row.keys()) for row in progress.history]
     )
@@ -78,11 +78,13 @@ def has_all_rounds(length: RunLength, history: list[Row]) -> bool:
 
 def expand_shared_rows(progress: Progress) -> Progress:
     """Expand a checkpoint's per-region `SharedRows` to tensors with one row per client."""
-    state, best = unshared((progress.state, progress.best or ()))
+    state, best = materialize_shared_rows((progress.state, progress.best or ()))
     return progress._replace(state=state, best=best or None)
 
 
-def map_tables(progress: Progress, function: Callable[[ClientTable], ClientTable]) -> Progress:
+def map_client_tables(
+    progress: Progress, function: Callable[[ClientTable], ClientTable]
+) -> Progress:
     """Return the progress with a function applied to the client states of its last and best round.
 
     The function is called once if the last round is the best, and so equally often on all ranks.

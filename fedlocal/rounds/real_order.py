@@ -17,12 +17,12 @@ from torch import Tensor
 
 from fedlocal.rounds.asynchronous import Exchange, apply_update, run_exchanges
 from fedlocal.rounds.clock.arrivals import Event, EventKind, StoredClock
-from fedlocal.rounds.cohort import local_steps
+from fedlocal.rounds.cohort import plan_local_steps
 from fedlocal.rounds.in_flight import (
     InFlight,
     create_in_flight,
     plan_exchange,
-    receive,
+    record_arrival,
     record_dispatch,
 )
 from fedlocal.rounds.ledger import RoundRecord
@@ -35,7 +35,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Key of the number of applied events in `RunState.extensions`.
-_EVENTS = "applied events"
+_EVENT_COUNT_KEY = "applied events"
 
 
 class EventSource(ABC):
@@ -49,17 +49,17 @@ class EventSource(ABC):
         """Wait for the next event, and return it once it is stored."""
 
 
-def run_real_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
+def run_real_order_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
     """Apply real events until K updates arrive; return the state, metrics and ledger record."""
     if state.round_index == 0:
         _warn_of_size_mismatch(sim)
         state = state._replace(in_flight=create_in_flight(sim, state))
-    return run_exchanges(sim, state, _follow_to_arrival)
+    return run_exchanges(sim, state, _apply_events_until_arrival)
 
 
 def count_events(state: RunState) -> int:
     """Return the number of events that have led to a state."""
-    return dict(state.extensions).get(_EVENTS, 0)
+    return dict(state.extensions).get(_EVENT_COUNT_KEY, 0)
 
 
 def list_busy_clients(state: RunState) -> list[int]:
@@ -69,7 +69,7 @@ def list_busy_clients(state: RunState) -> list[int]:
 
 def choose_steps(sim: Simulation, state: RunState, client: int) -> int:
     """Return the local steps of a request that the server dispatches in this state."""
-    return int(local_steps(sim, state.period, state.round_index, np.array([client]))[0])
+    return int(plan_local_steps(sim, state.period, state.round_index, np.array([client]))[0])
 
 
 def open_request(sim: Simulation, state: RunState, event: Event) -> RunState:
@@ -106,12 +106,12 @@ def _warn_of_size_mismatch(sim: Simulation) -> None:
             return
 
 
-def _follow_to_arrival(sim: Simulation, state: RunState) -> tuple[RunState, Exchange]:
+def _apply_events_until_arrival(sim: Simulation, state: RunState) -> tuple[RunState, Exchange]:
     """Apply events through the next update's arrival; return the state and that exchange."""
     began = perf_counter()
     while True:
         event = _take_event(sim, state)
-        extensions = {**dict(state.extensions), _EVENTS: count_events(state) + 1}
+        extensions = {**dict(state.extensions), _EVENT_COUNT_KEY: count_events(state) + 1}
         state = state._replace(extensions=extensions, sim_seconds=event.seconds)
         if event.kind is EventKind.ARRIVAL:
             break
@@ -121,7 +121,7 @@ def _follow_to_arrival(sim: Simulation, state: RunState) -> tuple[RunState, Exch
     seconds = read_synchronized_time(sim.start.device) - began
     state = state._replace(training_seconds=state.training_seconds + seconds)
     state, exchange, has_stepped = apply_update(sim, state, event.client, upload, noise)
-    return receive(state, event.client, has_stepped), exchange
+    return record_arrival(state, event.client, has_stepped), exchange
 
 
 def _take_event(sim: Simulation, state: RunState) -> Event:
@@ -134,11 +134,11 @@ def _take_event(sim: Simulation, state: RunState) -> Event:
         return event
     steps = choose_steps(sim, state, event.client)
     if steps != event.steps:
-        sim.once(_warn_of_other_steps)
+        sim.once(_warn_of_step_mismatch)
     return event._replace(steps=steps)
 
 
-def _warn_of_other_steps(sim: Simulation) -> None:
+def _warn_of_step_mismatch(sim: Simulation) -> None:
     log.warning(
         "this run takes other numbers of local steps than the run whose order it follows, so"
         " sim_seconds does not describe it; check H, batch_size and the clients' data"

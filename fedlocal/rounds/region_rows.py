@@ -17,7 +17,7 @@ from fedlocal.slots import Strategy
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.mixing.regions import InRegions, MixesRegions
 from fedlocal.slots.outer import OuterSGD
-from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import Tree, expand, take, tree_map
 
@@ -26,7 +26,7 @@ def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
     """Return whether per-client global models of `size` are large and equal within each region."""
     is_plain = type(strategy.outer) is OuterSGD and type(strategy.downlink) is Identity
     mixes_regions = MixesRegions in type(strategy.mixing).__bases__
-    return is_plain and mixes_regions and is_large(num_clients, size)
+    return is_plain and mixes_regions and is_too_large_to_stack(num_clients, size)
 
 
 def init_compact_server(
@@ -57,11 +57,13 @@ def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
     first_clients = (index == index.unique()[:, None]).int().argmax(1)
     anchor, outer, broadcast = take((anchor, state.server.outer, state.broadcast), first_clients)
     server = state.server._replace(anchor=anchor, outer=outer)
-    server, broadcast = shared(server, broadcast, index)
+    server, broadcast = wrap_region_rows(server, broadcast, index)
     return state._replace(server=server, broadcast=broadcast)
 
 
-def shared(server: ServerState, broadcast: Tree, index: Tensor) -> tuple[ServerState, Tree]:
+def wrap_region_rows(
+    server: ServerState, broadcast: Tree, index: Tensor
+) -> tuple[ServerState, Tree]:
     """Wrap the per-region rows of a server state and a broadcast as per-client `SharedRows`.
 
     `index` is the region of each client, [K].

@@ -10,7 +10,7 @@ from torch import Tensor
 from fedlocal.rounds.run_state import ClientState
 from fedlocal.slots import InnerOptimiser, Strategy
 from fedlocal.slots.inner.base import Buffered
-from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.trees import expand, is_absent, leaves, take, tree_map
 
 
@@ -40,10 +40,12 @@ def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) ->
     return state._replace(inner=inner.init(x), personal=personal)
 
 
-def add_small_buffers(state: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
+def add_optimizer_state_if_small(
+    state: ClientState, strategy: Strategy, x: Tensor, count: int
+) -> ClientState:
     """Add optimizer state to a client's initial state, unless `count` copies are large."""
     size = len(x) + sum(tensor.numel() for tensor in leaves(state.personal.params))
-    is_wanted = is_optimizer_state_reset(strategy) and not is_large(count, size)
+    is_wanted = is_optimizer_state_reset(strategy) and not is_too_large_to_stack(count, size)
     return add_optimizer_state(state, strategy.inner, x) if is_wanted else state
 
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.messages.summed import SummedMessages, decode_uploads
-from fedlocal.rounds.region_rows import shared
+from fedlocal.rounds.region_rows import wrap_region_rows
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.start_models import build_start_models
@@ -106,7 +106,7 @@ def build_round_info(
         step_sums=to_run_tensor(torch.cumsum(effective_lrs, 0)[torch.from_numpy(shared_steps - 1)]),
         seed=sim.seed,
         scale=scale,
-        staleness=like.new_full((len(members),), staleness(sim)),
+        staleness=like.new_full((len(members),), get_round_staleness(sim)),
         batch_sizes=to_run_tensor(sim.widths[members]),
     )
 
@@ -171,12 +171,12 @@ def average_learning_rates(rates: FloatArray) -> float:
     return float(rates[0]) if (rates == rates[0]).all() else fsum(rates) / len(rates)
 
 
-def staleness(sim: Simulation) -> int:
+def get_round_staleness(sim: Simulation) -> int:
     """Return the staleness of a synchronous round: 1 with overlapped communication, else 0."""
     return int(sim.strategy.timing is Timing.OVERLAPPED)
 
 
-def server_round(
+def run_server_round(
     strategy: Strategy,
     state: ServerState,
     uploads: Upload,
@@ -222,16 +222,18 @@ def apply_updates(
 ) -> tuple[ServerState, Tree]:
     """Aggregate the updates, take the outer step, and encode the change of the global models.
 
-    The arguments are those of `server_round`, with the uploads already decoded.
+    The arguments are those of `run_server_round`, with the uploads already decoded.
 
     Returns:
-        The server's next state and the broadcast message, as in `server_round`.
+        The server's next state and the broadcast message, as in `run_server_round`.
     """
     anchor = cast(Tree, state.anchor)
     if not isinstance(anchor, SharedRows):
-        return _step(strategy, strategy.mixing.mix, state, updates, clients, downlink_noise, info)
+        return _aggregate_and_step(
+            strategy, strategy.mixing.mix, state, updates, clients, downlink_noise, info
+        )
     # The clients of a region share one stored row, and the step updates only these rows.
-    next_state, message = _step(
+    next_state, message = _aggregate_and_step(
         strategy,
         mix=cast(MixesRegions, strategy.mixing).mix_regions,
         state=get_distinct_rows(state),
@@ -240,10 +242,10 @@ def apply_updates(
         downlink_noise=downlink_noise[: len(anchor.distinct)],
         info=info,
     )
-    return shared(next_state, message, anchor.index)
+    return wrap_region_rows(next_state, message, anchor.index)
 
 
-def _step(
+def _aggregate_and_step(
     strategy: Strategy,
     mix: Callable[..., tuple[Tensor | None, Tree]],
     state: ServerState,
@@ -255,7 +257,7 @@ def _step(
     """Screen the updates, aggregate them with `mix`, and take the outer step.
 
     Returns:
-        The server's next state and the broadcast message, as in `server_round`.
+        The server's next state and the broadcast message, as in `run_server_round`.
     """
     hooks = Hooks(strategy)
     updates, mixing_state = hooks.screen(state.mixing, updates, info)
@@ -269,7 +271,7 @@ def _step(
     # The pseudo-gradient replaces the update, so that only one of them is in memory.
     delta = -(delta if info.scale == 1 else info.scale * delta)
     delta, outer_state = strategy.outer.step(delta, state.outer, info)
-    message, downlink_state, change = _broadcast(
+    message, downlink_state, change = _encode_broadcast(
         strategy.downlink,
         state.downlink,
         delta,
@@ -318,7 +320,7 @@ def _check_aggregation_result(
     )
 
 
-def _broadcast(
+def _encode_broadcast(
     link: Compressor,
     state: Tree,
     server_step: Tensor,

@@ -5,26 +5,26 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from math import ceil
 from time import perf_counter
 
-from fedlocal.rounds.asynchronous import exchanges_round
+from fedlocal.rounds.asynchronous import run_asynchronous_round
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.memory_needs import find_group_runner, single_update_readers
+from fedlocal.rounds.memory_needs import find_group_runner, list_single_update_readers
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
-from fedlocal.rounds.real_order import run_real_round
+from fedlocal.rounds.real_order import run_real_order_round
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, has_real_order
-from fedlocal.rounds.synchronous import barrier_round
+from fedlocal.rounds.synchronous import run_synchronous_round
 from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.slots import Timing
 from fedlocal.utils.memory import is_out_of_memory
-from fedlocal.vectors.running_sums import is_large
+from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.trees import leaves
 
-ROUNDS = {
-    Timing.BARRIER: barrier_round,
-    Timing.OVERLAPPED: barrier_round,
-    Timing.ASYNCHRONOUS: exchanges_round,
+ROUND_FUNCTIONS = {
+    Timing.BARRIER: run_synchronous_round,
+    Timing.OVERLAPPED: run_synchronous_round,
+    Timing.ASYNCHRONOUS: run_asynchronous_round,
 }
 
 
@@ -36,7 +36,7 @@ def advance_progress(
     With `release`, a large cohort frees its previous client states.
     """
     with explain_memory_errors(sim), _allow_state_release(progress) if release else nullcontext():
-        return advance(sim, progress.state)
+        return run_single_round(sim, progress.state)
 
 
 def _allow_state_release(progress: Progress) -> AbstractContextManager[None]:
@@ -47,14 +47,16 @@ def _allow_state_release(progress: Progress) -> AbstractContextManager[None]:
     return table.expendable() if isinstance(table, ClientTable) and not is_best else nullcontext()
 
 
-def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
+def run_single_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
     """Run one round; return the next state, its row of metrics, and its ledger record."""
     began = perf_counter()
     # Making the runner calls `init` of the components, which may set their attributes.
     _ = sim.cohort
     number = state.round_index + 1
     sim.tracing.begin_round(number, number == sim.rounds, get_eager_reason(state))
-    run_round = run_real_round if has_real_order(sim) else ROUNDS[sim.strategy.timing]
+    run_round = (
+        run_real_order_round if has_real_order(sim) else ROUND_FUNCTIONS[sim.strategy.timing]
+    )
     with sim.watch.observe():
         after, row, record = run_round(sim, state)
     row["wall_seconds"] = state.wall_seconds + perf_counter() - began
@@ -85,8 +87,8 @@ def describe_memory_use(sim: Simulation) -> str:
     )
     model = f"a model of {decimal(sim.start.nbytes)}"
     models = f"{model} for each of {members:,} clients (runtime=loop: trained one at a time)"
-    if is_large(members, len(sim.start)) and find_group_runner(sim):
-        readers = ", ".join(single_update_readers(sim))
+    if is_too_large_to_stack(members, len(sim.start)) and find_group_runner(sim):
+        readers = ", ".join(list_single_update_readers(sim))
         each = f", and more for each of {members:,} clients ({readers})" if readers else ""
         models = f"some 20 copies of {model}{each}"
     return (

@@ -5,7 +5,7 @@ from typing import cast
 import numpy as np
 from torch import Tensor
 
-from fedlocal.rounds.run_state import broadcast_rows
+from fedlocal.rounds.run_state import select_global_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
@@ -27,7 +27,7 @@ def build_start_models(
 
     def build_rows(places: IntArray | slice) -> Tensor:
         return sim.compute_start_models(
-            broadcast_rows(anchor, rows[places]), members[places], round_index
+            select_global_models(anchor, rows[places]), members[places], round_index
         )
 
     if lazy and len(anchor) > 1:

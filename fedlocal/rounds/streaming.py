@@ -16,11 +16,15 @@ from fedlocal.rounds.batch_positions import read_positions
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.cohort import build_cohort_work, expand_broadcast
 from fedlocal.rounds.extensions.base import Outcome
-from fedlocal.rounds.memory_needs import find_group_runner, old_state_readers, single_update_readers
+from fedlocal.rounds.memory_needs import (
+    find_group_runner,
+    list_old_state_readers,
+    list_single_update_readers,
+)
 from fedlocal.rounds.messages.summed import SummedMessages
-from fedlocal.rounds.population import InProcess, prepare_broadcast
-from fedlocal.rounds.ranks.population import OnRanks
-from fedlocal.rounds.receivers import Receivers
+from fedlocal.rounds.population import InProcessPopulation, prepare_broadcast
+from fedlocal.rounds.ranks.population import RankPopulation
+from fedlocal.rounds.receivers import BroadcastReceivers
 from fedlocal.rounds.run_state import Answers, ClientState, RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import CohortWork
 from fedlocal.rounds.server import ReceivedUpdates
@@ -31,14 +35,17 @@ from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.buffer_pool import BufferPool
 from fedlocal.vectors.lazy_rows import LazyRows
-from fedlocal.vectors.running_sums import is_large
-from fedlocal.vectors.stacking import Stack
+from fedlocal.vectors.running_sums import is_too_large_to_stack
+from fedlocal.vectors.stacking import StackBuilder
 from fedlocal.vectors.trees import is_present, tree_map
 
 
 def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
     """Return whether a cohort is large and trains group by group, with `train_streamed`."""
-    return is_large(len(plan.members), len(sim.start)) and find_group_runner(sim) is not None
+    return (
+        is_too_large_to_stack(len(plan.members), len(sim.start))
+        and find_group_runner(sim) is not None
+    )
 
 
 def train_streamed(
@@ -47,9 +54,9 @@ def train_streamed(
     """Train a large cohort group by group; return the updated client table and the replies."""
     members = plan.members
     cohort = prepare_broadcast(sim, state, plan)
-    is_summed = not sim.once(single_update_readers)
+    is_summed = not sim.once(list_single_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
-    stack = Stack(len(members))
+    stack = StackBuilder(len(members))
     work = build_cohort_work(sim, plan, lazy=True, positions=read_positions(sim, state, members))
     table = train_groups(cohort, state.clients, work, put_uploads=(sums or stack).put)
     uploads, noise = stack.rows if sums is None else sums.build_summed_upload()
@@ -57,7 +64,7 @@ def train_streamed(
 
 
 def train_groups(
-    cohort: Receivers,
+    cohort: BroadcastReceivers,
     before: ClientTable,
     work: CohortWork,
     put_uploads: Callable[[IntArray, tuple[Upload, Tensor]], None],
@@ -76,14 +83,18 @@ def train_groups(
     members = cohort.plan.members
     runner = find_group_runner(sim)
     pool = sim.once(create_pool)
-    assert runner is not None and isinstance(sim.population, InProcess)
+    assert runner is not None and isinstance(sim.population, InProcessPopulation)
     broadcast = expand_broadcast(cohort.build_start_broadcast(lazy=True))
     # From here on only the writer holds the states that were released.
     writer = TableWriter(
-        before if sim.once(old_state_readers) else before.released(), sim.population.spill, pool
+        before if sim.once(list_old_state_readers) else before.released(),
+        sim.population.spill,
+        pool,
     )
     # A state that travels between ranks loses its memory layout, on which rounding depends.
-    normalize_layout = Tensor.contiguous if isinstance(sim.population, OnRanks) else lambda t: t
+    normalize_layout = (
+        Tensor.contiguous if isinstance(sim.population, RankPopulation) else lambda t: t
+    )
 
     def take_states(indices: IntArray) -> ClientState:
         states = cohort.prepare_states(writer.take(members[indices]), broadcast.model, indices)
@@ -101,7 +112,7 @@ def train_groups(
             trained_bytes = len(group.rows) * sim.start.nbytes
             # Free it before the next group trains.
             del group
-            if not sim.once(single_update_readers):
+            if not sim.once(list_single_update_readers):
                 pool.trim_heap(trained_bytes)
     return writer.flush()
 
@@ -116,7 +127,9 @@ def sum_stacked_updates(
     """
     members = received.members
     uploads = received.uploads
-    if isinstance(uploads.message, SummedMessages) or not is_large(len(members), len(sim.start)):
+    if isinstance(uploads.message, SummedMessages) or not is_too_large_to_stack(
+        len(members), len(sim.start)
+    ):
         return received, outcome.longest
     # The weights of late updates do not follow from the plan.
     if (

@@ -12,7 +12,7 @@ from fedlocal.slots.capabilities import Delegates, ForwardsUpdates
 from fedlocal.slots.component import Component
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.reads_sums import ReadsClippedSum, ReadsSums
-from fedlocal.utils.opt_in import opted_in
+from fedlocal.utils.opt_in import find_opted_in_class
 from fedlocal.vectors.trees import Tree, is_absent
 
 
@@ -29,14 +29,14 @@ def list_stack_readers(strategy: Strategy) -> list[str]:
     readers += [
         ("correction", component)
         for component in gradient_readers
-        if opted_in(component, "combine_gradients", ReadsSums) is None
+        if find_opted_in_class(component, "combine_gradients", ReadsSums) is None
     ]
     if isinstance(strategy.downlink, ForwardsUpdates):
         readers.append(("downlink", strategy.downlink))
     return [*dict.fromkeys(f"{slot}={type(component).__name__}" for slot, component in readers)]
 
 
-def sum_weights(
+def list_sum_weights(
     strategy: Strategy, server: ServerState, clients: Tensor, info: Round
 ) -> list[Tensor]:
     """Return the client weights [S] of each weighted sum of uploads that the strategy reads.
@@ -55,7 +55,7 @@ def sum_weights(
     return weights
 
 
-def clipping_norm(strategy: Strategy, server: ServerState) -> float | None:
+def get_clipping_norm(strategy: Strategy, server: ServerState) -> float | None:
     """Return the norm to which the aggregation rule clips updates before adding them, if any."""
     if not _is_sum_clipped(strategy):
         return None
@@ -71,17 +71,17 @@ def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[R
     """Yield the slot, component and `ReadsSums` class (or None) of each reader of the uploads."""
     if _is_sum_clipped(strategy):
         return
-    yield "mixing", strategy.mixing, opted_in(strategy.mixing, "mix", ReadsSums)
+    yield "mixing", strategy.mixing, find_opted_in_class(strategy.mixing, "mix", ReadsSums)
     for slot in ("correction", "inner"):
         for part in _find_overriding_components(getattr(strategy, slot), "combine"):
-            yield slot, part, opted_in(part, "combine", ReadsSums)
+            yield slot, part, find_opted_in_class(part, "combine", ReadsSums)
 
 
 def _find_overriding_components(component: Component, method: str) -> Iterator[Component]:
     """Yield the corrections or optimizers in a component that override the named method."""
     implementation = getattr(type(component), method)
     defaults = (getattr(base, method, None) for base in (Correction, InnerOptimiser))
-    if (wrapper := opted_in(component, method, Delegates)) is not None:
+    if (wrapper := find_opted_in_class(component, method, Delegates)) is not None:
         for part in wrapper.delegates(cast(Delegates, component)):
             yield from _find_overriding_components(part, method)
     elif implementation not in defaults:

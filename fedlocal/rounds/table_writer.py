@@ -7,7 +7,7 @@ from fedlocal.vectors.trees import Tree, take, tree_map
 
 # A new table takes time for each of the K clients, so it is made once this many bytes of new
 # states per client are waiting.
-BYTES_PER_CLIENT = 64
+FLUSH_BYTES_PER_CLIENT = 64
 
 
 class TableWriter:
@@ -39,7 +39,9 @@ class TableWriter:
         elif not self._table.is_empty:
             self._pending_blocks.append((ids, states))
         self._num_pending += len(ids)
-        if self._num_pending * self._table.state_nbytes >= BYTES_PER_CLIENT * len(self._table):
+        if self._num_pending * self._table.state_nbytes >= FLUSH_BYTES_PER_CLIENT * len(
+            self._table
+        ):
             self.flush()
 
     def flush(self) -> ClientTable:

@@ -7,7 +7,7 @@ from torch import nn
 from fedlocal.models.convex import FlatLinear
 from fedlocal.objective import Objective
 from fedlocal.objective.augment import NoAugment
-from fedlocal.objective.network.evaluation_state import has_only_known_code
+from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.objective.network.variables import select_third_party
 from fedlocal.rounds.run_state import RunState
 from fedlocal.utils.run_warnings import get_logger
@@ -15,11 +15,11 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Key of `TraceStatus.reason` in `RunState.extensions`.
-_KEY = "eager steps"
+_EAGER_REASON_KEY = "eager steps"
 # Traces are checked in rounds 1, 2, 4, ..., then at this interval, and in the last round.
-_INTERVAL = 32
+_CHECK_INTERVAL = 32
 # Number of parameters from which a model `is_huge`.
-_HUGE = 1 << 24
+_HUGE_MODEL_SIZE = 1 << 24
 # Layers whose traced steps have the bits of their eager steps.
 _DENSE_LAYERS = (nn.Sequential, nn.Flatten, nn.Linear, nn.ReLU, FlatLinear)
 
@@ -42,7 +42,7 @@ class TraceStatus:
 
     def __init__(self, objective: Objective | None = None) -> None:
         self.layout = objective and objective.layout
-        self.is_huge = objective is not None and objective.spec.size >= _HUGE
+        self.is_huge = objective is not None and objective.spec.size >= _HUGE_MODEL_SIZE
         parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
         self.third_party_parts = select_third_party(parts or ())
         self.is_perceptron = (
@@ -74,13 +74,13 @@ class TraceStatus:
         """Store in the state why tracing stopped, so that a resumed run takes eager steps too."""
         if not self.reason:
             return state
-        return state._replace(extensions={**dict(state.extensions), _KEY: self.reason})
+        return state._replace(extensions={**dict(state.extensions), _EAGER_REASON_KEY: self.reason})
 
 
 def _is_dense(objective: Objective) -> bool:
     """Return whether the model has only `_DENSE_LAYERS`, without custom code or augmentation."""
     model = objective.model
-    is_known = objective.augment == NoAugment() and has_only_known_code(model)
+    is_known = objective.augment == NoAugment() and has_only_builtin_layers(model)
     return is_known and all(isinstance(layer, _DENSE_LAYERS) for layer in model.modules())
 
 
@@ -100,7 +100,7 @@ def attach_status(runner: object, status: TraceStatus) -> None:
 
 def get_eager_reason(state: RunState) -> str:
     """Return why the run has stopped tracing its local steps; "" if it has not."""
-    return dict(state.extensions).get(_KEY, "")
+    return dict(state.extensions).get(_EAGER_REASON_KEY, "")
 
 
 def find_checked_round(number: int) -> int:
@@ -109,12 +109,12 @@ def find_checked_round(number: int) -> int:
     >>> [find_checked_round(number) for number in (1, 3, 16, 31, 100)]
     [1, 2, 16, 16, 96]
     """
-    last_multiple = number - number % _INTERVAL
+    last_multiple = number - number % _CHECK_INTERVAL
     last_power_of_two = 1 << (max(number, 1).bit_length() - 1)
     return last_multiple or last_power_of_two
 
 
-def describe_affected(rounds: range) -> str:
+def describe_affected_rounds(rounds: range) -> str:
     """Return a warning's suffix about rounds that may have used a wrong trace; "" for none."""
     if not rounds:
         return ""

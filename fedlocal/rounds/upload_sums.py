@@ -14,14 +14,18 @@ from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import order_longest_first
 from fedlocal.rounds.server import build_round_info, weigh_by_targets
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import clipping_norm, sum_weights
+from fedlocal.rounds.sum_readers import get_clipping_norm, list_sum_weights
 from fedlocal.slots import Round
 from fedlocal.slots.compress.base import Dense
 from fedlocal.slots.mixing.private import clip_rows
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.lengths import length
-from fedlocal.vectors.running_sums import RunningSums, count_rows_per_block, distinct
-from fedlocal.vectors.stacking import Blocks, add_rows
+from fedlocal.vectors.lengths import l2_norm
+from fedlocal.vectors.running_sums import (
+    RunningSums,
+    count_rows_per_block,
+    drop_proportional_weights,
+)
+from fedlocal.vectors.stacking import BlockAssembler, add_rows
 from fedlocal.vectors.trees import Tree, is_absent, take, tree_map
 
 
@@ -56,13 +60,13 @@ class UploadSums:
         self._max_norm = max_norm
         info = build_round_info(sim, state, plan, members, choice, lazy=True)
         self._info = info._replace(choices=choice)
-        self._clip_norm = clipping_norm(sim.strategy, state.server)
+        self._clip_norm = get_clipping_norm(sim.strategy, state.server)
         self._clients = torch.as_tensor(members, device=sim.start.device)
         self._nbytes = np.zeros(len(members), dtype=np.int64)
         self._finite = torch.ones_like(self._clients, dtype=torch.bool)
         self._local_indices = np.arange(len(members)) if places is None else places
         order = order_longest_first(plan.steps_of(members)[self._local_indices])
-        self._blocks = Blocks(order, count_rows_per_block(len(sim.start)))
+        self._blocks = BlockAssembler(order, count_rows_per_block(len(sim.start)))
         self._separates_messages = separates_messages
         # The weights [S] of each sum; empty before the first upload.
         self._weights: list[Tensor] = []
@@ -83,7 +87,7 @@ class UploadSums:
         if is_absent(self._changes):
             self._changes = self._create_sums()
         # The guard and adaptive clipping read the norms from before the clipping.
-        norms = length(changes.to(self._sim.start.dtype))
+        norms = l2_norm(changes.to(self._sim.start.dtype))
         terms = changes if self._clip_norm is None else clip_rows(changes, norms, self._clip_norm)
         self._changes.add(torch.from_numpy(places).to(self._clients.device), terms, norms)
 
@@ -147,7 +151,9 @@ class UploadSums:
             self.add_messages(indices, uploads.message, noise)
 
     def _create_sums(self) -> RunningSums:
-        self._weights = self._weights or distinct(self._compute_weights(self._info))
+        self._weights = self._weights or drop_proportional_weights(
+            self._compute_weights(self._info)
+        )
         return RunningSums(self._weights)
 
     def _reweigh(self) -> None:
@@ -157,7 +163,7 @@ class UploadSums:
         tree_map(lambda sums: sums.reweigh(self._weights), self._sums)
 
     def _compute_weights(self, info: Round) -> list[Tensor]:
-        return sum_weights(self._sim.strategy, self._server, self._clients, info)
+        return list_sum_weights(self._sim.strategy, self._server, self._clients, info)
 
     def _decode(self, message: Tree, noise: Tensor) -> Tensor:
         """Decode messages to updates [n, P], clipped to the maximum norm if there is one."""

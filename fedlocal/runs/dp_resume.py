@@ -8,14 +8,14 @@ from pathlib import Path
 
 from fedlocal.rounds.privacy.restarts import apply_restarts, can_restart
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.checkpoint import CHECKPOINTS, Checkpoint, has_checkpoint
+from fedlocal.runs.checkpoints.checkpoint import DEFAULT_NUM_CHECKPOINTS, Checkpoint, has_checkpoint
 from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.lost_rounds import (
     bound_next_checkpoint,
     count_rounds_in_files,
     find_next_checkpoint,
 )
-from fedlocal.runs.checkpoints.private_resume import ADVICE, list_restarts
+from fedlocal.runs.checkpoints.private_resume import RESUME_ADVICE, list_restarts
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import CHECKPOINT, KILLED
 from fedlocal.utils.run_warnings import get_logger
@@ -23,7 +23,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def mark_killed(checkpoint_folder: Path) -> None:
+def mark_killed_attempt(checkpoint_folder: Path) -> None:
     """Leave a marker file that says another fedlocal version was killed before any checkpoint.
 
     Does nothing if the folder has a checkpoint. The only other evidence is that version's stale
@@ -34,7 +34,7 @@ def mark_killed(checkpoint_folder: Path) -> None:
         (checkpoint_folder / KILLED).touch()
 
 
-def bound_later_rounds(
+def bound_rounds_after_checkpoint(
     sim: Simulation, saved: Checkpoint, folder: Path, every: int, matches_record: bool
 ) -> int:
     """Return the last round that an interrupted private run may have reached past its checkpoint.
@@ -54,7 +54,7 @@ def bound_later_rounds(
         raise ValueError(
             f"fedlocal {identity.version} began this run, and its privacy,"
             " method, model or seed cannot be shown to be the same, so its rounds cannot be"
-            f" accounted for; give the same arguments as before, or {ADVICE}"
+            f" accounted for; give the same arguments as before, or {RESUME_ADVICE}"
         )
     completed_rounds = len(progress.history)
     last_round = _count_calibrated_rounds(
@@ -95,12 +95,12 @@ def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
     return True
 
 
-def bound_first_rounds(sim: Simulation, folder: Path, every: int) -> int:
+def bound_rounds_without_checkpoint(sim: Simulation, folder: Path, every: int) -> int:
     """Return the last round that an interrupted private run without a checkpoint may have reached.
 
     The bound assumes that the run saved every `every` rounds, or on the default schedule.
     """
-    intervals = every, ceil(sim.rounds / CHECKPOINTS)
+    intervals = every, ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)
     first_checkpoint = max(find_next_checkpoint(0, interval, sim.rounds) for interval in intervals)
     return max(first_checkpoint, count_rounds_in_files(folder))
 

@@ -7,10 +7,10 @@ from typing import Any
 from fedlocal.rounds.goal import find_budget
 from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
 from fedlocal.runs.callbacks.progress_checks import (
-    Duration,
+    DurationEstimator,
+    create_progress_checks,
     has_short_arrival_order,
     list_snapshot_keepers,
-    progress_checks,
     warn_of_missed_budget,
 )
 from fedlocal.runs.callbacks.rank_checkpoints import RankCheckpoints
@@ -88,7 +88,7 @@ def _create_monitors(
     """Return the callbacks for warnings, progress and estimated duration; see `drive_run`."""
     monitors: list[Callback] = []
     if warns:
-        monitors += progress_checks(settings.guard.loss)
+        monitors += create_progress_checks(settings.guard.loss)
     if label is not None:
         # rich takes 50 ms to import.
         from fedlocal.runs.callbacks.progress_bar import create_progress_display
@@ -96,7 +96,7 @@ def _create_monitors(
         monitors.append(create_progress_display(label))
     has_known_length = settings.max_steps is None and find_budget(settings.goal) is None
     if estimates_duration and has_known_length:
-        monitors.append(Duration(settings.evaluate))
+        monitors.append(DurationEstimator(settings.evaluate))
     return monitors
 
 

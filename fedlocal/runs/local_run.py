@@ -12,32 +12,32 @@ from typing import Any, cast
 import torch
 from torch.distributed import get_rank
 
-from fedlocal.data.lazy.prefetch import stop_workers_after
+from fedlocal.data.lazy.prefetch import stop_workers_on_exit
 from fedlocal.methods.simulation import AnySimulation, get_decision
 from fedlocal.rounds.progress import Progress, has_all_rounds
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.changed_draws import changed_draws
+from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
 from fedlocal.runs.checkpoints.checkpoint import (
-    CHECKPOINTS,
+    DEFAULT_NUM_CHECKPOINTS,
     Checkpoint,
     Checkpointing,
     has_checkpoint,
 )
-from fedlocal.runs.checkpoints.fingerprint import SETTINGS, Identity
-from fedlocal.runs.checkpoints.identity import is_recorded
+from fedlocal.runs.checkpoints.fingerprint import SETTINGS_DIFFERENCE, Identity
+from fedlocal.runs.checkpoints.identity import has_record_digest
 from fedlocal.runs.checkpoints.legacy_digests import find_changed_settings
 from fedlocal.runs.dp_resume import (
-    bound_first_rounds,
-    bound_later_rounds,
+    bound_rounds_after_checkpoint,
+    bound_rounds_without_checkpoint,
     has_lost_attempt,
-    mark_killed,
+    mark_killed_attempt,
 )
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import create_trainer
-from fedlocal.runs.rank_start import broadcast_start_error, follow_run, lead_run
-from fedlocal.runs.record.comparison import explain_refusal, warn_of_reuse
+from fedlocal.runs.rank_start import broadcast_run_start, broadcast_start_error, receive_run_start
+from fedlocal.runs.record.comparison import explain_resume_refusal, warn_of_reuse
 from fedlocal.runs.record.description import create_record
-from fedlocal.runs.record.layers import Network
+from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.record import RunRecord, load_record, save_record
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import refuse_cli_run_folder
@@ -48,7 +48,7 @@ from fedlocal.runs.scoring_record import (
     record_scoring,
 )
 from fedlocal.runs.trainer import ActiveRun
-from fedlocal.runtime.distributed import has_ranks
+from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.utils.folder_lock import has_lock_of_other_version, lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 from fedlocal.utils.run_layout import CHECKPOINT
@@ -62,7 +62,7 @@ def run_to_result(
     schedule: Checkpointing | None,
     resume: str | Path | None,
     progress_bar: bool,
-    network: Network | None = None,
+    network: NetworkDescription | None = None,
 ) -> Result:
     """Run to the last round, or to an interruption, and return the result.
 
@@ -74,33 +74,33 @@ def run_to_result(
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
         network: Description of the user's model, for the run record.
     """
-    schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))
-    is_distributed = has_ranks(sim)
+    schedule = schedule or Checkpointing(every=ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS))
+    is_distributed = has_multiple_ranks(sim)
     is_follower = is_distributed and get_rank() != 0
     # Only rank 0 has a folder.
     folder = None if resume is None or is_follower else Path(resume)
     with (
         ExitStack() as exit_stack,
-        stop_workers_after(),
+        stop_workers_on_exit(),
         _keep_thread_count(),
         defer_signals([signal.SIGINT]) as pending_signals,
     ):
         if is_follower:
-            run = follow_run(cast(Simulation, sim), callbacks, returns_results=True)
+            run = receive_run_start(cast(Simulation, sim), callbacks, returns_results=True)
             assert run is not None
             record = None
         else:
             with broadcast_start_error(sim):
-                run, record = _begin_run(
+                run, record = _start_or_resume_run(
                     sim,
-                    network or Network(),
+                    network or NetworkDescription(),
                     folder,
                     checkpoint_every=schedule.every,
                     exit_stack=exit_stack,
                 )
             if is_distributed:
                 is_stored = folder is not None and has_checkpoint(folder / CHECKPOINT)
-                lead_run(run, callbacks, returns_results=True, sends_state=is_stored)
+                broadcast_run_start(run, callbacks, returns_results=True, sends_state=is_stored)
         decision = get_decision(sim)
         scoring = ScoringRecord(decision.scoring)
         if folder is not None:
@@ -154,9 +154,9 @@ def _print_notice(line: str) -> None:
     Console(stderr=True).out(line, highlight=False)
 
 
-def _begin_run(
+def _start_or_resume_run(
     sim: AnySimulation,
-    network: Network,
+    network: NetworkDescription,
     folder: Path | None,
     checkpoint_every: int,
     exit_stack: ExitStack,
@@ -176,13 +176,13 @@ def _begin_run(
     record = create_record(sim, network, reads_all=folder is not None)
     if folder is None:
         return create_trainer(sim).begin(), record
-    folder_existed = exit_stack.enter_context(_lock_run(folder, sim))
+    folder_existed = exit_stack.enter_context(_lock_run_folder(folder, sim))
     refuse_cli_run_folder(folder)
     checkpoint_folder = folder / CHECKPOINT
     stored = load_record(checkpoint_folder) if has_checkpoint(checkpoint_folder) else None
-    if stored is not None and (reason := explain_refusal(stored, record, computes=False)):
+    if stored is not None and (reason := explain_resume_refusal(stored, record, computes=False)):
         raise ValueError(f"resume={folder} {reason}")
-    rules = _CallRules(
+    rules = _SimulateResumeRules(
         folder=folder,
         stored_record=stored,
         record=record,
@@ -205,7 +205,7 @@ def _begin_run(
 
 
 @dataclass(frozen=True)
-class _CallRules(ResumeRules):
+class _SimulateResumeRules(ResumeRules):
     """The checks and messages for `simulate(resume=folder)`, whose folder stores no configuration.
 
     Attributes:
@@ -228,7 +228,7 @@ class _CallRules(ResumeRules):
                 "; with a target epsilon the noise depends on the number of rounds: set"
                 " privacy.rounds to the original number"
             )
-        changes = self.describe_changed_settings() if difference == SETTINGS else ""
+        changes = self.describe_changed_settings() if difference == SETTINGS_DIFFERENCE else ""
         return self._build_mismatch_error(changes or f"{difference} differs", hint)
 
     def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:
@@ -239,7 +239,7 @@ class _CallRules(ResumeRules):
             compared = "and so are its method and settings"
         return (
             f"{self.folder} was begun with fedlocal {saved.version} and resumes with"
-            f" {identify_code()}; its data are the same, {compared}{changed_draws(saved, self.sim)}"
+            f" {identify_code()}; its data are the same, {compared}{describe_changed_sampling(saved, self.sim)}"
         )
 
     def check_resumable(self, saved: Checkpoint, has_same_settings: bool) -> None:
@@ -250,7 +250,7 @@ class _CallRules(ResumeRules):
             )
         has_rounds_left = not has_all_rounds(self.sim, saved.progress.history)
         if self.stored_record and (
-            reason := explain_refusal(self.stored_record, self.record, has_rounds_left)
+            reason := explain_resume_refusal(self.stored_record, self.record, has_rounds_left)
         ):
             raise ValueError(f"resume={self.folder} {reason}")
         self._check_batch_order(saved.identity)
@@ -270,7 +270,7 @@ class _CallRules(ResumeRules):
 
     def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
         if saved is None:
-            return bound_first_rounds(sim, self.folder, self.checkpoint_every)
+            return bound_rounds_without_checkpoint(sim, self.folder, self.checkpoint_every)
         # A later version may have added settings.
         current_settings = self.record.settings.items()
         matches = (
@@ -278,7 +278,7 @@ class _CallRules(ResumeRules):
             and self.stored_record.settings.items() <= current_settings
         )
         checkpoint = Checkpoint(saved, progress)
-        return bound_later_rounds(
+        return bound_rounds_after_checkpoint(
             sim, checkpoint, self.folder, every=self.checkpoint_every, matches_record=matches
         )
 
@@ -287,7 +287,7 @@ class _CallRules(ResumeRules):
         has_order = (
             "batch_order" in self.stored_record.settings
             if self.stored_record
-            else is_recorded(saved)
+            else has_record_digest(saved)
         )
         if not has_order and self.sim.batch_order != "round":
             raise self._build_mismatch_error(f"batch_order: round -> {self.sim.batch_order}")
@@ -301,14 +301,14 @@ class _CallRules(ResumeRules):
 
 
 @contextmanager
-def _lock_run(folder: Path, sim: AnySimulation) -> Iterator[bool]:
+def _lock_run_folder(folder: Path, sim: AnySimulation) -> Iterator[bool]:
     """Lock the folder of a run, and yield whether the folder already existed."""
     existed = folder.exists()
     was_killed = has_lock_of_other_version(folder)
     folder.mkdir(parents=True, exist_ok=True)
     with lock_folder(folder):
         if was_killed and sim.account is not None:
-            mark_killed(folder / CHECKPOINT)
+            mark_killed_attempt(folder / CHECKPOINT)
         yield existed
 
 

@@ -6,9 +6,9 @@ from math import isfinite
 from fedlocal.rounds.goal import KeepBest, has_spent_budget
 from fedlocal.rounds.ledger import append_record
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.progress import Best, Progress, is_finished
+from fedlocal.rounds.progress import BestRound, Progress, is_finished
 from fedlocal.runs.trainer import ActiveRun, State, Trainer
-from fedlocal.utils.memory import LARGEST_BLOCK, return_freed
+from fedlocal.utils.memory import LARGEST_BLOCK_BYTES, release_freed_memory
 
 # Rounds between two returns of freed memory to the OS. Heap fragmentation grows slowly: by a tenth
 # in some thousand rounds.
@@ -32,9 +32,9 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
         run.progress = run.progress._replace(state=state, best=best, executor=executor)
         after_round(run.progress)
         if state.round_index % ROUNDS_PER_TRIM == 0:
-            return_freed()
-    if settings.model_nbytes > LARGEST_BLOCK:
-        return_freed()
+            release_freed_memory()
+    if settings.model_nbytes > LARGEST_BLOCK_BYTES:
+        release_freed_memory()
 
 
 def _append_metrics(trainer: Trainer, history: list[Row], row: Row, state: State) -> None:
@@ -64,8 +64,8 @@ def _backfill_new_columns(history: list[Row]) -> None:
 
 
 def _choose_best_round(
-    keep: KeepBest | None, best: Best | None, state: State, row: Row
-) -> Best | None:
+    keep: KeepBest | None, best: BestRound | None, state: State, row: Row
+) -> BestRound | None:
     """Return the better one of the best round so far and the one that has just finished.
 
     On a tie the earlier round is kept. A round without a finite value is never the best.
@@ -77,4 +77,4 @@ def _choose_best_round(
         return best
     if best is not None and (value <= best.value if keep.mode == "max" else value >= best.value):
         return best
-    return Best(value, state)
+    return BestRound(value, state)

@@ -4,10 +4,10 @@ from functools import cache, cached_property
 
 import torch
 
-from fedlocal.methods.contexts import reset_modes
+from fedlocal.methods.contexts import reset_torch_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.logs import UNFILLED
+from fedlocal.methods.logs import MISSING_EXAMPLES
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.round import evaluate_state, run_round
 from fedlocal.methods.server import ServerRunner
@@ -20,16 +20,19 @@ from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.identity import identify_run
-from fedlocal.runs.checkpoints.method_corrections import describe_corrections, describe_lost_best
+from fedlocal.runs.checkpoints.method_corrections import (
+    describe_method_corrections,
+    describe_wrong_best_round,
+)
 from fedlocal.runs.results.method_result import build_method_result
-from fedlocal.runs.results.parameter_groups import GroupWatch
+from fedlocal.runs.results.parameter_groups import ParameterGroupRecorder
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.training_protocol import get_protocol
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.formats import parse_release
-from fedlocal.utils.memory import keep_freed
+from fedlocal.utils.memory import retain_freed_memory
 from fedlocal.utils.run_warnings import get_logger
 
 # The value of `Result.executor` for every `fedlocal.Method`.
@@ -43,7 +46,7 @@ class MethodTrainer(Trainer):
 
     def __init__(self, sim: MethodSimulation) -> None:
         self.sim = sim
-        self._group_recorder = GroupWatch(sim)
+        self._group_recorder = ParameterGroupRecorder(sim)
         # The first round after those of a version whose column lr ignored schedulers.
         self._first_correct_lr_round: int | None = None
         self.settings = RunSettings(
@@ -60,7 +63,7 @@ class MethodTrainer(Trainer):
     @cached_property
     def server(self) -> ServerRunner:
         """The runner of the server's hooks; the first access calls `setup_server`."""
-        with reset_modes(self.sim.device):
+        with reset_torch_modes(self.sim.device):
             return ServerRunner(self.sim)
 
     def create_state(self) -> MethodState:
@@ -75,15 +78,15 @@ class MethodTrainer(Trainer):
             _check_stored_states_complete(state)
         if version is not None and parse_release(version) < (0, 8) and state.round_index:
             self._first_correct_lr_round = state.round_index + 1
-        warnings = describe_corrections(self.sim, version, state.round_index)
+        warnings = describe_method_corrections(self.sim, version, state.round_index)
         warnings += describe_batch_correction(self.sim, version, state.round_index)
-        return ActiveRun(self, stored, warnings + describe_lost_best(self.sim, stored))
+        return ActiveRun(self, stored, warnings + describe_wrong_best_round(self.sim, stored))
 
     def step(self, progress: Progress, release: bool) -> Step:
-        keep_freed()
+        retain_freed_memory()
         if self.sim.population.is_local:
             _warm_up_optimizer_imports()
-        with reset_modes(self.sim.device), self._group_recorder.observe_round():
+        with reset_torch_modes(self.sim.device), self._group_recorder.observe_round():
             state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
         self._warn_of_legacy_lr_column()
         row = self._complete_row(row, record, state, progress.history)
@@ -107,14 +110,14 @@ class MethodTrainer(Trainer):
     ) -> Row:
         """Return a round's metrics with the token count, and with None in all missing columns."""
         previous_row = history[-1] if history else {}
-        unfilled = int(row.pop(UNFILLED, None) or 0)
+        unfilled = int(row.pop(MISSING_EXAMPLES, None) or 0)
         if (tokens := self.sim.data.count_tokens(record, unfilled)) is not None:
             row.setdefault(TOKENS, int(previous_row.get(TOKENS) or 0) + tokens)
         # A column stays in the rounds in which no hook fills it.
         row = dict.fromkeys(previous_row) | row
         for setting, column in self._list_watched_columns().items():
             if self.settings.is_evaluated(state) and not state.divergence:
-                _check_column(setting, column, [*history, row])
+                _check_column_has_value(setting, column, [*history, row])
             row.setdefault(column, None)
         return row
 
@@ -159,7 +162,7 @@ def _warm_up_optimizer_imports() -> None:
     torch.optim.SGD([torch.zeros(1)])
 
 
-def _check_column(setting: str, column: str, history: list[Row]) -> None:
+def _check_column_has_value(setting: str, column: str, history: list[Row]) -> None:
     """Raise MethodError if the metric column that a setting names is empty after an evaluation.
 
     This cannot be checked earlier, because only the method's hooks know their columns.

@@ -8,9 +8,9 @@ import torch
 
 from fedlocal.objective.network.frozen import sum_bits
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.progress import Progress, map_tables
+from fedlocal.rounds.progress import Progress, map_client_tables
 from fedlocal.rounds.ranks.exchange import Exchange, choose_exchange
-from fedlocal.rounds.ranks.group import SENT_BYTES, from_first, gather_values
+from fedlocal.rounds.ranks.group import SENT_BYTES, broadcast_from_rank_zero, gather_values
 from fedlocal.rounds.ranks.notice import describe_simulated_savings
 from fedlocal.rounds.ranks.tables import distribute_states, list_stored_clients
 from fedlocal.rounds.simulation import Simulation
@@ -24,7 +24,7 @@ from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.distributed import (
     DistributedRunner,
     can_shard_clients,
-    has_ranks,
+    has_multiple_ranks,
     list_sharding_obstacles,
 )
 from fedlocal.runtime.rendezvous import find_ranks
@@ -35,10 +35,10 @@ from fedlocal.vectors.trees import leaves
 log = get_logger(__name__)
 
 # Key in `RunState.extensions` for the ranks' numbers of threads, where they differ.
-THREADS = "threads of ranks"
+THREAD_COUNTS_KEY = "threads of ranks"
 
 
-class _Start(NamedTuple):
+class _StartMessage(NamedTuple):
     """The message with which rank 0 starts the other ranks.
 
     Attributes:
@@ -61,13 +61,13 @@ def broadcast_start_error(sim: object) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if has_ranks(sim):
+        if has_multiple_ranks(sim):
             with suppress(RankError):
-                from_first(_Start(refusal=str(error) or type(error).__name__))
+                broadcast_from_rank_zero(_StartMessage(refusal=str(error) or type(error).__name__))
         raise
 
 
-def lead_run(
+def broadcast_run_start(
     run: ActiveRun | None, callbacks: Sequence[Any], returns_results: bool, sends_state: bool = True
 ) -> None:
     """On rank 0, broadcast the starting point, and convert `run` in place to a distributed run.
@@ -79,30 +79,32 @@ def lead_run(
         sends_state: False lets each rank create the state before the first round itself.
     """
     if run is None:
-        from_first(_Start(is_finished=True))
+        broadcast_from_rank_zero(_StartMessage(is_finished=True))
         return
     # The count of an earlier run in this process.
     SENT_BYTES.pop()
     progress = None
     if sends_state:
-        progress = map_tables(run.progress, lambda table: ClientTable.of(table.fresh, len(table)))
+        progress = map_client_tables(
+            run.progress, lambda table: ClientTable.of(table.fresh, len(table))
+        )
         if run.trainer.settings.device.type != "cpu":
             progress = copy_progress(progress, torch.device("cpu"))
-    from_first(_Start(progress, torch.get_num_threads()))
-    _join_ranks(run, callbacks, returns_results)
+    broadcast_from_rank_zero(_StartMessage(progress, torch.get_num_threads()))
+    _distribute_run(run, callbacks, returns_results)
 
 
-def follow_run(
+def receive_run_start(
     sim: Simulation, callbacks: Sequence[Any], returns_results: bool
 ) -> ActiveRun | None:
     """On a rank other than 0, receive the starting point and return this rank's part of the run.
 
-    Returns None if the run is already finished. See `lead_run` for the arguments.
+    Returns None if the run is already finished. See `broadcast_run_start` for the arguments.
 
     Raises:
         ValueError: Rank 0 cannot start the run.
     """
-    start = from_first(_Start())
+    start = broadcast_from_rank_zero(_StartMessage())
     if start.refusal:
         raise ValueError(f"rank 0 cannot start the run: {start.refusal}")
     if start.is_finished:
@@ -115,16 +117,16 @@ def follow_run(
         run = ActiveRun(SlotTrainer(build_resumed_simulation(sim, progress)), progress)
     if run.progress.history:
         torch.set_num_threads(start.threads)
-    _join_ranks(run, callbacks, returns_results)
+    _distribute_run(run, callbacks, returns_results)
     return run
 
 
-def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool) -> None:
+def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool) -> None:
     """Replace a run's trainer by a `RankTrainer`, and distribute the client states to the ranks."""
     assert isinstance(run.trainer, SlotTrainer)
     sim = run.trainer.sim
     ranks = find_ranks(sim.start.device)
-    _compare_inputs(sim, ranks.rank)
+    _warn_of_differing_inputs(sim, ranks.rank)
     snapshot_keepers = {
         name for names in gather_values(list_snapshot_keepers(callbacks)) for name in names
     }
@@ -137,13 +139,13 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
     shards_clients = can_shard_clients(sim) and not keeps_snapshots
 
     def distribute(table: ClientTable) -> ClientTable:
-        stored_clients = from_first(list_stored_clients(table))
+        stored_clients = broadcast_from_rank_zero(list_stored_clients(table))
         return distribute_states(
             table, stored_clients, ranks, shards_clients, trainer.offload_folder
         )
 
     progress = _restore_thread_counts(run.progress, ranks.rank, ranks.size)
-    run.progress = map_tables(progress, distribute)
+    run.progress = map_client_tables(progress, distribute)
 
 
 def _warn_of_simulated_savings(sim: Simulation, callbacks: list[str], has_states: bool) -> None:
@@ -161,7 +163,7 @@ def _warn_of_simulated_savings(sim: Simulation, callbacks: list[str], has_states
         log.warning("%s", line)
 
 
-def _compare_inputs(sim: Simulation, rank: int) -> None:
+def _warn_of_differing_inputs(sim: Simulation, rank: int) -> None:
     """Warn on rank 0 if the ranks differ in data, frozen or personal parameters, or buffers.
 
     `Ranks.check_agreement` cannot notice these differences. The run continues, because two machines
@@ -194,10 +196,10 @@ def _compare_inputs(sim: Simulation, rank: int) -> None:
 def _restore_thread_counts(progress: Progress, rank: int, world_size: int) -> Progress:
     """Restore this rank's stored thread count; return progress that records unequal counts."""
     extensions = dict(progress.state.extensions)
-    stored_counts = extensions.pop(THREADS, ())
+    stored_counts = extensions.pop(THREAD_COUNTS_KEY, ())
     if len(stored_counts) == world_size:
         torch.set_num_threads(stored_counts[rank])
     counts = tuple(gather_values(torch.get_num_threads()))
     if len(set(counts)) > 1:
-        extensions[THREADS] = counts
+        extensions[THREAD_COUNTS_KEY] = counts
     return progress._replace(state=progress.state._replace(extensions=extensions or ()))

@@ -11,12 +11,18 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import can_client_models_differ
 from fedlocal.rounds.exchanged_bytes import add_exchanged_bytes, has_exchanged_bytes
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import Row, model_metrics
-from fedlocal.rounds.plain_runs import derive_single_process
-from fedlocal.rounds.population import InProcess
-from fedlocal.rounds.progress import Progress, map_tables
-from fedlocal.rounds.ranks.group import SENT_BYTES, Ranks, from_first, gather_values, share_warnings
-from fedlocal.rounds.ranks.population import OnRanks
+from fedlocal.rounds.metrics import Row, evaluate_run_state
+from fedlocal.rounds.plain_runs import derive_single_process_run
+from fedlocal.rounds.population import InProcessPopulation
+from fedlocal.rounds.progress import Progress, map_client_tables
+from fedlocal.rounds.ranks.group import (
+    SENT_BYTES,
+    Ranks,
+    broadcast_from_rank_zero,
+    gather_values,
+    share_warnings,
+)
+from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.ranks.state_file import StateFile
 from fedlocal.rounds.ranks.tables import PartialTable, collect_states
 from fedlocal.rounds.run_state import RunState
@@ -51,7 +57,7 @@ class RankTrainer(SlotTrainer):
         self.ranks = ranks
         self.keeps_snapshots = keeps_snapshots
         self.returns_results = returns_results
-        self.offload_folder = cast(InProcess, sim.population).spill
+        self.offload_folder = cast(InProcessPopulation, sim.population).spill
         self._distributed_runner: Runner | None = None
 
     def run_round(
@@ -70,12 +76,12 @@ class RankTrainer(SlotTrainer):
                 sim.tracing.stop(reason, affected)
         if self.sim.keep_best is not None or self.sim.goal.is_set:
             # Metrics may differ between ranks, and all must choose the same best and last round.
-            row = from_first(row)
+            row = broadcast_from_rank_zero(row)
         return sim.tracing.store_reason(state), row, record
 
     def evaluate(self, state: RunState) -> Row:
         assert self.running_sim is not None, "an evaluation follows a round"
-        return model_metrics(self.running_sim, state)
+        return evaluate_run_state(self.running_sim, state)
 
     def build_result(self, progress: Progress) -> Result:
         return build_run_result(self._single_process_sim, progress)
@@ -87,7 +93,7 @@ class RankTrainer(SlotTrainer):
         """
         share_warnings()
         file = StateFile(self.offload_folder or (folder and folder.parent))
-        progress = _collect(
+        progress = _gather_client_states(
             progress, target=0, file=file, stay_mapped=self.offload_folder is not None
         )
         if folder is not None:
@@ -101,7 +107,9 @@ class RankTrainer(SlotTrainer):
         has_models = sim.has_personal or sim.strategy.companion is not None
         if self.returns_results or has_models or can_client_models_differ(sim, progress.state):
             target = None if self.returns_results else 0
-            progress = _collect(progress, target, StateFile(self.offload_folder), stay_mapped=True)
+            progress = _gather_client_states(
+                progress, target, StateFile(self.offload_folder), stay_mapped=True
+            )
         # No process may end while another one still receives its states.
         (nbytes,) = self.ranks.all_reduce_max([self._pop_sent_bytes()])
         return _add_transfer_bytes(progress, nbytes)
@@ -117,8 +125,8 @@ class RankTrainer(SlotTrainer):
         runner = cast(DistributedRunner, sim.cohort)
         self._distributed_runner = runner
         threads = min(gather_values(torch.get_num_threads()))
-        population = OnRanks(self.offload_folder, ranks=self.ranks, threads=threads)
-        sharded_sim = replace(derive_single_process(sim), population=population)
+        population = RankPopulation(self.offload_folder, ranks=self.ranks, threads=threads)
+        sharded_sim = replace(derive_single_process_run(sim), population=population)
         vars(sharded_sim).update(cohort=runner.inner, watch=sim.watch, tracing=sim.tracing)
         return sharded_sim
 
@@ -130,7 +138,7 @@ class RankTrainer(SlotTrainer):
     @cached_property
     def _single_process_sim(self) -> Simulation:
         """The run as a single process, without ranks."""
-        return derive_single_process(self.sim).with_runner_of(self.sim)
+        return derive_single_process_run(self.sim).with_runner_of(self.sim)
 
     @cached_property
     def _identity(self) -> Identity:
@@ -145,7 +153,7 @@ def _add_transfer_bytes(progress: Progress, nbytes: int) -> Progress:
     return progress._replace(state=add_exchanged_bytes(progress.state, nbytes))
 
 
-def _collect(
+def _gather_client_states(
     progress: Progress, target: int | None, file: StateFile, stay_mapped: bool
 ) -> Progress:
     """Return the progress with the client states of all ranks, gathered on rank `target`.
@@ -158,4 +166,4 @@ def _collect(
             return table
         return collect_states(table, target, file, stay_mapped)
 
-    return map_tables(progress, collect)
+    return map_client_tables(progress, collect)

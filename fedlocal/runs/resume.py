@@ -11,14 +11,14 @@ from fedlocal.rounds.privacy.restarts import can_restart
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.data_corrections import list_changed_draws
+from fedlocal.runs.checkpoints.data_corrections import list_fixed_seeding_bugs
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation, restart
-from fedlocal.runs.record.comparison import accept_changes, compare_settings, format_changes
+from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation, restart_private_run
+from fedlocal.runs.record.comparison import compare_settings, format_changes, record_resume_changes
 from fedlocal.runs.record.record import RunRecord
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, Trainer
-from fedlocal.runtime.distributed import has_ranks
+from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.utils.run_layout import CHECKPOINT
 from fedlocal.utils.run_warnings import get_logger, print_warning
 from fedlocal.utils.source_code import identify_code
@@ -54,7 +54,7 @@ class ResumeRules(ABC):
         """Return the record to store for the resumed run, and warn if it has changed."""
         if self.stored_record is None or not completed_rounds:
             return self.record
-        return accept_changes(self.folder, self.stored_record, self.record, completed_rounds)
+        return record_resume_changes(self.folder, self.stored_record, self.record, completed_rounds)
 
     @property
     def allows_changed_inputs(self) -> bool:
@@ -123,7 +123,7 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
             behaves like the runs that this version began.
     """
     # Ranks copy their own clients' states from the file, so that none has to hold all.
-    maps_clients = isinstance(trainer, SlotTrainer) and has_ranks(trainer.sim)
+    maps_clients = isinstance(trainer, SlotTrainer) and has_multiple_ranks(trainer.sim)
     saved = load_checkpoint(rules.folder / CHECKPOINT, trainer.settings.device, maps_clients)
     notice = ""
     if saved is None:
@@ -132,12 +132,12 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
     else:
         previous_version = saved.identity.version
         run = trainer.begin(saved.progress, previous_version)
-        notice = _compare_identities(run.trainer, saved, rules)
+        notice = _check_same_run(run.trainer, saved, rules)
         # The rounding of some products depends on the number of threads.
         if saved.identity.threads != torch.get_num_threads():
             torch.set_num_threads(saved.identity.threads)
     if previous_version is not None:
-        _charge_restart(run, previous_version, saved and saved.identity, rules)
+        _resume_privacy_accounting(run, previous_version, saved and saved.identity, rules)
     if notice:
         print_warning(notice)
     for warning in run.warnings:
@@ -145,7 +145,7 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
     return run
 
 
-def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules) -> str:
+def _check_same_run(trainer: Trainer, saved: Checkpoint, rules: ResumeRules) -> str:
     """Raise an error unless a checkpoint has the same settings and data as the trainer's run.
 
     Returns:
@@ -162,7 +162,7 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
         current = current._replace(data=stored.data)
 
     sim = getattr(trainer, "sim", None)
-    seeding_bugs = list_changed_draws(sim, stored, current) if sim else []
+    seeding_bugs = list_fixed_seeding_bugs(sim, stored, current) if sim else []
     if seeding_bugs and current.data != stored.data:
         has_partition = rules.check_split(stored)
         _warn_of_unverified_split(rules.folder, has_partition)
@@ -203,7 +203,7 @@ def _warn_of_changed_transforms(
         )
 
 
-def _charge_restart(
+def _resume_privacy_accounting(
     run: ActiveRun, previous_version: str, saved: Identity | None, rules: ResumeRules
 ) -> None:
     """Update a resumed private run in place, and account for rounds that it cannot repeat exactly.
@@ -220,7 +220,9 @@ def _charge_restart(
             raise rules.build_error(reason)
         try:
             last_lost_round = rules.bound_lost_rounds(sim, run.progress, saved)
-            run.progress = restart(sim, run.progress, last_lost_round, rules.folder / CHECKPOINT)
+            run.progress = restart_private_run(
+                sim, run.progress, last_lost_round, rules.folder / CHECKPOINT
+            )
         except ValueError as error:
             raise rules.build_error(str(error)) from error
     run.trainer = SlotTrainer(build_resumed_simulation(sim, run.progress))

@@ -4,12 +4,12 @@ from collections.abc import Callable
 
 from torch import nn
 
-from fedlocal.rounds.clock.arrivals import is_live
+from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.memory_needs import can_store_region_rows
 from fedlocal.rounds.messages.traffic import restore_byte_counting
-from fedlocal.rounds.metrics import Row, model_metrics
+from fedlocal.rounds.metrics import Row, evaluate_run_state
 from fedlocal.rounds.progress import Progress, add_new_columns, expand_shared_rows
 from fedlocal.rounds.region_rows import share_region_rows
 from fedlocal.rounds.run_state import RunState
@@ -21,12 +21,12 @@ from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correctio
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
-from fedlocal.runs.checkpoints.model_corrections import correct_progress
+from fedlocal.runs.checkpoints.model_corrections import migrate_progress
 from fedlocal.runs.checkpoints.quantized_corrections import describe_8_bit_correction
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import build_consensus_model, build_run_result
-from fedlocal.runs.results.shared_model import copy_with_frozen
+from fedlocal.runs.results.shared_model import unshare_frozen_parameters
 from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 
 
@@ -50,7 +50,7 @@ class SlotTrainer(Trainer):
             guard=get_guard(sim),
             max_steps=sim.max_steps,
             model_nbytes=sim.start.nbytes,
-            defers_scores=is_live(sim.clock),
+            defers_scores=has_live_arrivals(sim.clock),
         )
         self.running_sim: Simulation | None = None
 
@@ -91,10 +91,10 @@ class SlotTrainer(Trainer):
         return identify_run(self.sim, saved)
 
     def build_model(self, progress: Progress) -> nn.Module:
-        return copy_with_frozen(build_consensus_model(self.sim, progress.state))
+        return unshare_frozen_parameters(build_consensus_model(self.sim, progress.state))
 
     def evaluate(self, state: RunState) -> Row:
-        return model_metrics(self.sim, state)
+        return evaluate_run_state(self.sim, state)
 
     def begin(self, stored: Progress | None = None, version: str | None = None) -> ActiveRun:
         sim, state, warnings = keep_legacy_behavior(self.sim, stored and stored.state, version)
@@ -103,7 +103,7 @@ class SlotTrainer(Trainer):
             if stored is None
             else add_new_columns(sim, stored)
         )
-        progress, corrections = correct_progress(sim, progress._replace(state=state), version)
+        progress, corrections = migrate_progress(sim, progress._replace(state=state), version)
         warnings += describe_batch_correction(sim, version, state.round_index)
         warnings += describe_8_bit_correction(sim, version, state.round_index)
         return ActiveRun(SlotTrainer(sim), progress, warnings + corrections)
@@ -123,7 +123,7 @@ def ensure_trainer(source: Simulation | Trainer) -> Trainer:
     return source if isinstance(source, Trainer) else SlotTrainer(source)
 
 
-def run(
+def run_to_completion(
     sim: Simulation,
     progress: Progress,
     after_round: Callable[[Progress], None] = lambda progress: None,

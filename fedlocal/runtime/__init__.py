@@ -6,7 +6,7 @@ seconds.
 
 from typing import TYPE_CHECKING
 
-from fedlocal.utils.lazy_imports import lazy
+from fedlocal.utils.lazy_imports import create_lazy_exports
 
 if TYPE_CHECKING:
     from fedlocal.rounds.runtime_interface import Runtime
@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from fedlocal.runtime.loop import Loop
     from fedlocal.runtime.vmapped import Vmapped
 
-__all__ = ["Distributed", "Loop", "Vmapped", "runtime_of"]
+__all__ = ["Distributed", "Loop", "Vmapped", "resolve_runtime"]
 
 RUNTIMES = {"vmapped": "Vmapped", "loop": "Loop", "distributed": "Distributed"}
-HOMES = {"Distributed": "distributed", "Loop": "loop", "Vmapped": "vmapped"}
+MODULE_BY_NAME = {"Distributed": "distributed", "Loop": "loop", "Vmapped": "vmapped"}
 
 
-__getattr__, __dir__ = lazy(__name__, HOMES)
+__getattr__, __dir__ = create_lazy_exports(__name__, MODULE_BY_NAME)
 
 
-def runtime_of(runtime: "str | Runtime") -> "Runtime":
+def resolve_runtime(runtime: "str | Runtime") -> "Runtime":
     """Create the runtime with this name; return a runtime instance unchanged."""
     if hasattr(runtime, "runner") and not isinstance(runtime, type):
         return runtime  # type: ignore[return-value]

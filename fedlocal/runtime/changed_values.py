@@ -16,10 +16,14 @@ from torch import Tensor, nn
 from fedlocal.objective import Loss, Objective
 from fedlocal.objective.checks.tolerances import are_close
 from fedlocal.objective.checks.trial_examples import select_first_examples
-from fedlocal.objective.checks.trial_memory import cover_examples, limit_gradient_trial, run_check
+from fedlocal.objective.checks.trial_memory import (
+    compute_gradient_trial_limit,
+    cover_with_batches,
+    run_check,
+)
 from fedlocal.objective.criteria import Criterion, place_loss
 from fedlocal.objective.gradients import Batch
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import View
@@ -27,13 +31,13 @@ from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.trees import Tree, leaves
 
 # The probe's number of examples, the standard deviation of its perturbation, and its random seed.
-PROBED = 8
-MOVED = 0.1
-KEY = 20_261_130
-_SUBJECT = "that on_round leaves the local step unchanged; local steps are not traced"
+PROBE_EXAMPLES = 8
+PROBE_STD = 0.1
+PROBE_SEED = 20_261_130
+_CHECK_SUBJECT = "that on_round leaves the local step unchanged; local steps are not traced"
 
 
-class Changes:
+class ChangeDetector:
     """Detects changes in user code by recomputing a local step at a fixed point."""
 
     def __init__(self, sim: Simulation, model: nn.Module, loss: Loss) -> None:
@@ -47,21 +51,25 @@ class Changes:
         self._sim = sim
         self._model = model
         self._loss = loss
-        self._settings = settings_of(model)
+        self._settings = read_module_settings(model)
         self._has_stopped_tracing = False
-        generator = torch.Generator().manual_seed(KEY)
-        self._perturbation = MOVED * torch.randn(sim.start.shape, generator=generator).to(sim.start)
-        rows = np.arange(min(len(sim.objective.x), PROBED))
+        generator = torch.Generator().manual_seed(PROBE_SEED)
+        self._perturbation = PROBE_STD * torch.randn(sim.start.shape, generator=generator).to(
+            sim.start
+        )
+        rows = np.arange(min(len(sim.objective.x), PROBE_EXAMPLES))
         if sim.objective.task is not None:
-            rows = select_first_examples(sim.clients, 0, min(PROBED, sim.widths[0]))
+            rows = select_first_examples(sim.clients, 0, min(PROBE_EXAMPLES, sim.widths[0]))
         self._batch = Batch(
             torch.tensor(rows, device=sim.start.device),
-            key=torch.tensor(KEY, device=sim.start.device) if any(sim.objective.random) else (),
+            key=torch.tensor(PROBE_SEED, device=sim.start.device)
+            if any(sim.objective.random)
+            else (),
         )
         batch = int(sim.widths.max())
-        self._batch_size = min(len(rows), limit_gradient_trial(batch))
+        self._batch_size = min(len(rows), compute_gradient_trial_limit(batch))
         self._reference = run_check(
-            _SUBJECT, self._compute_reference, self._batch_size, min(2, batch), []
+            _CHECK_SUBJECT, self._compute_reference, self._batch_size, min(2, batch), []
         )
 
     def _compute_reference(self, size: int) -> list[Tensor]:
@@ -82,7 +90,7 @@ class Changes:
             return
         reason = "there is not enough memory to detect changes between rounds"
         if self._reference:
-            reason = run_check(_SUBJECT, lambda _: self._describe_change(), fallback=reason)
+            reason = run_check(_CHECK_SUBJECT, lambda _: self._describe_change(), fallback=reason)
         if reason:
             self._has_stopped_tracing = True
             runner.stop_tracing(reason)
@@ -113,7 +121,7 @@ class Changes:
     def _warn_if_settings_changed(self) -> None:
         """Warn if a number or string attribute of the user's model changed since the last call."""
         before = self._settings
-        self._settings = settings_of(self._model)
+        self._settings = read_module_settings(self._model)
         changed = sorted(name for name, _ in before.items() - self._settings.items())
         if changed:
             warn(
@@ -142,7 +150,7 @@ class Changes:
         if isinstance(loss, Criterion) and objective.task is not None:
             loss.fit(objective.task.output, objective.task.targets)
         elif isinstance(loss, Criterion):
-            x = objective.x[:PROBED]
+            x = objective.x[:PROBE_EXAMPLES]
             y = objective.y
             if objective.trimming is not None:
                 # Such a loss has no class weights, which would need all targets.
@@ -160,12 +168,12 @@ class Changes:
         """Return whether probing this objective gives the expected tensors."""
         return all(map(are_close, self._probe_objective(objective), expected))
 
-    @comparable()
+    @use_full_precision()
     @torch.no_grad()
     def _probe_objective(self, objective: Objective) -> list[Tensor]:
         """Return the gradient and local step at the fixed point, summed over the probe batches."""
         rows = self._batch.indices
-        first, *others = cover_examples(len(rows), self._batch_size)
+        first, *others = cover_with_batches(len(rows), self._batch_size)
         sums = self._probe_batch(objective, rows[first])
         for part in others:
             pairs = zip(sums, self._probe_batch(objective, rows[part]), strict=True)
@@ -204,13 +212,13 @@ class Changes:
         if isinstance(direction, tuple):
             direction, _ = direction
         optimizer_state = inner.begin(inner.init(start), inner.control(start))
-        return inner.step(point, direction, optimizer_state, start.new_tensor(MOVED))
+        return inner.step(point, direction, optimizer_state, start.new_tensor(PROBE_STD))
 
 
-def settings_of(model: nn.Module) -> dict[str, Any]:
+def read_module_settings(model: nn.Module) -> dict[str, Any]:
     """Return the number and string attributes of all modules of a model, by dotted name.
 
-    >>> settings_of(nn.Sequential(nn.Dropout(0.1)))
+    >>> read_module_settings(nn.Sequential(nn.Dropout(0.1)))
     {'0.p': 0.1, '0.inplace': False}
     """
     return {

@@ -24,19 +24,19 @@ from fedlocal.rounds.memory_needs import list_state_readers
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import (
-    ClientParts,
+    ClientProtocol,
     CohortWork,
+    GroupRunner,
     Runner,
     RunSize,
-    TrainsInGroups,
 )
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_status
 from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect, find_ranks
 from fedlocal.runtime.vmapped import Vmapped
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.launchers import RANK, export_torchrun_variables
-from fedlocal.utils.opt_in import opted_in
+from fedlocal.utils.launchers import RANK_VARIABLE, export_torchrun_variables
+from fedlocal.utils.opt_in import find_opted_in_class
 from fedlocal.vectors.trees import Tree, take
 
 
@@ -55,7 +55,7 @@ class Distributed:
     def __post_init__(self) -> None:
         """Raise ValueError if this process was not started by one of these launchers."""
         export_torchrun_variables()
-        if RANK not in os.environ:
+        if RANK_VARIABLE not in os.environ:
             raise ValueError(
                 "runtime=distributed needs the processes of torchrun or srun; start it with"
                 " torchrun --nproc-per-node 2 -m fedlocal runtime=distributed ..., or in a Slurm"
@@ -66,7 +66,7 @@ class Distributed:
         """Connect to the other processes, once per process."""
         connect(self.timeout_seconds)
 
-    def runner(self, client: ClientParts, ahead: RunSize) -> "Runner | DistributedRunner":
+    def runner(self, client: ClientProtocol, ahead: RunSize) -> "Runner | DistributedRunner":
         """See `Runtime.runner`."""
         self.connect()
         # Where clients share the state of a component, every process trains all of them.
@@ -138,7 +138,7 @@ class DistributedRunner(TracingRunner):
         return self._ranks
 
 
-def has_ranks(sim: object) -> bool:
+def has_multiple_ranks(sim: object) -> bool:
     """Return whether a run has several processes, and connect to them."""
     if not isinstance(sim, Simulation) or not isinstance(sim.runtime, Distributed):
         return False
@@ -148,7 +148,7 @@ def has_ranks(sim: object) -> bool:
 
 def can_shard_clients(sim: Simulation) -> bool:
     """Return whether a run has several ranks, each of which trains its own clients."""
-    return has_ranks(sim) and not list_sharding_obstacles(sim)
+    return has_multiple_ranks(sim) and not list_sharding_obstacles(sim)
 
 
 def list_sharding_obstacles(sim: Simulation) -> list[str]:
@@ -156,7 +156,7 @@ def list_sharding_obstacles(sim: Simulation) -> list[str]:
     runner = sim.cohort
     if not isinstance(runner, DistributedRunner):
         return ["a component that changes its own attributes"]
-    if opted_in(runner.inner, "run", TrainsInGroups) is None:
+    if find_opted_in_class(runner.inner, "run", GroupRunner) is None:
         return [f"the runner {type(runner.inner).__name__}"]
     return list_state_readers(sim) if has_cohorts(sim) else ["timing=asynchronous"]
 

@@ -6,12 +6,12 @@
 
 import re
 
-from fedlocal.rounds.trace_status import describe_affected
+from fedlocal.rounds.trace_status import describe_affected_rounds
 from fedlocal.runtime.tracing.trace import NotTraceable, shorten_error
 from fedlocal.runtime.tracing.traced_function import TraceMismatch
 
 # The reason to stop tracing, and the rounds that may be affected.
-Failure = tuple[str, range]
+TraceFailure = tuple[str, range]
 
 # Parts of the short form and their wording on the console, in the order of their replacement.
 _WORDINGS = (
@@ -41,7 +41,7 @@ def explain_execution(about: str) -> str:
     return f"execution: {about}"
 
 
-def explain_failure(error: Exception, round_number: int, trained_round: int) -> Failure:
+def explain_trace_failure(error: Exception, round_number: int, trained_round: int) -> TraceFailure:
     """Return why an error stops tracing, and the rounds that may have used a wrong trace.
 
     Args:
@@ -56,4 +56,4 @@ def explain_failure(error: Exception, round_number: int, trained_round: int) -> 
     # In the first round, each finished group has just had its own graphs checked.
     affected = range(error.first_affected, round_number + (1 < round_number == trained_round))
     reason = f"the traced and the eager result for {error} differ in round {round_number}"
-    return reason + describe_affected(affected), affected
+    return reason + describe_affected_rounds(affected), affected

@@ -14,7 +14,7 @@ from torch import Tensor
 from fedlocal.vectors.trees import Tree, concatenate, is_absent, take, tree_map
 
 # Maximum ratio of computed steps, including padding, to useful steps.
-MOST_WASTE = 1.125
+MAX_PADDING_RATIO = 1.125
 
 # (state, per_step, shared) -> state; see `round_parts.Scan`.
 _Scan = Callable[[Tree, Tree, Tree], Tree]
@@ -29,7 +29,7 @@ def split_into_fixed_widths(clients: int, max_width: int) -> Iterator[tuple[slic
     """
     first = 0
     for width in (max_width, ceil(sqrt(max_width)), 1):
-        while first < clients and first + width <= MOST_WASTE * clients:
+        while first < clients and first + width <= MAX_PADDING_RATIO * clients:
             yield slice(first, min(first + width, clients)), width
             first += width
 
@@ -59,7 +59,7 @@ def build_fixed_width_scan(inner: _Scan, max_width: int) -> _Scan:
             inputs = state, take(per_step, slice(first, last)), shared
             state = _concatenate_parts(
                 [
-                    _batch(inner, *inputs, *one)
+                    _scan_padded_batch(inner, *inputs, *one)
                     for one in split_into_fixed_widths(remaining, max_width)
                 ]
             )
@@ -70,7 +70,7 @@ def build_fixed_width_scan(inner: _Scan, max_width: int) -> _Scan:
     return scan
 
 
-def _batch(
+def _scan_padded_batch(
     inner: _Scan, state: Tree, per_step: Tree, shared: Tree, rows: slice, width: int
 ) -> Tree:
     """Run the steps of the clients at `rows`, padded to `width` clients; return their state."""

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import VIEWS
+from fedlocal.runtime.tracing.graph_passes import VIEW_OPS
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import get_gpu_memory_budget
 from fedlocal.utils.plurals import format_count
@@ -18,24 +18,24 @@ from fedlocal.utils.plurals import format_count
 Executor = Literal["auto", "vectorized", "vectorised", "chunked", "sequential"]
 EXECUTORS = ("auto", "vectorized", "chunked", "sequential")
 # Executors that take as many clients as fit into memory.
-FITTING = ("auto", "chunked")
+MEMORY_LIMITED_EXECUTORS = ("auto", "chunked")
 
-SPLITS = {torch.ops.aten.split_with_sizes.default, torch.ops.aten.split.Tensor}
+SPLIT_OPS = {torch.ops.aten.split_with_sizes.default, torch.ops.aten.split.Tensor}
 
 # On a CPU a step should fit into the caches; more clients at once gain nothing.
 CPU_BYTES = 32 << 20
 # Minimum groups in parallel threads: enough for several cores, with similar clients in each.
-FEWEST_GROUPS = 5
+MIN_THREADED_GROUPS = 5
 # Mean FLOPs per operation from which the call overhead is negligible.
-ENOUGH_FLOPS = 1e6
+TARGET_FLOPS_PER_OP = 1e6
 # Mean FLOPs per operation from which a second thread does not mostly wait for the GIL.
-LEAST_FLOPS = 2e5
+MIN_FLOPS_PER_OP = 2e5
 # Share of a process's GPU memory. A CUDA graph keeps as much for itself while other work runs, and
 # the rest is for data, states and libraries.
 GPU_SHARE = 1 / 3
 
 
-def group_size(
+def choose_group_size(
     executor: Executor, clients: int, step_bytes: Callable[[], int], like: Tensor
 ) -> int:
     """Return how many of `clients` clients run at once.
@@ -51,10 +51,10 @@ def group_size(
         return clients
     if executor == "sequential":
         return 1
-    return max(1, min(clients, budget(like.device) // max(step_bytes(), 1)))
+    return max(1, min(clients, get_step_memory_budget(like.device) // max(step_bytes(), 1)))
 
 
-def width_of_heavy(clients: int, flops: float) -> int | None:
+def choose_threaded_group_size(clients: int, flops: float) -> int | None:
     """Return the size of groups that run in parallel threads; None if one thread is faster.
 
     Larger groups need fewer operator calls, whose overhead matters if each operation is small.
@@ -64,20 +64,20 @@ def width_of_heavy(clients: int, flops: float) -> int | None:
         clients: Number of clients in a cohort.
         flops: FLOPs of a client's step, divided by its number of operations.
 
-    >>> width_of_heavy(20, 1e5), width_of_heavy(20, 4e5), width_of_heavy(20, 3e6)
+    >>> choose_threaded_group_size(20, 1e5), choose_threaded_group_size(20, 4e5), choose_threaded_group_size(20, 3e6)
     (4, 3, 1)
-    >>> width_of_heavy(20, 1e4)
+    >>> choose_threaded_group_size(20, 1e4)
     """
-    width = min(ceil(clients / FEWEST_GROUPS), ceil(ENOUGH_FLOPS / max(flops, 1)))
-    return width if width * flops >= LEAST_FLOPS else None
+    width = min(ceil(clients / MIN_THREADED_GROUPS), ceil(TARGET_FLOPS_PER_OP / max(flops, 1)))
+    return width if width * flops >= MIN_FLOPS_PER_OP else None
 
 
-def budget(device: torch.device) -> int:
+def get_step_memory_budget(device: torch.device) -> int:
     """Return the memory budget in bytes for one local step of a group of clients."""
     return CPU_BYTES if device.type == "cpu" else int(GPU_SHARE * get_gpu_memory_budget(device))
 
 
-def groups(rows: IntArray, most: int) -> list[IntArray]:
+def split_into_groups(rows: IntArray, most: int) -> list[IntArray]:
     """Split client positions into the fewest groups of at most `most` clients.
 
     The sizes are nearly equal, since each distinct size is traced separately.
@@ -109,7 +109,7 @@ def describe_groups(size: int, batchable_counts: Sequence[int]) -> str:
     return f"chunked: {sum(counts)} groups of {size_text} clients{suffix}"
 
 
-def peak_bytes(graph: GraphModule) -> int:
+def estimate_peak_bytes(graph: GraphModule) -> int:
     """Return the peak bytes of live tensors while the graph runs, without its inputs."""
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
     # Last node that reads each node's memory, directly or through views.
@@ -121,9 +121,11 @@ def peak_bytes(graph: GraphModule) -> int:
     freed_bytes: dict[Node, int] = {}
     owners = {owner for owner in map(_find_memory_owner, nodes) if owner.op == "call_function"}
     for owner in owners:
-        freed_bytes[last_reader[owner]] = freed_bytes.get(last_reader[owner], 0) + _nbytes(owner)
+        freed_bytes[last_reader[owner]] = freed_bytes.get(last_reader[owner], 0) + _count_bytes(
+            owner
+        )
     for node in nodes:
-        live_bytes += _nbytes(node) if _find_memory_owner(node) is node else 0
+        live_bytes += _count_bytes(node) if _find_memory_owner(node) is node else 0
         peak = max(peak, live_bytes)
         live_bytes -= freed_bytes.get(node, 0)
     return peak
@@ -131,19 +133,19 @@ def peak_bytes(graph: GraphModule) -> int:
 
 def _find_memory_owner(node: Node) -> Node:
     """Return the node whose memory holds this node's tensor."""
-    while node.target in VIEWS or _is_split_view(node):
+    while node.target in VIEW_OPS or _is_split_view(node):
         node = node.all_input_nodes[0]
     return node
 
 
 def _is_split_view(node: Node) -> bool:
     """Return whether the node is a part of a split tensor; parts of other tuples own memory."""
-    return node.target in SPLITS or (
-        node.target is getitem and node.all_input_nodes[0].target in SPLITS
+    return node.target in SPLIT_OPS or (
+        node.target is getitem and node.all_input_nodes[0].target in SPLIT_OPS
     )
 
 
-def _nbytes(node: Node) -> int:
+def _count_bytes(node: Node) -> int:
     """Return the size in bytes of a node's result; 0 if it is not a tensor."""
     value = node.meta.get("val")
     return value.numel() * value.element_size() if isinstance(value, Tensor) else 0

@@ -12,14 +12,21 @@ import torch
 import torch.distributed as dist
 
 from fedlocal.rounds.ranks.group import Ranks, gather_values
-from fedlocal.utils.device import MEMORY_SHARE, count_gpus
-from fedlocal.utils.launchers import ADDRESS, LOOPBACK, PORT, TASKS, count_ranks, get_rank
+from fedlocal.utils.device import MEMORY_SHARE_VARIABLE, count_gpus
+from fedlocal.utils.launchers import (
+    LOOPBACK,
+    MASTER_ADDRESS_VARIABLE,
+    MASTER_PORT_VARIABLE,
+    TASK_GROUP_VARIABLE,
+    count_ranks,
+    get_rank,
+)
 
 TIMEOUT_SECONDS = 1800.0
 # Seconds after which a task prints that it is still waiting for the other tasks.
 NOTICE_SECONDS = 30.0
 # The process groups that this module has made, with their timeouts: gloo's, and then NCCL's.
-_OURS: dict[Any, timedelta] = {}
+_CREATED_GROUPS: dict[Any, timedelta] = {}
 
 
 def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
@@ -31,19 +38,19 @@ def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
     timeout = timedelta(seconds=timeout_seconds)
     if dist.is_initialized():
         # A user's own group keeps its timeout.
-        if dist.group.WORLD in _OURS:
-            for group in _OURS:
+        if dist.group.WORLD in _CREATED_GROUPS:
+            for group in _CREATED_GROUPS:
                 group.set_timeout(timeout)
-                _OURS[group] = timeout
+                _CREATED_GROUPS[group] = timeout
         return
-    has_tasks = TASKS in os.environ
+    has_tasks = TASK_GROUP_VARIABLE in os.environ
     if has_tasks and count_ranks() == 1:
         return
     store = _create_slurm_store(timeout) if has_tasks else _create_restart_store(timeout)
     # NCCL would start at once, also for ranks that share a GPU or use none.
     dist.init_process_group("gloo", timeout=timeout, **store)
-    _OURS.clear()
-    _OURS[dist.group.WORLD] = timeout
+    _CREATED_GROUPS.clear()
+    _CREATED_GROUPS[dist.group.WORLD] = timeout
 
 
 def find_ranks(device: torch.device) -> Ranks:
@@ -52,18 +59,18 @@ def find_ranks(device: torch.device) -> Ranks:
     All processes must call this together.
     """
     device_ids = gather_values(_identify_device(device))
-    os.environ[MEMORY_SHARE] = str(1 / device_ids.count(_identify_device(device)))
+    os.environ[MEMORY_SHARE_VARIABLE] = str(1 / device_ids.count(_identify_device(device)))
     ranks = Ranks(dist.get_rank(), len(device_ids), torch.device("cpu"))
     can_use_nccl = gather_values(device.type == "cuda" and dist.is_nccl_available())
     # NCCL refuses two processes on one GPU.
     if not all(can_use_nccl) or len({*device_ids}) < len(device_ids):
         return ranks
-    if dist.group.WORLD not in _OURS:
+    if dist.group.WORLD not in _CREATED_GROUPS:
         return replace(ranks, exchange_device=device) if "nccl" in dist.get_backend() else ranks
-    if len(_OURS) == 1:
-        timeout = _OURS[dist.group.WORLD]
-        _OURS[dist.new_group(timeout=timeout, backend="nccl", device_id=device)] = timeout
-    return replace(ranks, exchange_device=device, group=[*_OURS][1])
+    if len(_CREATED_GROUPS) == 1:
+        timeout = _CREATED_GROUPS[dist.group.WORLD]
+        _CREATED_GROUPS[dist.new_group(timeout=timeout, backend="nccl", device_id=device)] = timeout
+    return replace(ranks, exchange_device=device, group=[*_CREATED_GROUPS][1])
 
 
 def _identify_device(device: torch.device) -> str:
@@ -83,8 +90,8 @@ def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
     Returns:
         The arguments `store`, `rank` and `world_size` of `init_process_group`.
     """
-    host = os.environ[ADDRESS]
-    port = int(os.environ[PORT])
+    host = os.environ[MASTER_ADDRESS_VARIABLE]
+    port = int(os.environ[MASTER_PORT_VARIABLE])
     rank = get_rank()
     size = count_ranks()
     message = f"fedlocal: task {rank} of {size} waits for the other tasks at {host}:{port}"
@@ -98,13 +105,13 @@ def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
     except (OSError, dist.DistError) as error:
         raise ValueError(
             f"task {rank} of {size} has not met the other tasks at {host}:{port}; all of them must"
-            f" run the same command, and {ADDRESS} and {PORT} choose another address"
+            f" run the same command, and {MASTER_ADDRESS_VARIABLE} and {MASTER_PORT_VARIABLE} choose another address"
             f" ({str(error).strip().splitlines()[0]})"
         ) from error
     finally:
         notice.cancel()
     # The port may belong to another job.
-    job_store = dist.PrefixStore(os.environ[TASKS], store)  # pyright: ignore
+    job_store = dist.PrefixStore(os.environ[TASK_GROUP_VARIABLE], store)  # pyright: ignore
     return {"store": job_store, "rank": rank, "world_size": size}
 
 

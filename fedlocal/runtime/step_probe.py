@@ -12,9 +12,9 @@ from torch.fx import GraphModule
 
 from fedlocal.objective.network.variables import read_numeric_variables
 from fedlocal.objective.steps.trimming import TrimmedGradient, encode_length
-from fedlocal.rounds.client import batch
+from fedlocal.rounds.client import get_step_batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
-from fedlocal.rounds.runtime_interface import ClientParts, CohortWork
+from fedlocal.rounds.runtime_interface import ClientProtocol, CohortWork
 from fedlocal.runtime.padded import pad_work
 from fedlocal.runtime.round_parts import (
     compute_start_models,
@@ -40,7 +40,7 @@ class StepProbe:
         recordings: Receives the trace of `single_client_graph`, which the run can use.
     """
 
-    client: ClientParts
+    client: ClientProtocol
     states: ClientState
     broadcast: Broadcast
     plan: CohortWork
@@ -72,7 +72,7 @@ class StepProbe:
     def _compute_gradient(self) -> Tree:
         """Return the step's gradient, which is computed eagerly."""
         state, broadcast, work = self._round_inputs
-        inputs = self._start_model, self.client.parts(state, broadcast), batch(work, 0)
+        inputs = self._start_model, self.client.parts(state, broadcast), get_step_batch(work, 0)
         return self.client.gradients.step(*take(inputs, 0))
 
     def count_gradient_flops(self) -> int:
@@ -95,7 +95,7 @@ class StepProbe:
         recording = _try_tracing(vectorize_step(self.client), arguments)
         if recording is None:
             return None
-        self.recordings[trace.shapes(arguments)] = recording
+        self.recordings[trace.build_shape_key(arguments)] = recording
         return recording[0]
 
     @cached_property
@@ -105,7 +105,7 @@ class StepProbe:
             return None
         _, broadcast, work = self._round_inputs
         at_start, local = self._begin_outputs
-        arguments = local, at_start, batch(work, 0), broadcast.correction, work.rates[0]
+        arguments = local, at_start, get_step_batch(work, 0), broadcast.correction, work.rates[0]
         recording = _try_tracing(torch.vmap(self.client.step), arguments)
         return None if recording is None else recording[0]
 
@@ -125,6 +125,6 @@ class StepProbe:
 def _try_tracing(step: Callable[..., Tree], arguments: Tree) -> tuple[GraphModule, Tree] | None:
     """Trace a step; return its graph and the structure of its result, or None if tracing fails."""
     try:
-        return trace.record(step, arguments)
+        return trace.trace_function(step, arguments)
     except trace.NotTraceable:
         return None

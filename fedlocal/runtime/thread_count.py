@@ -5,31 +5,31 @@ from math import ceil
 
 import torch
 
-from fedlocal.data.clients.batch_sizes import list_sizes
+from fedlocal.data.clients.batch_sizes import list_batch_sizes
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 
 # Multiplications of a cohort's local step. Below, threads wait for one another longer than they
 # compute, and where other programs run as well, fifty times as long.
-SMALL = 4e6
+SMALL_STEP_MULTIPLICATIONS = 4e6
 
 
-def choose_threads(sim: AnySimulation) -> None:
+def set_thread_count(sim: AnySimulation) -> None:
     """Set torch's thread count: one for small MLPs, and the process's default otherwise.
 
     The count follows from the configuration, since it affects the rounding of matrix products.
     """
-    torch.set_num_threads(1 if _has_small_steps(sim) else _threads_of_process())
+    torch.set_num_threads(1 if _has_small_steps(sim) else _get_default_thread_count())
 
 
 def share_cores(processes: int) -> None:
     """Divide this process's thread count by the number of concurrent processes."""
-    torch.set_num_threads(max(1, _threads_of_process() // processes))
-    _threads_of_process.cache_clear()
+    torch.set_num_threads(max(1, _get_default_thread_count() // processes))
+    _get_default_thread_count.cache_clear()
 
 
 @cache
-def _threads_of_process() -> int:
+def _get_default_thread_count() -> int:
     """Return the thread count before the first run: the number of cores, or OMP_NUM_THREADS."""
     return torch.get_num_threads()
 
@@ -39,12 +39,15 @@ def _has_small_steps(sim: AnySimulation) -> bool:
     if isinstance(sim, MethodSimulation):
         x = sim.clients.x
         is_flat = x.dim() == 2 and x.is_floating_point()
-        return is_flat and int(sim.data.widths.max()) * sim.num_trained_parameters < SMALL
+        return (
+            is_flat
+            and int(sim.data.widths.max()) * sim.num_trained_parameters < SMALL_STEP_MULTIPLICATIONS
+        )
     x = sim.objective.x
     stacked = isinstance(sim.runtime, BatchedRuntime)
     if stacked or x.dim() != 2 or not x.is_floating_point():
         # A batch of runs, or a model that uses its parameters several times per example.
         return False
     members = ceil(sim.participation * len(sim.clients))
-    batch = max(list_sizes(sim.batch_size)) or int(sim.clients.sizes.max())
-    return members * batch * len(sim.start) < SMALL
+    batch = max(list_batch_sizes(sim.batch_size)) or int(sim.clients.sizes.max())
+    return members * batch * len(sim.start) < SMALL_STEP_MULTIPLICATIONS

@@ -5,10 +5,10 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from fedlocal.objective.precision import comparable
-from fedlocal.rounds.client import batch
+from fedlocal.objective.precision import use_full_precision
+from fedlocal.rounds.client import get_step_batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
-from fedlocal.rounds.runtime_interface import ClientParts
+from fedlocal.rounds.runtime_interface import ClientProtocol
 from fedlocal.runtime.round_parts import (
     compute_start_models,
     get_step_inputs,
@@ -18,19 +18,19 @@ from fedlocal.runtime.round_parts import (
 )
 from fedlocal.runtime.tracing.trace import shorten_error
 from fedlocal.utils.run_warnings import suppress_warnings
-from fedlocal.vectors.trees import Tree, expand, leaves, like, take
+from fedlocal.vectors.trees import Tree, expand, leaves, take, unflatten_like
 
 # torch.vmap raises these for operations that it cannot batch, and for user code that looks at
 # values (`if`, `.item()`).
-UNBATCHED = (RuntimeError, ValueError, TypeError, AttributeError, AssertionError)
+VMAP_ERRORS = (RuntimeError, ValueError, TypeError, AttributeError, AssertionError)
 
 
 class NotBatchable(Exception):
     """Raised if the clients of several runs cannot share a batch, though each run works alone."""
 
 
-def why_not_batched(
-    client: ClientParts, states: ClientState, broadcast: Broadcast, work: PaddedWork
+def find_batching_obstacle(
+    client: ClientProtocol, states: ClientState, broadcast: Broadcast, work: PaddedWork
 ) -> str:
     """Return why clients cannot run as one batch; "" if they can.
 
@@ -46,16 +46,16 @@ def why_not_batched(
     try:
         with suppress_warnings():
             models = compute_start_models(client, states, broadcast, work)
-    except UNBATCHED as error:
+    except VMAP_ERRORS as error:
         return shorten_error(error)
-    gradient_inputs = models, client.parts(states, broadcast), batch(work, 0)
-    reason = why_not_vmapped(client.gradients.step, gradient_inputs, client.gradients.precision)
+    gradient_inputs = models, client.parts(states, broadcast), get_step_batch(work, 0)
+    reason = find_vmap_obstacle(client.gradients.step, gradient_inputs, client.gradients.precision)
     if reason:
         return reason
     round_inputs = states, broadcast, work
 
     def run_round(*tensors: Tensor) -> tuple[()]:
-        _run_short_round(client, *like(round_inputs, tensors))
+        _run_short_round(client, *unflatten_like(round_inputs, tensors))
         return ()
 
     try:
@@ -65,13 +65,13 @@ def why_not_batched(
             else:
                 # A group of one would bypass vmap.
                 torch.vmap(run_round)(*leaves(expand(round_inputs, 1)))
-    except UNBATCHED as error:
+    except VMAP_ERRORS as error:
         return shorten_error(error)
     return ""
 
 
 def _run_short_round(
-    client: ClientParts, states: ClientState, broadcast: Broadcast, work: PaddedWork
+    client: ClientProtocol, states: ClientState, broadcast: Broadcast, work: PaddedWork
 ) -> None:
     """Run a vectorized round with a single local step, only to see whether it raises."""
     at_start, local = vectorize_begin(client)(states, broadcast, work)
@@ -80,8 +80,8 @@ def _run_short_round(
     vectorize_end(client)(states, at_start, local, broadcast.correction, work)
 
 
-@comparable()
-def why_not_vmapped(gradient: Callable[..., Tree], inputs: Tree, precision: str) -> str:
+@use_full_precision()
+def find_vmap_obstacle(gradient: Callable[..., Tree], inputs: Tree, precision: str) -> str:
     """Return why `torch.vmap` cannot compute these gradients; "" if it can.
 
     Args:
@@ -93,7 +93,7 @@ def why_not_vmapped(gradient: Callable[..., Tree], inputs: Tree, precision: str)
     try:
         with suppress_warnings():
             batched = torch.vmap(gradient)(*inputs)
-    except UNBATCHED as error:
+    except VMAP_ERRORS as error:
         return shorten_error(error)
     for row, expected in enumerate(sequential):
         actual = take(batched, row)

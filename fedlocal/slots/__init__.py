@@ -14,7 +14,7 @@ tensor values, in-place changes or random calls.
 
 from typing import TYPE_CHECKING
 
-from fedlocal.utils.lazy_imports import lazy
+from fedlocal.utils.lazy_imports import create_lazy_exports
 
 if TYPE_CHECKING:
     from fedlocal.slots.capabilities import SendsStartModel
@@ -84,4 +84,4 @@ HOMES = {
     "View": "guarantees",
 }
 
-__getattr__, __dir__ = lazy(__name__, HOMES)
+__getattr__, __dir__ = create_lazy_exports(__name__, HOMES)

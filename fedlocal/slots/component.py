@@ -4,8 +4,8 @@ from abc import ABC
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
-from fedlocal._compat.import_hooks import adopt_overrides
-from fedlocal._compat.member_clashes import allow_clashing_fields, replaceable
+from fedlocal._compat.import_hooks import adopt_legacy_overrides
+from fedlocal._compat.member_clashes import allow_clashing_fields, replaceable_property
 from fedlocal.slots.guarantees import Guarantee, Switches
 from fedlocal.vectors.trees import ParamSpec
 
@@ -27,7 +27,7 @@ class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
 
     def __init_subclass__(cls) -> None:
         """Map overrides of legacy names, and let subclass fields shadow members added later."""
-        adopt_overrides(cls)
+        adopt_legacy_overrides(cls)
         allow_clashing_fields(cls)
 
     @property
@@ -40,7 +40,7 @@ class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
         """The guarantees that do not hold in a strategy with this component."""
         return frozenset()
 
-    @replaceable
+    @replaceable_property
     def unstated(self) -> frozenset[Guarantee]:
         """The guarantees for which this component does not declare whether it breaks them."""
         return frozenset()

@@ -9,7 +9,7 @@ from typing import Any
 
 from fedlocal.slots.component import Component
 
-_STRATEGIES = Path(__file__).resolve().parents[2] / "strategies"
+_STRATEGIES_DIRECTORY = Path(__file__).resolve().parents[2] / "strategies"
 
 
 def is_core(cls: type) -> bool:
@@ -26,7 +26,7 @@ def is_builtin(cls: type) -> bool:
     if not cls.__module__.startswith("strategies."):
         return is_core(cls)
     file = getattr(sys.modules.get(cls.__module__), "__file__", None)
-    return file is not None and Path(file).resolve().parent == _STRATEGIES
+    return file is not None and Path(file).resolve().parent == _STRATEGIES_DIRECTORY
 
 
 def walk_fields(value: Any) -> Iterator[Any]:

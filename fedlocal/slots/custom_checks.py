@@ -16,8 +16,8 @@ from fedlocal.utils.run_warnings import warn
 # Members that describe a component, and change none of its computations.
 _DECLARATIONS = {"batched_fields", "breaks", "learns", "requires", "unstated"}
 # Similarity from which a method's name is taken for a misspelled hook.
-_MISSPELLED = 0.85
-_NEAREST = 3
+_MISSPELLING_SIMILARITY = 0.85
+_NUM_SUGGESTIONS = 3
 # Names that other frameworks give to the hooks of a `fedlocal.Method`.
 _ALIASES = {
     **dict.fromkeys(("fit", "local_train", "client_update", "local_update"), "train"),
@@ -28,10 +28,10 @@ _ALIASES = {
 
 # The client optimizers and periods of strategies that weight clients by their examples, by id.
 # `dataclasses.replace` hands only the components on to the new strategy, so they carry this fact.
-_OF_WEIGHTED = WeakValueDictionary[int, Component]()
+_EXAMPLE_WEIGHTED = WeakValueDictionary[int, Component]()
 
 
-def record_weights(components: Sequence[Any], mixing: Mixing) -> None:
+def record_example_weighting(components: Sequence[Any], mixing: Mixing) -> None:
     """Record if a new strategy weights clients by example count, for `warn_of_lost_weights`.
 
     Args:
@@ -40,18 +40,18 @@ def record_weights(components: Sequence[Any], mixing: Mixing) -> None:
     """
     by_examples = type(mixing) is WeightedMean and mixing.weights == "examples"
     if by_examples:
-        _OF_WEIGHTED.update({id(one): one for one in components if isinstance(one, Component)})
+        _EXAMPLE_WEIGHTED.update({id(one): one for one in components if isinstance(one, Component)})
 
 
 def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
     """Warn if a user's rule with default weights has replaced the mean weighted by examples.
 
     Args:
-        components: The strategy's client optimizer and period, as passed to `record_weights`.
+        components: The strategy's client optimizer and period, as passed to `record_example_weighting`.
         mixing: The strategy's current aggregation rule.
     """
     kind = type(mixing)
-    was_weighted = any(id(one) in _OF_WEIGHTED for one in components)
+    was_weighted = any(id(one) in _EXAMPLE_WEIGHTED for one in components)
     # The guarantee of a private mean needs equal weights.
     if not was_weighted or is_builtin(kind) or isinstance(mixing, PrivateMean):
         return
@@ -73,11 +73,11 @@ def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
 def warn_of_unused_methods(slot: str, component: Component) -> None:
     """Warn of each user's component in a slot that overrides no hook or has a misnamed one."""
     for part in find_custom_components(component):
-        if problem := _describe_unused(type(part)):
+        if problem := _describe_unused_methods(type(part)):
             warn(f"{slot}={type(part).__name__} {problem}", stacklevel=5)
 
 
-def _describe_unused(cls: type) -> str:
+def _describe_unused_methods(cls: type) -> str:
     """Return a warning if a user's class overrides no hook or misnames one; "" otherwise."""
     bases = [base for base in cls.__mro__ if is_builtin(base)]
     base = next(base for base in bases if issubclass(base, Component))
@@ -94,12 +94,12 @@ def _describe_unused(cls: type) -> str:
     if not overrides and (unused or Component in base.__bases__):
         advice = "; ".join(
             f"{name} is never called, and the nearest hooks are"
-            f" {', '.join(_rank_hooks(name, hooks)[:_NEAREST])}"
+            f" {', '.join(_rank_hooks(name, hooks)[:_NUM_SUGGESTIONS])}"
             for name in unused
         )
         advice = advice or f"its hooks are {', '.join(hooks)}"
         return f"overrides no hook, so it acts as a plain {base.__name__}; {advice}"
-    return _describe_misnamed(unused, members, hooks)
+    return _describe_misnamed_hook(unused, members, hooks)
 
 
 def find_misnamed_hook(cls: type, hooks: list[str]) -> str:
@@ -110,14 +110,14 @@ def find_misnamed_hook(cls: type, hooks: list[str]) -> str:
     aliases = (name for name in unused if _ALIASES.get(name, name) not in members)
     if name := next(aliases, None):
         return f"has the method {name}, which is not a hook; did you mean {_ALIASES[name]}?"
-    return _describe_misnamed(unused, members, hooks, 0.75)
+    return _describe_misnamed_hook(unused, members, hooks, 0.75)
 
 
-def _describe_misnamed(
+def _describe_misnamed_hook(
     unused: list[str],
     members: dict[str, Any],
     hooks: list[str],
-    min_similarity: float = _MISSPELLED,
+    min_similarity: float = _MISSPELLING_SIMILARITY,
 ) -> str:
     """Return a warning about the first unused name that resembles a missing hook, or "".
 
@@ -158,4 +158,4 @@ def _rank_hooks(name: str, hooks: list[str]) -> list[str]:
 def _score_name_similarity(name: str, hook: str) -> float:
     """Return a similarity in [0, 1]; a hook's name with further words counts as misspelled."""
     ratio = SequenceMatcher(None, name, hook).ratio()
-    return max(ratio, _MISSPELLED) if name.startswith(f"{hook}_") else ratio
+    return max(ratio, _MISSPELLING_SIMILARITY) if name.startswith(f"{hook}_") else ratio

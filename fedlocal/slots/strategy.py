@@ -6,7 +6,7 @@ from dataclasses import KW_ONLY, dataclass, fields, replace
 import torch
 from torch import Tensor
 
-from fedlocal._compat.member_clashes import list_name_clash_warnings, ours
+from fedlocal._compat.member_clashes import list_name_clash_warnings, view_as_base
 from fedlocal.slots.adapters.base import Adapters
 from fedlocal.slots.companion.base import Companion
 from fedlocal.slots.component import Component
@@ -14,7 +14,7 @@ from fedlocal.slots.compress.base import Compressor, Field, Identity
 from fedlocal.slots.conflicts import advise_on_defaults, describe_guarantee
 from fedlocal.slots.correction.base import Correction, NoCorrection
 from fedlocal.slots.correction.example_weights import check_example_weights
-from fedlocal.slots.custom_checks import record_weights, warn_of_unused_methods
+from fedlocal.slots.custom_checks import record_example_weighting, warn_of_unused_methods
 from fedlocal.slots.guarantees import Guarantee, Timing
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.mixing import WeightedMean
@@ -24,13 +24,16 @@ from fedlocal.slots.outer.base import OuterOptimiser, OuterSGD
 from fedlocal.slots.period.base import Period
 from fedlocal.slots.sampling import Sampling, UniformSampling
 from fedlocal.utils.run_warnings import get_logger, warn
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 log = get_logger(__name__)
 
 # The guarantee that a lossy compressor breaks.
-LOSSY = {"uplink": Guarantee.LOSSLESS_UPLINK, "downlink": Guarantee.LOSSLESS_DOWNLINK}
+BROKEN_BY_LOSSY_LINK = {
+    "uplink": Guarantee.LOSSLESS_UPLINK,
+    "downlink": Guarantee.LOSSLESS_DOWNLINK,
+}
 
 
 @dataclass(frozen=True)
@@ -84,7 +87,7 @@ class Strategy:
                 f"inner must be a component such as fedlocal.slots.inner.Adam(lr=0.001), got"
                 f" {name}; to use an optimizer of torch, create it in a fedlocal.Method's train"
             )
-        record_weights((self.inner, self.period), self.mixing)
+        record_example_weighting((self.inner, self.period), self.mixing)
         check_example_weights(self.correction, self.mixing, self.sampling)
         for slot, component in self.components():
             for broken in sorted(component.requires & self.timing.breaks, key=str):
@@ -122,18 +125,18 @@ class Strategy:
     @property
     def suits_clients(self) -> bool:
         """True if the strategy is personalized, so clients evaluate their models by default."""
-        return self.companion is not None or ours(self.mixing).suits_clients
+        return self.companion is not None or view_as_base(self.mixing).suits_clients
 
     @property
     def reads_all_data(self) -> bool:
         """Whether clients read all of their examples at the start of a round."""
         reads = self.companion is not None and self.companion.reads_all_data
-        return reads or self.correction.reads_all_data or ours(self.mixing).reads_losses
+        return reads or self.correction.reads_all_data or view_as_base(self.mixing).reads_losses
 
     @property
     def sends_gradients(self) -> bool:
         """Whether clients send gradients, and only the server updates the shared parameters."""
-        return ours(self.mixing).switches.takes_gradients
+        return view_as_base(self.mixing).switches.takes_gradients
 
     @property
     def draws_pairs(self) -> bool:
@@ -197,7 +200,7 @@ class Strategy:
             for line in list_name_clash_warnings(component):
                 log.warning("%s=%s", slot, line)
             for other_slot, other in self.components():
-                if undeclared := component.requires & ours(other).unstated:
+                if undeclared := component.requires & view_as_base(other).unstated:
                     needed = "; ".join(sorted(map(describe_guarantee, undeclared)))
                     warn(
                         f"{slot}={component} needs: {needed};"
@@ -212,7 +215,7 @@ class Strategy:
     def _find_broken_guarantees(slot: str, component: Component) -> frozenset[Guarantee]:
         """Return the guarantees that a component breaks, including by lossy compression."""
         lossy = isinstance(component, Compressor) and not component.lossless
-        return component.breaks | {LOSSY[slot]} if lossy else component.breaks
+        return component.breaks | {BROKEN_BY_LOSSY_LINK[slot]} if lossy else component.breaks
 
 
 def _advise_on_undeclared(guarantees: frozenset[Guarantee]) -> str:
@@ -252,8 +255,10 @@ def check_links(strategy: Strategy, x: Tensor) -> None:
         compressor: Compressor = getattr(strategy, slot)
         noise = x.new_zeros(compressor.noise_size(len(x)))
         message, _ = compressor.encode(torch.zeros_like(x), compressor.init(x), noise)
-        for tensor, field in _pairs(f"{slot}={compressor}", message, compressor.layout(len(x))):
-            _check(f"{slot}={compressor}", tensor, field, x.dtype)
+        for tensor, field in _pair_tensors_with_fields(
+            f"{slot}={compressor}", message, compressor.layout(len(x))
+        ):
+            _check_message_tensor(f"{slot}={compressor}", tensor, field, x.dtype)
 
 
 def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
@@ -268,9 +273,9 @@ def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
     uplink = strategy.uplink
     mixing = strategy.mixing
     size = len(x)
-    if not ours(mixing).coordinatewise or uplink.lossless:
+    if not view_as_base(mixing).coordinatewise or uplink.lossless:
         return
-    rng = generator(0, Purpose.MIXING)
+    rng = create_generator(0, Purpose.MIXING)
     v = torch.from_numpy(rng.standard_normal(size)).to(x)
     noise = torch.from_numpy(rng.random(uplink.noise_size(size))).to(x)
     message, _ = uplink.encode(v, uplink.init(x), noise)
@@ -283,7 +288,7 @@ def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
         )
 
 
-def _check(name: str, tensor: Tensor, field: Field, dtype: torch.dtype) -> None:
+def _check_message_tensor(name: str, tensor: Tensor, field: Field, dtype: torch.dtype) -> None:
     """Raise ValueError if a message tensor differs from its `Field` in length or float dtype."""
     if tensor.numel() != field.length:
         raise ValueError(
@@ -298,7 +303,9 @@ def _check(name: str, tensor: Tensor, field: Field, dtype: torch.dtype) -> None:
         )
 
 
-def _pairs(name: str, message: Tree, layout: Tree) -> Iterator[tuple[Tensor, Field]]:
+def _pair_tensors_with_fields(
+    name: str, message: Tree, layout: Tree
+) -> Iterator[tuple[Tensor, Field]]:
     """Yield each tensor of a message with its `Field`; `name` labels the link in errors."""
     if isinstance(layout, Field) and isinstance(message, Tensor):
         yield message, layout
@@ -309,4 +316,4 @@ def _pairs(name: str, message: Tree, layout: Tree) -> Iterator[tuple[Tensor, Fie
             f"{name} encodes a message whose structure differs from its layout; make the two match"
         )
     for part, part_layout in zip(message, layout, strict=True):
-        yield from _pairs(name, part, part_layout)
+        yield from _pair_tensors_with_fields(name, part, part_layout)

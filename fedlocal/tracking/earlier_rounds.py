@@ -12,11 +12,11 @@ from fedlocal.tracking.wandb_history import LOGGED_ROUND
 from fedlocal.utils.run_layout import METRICS_CSV
 
 # Sizes in W&B's log, which has the LevelDB format: file header, block, fragment header.
-HEADER = 7
-BLOCK = 1 << 15
-HEAD = 7
+FILE_HEADER_BYTES = 7
+BLOCK_BYTES = 1 << 15
+FRAGMENT_HEADER_BYTES = 7
 # Fragment types that end a record: FULL and LAST.
-ENDS = (1, 4)
+FINAL_FRAGMENT_TYPES = (1, 4)
 
 
 def read_earlier_rows(folder: Path, completed_rounds: int) -> list[dict[str, Any]]:
@@ -52,7 +52,9 @@ def read_offline_rounds(folder: Path, run_id: str) -> set[int]:
     from wandb.proto.wandb_internal_pb2 import Record  # pyright: ignore[reportAttributeAccessIssue]
 
     paths = folder.glob(f"wandb/offline-run-*-{run_id}/*.wandb")
-    records = (Record.FromString(one) for path in paths for one in _records(path.read_bytes()))
+    records = (
+        Record.FromString(one) for path in paths for one in _parse_wandb_records(path.read_bytes())
+    )
     rounds = set[int]()
     for record in records:
         row = {one.key or ".".join(one.nested_key): one.value_json for one in record.history.item}
@@ -62,19 +64,21 @@ def read_offline_rounds(folder: Path, run_id: str) -> set[int]:
     return rounds
 
 
-def _records(log: bytes) -> Iterator[bytes]:
+def _parse_wandb_records(log: bytes) -> Iterator[bytes]:
     """Yield the complete records of a W&B log, which may be truncated."""
-    offset = HEADER
+    offset = FILE_HEADER_BYTES
     record = b""
-    while offset + HEAD <= len(log):
-        if (remaining := BLOCK - offset % BLOCK) < HEAD:
+    while offset + FRAGMENT_HEADER_BYTES <= len(log):
+        if (remaining := BLOCK_BYTES - offset % BLOCK_BYTES) < FRAGMENT_HEADER_BYTES:
             offset += remaining
             continue
-        end = offset + HEAD + int.from_bytes(log[offset + 4 : offset + 6], "little")
+        end = (
+            offset + FRAGMENT_HEADER_BYTES + int.from_bytes(log[offset + 4 : offset + 6], "little")
+        )
         if end > len(log):
             return
-        record += log[offset + HEAD : end]
-        if log[offset + 6] in ENDS:
+        record += log[offset + FRAGMENT_HEADER_BYTES : end]
+        if log[offset + 6] in FINAL_FRAGMENT_TYPES:
             yield record
             record = b""
         offset = end

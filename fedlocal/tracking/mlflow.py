@@ -16,19 +16,19 @@ from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION, SUMMARY
 
 # MLflow's limits: values in a request, characters of a value.
-AT_ONCE = 100
-LONGEST_PARAM = 6000
-LONGEST_TAG = 8000
-FILES = (SUMMARY, PARTITION, MODEL, ADAPTER)
+MAX_BATCH_SIZE = 100
+MAX_PARAM_LENGTH = 6000
+MAX_TAG_LENGTH = 8000
+ARTIFACT_FILES = (SUMMARY, PARTITION, MODEL, ADAPTER)
 # Kinds of tracking stores, by the scheme of their URI; plugins add others.
-STORES = {
+STORE_SCHEMES = {
     "", "file", "http", "https", "sqlite", "postgresql", "mysql", "mssql", "databricks", "uc",
     "databricks-uc",
 }  # fmt: skip
 # By default MLflow sends telemetry, logs on stderr, waits minutes for a server that is down, and
 # refuses stores that are folders, also its own of earlier versions.
 # Values that the user has set take precedence.
-QUIET = {
+ENVIRONMENT_DEFAULTS = {
     "MLFLOW_DISABLE_TELEMETRY": "true",
     "MLFLOW_LOGGING_LEVEL": "WARNING",
     "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "2",
@@ -62,10 +62,10 @@ class MlflowTracker:
         """Raise ValueError for a kind of store that MLflow does not have."""
         scheme = urlsplit(self.uri or "").scheme.partition("+")[0]
         plugins = {entry.name for entry in entry_points(group="mlflow.tracking_store")}
-        if scheme not in STORES | plugins:
+        if scheme not in STORE_SCHEMES | plugins:
             raise ValueError(
                 f"tracking.uri={self.uri} is not an MLflow tracking store; it must begin with one"
-                f" of {', '.join(sorted(STORES - {''}))}, or be a folder"
+                f" of {', '.join(sorted(STORE_SCHEMES - {''}))}, or be a folder"
             )
 
     def start(
@@ -76,7 +76,7 @@ class MlflowTracker:
         Raises:
             RuntimeError: MLflow is not installed.
         """
-        self._client = _client(self.uri)
+        self._client = _create_client(self.uri)
         self._folder = folder
         saved_id = load_run_id(folder, "mlflow") if resumed else None
         if saved_id is None:
@@ -122,7 +122,7 @@ class MlflowTracker:
         experiment_id = _get_or_create_experiment(self._client, self.experiment)
         tags = {} if group is None else {"group": group}
         run_id = self._client.create_run(experiment_id, tags=tags, run_name=name).info.run_id
-        for batch in _batch_values(flatten(config), LONGEST_PARAM):
+        for batch in _batch_values(flatten(config), MAX_PARAM_LENGTH):
             self._client.log_batch(run_id, params=[Param(key, text) for key, text in batch])
         return run_id
 
@@ -132,9 +132,9 @@ class MlflowTracker:
 
         metrics = self._client.get_run(self._id).data.metrics
         tags = {key: x for key, x in summary.items() if key not in {*metrics, "config"}}
-        for batch in _batch_values(tags, LONGEST_TAG):
+        for batch in _batch_values(tags, MAX_TAG_LENGTH):
             self._client.log_batch(self._id, tags=[RunTag(key, text) for key, text in batch])
-        for name in FILES if self.artifacts else ():
+        for name in ARTIFACT_FILES if self.artifacts else ():
             if (self._folder / name).exists():
                 self._client.log_artifact(self._id, str(self._folder / name))
 
@@ -159,13 +159,13 @@ def _get_or_create_experiment(client: Any, name: str) -> str:
 def _batch_values(values: dict[str, Any], max_length: int) -> Iterator[list[tuple[str, str]]]:
     """Yield batches of (key, truncated text) pairs within MLflow's limits."""
     texts = [(key, str(value)[:max_length]) for key, value in values.items()]
-    for start in range(0, len(texts), AT_ONCE):
-        yield texts[start : start + AT_ONCE]
+    for start in range(0, len(texts), MAX_BATCH_SIZE):
+        yield texts[start : start + MAX_BATCH_SIZE]
 
 
-def _client(uri: str | None) -> Any:
+def _create_client(uri: str | None) -> Any:
     """Create an `MlflowClient` for a tracking URI; raise RuntimeError if MLflow is missing."""
-    for key, value in QUIET.items():
+    for key, value in ENVIRONMENT_DEFAULTS.items():
         os.environ.setdefault(key, value)
     try:
         from filelock import FileLock

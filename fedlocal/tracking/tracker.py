@@ -61,13 +61,13 @@ class NoTracker(Service):
 
 def save_run_id(folder: Path, service: str, run_id: str) -> None:
     """Save a run's id at a tracking service; a crash leaves either the old or the new file."""
-    run_ids = _load(folder) | {service: run_id}
+    run_ids = _load_run_ids(folder) | {service: run_id}
     write_atomically(folder / TRACKING_IDS, json.dumps(run_ids, indent=2) + "\n")
 
 
 def load_run_id(folder: Path, service: str) -> str | None:
     """Return the run's saved id at a tracking service; None if there is none."""
-    return _load(folder).get(service)
+    return _load_run_ids(folder).get(service)
 
 
 def delete_run_ids(folder: Path) -> None:
@@ -75,7 +75,7 @@ def delete_run_ids(folder: Path) -> None:
     (folder / TRACKING_IDS).unlink(missing_ok=True)
 
 
-def _load(folder: Path) -> dict[str, str]:
+def _load_run_ids(folder: Path) -> dict[str, str]:
     """Return {service: run id} as saved in a run's folder; {} if there is no file."""
     path = folder / TRACKING_IDS
     return json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}

@@ -9,7 +9,7 @@ from fedlocal.runs.callbacks.base import SharedResource
 from fedlocal.tracking.tracker import Service, Tracker, delete_run_ids
 from fedlocal.tracking.wandb import WandbTracker, close_run, send_results
 from fedlocal.utils.run_warnings import warn
-from fedlocal.utils.secret_files import hide_seed, is_private
+from fedlocal.utils.secret_files import is_private, protect_seed_files
 
 
 class TrackerGroup(Tracker):
@@ -42,12 +42,16 @@ class TrackerGroup(Tracker):
     def _send_results(self, summary: dict[str, Any] | None) -> None:
         """Finish the services, but leave open the W&B run, to which the user's code may log."""
         self._call_each_service(
-            lambda one: send_results(one, summary) if _is_shared(one) else one.finish(summary)
+            lambda one: (
+                send_results(one, summary) if _is_shared_wandb_tracker(one) else one.finish(summary)
+            )
         )
 
     def _close_wandb_runs(self, summary: dict[str, Any] | None) -> None:
         """Close the W&B runs that `_send_results` left open for the user's code."""
-        self._call_each_service(lambda one: close_run(one, summary) if _is_shared(one) else None)
+        self._call_each_service(
+            lambda one: close_run(one, summary) if _is_shared_wandb_tracker(one) else None
+        )
 
     def _call_each_service(self, action: Callable[[Service], None]) -> None:
         """Apply an action to each service; disable a service that raises, with a warning."""
@@ -60,7 +64,7 @@ class TrackerGroup(Tracker):
                 warn(f"{service.title} is off for this run: {reason}", stacklevel=4)
 
 
-def _is_shared(service: Service) -> TypeGuard[WandbTracker]:
+def _is_shared_wandb_tracker(service: Service) -> TypeGuard[WandbTracker]:
     """Return whether the service's W&B run can stay open for the user's code."""
     # An overridden `finish` cannot be split into sending and closing.
     return isinstance(service, WandbTracker) and type(service).finish is WandbTracker.finish
@@ -123,4 +127,4 @@ class Tracking(Callback, SharedResource):
         """In a differentially private run, make the files that contain the seed owner-only."""
         folder, config, *_ = self._start_arguments
         if is_private(config):
-            hide_seed(folder)
+            protect_seed_files(folder)

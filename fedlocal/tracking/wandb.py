@@ -15,9 +15,9 @@ from fedlocal.utils.run_warnings import warn
 
 SECONDS_TO_CONNECT = 10
 # Characters that W&B does not accept in the name of a project.
-FORBIDDEN = "/\\#?%:"
-LONGEST_TAG = 64
-FILES = {"partition": PARTITION, "model": MODEL}
+FORBIDDEN_CHARACTERS = "/\\#?%:"
+MAX_TAG_LENGTH = 64
+ARTIFACT_FILES = {"partition": PARTITION, "model": MODEL}
 
 
 @dataclass
@@ -55,9 +55,11 @@ class WandbTracker:
             raise ValueError(
                 f"tracking.mode must be online, offline or disabled, got {self.mode!r}"
             )
-        if self.project is not None and (not self.project or set(self.project) & set(FORBIDDEN)):
+        if self.project is not None and (
+            not self.project or set(self.project) & set(FORBIDDEN_CHARACTERS)
+        ):
             raise ValueError(
-                f"tracking.project must be a name without {' '.join(FORBIDDEN)}, got"
+                f"tracking.project must be a name without {' '.join(FORBIDDEN_CHARACTERS)}, got"
                 f" {self.project!r}; the team goes into tracking.entity"
             )
 
@@ -128,7 +130,7 @@ class WandbTracker:
         """Upload the partition and the final model, or its adapter, as W&B artifacts."""
         import wandb
 
-        for kind, name in FILES.items():
+        for kind, name in ARTIFACT_FILES.items():
             artifact = wandb.Artifact(f"{kind}-{self._run.id}", type=kind)
             # W&B reads the file in place, without a copy in the user's home.
             path = self._folder.absolute() / name
@@ -181,11 +183,11 @@ def _find_sent_rounds(run: Any, folder: Path, has_steps: bool) -> set[int]:
 
 def _filter_valid_tags(tags: list[str]) -> list[str]:
     """Return the valid tags and warn of the others, for which W&B would refuse the whole run."""
-    refused = [tag for tag in tags if not 0 < len(str(tag)) <= LONGEST_TAG]
+    refused = [tag for tag in tags if not 0 < len(str(tag)) <= MAX_TAG_LENGTH]
     for tag in refused:
         warn(
             f"the tag {tag!r} has {len(str(tag))} characters and is left out: W&B takes 1 to"
-            f" {LONGEST_TAG}; change it in tracking.tags",
+            f" {MAX_TAG_LENGTH}; change it in tracking.tags",
             stacklevel=2,
         )
     return [tag for tag in tags if tag not in refused]

@@ -12,8 +12,8 @@ from typing import Any
 LOGGED_ROUND = "fedlocal_round"
 
 # The jobs of a stacked sweep are open together, each in its own context.
-_open: list["SharedHistory"] = []
-_current = ContextVar["SharedHistory | None"]("wandb_history", default=None)
+_open_histories: list["SharedHistory"] = []
+_current_history = ContextVar["SharedHistory | None"]("wandb_history", default=None)
 
 
 class SharedHistory:
@@ -39,23 +39,23 @@ class SharedHistory:
     def attach(self, is_alone: bool) -> None:
         """Intercept the user's `wandb.log` calls; `is_alone` means all other runs have ended."""
         if is_alone:
-            _open.clear()
-        _open.append(self)
-        _current.set(self)
-        self._run.log = _log_to_current
+            _open_histories.clear()
+        _open_histories.append(self)
+        _current_history.set(self)
+        self._run.log = _log_to_current_run
         self._activate()
 
     def close(self, exit_code: int) -> None:
         """Finish the run."""
-        _open[:] = [one for one in _open if one is not self]
+        _open_histories[:] = [one for one in _open_histories if one is not self]
         self._run.log = self._original_log
         self._run.finish(exit_code=exit_code)
-        if _open:
-            _open[0]._activate()
+        if _open_histories:
+            _open_histories[0]._activate()
 
     def log_round(self, row: Mapping[str, Any]) -> None:
         """Log a round unless W&B has it. Its row stays open for a callback's `step=round`."""
-        if len(_open) > 1:
+        if len(_open_histories) > 1:
             self._activate()
         number = self._finished_round = row["round"]
         if number in self._sent_rounds:
@@ -85,18 +85,18 @@ class SharedHistory:
         wandb.run = self._run
         wandb.config = self._run.config
         wandb.summary = self._run.summary
-        wandb.log = _log_to_current
+        wandb.log = _log_to_current_run
 
 
 def has_open_runs() -> bool:
     """Return whether a job of this process has an unfinished W&B run."""
-    return bool(_open)
+    return bool(_open_histories)
 
 
-def _log_to_current(
+def _log_to_current_run(
     data: Mapping[str, Any], step: int | None = None, commit: bool | None = None
 ) -> None:
     """Replace `wandb.log`: forward the call to the W&B run of the calling job."""
     # A thread that the user's code started does not inherit the context variable.
-    history = _current.get() or _open[-1]
+    history = _current_history.get() or _open_histories[-1]
     history.log_user_row(data, step, commit)

@@ -11,14 +11,14 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 # Free bytes below which a disk is full.
-FULL = 1 << 16
+DISK_FULL_BYTES = 1 << 16
 # Name prefix of unfinished files.
-DRAFT = ".draft-"
+DRAFT_PREFIX = ".draft-"
 
 
 def remove_drafts(folder: Path) -> None:
     """Remove unfinished files of a killed process. The caller must hold the folder's lock."""
-    for draft in folder.glob(f"**/{DRAFT}*"):
+    for draft in folder.glob(f"**/{DRAFT_PREFIX}*"):
         shutil.rmtree(draft, ignore_errors=True)
 
 
@@ -40,14 +40,14 @@ def write_atomically(
     [('a.txt', 'one')]
     """
     # The folder is private to this user and on the same file system, so the rename is atomic.
-    with TemporaryDirectory(dir=path.parent, prefix=DRAFT) as folder:
+    with TemporaryDirectory(dir=path.parent, prefix=DRAFT_PREFIX) as folder:
         draft = Path(folder, "draft").with_suffix(path.suffix)
         if isinstance(content, bytes):
             draft.write_bytes(content)
         elif isinstance(content, str):
             draft.write_text(content, encoding="utf-8")
         else:
-            _write(content, draft)
+            _call_writer(content, draft)
             apply_umask(Path(folder))
         if mode is not None:
             draft.chmod(mode)
@@ -73,7 +73,7 @@ def apply_umask(drafts: Path) -> None:
     Libraries such as safetensors rename a temporary file, which only its owner may read.
     """
     # Reading the umask would change it for all threads, and would miss a folder's default ACL.
-    probe = drafts / f"{DRAFT}mode"
+    probe = drafts / f"{DRAFT_PREFIX}mode"
     probe.touch()
     mode = probe.stat().st_mode
     probe.unlink()
@@ -83,7 +83,7 @@ def apply_umask(drafts: Path) -> None:
             path.chmod(S_IMODE(mode))
 
 
-def _write(writer: Callable[[Path], Any], path: Path) -> None:
+def _call_writer(writer: Callable[[Path], Any], path: Path) -> None:
     """Call a function that writes `path`, and report its failure on a full disk as ENOSPC.
 
     Raises:
@@ -92,6 +92,6 @@ def _write(writer: Callable[[Path], Any], path: Path) -> None:
     try:
         writer(path)
     except Exception as error:
-        if shutil.disk_usage(path.parent).free > FULL:
+        if shutil.disk_usage(path.parent).free > DISK_FULL_BYTES:
             raise
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path)) from error

@@ -18,21 +18,21 @@ import psutil
 import torch
 from torch import Tensor
 
-from fedlocal.utils.memory import return_freed
+from fedlocal.utils.memory import release_freed_memory
 
 # Bytes from which a tensor gets a buffer of the pool.
-SMALLEST = 1 << 17
+MIN_POOLED_BYTES = 1 << 17
 # Free buffers of one size that are kept.
-SPARE = 16
+MAX_SPARE_BUFFERS = 16
 # Growth in resident bytes that triggers a heap trim. Faulting the pages back in takes time.
-SLACK = 64 << 20
+HEAP_SLACK_BYTES = 64 << 20
 # Bytes of trained models after which the process is measured again.
-MEASURED_AFTER = 16 << 20
+MEASUREMENT_INTERVAL_BYTES = 16 << 20
 # Measurements after a trim that set the next limit, which then covers the memory that is reused.
-SETTLING = 3
+SETTLING_MEASUREMENTS = 3
 
 # The pools that serve `allocate_tensor`, in all threads.
-_ACTIVE: list["BufferPool"] = []
+_ACTIVE_POOLS: list["BufferPool"] = []
 
 
 class BufferPool:
@@ -52,11 +52,11 @@ class BufferPool:
     @contextmanager
     def activate(self) -> Iterator[None]:
         """Make `allocate_tensor` allocate from this pool inside the context."""
-        _ACTIVE.append(self)
+        _ACTIVE_POOLS.append(self)
         try:
             yield
         finally:
-            _ACTIVE.remove(self)
+            _ACTIVE_POOLS.remove(self)
 
     def ensure_pooled(self, tensor: Tensor) -> Tensor:
         """Return a tensor itself if it fills a buffer of the pool, and otherwise a `copy`."""
@@ -65,7 +65,7 @@ class BufferPool:
 
     def copy(self, tensor: Tensor) -> Tensor:
         """Return a contiguous copy on the same device; a large CPU tensor uses pooled memory."""
-        if not tensor.is_cpu or tensor.nbytes < SMALLEST:
+        if not tensor.is_cpu or tensor.nbytes < MIN_POOLED_BYTES:
             return tensor.clone(memory_format=torch.contiguous_format)
         return self.allocate(tensor.shape, tensor.dtype).copy_(tensor)
 
@@ -78,7 +78,7 @@ class BufferPool:
             buffer = self._map_new_buffer(nbytes)
         # The storage of the tensor, and of every view of it, keeps this array alive.
         array = np.frombuffer(buffer, np.uint8)
-        weakref.finalize(array, _give_back, weakref.ref(self), buffer).atexit = False
+        weakref.finalize(array, _recycle_if_pool_alive, weakref.ref(self), buffer).atexit = False
         tensor = torch.from_numpy(array).view(dtype).view(shape)
         self._used[tensor.data_ptr(), nbytes] = array
         return tensor
@@ -89,21 +89,21 @@ class BufferPool:
         `nbytes` is the size of the models trained since the last call; it paces the measurements.
         """
         self._trained_bytes += nbytes
-        if self._trained_bytes < MEASURED_AFTER:
+        if self._trained_bytes < MEASUREMENT_INTERVAL_BYTES:
             return
         self._trained_bytes = 0
         used = self._process.memory_info().rss - self._mapped_bytes
         if self._settling:
             self._settling -= 1
-            self._limit = max(self._limit, used + SLACK)
+            self._limit = max(self._limit, used + HEAP_SLACK_BYTES)
         elif used > self._limit:
-            return_freed()
-            self._settling = SETTLING
+            release_freed_memory()
+            self._settling = SETTLING_MEASUREMENTS
             self._limit = 0
 
     def recycle_buffer(self, buffer: mmap.mmap) -> None:
         """Keep an unused buffer for reuse, or release it to the system."""
-        if len(free := self._free[len(buffer)]) < SPARE:
+        if len(free := self._free[len(buffer)]) < MAX_SPARE_BUFFERS:
             free.append(buffer)
         else:
             self._mapped_bytes -= len(buffer)
@@ -115,13 +115,13 @@ class BufferPool:
 
 def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     """Return a large uninitialized tensor on the CPU, from the active pool if there is one."""
-    pool = next(reversed(_ACTIVE), None)
+    pool = next(reversed(_ACTIVE_POOLS), None)
     return pool.allocate(shape, dtype) if pool else torch.empty(shape, dtype=dtype, device="cpu")
 
 
 def release_zero_pages(tensor: Tensor) -> Tensor:
     """Return an equal tensor; a large one of zeros takes no memory unless it is written to."""
-    if not tensor.is_cpu or tensor.nbytes < SMALLEST or tensor.any():
+    if not tensor.is_cpu or tensor.nbytes < MIN_POOLED_BYTES or tensor.any():
         return tensor
     array = np.frombuffer(_map_zero_pages(tensor.nbytes), np.uint8)
     return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape)
@@ -132,7 +132,7 @@ def _map_zero_pages(nbytes: int) -> mmap.mmap:
     return mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
 
 
-def _give_back(pool: "weakref.ref[BufferPool]", buffer: mmap.mmap) -> None:
+def _recycle_if_pool_alive(pool: "weakref.ref[BufferPool]", buffer: mmap.mmap) -> None:
     """Return a freed buffer to its pool, unless the pool has been garbage collected."""
     if (alive := pool()) is not None:
         alive.recycle_buffer(buffer)

@@ -21,7 +21,7 @@ def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
     paths += folder.glob(f"{CLIENT_MODELS}*/*")
     names = {path.relative_to(folder).as_posix() for path in paths if path.is_file()}
     names -= {*planned, CHECKSUMS, EVENTS, WARNINGS}
-    digests = {name: _digest(folder / name) for name in names}
+    digests = {name: _hash_file(folder / name) for name in names}
     digests |= {name: hashlib.sha256(content).hexdigest() for name, content in planned.items()}
     lines = [f"{digest}  {name}\n" for name, digest in sorted(digests.items())]
     write_atomically(folder / CHECKSUMS, "".join(lines))
@@ -34,7 +34,9 @@ def renew_checksums(folder: Path, names: Collection[str]) -> None:
         return
     lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
     renewed = [
-        f"{_digest(folder / name)}  {name}\n" if (name := line[66:].rstrip("\n")) in names else line
+        f"{_hash_file(folder / name)}  {name}\n"
+        if (name := line[66:].rstrip("\n")) in names
+        else line
         for line in lines
     ]
     if renewed != lines:
@@ -54,13 +56,13 @@ def check_unchanged(path: Path) -> None:
         line[66:]: line[:64]
         for line in sums.read_text(encoding="utf-8", errors="replace").splitlines()
     }
-    if not path.is_file() or known.get(path.name, "") != _digest(path):
+    if not path.is_file() or known.get(path.name, "") != _hash_file(path):
         raise FileRefused(
             f"{path} has changed since its run wrote it (see `sha256sum -c {CHECKSUMS}`); restore"
             f" it, or remove {CHECKSUMS} to use it anyway"
         )
 
 
-def _digest(path: Path) -> str:
+def _hash_file(path: Path) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

@@ -15,14 +15,14 @@ from fedlocal.utils.run_warnings import get_logger, log_once
 log = get_logger(__name__)
 
 # Environment variable with the fraction of a GPU's memory that a process may plan with.
-MEMORY_SHARE = "FEDLOCAL_MEMORY_SHARE"
+MEMORY_SHARE_VARIABLE = "FEDLOCAL_MEMORY_SHARE"
 # Environment variable with which the tests keep `device=auto` on the CPU; MPS cannot be hidden.
 AUTO_IS_CPU = "_FEDLOCAL_AUTO_IS_CPU"
 # torch's errors for a driver that is older than its CUDA, with the driver's CUDA version as in
 # 12040, and for a GPU that its build has no kernels for.
 _OLD_DRIVER = re.compile(r"driver on your system is too old(?: \(found version (\d+)(\d{3})\))?")
 _NO_KERNELS = "no kernel image is available"
-_INSTALL = "install fedlocal in a new environment with uv pip install --torch-backend"
+_INSTALL_ADVICE = "install fedlocal in a new environment with uv pip install --torch-backend"
 
 
 def pick_device(device: str) -> torch.device:
@@ -37,7 +37,7 @@ def pick_device(device: str) -> torch.device:
     """
     if not isinstance(device, str | torch.device):
         raise ValueError(f"device must be a name such as 'cpu' or 'cuda:0', got {device!r}")
-    name = _automatic() if device == "auto" else str(device)
+    name = _resolve_auto_device() if device == "auto" else str(device)
     try:
         chosen = _select_assigned_gpu(torch.device(name))
         if name != "cpu":
@@ -49,7 +49,7 @@ def pick_device(device: str) -> torch.device:
     return chosen
 
 
-def _automatic() -> str:
+def _resolve_auto_device() -> str:
     """Resolve `device=auto` to "cuda", "mps" or "cpu"."""
     if os.environ.get(AUTO_IS_CPU):
         return "cpu"
@@ -82,7 +82,7 @@ def _select_assigned_gpu(device: torch.device) -> torch.device:
         return device
     if assigned is None:
         return torch.device(device.type, int(rank or 0) % count_gpus(device))
-    os.environ[MEMORY_SHARE] = str(assigned.memory)
+    os.environ[MEMORY_SHARE_VARIABLE] = str(assigned.memory)
     return torch.device(device.type, assigned.gpu)
 
 
@@ -117,7 +117,7 @@ def get_gpu_memory_budget(device: torch.device) -> int:
         total = torch.mps.recommended_max_memory()
     else:
         total = torch.get_device_module(device).get_device_properties(device).total_memory
-    return int(total * float(os.environ.get(MEMORY_SHARE, "1")))
+    return int(total * float(os.environ.get(MEMORY_SHARE_VARIABLE, "1")))
 
 
 @cache
@@ -147,10 +147,10 @@ def _explain_cuda_error(error: Exception) -> str:
     built = f"this torch is built for CUDA {torch.version.cuda}"
     if old := _OLD_DRIVER.search(str(error)):
         supported = f"supports only CUDA {old[1]}.{int(old[2]) // 10}" if old[1] else "is too old"
-        return f"the NVIDIA driver {supported}, and {built}; update the driver, or {_INSTALL}=auto"
+        return f"the NVIDIA driver {supported}, and {built}; update the driver, or {_INSTALL_ADVICE}=auto"
     if _NO_KERNELS in str(error):
         return (
-            f"{built} and has no kernels for this GPU; {_INSTALL}=cu126 for an older GPU such as a"
+            f"{built} and has no kernels for this GPU; {_INSTALL_ADVICE}=cu126 for an older GPU such as a"
             " V100, or with --torch-backend=auto for a newer one"
         )
     return str(error).partition("\n")[0].removesuffix(".")

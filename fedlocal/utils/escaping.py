@@ -2,13 +2,13 @@ r"""Escape users' text for the terminal, table or page in which it is shown.
 
 | place | function | what it changes |
 |---|---|---|
-| a line on the terminal, a message, a log | `visible` | control characters become `\x1b`, `\n` |
-| a table or a progress bar of rich | `terminal` | the same; brackets and colons are no markup |
-| a cell of a Markdown table | `markdown` | the same; backslashes or entities for markup |
-| LaTeX | `latex` | the same; commands for characters with a meaning |
-| a figure of matplotlib | `figure` | the same for what the font lacks, too; no formulas |
-| a page, a figure of plotly | `html` | the same; entities for markup |
-| a cell of a CSV file | `csv_cell` | a quote before what a spreadsheet would run as a formula |
+| a line on the terminal, a message, a log | `escape_controls` | control characters become `\x1b`, `\n` |
+| a table or a progress bar of rich | `escape_rich` | the same; brackets and colons are no markup |
+| a cell of a Markdown table | `escape_markdown` | the same; backslashes or entities for markup |
+| LaTeX | `escape_latex` | the same; commands for characters with a meaning |
+| a figure of matplotlib | `escape_matplotlib` | the same for what the font lacks, too; no formulas |
+| a page, a figure of plotly | `escape_html` | the same; entities for markup |
+| a cell of a CSV file | `escape_csv_cell` | a quote before what a spreadsheet would run as a formula |
 
 Text is made safe once, where it is written; everywhere else it stays as it was typed.
 """
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
 # Control characters, separators of lines, changes of the writing direction, and halves of
 # characters, which stand for bytes of file names that are not UTF-8.
-HIDDEN = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+CONTROL_CHARACTERS = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 # An underscore within a word is text, and so is a bracket without a target behind it.
-MARKDOWN = re.compile(r"[\\`*|]|(?<=])\(|(?<![^\W_])_|_(?![^\W_])")
+MARKDOWN_SYNTAX = re.compile(r"[\\`*|]|(?<=])\(|(?<![^\W_])_|_(?![^\W_])")
 # Python-Markdown, which MkDocs uses, takes no backslash before these.
-ENTITIES = str.maketrans({"<": "&lt;", "&": "&amp;", "~": "&#126;", "$": "&#36;"})
-LATEX = str.maketrans(
+MARKDOWN_ENTITIES = str.maketrans({"<": "&lt;", "&": "&amp;", "~": "&#126;", "$": "&#36;"})
+LATEX_ESCAPES = str.maketrans(
     {sign: f"\\{sign}" for sign in "&%$#_{}"}
     # After the end of a row, these would be its arguments.
     | {sign: f"{{{sign}}}" for sign in "[]*"}
@@ -41,7 +41,7 @@ LATEX = str.maketrans(
         "±": r"$\pm$",
     }
 )
-FORMULA = ("=", "+", "-", "@", "\t", "\r")
+FORMULA_PREFIXES = ("=", "+", "-", "@", "\t", "\r")
 
 
 def escape_surrogates(text: str) -> str:
@@ -53,45 +53,45 @@ def escape_surrogates(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def visible(text: str) -> str:
+def escape_controls(text: str) -> str:
     r"""Escape control characters as Python does, so that the text stays on one line.
 
-    >>> print(visible("red\x1b[31m"))
+    >>> print(escape_controls("red\x1b[31m"))
     red\x1b[31m
     """
-    return HIDDEN.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+    return CONTROL_CHARACTERS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
-def terminal(text: str) -> "Text":
+def escape_rich(text: str) -> "Text":
     """Convert text to a rich `Text`, since rich parses markup in plain strings."""
     from rich.text import Text
 
-    return Text(visible(text))
+    return Text(escape_controls(text))
 
 
-def markdown(text: str) -> str:
+def escape_markdown(text: str) -> str:
     r"""Escape text for a cell of a Markdown table.
 
-    >>> print(markdown("[4,3] *a* b_c [x](y)"))
+    >>> print(escape_markdown("[4,3] *a* b_c [x](y)"))
     [4,3] \*a\* b_c [x]\(y)
     """
-    return MARKDOWN.sub(r"\\\g<0>", visible(text)).translate(ENTITIES)
+    return MARKDOWN_SYNTAX.sub(r"\\\g<0>", escape_controls(text)).translate(MARKDOWN_ENTITIES)
 
 
-def latex(text: str) -> str:
+def escape_latex(text: str) -> str:
     r"""Escape text for LaTeX.
 
-    >>> print(latex("5% of --x"))
+    >>> print(escape_latex("5% of --x"))
     5\% of -{}-x
     """
     # Two hyphens would become a dash.
-    return re.sub("-(?=-)", "-{}", visible(text).translate(LATEX))
+    return re.sub("-(?=-)", "-{}", escape_controls(text).translate(LATEX_ESCAPES))
 
 
-def figure(text: str) -> str:
+def escape_matplotlib(text: str) -> str:
     r"""Escape text for matplotlib: dollar signs, which delimit math, and missing glyphs.
 
-    >>> print(figure("$HOME and $PATH"))
+    >>> print(escape_matplotlib("$HOME and $PATH"))
     \$HOME and \$PATH
     """
     from matplotlib.font_manager import FontProperties, findfont, get_font
@@ -100,30 +100,30 @@ def figure(text: str) -> str:
     fonts = [get_font(findfont(FontProperties(family=[name]))) for name in families]
     shown = (
         sign if any(font.get_char_index(ord(sign)) for font in fonts) else ascii(sign)[1:-1]
-        for sign in visible(text)
+        for sign in escape_controls(text)
     )
     return "".join(shown).replace("$", r"\$")
 
 
-def html(text: str) -> "Markup":
+def escape_html(text: str) -> "Markup":
     r"""Escape text for HTML pages and for plotly figures, which also parse tags and entities.
 
-    >>> print(html("<b>R&D</b>"))
+    >>> print(escape_html("<b>R&D</b>"))
     &lt;b&gt;R&amp;D&lt;/b&gt;
     """
     from markupsafe import escape
 
-    return escape(visible(text))
+    return escape(escape_controls(text))
 
 
-def csv_cell(text: str) -> str:
+def escape_csv_cell(text: str) -> str:
     """Escape a CSV cell that a spreadsheet would run as a formula; leave numbers unchanged.
 
-    >>> csv_cell("=1+1"), csv_cell("-0.5")
+    >>> escape_csv_cell("=1+1"), escape_csv_cell("-0.5")
     ("'=1+1", '-0.5')
     """
     text = escape_surrogates(text)
-    return f"'{text}" if text.startswith(FORMULA) and not is_number(text) else text
+    return f"'{text}" if text.startswith(FORMULA_PREFIXES) and not is_number(text) else text
 
 
 def is_number(text: str) -> bool:

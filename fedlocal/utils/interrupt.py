@@ -8,10 +8,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM)
+INTERRUPT_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 # A program that started the job may listen to these, as submitit does: some time before the end it
 # puts the job into Slurm's queue again. Windows has neither.
-ANNOUNCED = [getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2") if hasattr(signal, name)]
+SCHEDULER_SIGNALS = [
+    getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2") if hasattr(signal, name)
+]
 
 
 class Interrupted(KeyboardInterrupt):
@@ -29,10 +31,10 @@ class Interrupted(KeyboardInterrupt):
 
 
 @contextmanager
-def defer_signals(signals: Sequence[signal.Signals] = SIGNALS) -> Iterator[list[int]]:
+def defer_signals(signals: Sequence[signal.Signals] = INTERRUPT_SIGNALS) -> Iterator[list[int]]:
     """Collect signals in the yielded list instead of acting; a second one ends the run at once.
 
-    A signal in `ANNOUNCED` is passed on to its previous handler afterwards.
+    A signal in `SCHEDULER_SIGNALS` is passed on to its previous handler afterwards.
 
     Threads other than the main one receive no signals, so nothing is deferred there.
     """
@@ -50,7 +52,9 @@ def defer_signals(signals: Sequence[signal.Signals] = SIGNALS) -> Iterator[list[
     if threading.current_thread() is not threading.main_thread():
         yield received
         return
-    scheduler_signals = [number for number in ANNOUNCED if callable(signal.getsignal(number))]
+    scheduler_signals = [
+        number for number in SCHEDULER_SIGNALS if callable(signal.getsignal(number))
+    ]
     previous_handlers = {
         number: signal.signal(number, record_signal) for number in (*signals, *scheduler_signals)
     }

@@ -9,12 +9,12 @@ import re
 from typing import NamedTuple
 from zlib import crc32
 
-RANK = "RANK"
-SIZE = "WORLD_SIZE"
-ADDRESS = "MASTER_ADDR"
-PORT = "MASTER_PORT"
+RANK_VARIABLE = "RANK"
+WORLD_SIZE_VARIABLE = "WORLD_SIZE"
+MASTER_ADDRESS_VARIABLE = "MASTER_ADDR"
+MASTER_PORT_VARIABLE = "MASTER_PORT"
 # Name of the group of tasks, whose rank 0 serves the rendezvous in place of torchrun's agent.
-TASKS = "FEDLOCAL_TASKS"
+TASK_GROUP_VARIABLE = "FEDLOCAL_TASKS"
 LOOPBACK = "127.0.0.1"
 # Below the ports that Linux gives to outgoing connections.
 PORTS = range(20000, 32000)
@@ -22,7 +22,7 @@ PORTS = range(20000, 32000)
 SPECIAL_STEPS = 0xFFFFFFF0
 
 
-class Tasks(NamedTuple):
+class TaskGroup(NamedTuple):
     """The tasks of one srun or submitit job, and this process's rank among them.
 
     Attributes:
@@ -42,29 +42,29 @@ class Tasks(NamedTuple):
 
 def get_rank() -> int:
     """Return the index of this process among those of its run; only rank 0 writes files."""
-    return int(os.environ.get(RANK, "0"))
+    return int(os.environ.get(RANK_VARIABLE, "0"))
 
 
 def count_ranks() -> int:
     """Return the number of processes of the run."""
-    return int(os.environ.get(SIZE, "1"))
+    return int(os.environ.get(WORLD_SIZE_VARIABLE, "1"))
 
 
-def find_tasks() -> Tasks | None:
+def find_task_group() -> TaskGroup | None:
     """Return this process's srun or submitit task group; None under torchrun or a batch script."""
     env = os.environ
-    if RANK in env:
+    if RANK_VARIABLE in env:
         return None
     if env.get("SUBMITIT_EXECUTOR") == "local" and "SUBMITIT_LOCAL_GLOBALID" in env:
         rank = int(env["SUBMITIT_LOCAL_GLOBALID"])
         size = int(env["SUBMITIT_LOCAL_NTASKS"])
-        return Tasks(f"submitit {env['SUBMITIT_LOCAL_JOB_ID']}", rank, size, rank, LOOPBACK)
+        return TaskGroup(f"submitit {env['SUBMITIT_LOCAL_JOB_ID']}", rank, size, rank, LOOPBACK)
     # A batch script also has SLURM_PROCID and SLURM_NTASKS, although it is a single process.
     step = env.get("SLURM_STEP_ID", env.get("SLURM_STEPID", ""))
     if "SLURM_PROCID" not in env or not step.isdecimal() or int(step) >= SPECIAL_STEPS:
         return None
     nodes = env.get("SLURM_STEP_NODELIST", env.get("SLURM_JOB_NODELIST", ""))
-    return Tasks(
+    return TaskGroup(
         name=f"slurm {env.get('SLURM_JOB_ID')}.{step} {env.get('SLURM_RESTART_COUNT', 0)}",
         rank=int(env["SLURM_PROCID"]),
         size=int(env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS", "1"))),
@@ -75,12 +75,17 @@ def find_tasks() -> Tasks | None:
 
 def export_torchrun_variables() -> None:
     """Give a task of srun or submitit the variables of torchrun; leave other processes alone."""
-    if (tasks := find_tasks()) is None:
+    if (tasks := find_task_group()) is None:
         return
-    ranks = {RANK: tasks.rank, SIZE: tasks.size, "LOCAL_RANK": tasks.local_rank, TASKS: tasks.name}
+    ranks = {
+        RANK_VARIABLE: tasks.rank,
+        WORLD_SIZE_VARIABLE: tasks.size,
+        "LOCAL_RANK": tasks.local_rank,
+        TASK_GROUP_VARIABLE: tasks.name,
+    }
     os.environ.update({name: str(value) for name, value in ranks.items()})
-    os.environ.setdefault(ADDRESS, tasks.host)
-    os.environ.setdefault(PORT, str(PORTS[crc32(tasks.name.encode()) % len(PORTS)]))
+    os.environ.setdefault(MASTER_ADDRESS_VARIABLE, tasks.host)
+    os.environ.setdefault(MASTER_PORT_VARIABLE, str(PORTS[crc32(tasks.name.encode()) % len(PORTS)]))
 
 
 def find_first_host(nodes: str) -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 
-def lazy(
+def create_lazy_exports(
     package: str, homes: Mapping[str, str]
 ) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
     """Return a package's `__getattr__`, which imports a submodule at first use, and its `__dir__`.

@@ -8,14 +8,14 @@ from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import FloatArray
 
-# Iteration stops once the predicted likelihood gain is below `GAIN`. A coefficient without a finite
+# Iteration stops once the predicted likelihood gain is below `MIN_GAIN`. A coefficient without a finite
 # estimate then still grows by about 1 per step, while the others have converged.
-STEPS = 100
-GAIN = 1e-8
-GROWING = 1e-2
+MAX_NEWTON_STEPS = 100
+MIN_GAIN = 1e-8
+DIVERGING_STEP_SIZE = 1e-2
 
 
-class Sums(NamedTuple):
+class LikelihoodSums(NamedTuple):
     """The sums over examples that a Newton step of logistic regression needs.
 
     Attributes:
@@ -29,7 +29,7 @@ class Sums(NamedTuple):
     information: FloatArray
 
 
-class Fit(NamedTuple):
+class LogisticFit(NamedTuple):
     """A fitted logistic regression.
 
     Attributes:
@@ -43,31 +43,31 @@ class Fit(NamedTuple):
     separating: NDArray[np.bool_]
 
 
-def probabilities(logits: FloatArray) -> FloatArray:
+def sigmoid(logits: FloatArray) -> FloatArray:
     """Return the logistic function of each value."""
     return np.exp(-np.logaddexp(0, -logits))
 
 
 def compute_residuals(logits: FloatArray, y: NDArray[np.integer]) -> FloatArray:
     """Return y - probability, without cancellation."""
-    return np.where(y == 1, probabilities(-logits), -probabilities(logits))
+    return np.where(y == 1, sigmoid(-logits), -sigmoid(logits))
 
 
 def compute_likelihood_sums(
     x: FloatArray, y: NDArray[np.integer], coefficients: FloatArray
-) -> Sums:
+) -> LikelihoodSums:
     """Return log-likelihood, gradient and information for inputs [n, d] and 0/1 labels [n]."""
     logits = x @ coefficients
-    weights = probabilities(logits) * probabilities(-logits)
+    weights = sigmoid(logits) * sigmoid(-logits)
     likelihood = -float(np.logaddexp(0, np.where(y == 1, -logits, logits)).sum())
-    return Sums(likelihood, x.T @ compute_residuals(logits, y), (x.T * weights) @ x)
+    return LikelihoodSums(likelihood, x.T @ compute_residuals(logits, y), (x.T * weights) @ x)
 
 
-def fit_by_newton(compute_sums: Callable[[FloatArray], Sums], size: int) -> Fit:
+def fit_by_newton(compute_sums: Callable[[FloatArray], LikelihoodSums], size: int) -> LogisticFit:
     """Return the maximum-likelihood coefficients, for inputs of about unit size.
 
     Args:
-        compute_sums: Returns the `Sums` over all examples at given coefficients. The inputs
+        compute_sums: Returns the `LikelihoodSums` over all examples at given coefficients. The inputs
             must be linearly independent.
         size: Number d of coefficients.
 
@@ -78,7 +78,7 @@ def fit_by_newton(compute_sums: Callable[[FloatArray], Sums], size: int) -> Fit:
     """
     coefficients = step = np.zeros(size)
     current = compute_sums(coefficients)
-    for _ in range(STEPS):
+    for _ in range(MAX_NEWTON_STEPS):
         step = np.linalg.lstsq(current.information, current.gradient, rcond=1e-15)[0]
         gain = float(step @ current.gradient)
         # A whole step may overshoot where inputs have outliers.
@@ -88,10 +88,10 @@ def fit_by_newton(compute_sums: Callable[[FloatArray], Sums], size: int) -> Fit:
                 coefficients = coefficients + step_scale * step
                 current = candidate
                 break
-        if gain < GAIN:
+        if gain < MIN_GAIN:
             break
     # No coefficient is determined once every example is certain.
-    separating = (np.abs(step) > GROWING) | (current.likelihood > -1e-3)
-    return Fit(
+    separating = (np.abs(step) > DIVERGING_STEP_SIZE) | (current.likelihood > -1e-3)
+    return LogisticFit(
         coefficients, np.linalg.pinv(current.information, rcond=1e-15).astype(float), separating
     )

@@ -10,7 +10,7 @@ import psutil
 
 # glibc raises its mmap threshold to the largest freed block, up to 32 MiB: smaller blocks are no
 # longer mapped separately, and up to twice that size of free memory is kept.
-LARGEST_BLOCK = 31 << 20
+LARGEST_BLOCK_BYTES = 31 << 20
 # Parameters of glibc's mallopt.
 _TRIM_THRESHOLD = -1
 _MMAP_THRESHOLD = -3
@@ -20,28 +20,28 @@ _ARENA_MAX = -8
 _ONE_HEAP = {_TRIM_THRESHOLD: 2**31 - 1, _ARENA_MAX: 1}
 # Containers and schedulers limit memory with cgroups. These are the process's cgroup list, the
 # mount point, and the names of the limit, usage and cache entries in cgroup v2 and v1.
-_OWN_GROUPS = Path("/proc/self/cgroup")
-_GROUPS = Path("/sys/fs/cgroup")
-_FILES = {
+_PROCESS_CGROUPS = Path("/proc/self/cgroup")
+_CGROUP_ROOT = Path("/sys/fs/cgroup")
+_CGROUP_FILES = {
     "": ("memory.max", "memory.current", "inactive_file"),
     "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
 }
 
 
 @cache  # glibc keeps the threshold, and later blocks of this size are filled with zeros
-def keep_freed() -> None:
+def retain_freed_memory() -> None:
     """Make glibc keep freed memory for the next step, from the first call on.
 
     Otherwise it returns the memory to the system at every step and gets it back page by page,
     filled with zeros: up to a quarter of a small model's round. The effect is that of allocating
     and freeing one block of 31 MiB; other C libraries ignore it.
     """
-    bytes(LARGEST_BLOCK)
+    bytes(LARGEST_BLOCK_BYTES)
 
 
 @cache
 def keep_large_blocks() -> None:
-    """Make glibc keep freed blocks above `LARGEST_BLOCK` too, until `return_freed`.
+    """Make glibc keep freed blocks above `LARGEST_BLOCK_BYTES` too, until `release_freed_memory`.
 
     A round of a ResNet-18 otherwise spends a quarter of its time on fresh pages. Other C libraries
     are left alone.
@@ -50,11 +50,11 @@ def keep_large_blocks() -> None:
 
 
 def keep_one_heap() -> None:
-    """Make glibc keep all freed blocks up to `LARGEST_BLOCK` in one heap, until `return_freed`.
+    """Make glibc keep all freed blocks up to `LARGEST_BLOCK_BYTES` in one heap, until `release_freed_memory`.
 
     This suits processes whose threads pass large messages in parts.
     """
-    _configure_malloc(_ONE_HEAP | {_MMAP_THRESHOLD: LARGEST_BLOCK})
+    _configure_malloc(_ONE_HEAP | {_MMAP_THRESHOLD: LARGEST_BLOCK_BYTES})
 
 
 def _configure_malloc(settings: dict[int, int]) -> None:
@@ -74,7 +74,7 @@ def is_out_of_memory(error: BaseException) -> bool:
     return error.__cause__ is not None and is_out_of_memory(error.__cause__)
 
 
-def return_freed() -> None:
+def release_freed_memory() -> None:
     """Release to the system the free heap memory that glibc keeps between used blocks.
 
     Takes a few milliseconds. Other C libraries have no such function.
@@ -88,15 +88,17 @@ def _load_glibc() -> ctypes.CDLL | None:
     return ctypes.CDLL(None) if libc_ver()[0] == "glibc" else None
 
 
-def free_memory() -> int:
+def read_available_memory() -> int:
     """Return the bytes available to this process under its machine, container and `ulimit`."""
     free = [psutil.virtual_memory().available, *_read_ulimit_headroom(), *_read_cgroup_headroom()]
     return max(min(free), 0)
 
 
-def free_memory_with_swap() -> int:
-    """Return `free_memory` plus the unused swap space, which does not lift a `ulimit`."""
-    return max(min([free_memory() + psutil.swap_memory().free, *_read_ulimit_headroom()]), 0)
+def read_available_memory_with_swap() -> int:
+    """Return `read_available_memory` plus the unused swap space, which does not lift a `ulimit`."""
+    return max(
+        min([read_available_memory() + psutil.swap_memory().free, *_read_ulimit_headroom()]), 0
+    )
 
 
 def _read_ulimit_headroom() -> Iterator[int]:
@@ -114,14 +116,14 @@ def _read_ulimit_headroom() -> Iterator[int]:
 
 def _read_cgroup_headroom() -> Iterator[int]:
     """Yield the bytes left under each cgroup memory limit; inactive file cache counts as free."""
-    if not _OWN_GROUPS.exists():
+    if not _PROCESS_CGROUPS.exists():
         return
-    for line in _OWN_GROUPS.read_text(encoding="utf-8").splitlines():
+    for line in _PROCESS_CGROUPS.read_text(encoding="utf-8").splitlines():
         _, controller, name = line.split(":", 2)
-        if controller not in _FILES:
+        if controller not in _CGROUP_FILES:
             continue
-        limit_file, usage_file, cache_key = _FILES[controller]
-        top = _GROUPS / controller
+        limit_file, usage_file, cache_key = _CGROUP_FILES[controller]
+        top = _CGROUP_ROOT / controller
         folder = top / name.lstrip("/")
         # Limits of ancestor cgroups apply too. In a container, the path may be the host's.
         for group in (folder, *folder.parents):

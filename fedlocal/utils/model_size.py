@@ -8,25 +8,25 @@ from rich.filesize import decimal
 from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from fedlocal.utils.memory import free_memory_with_swap, is_out_of_memory
+from fedlocal.utils.memory import is_out_of_memory, read_available_memory_with_swap
 
 # Bytes of parameters below which the free memory is not looked up.
-_SMALL = 1 << 26
+_MIN_CHECKED_BYTES = 1 << 26
 
 
 def check_model_fits(nbytes: int, copies: int = 1) -> None:
     """Raise MemoryError unless this many further copies of the parameters fit into memory."""
-    if nbytes > _SMALL:
-        _check(nbytes, copies, free_memory_with_swap())
+    if nbytes > _MIN_CHECKED_BYTES:
+        _check_copies_fit(nbytes, copies, read_available_memory_with_swap())
 
 
 @contextmanager
-def refusing_huge_models() -> Iterator[None]:
+def refuse_oversized_models() -> Iterator[None]:
     """Raise MemoryError once the parameters created in the context exceed the available memory.
 
     A layer registers a parameter before it writes to it, so the memory is not yet in use.
     """
-    available = free_memory_with_swap()
+    available = read_available_memory_with_swap()
     total = 0
     alive: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
 
@@ -39,14 +39,14 @@ def refusing_huge_models() -> Iterator[None]:
         if total > available:
             # Tied and replaced parameters have been counted more than once.
             total = sum(each.nbytes for each in alive.values())
-            _check(total, 1, available)
+            _check_copies_fit(total, 1, available)
 
     try:
         with register_module_parameter_registration_hook(count_parameter):
             yield
     except RuntimeError as error:
         # Under a `ulimit`, the allocation fails before its parameter is registered.
-        if is_out_of_memory(error) and total > _SMALL:
+        if is_out_of_memory(error) and total > _MIN_CHECKED_BYTES:
             raise MemoryError(
                 f"{_describe_size(sum(each.nbytes for each in alive.values()))}, and its next"
                 " tensor does not fit"
@@ -58,7 +58,7 @@ def _describe_size(nbytes: int) -> str:
     return f"the model's parameters take at least {decimal(nbytes)}"
 
 
-def _check(nbytes: int, copies: int, available: int) -> None:
+def _check_copies_fit(nbytes: int, copies: int, available: int) -> None:
     """Raise MemoryError if `copies` copies of `nbytes` exceed the available bytes."""
     if copies * nbytes > available:
         more = f", a run needs memory for {copies} copies of them" if copies > 1 else ""

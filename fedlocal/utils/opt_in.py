@@ -5,7 +5,7 @@ from typing import TypeVar
 Hook = TypeVar("Hook")
 
 
-def opted_in(value: object, method: str, hook: type[Hook]) -> type[Hook] | None:
+def find_opted_in_class(value: object, method: str, hook: type[Hook]) -> type[Hook] | None:
     """Return the class that defines `method` for `value` if `hook` is its direct base; else None.
 
     A subclass that overrides the method does not inherit the hook, which describes the code that

@@ -9,10 +9,10 @@ from hashlib import sha256
 from tempfile import TemporaryFile
 from typing import IO, Any
 
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 
 
-class LastingFile(io.FileIO):
+class ErrorIgnoringFile(io.FileIO):
     """File that ignores write errors and discards the unwritten data."""
 
     def write(self, data: Any) -> int:
@@ -29,10 +29,10 @@ class OneLine(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:
         """Format a record, escaping control characters if it comes from fedlocal."""
         text = super().formatMessage(record)
-        return visible(text) if record.name.startswith("fedlocal") else text
+        return escape_controls(text) if record.name.startswith("fedlocal") else text
 
 
-class Notices:
+class DuplicateLogFilter:
     """A logging filter that shows each message once per sweep, across its forked processes."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Notices:
         return not record.name.startswith("fedlocal") or self.is_new(record.getMessage())
 
 
-NOTICES = Notices()
+NOTICES = DuplicateLogFilter()
 
 
 def ignore_stdio_errors() -> None:
@@ -69,7 +69,7 @@ def ignore_stdio_errors() -> None:
         # Other programs, such as notebooks, put streams of their own in these places.
         if stream is not None and stream is getattr(sys, f"__{name}__"):
             stream.flush()
-            file = LastingFile(stream.fileno(), "w", closefd=False)
+            file = ErrorIgnoringFile(stream.fileno(), "w", closefd=False)
             tolerant_stream = io.TextIOWrapper(
                 file if stream.write_through else io.BufferedWriter(file),
                 stream.encoding,

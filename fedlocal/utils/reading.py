@@ -26,12 +26,12 @@ log = get_logger(__name__)
 
 # Values may take this many times the bytes of their file. Published datasets take up to 30 times;
 # a decompression bomb takes 1000 times.
-MAX_TIMES = 100
+MAX_EXPANSION_RATIO = 100
 # Limits of small files, in bytes: of text, and of an array.
-SMALL_TEXT = 1 << 26
-SMALL_ARRAY = 1 << 30
+SMALL_TEXT_BYTES = 1 << 26
+SMALL_ARRAY_BYTES = 1 << 30
 
-_SAVEZ = "write it with numpy.savez"
+_SAVEZ_ADVICE = "write it with numpy.savez"
 # A Git LFS pointer file begins with this line, and has fewer bytes than this.
 _LFS_START = b"version https://git-lfs.github.com/spec/"
 _LFS_BYTES = 1024
@@ -151,7 +151,11 @@ def explain_parse_errors(path: Path, content: str, advice: str = "") -> Iterator
 
 
 def check_unpacked_size(
-    path: Path, size: int, advice: str, min_limit: int = SMALL_ARRAY, times: int = MAX_TIMES
+    path: Path,
+    size: int,
+    advice: str,
+    min_limit: int = SMALL_ARRAY_BYTES,
+    times: int = MAX_EXPANSION_RATIO,
 ) -> None:
     """Reject a file whose content takes far more memory than its size on disk.
 
@@ -190,7 +194,7 @@ def read_bytes(path: Path) -> bytes:
 
     size = require_regular_file(path).stat().st_size
     # A system may grant more memory than it has, and end the process later.
-    if size > SMALL_ARRAY and size > virtual_memory().available:
+    if size > SMALL_ARRAY_BYTES and size > virtual_memory().available:
         raise FileRefused(_describe_oversized_file(path))
     with explain_memory_errors(path):
         data = path.read_bytes()
@@ -202,7 +206,7 @@ def read_bytes(path: Path) -> bytes:
         while chunk := packed.read(1 << 20):
             unpacked.write(chunk)
             check_unpacked_size(
-                path, unpacked.tell(), "if that is right, unpack it: gunzip", SMALL_TEXT
+                path, unpacked.tell(), "if that is right, unpack it: gunzip", SMALL_TEXT_BYTES
             )
     return unpacked.getvalue()
 
@@ -328,7 +332,7 @@ def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
     arrays = f"with the plain arrays {' and '.join(names)}" if names else "of plain arrays"
     check_npz(path)
     with (
-        explain_parse_errors(path, f"a .npz {arrays}", _SAVEZ),
+        explain_parse_errors(path, f"a .npz {arrays}", _SAVEZ_ADVICE),
         np.load(path, allow_pickle=False) as archive,
     ):
         # An archive may contain duplicate names.
@@ -356,8 +360,8 @@ def check_npz(path: Path) -> None:
         ValueError: The file is refused.
     """
     with (
-        explain_parse_errors(path, "a .npz", _SAVEZ),
+        explain_parse_errors(path, "a .npz", _SAVEZ_ADVICE),
         zipfile.ZipFile(require_regular_file(path)) as archive,
     ):
         size = sum(member.file_size for member in archive.infolist())
-    check_unpacked_size(path, size, f"if that is right, {_SAVEZ}, which does not compress")
+    check_unpacked_size(path, size, f"if that is right, {_SAVEZ_ADVICE}, which does not compress")

@@ -21,12 +21,12 @@ from typing import Any, NamedTuple, cast
 from weakref import WeakSet
 
 # The category of a message that is not a Python warning.
-LOGGED = "log"
+LOG_CATEGORY = "log"
 MAX_MESSAGES = 500
 # The limit for messages that differ only in numbers, such as a round or a list of clients.
 MAX_SIMILAR = 10
 MAX_CHARACTERS = 2000
-OVERFLOW = "further warnings were not stored, because there were too many"
+OVERFLOW_MESSAGE = "further warnings were not stored, because there were too many"
 
 _NUMBERS = re.compile(r"(?<!\w)-?\d(?:[\d.]|e[+-]|, -?\d)*")
 _PACKAGES = ("fedlocal", "partitions", "strategies")
@@ -79,13 +79,13 @@ class WarningLog:
             return
         pattern = _NUMBERS.sub("0", message)
         if len(self.messages) >= MAX_MESSAGES or self._similar[pattern] >= MAX_SIMILAR:
-            self.messages[OVERFLOW] = LOGGED
+            self.messages[OVERFLOW_MESSAGE] = LOG_CATEGORY
         else:
             self.messages[message] = category
             self._similar[pattern] += 1
 
 
-class _Block(NamedTuple):
+class _CollectionContext(NamedTuple):
     """An active `collect_warnings` context: its log, the enclosing log and its thread."""
 
     log: WarningLog
@@ -97,14 +97,14 @@ class _ThreadRouter:
     """Chooses the log for a thread that a run has started, since threads inherit no context."""
 
     def __init__(self) -> None:
-        self._blocks: list[_Block] = []
+        self._blocks: list[_CollectionContext] = []
         # Threads that were started inside and outside of blocks. A pool may serve several runs.
         self._inside = WeakSet[Thread]()
         self._outside = WeakSet[Thread]()
         # Logs of the private runs whose work may continue in some thread.
         self._private = set[WarningLog]()
 
-    def enter(self, block: _Block, is_private: bool) -> None:
+    def enter(self, block: _CollectionContext, is_private: bool) -> None:
         """Register a `collect_warnings` context; `is_private` marks differential privacy."""
         with LOG_LOCK:
             if not self._blocks:
@@ -115,7 +115,7 @@ class _ThreadRouter:
                 self._private.add(block.log)
             self._blocks.append(block)
 
-    def leave(self, block: _Block) -> None:
+    def leave(self, block: _CollectionContext) -> None:
         """Unregister a `collect_warnings` context, and remember the threads started inside it."""
         with LOG_LOCK:
             self._blocks.remove(block)
@@ -132,18 +132,18 @@ class _ThreadRouter:
         return active.pop() if len(active) == 1 else None
 
 
-def _record_logged(record: logging.LogRecord) -> None:
+def _record_log_message(record: logging.LogRecord) -> None:
     """Add a logging record's message to the current warning log."""
     # The handler that shows a record reports arguments that do not fit its format.
     with suppress(TypeError, ValueError, KeyError):
         record_warning(record.getMessage())
 
 
-class _Collector(logging.Handler):
+class _CollectingHandler(logging.Handler):
     """A logging handler that copies warnings into the current `WarningLog`."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        _record_logged(record)
+        _record_log_message(record)
         # Python prints a record by itself only if it finds no handler, and it has found this one.
         if logging.lastResort is None:
             return
@@ -156,7 +156,7 @@ class RecordingLogger(logging.LoggerAdapter[logging.Logger]):
 
     def warning(self, msg: object, *args: object, stacklevel: int = 1, **kwargs: Any) -> None:
         """Add a warning to the current `WarningLog`, and log it as `logging.Logger` does."""
-        _record_logged(logging.LogRecord(self.name, logging.WARNING, "", 0, msg, args, None))
+        _record_log_message(logging.LogRecord(self.name, logging.WARNING, "", 0, msg, args, None))
         self.logger.warning(msg, *args, stacklevel=stacklevel + 1, **kwargs)
 
 
@@ -165,20 +165,20 @@ def get_logger(name: str) -> RecordingLogger:
     return RecordingLogger(logging.getLogger(name))
 
 
-_COLLECTOR = _Collector(logging.WARNING)
+_COLLECTOR = _CollectingHandler(logging.WARNING)
 _pending = WarningLog()
 _router = _ThreadRouter()
 _current = ContextVar[WarningLog | None]("warning_log", default=None)
 _is_suppressed = ContextVar("warnings_suppressed", default=False)
 
 
-def _add_collector() -> None:
+def _install_collecting_handler() -> None:
     """Attach the handler that records warnings to the loggers of fedlocal's packages."""
     for package in _PACKAGES:
         logging.getLogger(package).addHandler(_COLLECTOR)
 
 
-_add_collector()
+_install_collecting_handler()
 
 
 def take_pending_warnings() -> WarningLog:
@@ -204,9 +204,9 @@ def collect_warnings(
     `is_private` keeps the warnings of the block's threads from all other logs, also after its end.
     """
     # Hydra's configuration of logging may have removed it.
-    _add_collector()
+    _install_collecting_handler()
     into = into or WarningLog()
-    block = _Block(into, _current.get(), current_thread())
+    block = _CollectionContext(into, _current.get(), current_thread())
     _router.enter(block, is_private)
     token = _current.set(into)
     try:
@@ -218,10 +218,10 @@ def collect_warnings(
 
 def get_warning_log() -> WarningLog:
     """Return the current log; outside of `collect_warnings`, an empty one that nothing reads."""
-    return _find_log() or WarningLog()
+    return _find_current_log() or WarningLog()
 
 
-def _find_log() -> WarningLog | None:
+def _find_current_log() -> WarningLog | None:
     """Return the warning log of this context, or else of this thread's run; None without one."""
     with LOG_LOCK:
         return _current.get() or _router.find_log()
@@ -230,8 +230,10 @@ def _find_log() -> WarningLog | None:
 def record_warnings(messages: Mapping[str, str]) -> None:
     """Add messages with their categories to the current log, without showing them."""
     if _is_suppressed.get():
-        messages = {text: category for text, category in messages.items() if category == LOGGED}
-    if (collected := _find_log()) is not None:
+        messages = {
+            text: category for text, category in messages.items() if category == LOG_CATEGORY
+        }
+    if (collected := _find_current_log()) is not None:
         collected.extend(messages)
     # Another thread may belong to a private run, whose warnings must not reach the next run.
     elif current_thread() is main_thread():
@@ -240,7 +242,7 @@ def record_warnings(messages: Mapping[str, str]) -> None:
 
 def record_warning(message: str, category: type[Warning] | None = None) -> None:
     """Add a message to the current log, without showing it."""
-    record_warnings({message: LOGGED if category is None else category.__name__})
+    record_warnings({message: LOG_CATEGORY if category is None else category.__name__})
 
 
 def warn(message: str, category: type[Warning] = UserWarning, stacklevel: int = 1) -> None:
@@ -275,11 +277,11 @@ def log_once(logger: RecordingLogger, message: str) -> None:
     """Log a warning once per process, and record it for every run."""
     record_warning(message)
     if logger.isEnabledFor(logging.WARNING):
-        _log_new(logger.logger, message)
+        _log_unless_cached(logger.logger, message)
 
 
 @lru_cache(maxsize=MAX_MESSAGES)
-def _log_new(logger: logging.Logger, message: str) -> None:
+def _log_unless_cached(logger: logging.Logger, message: str) -> None:
     """Log a warning; `lru_cache` suppresses repeats of the same message."""
     logger.warning("%s", message)
 

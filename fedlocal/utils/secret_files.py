@@ -21,10 +21,10 @@ from fedlocal.utils.run_layout import (
     WARNINGS,
 )
 
-SECRET = 0o600
+OWNER_ONLY_MODE = 0o600
 SUBMITIT = ".submitit"
 # What may hold the seed in the folder of a run or a sweep; the curves show the run's name.
-WITH_SEED = (
+FILES_WITH_SEED = (
     HYDRA_RECORDS,
     ORIGIN,
     RECORD,
@@ -47,7 +47,7 @@ def is_private(config: Mapping[Any, Any]) -> bool:
     return isinstance(privacy, Mapping) and not str(privacy.get("_target_")).endswith(".nothing")
 
 
-def hide_seed(folder: Path, names: Iterable[str] = WITH_SEED) -> None:
+def protect_seed_files(folder: Path, names: Iterable[str] = FILES_WITH_SEED) -> None:
     """Make the files that may reveal a private run's seed accessible to their owner only.
 
     Files get mode 600. Subfolders get 700, which also protects files that are added later.
@@ -57,17 +57,17 @@ def hide_seed(folder: Path, names: Iterable[str] = WITH_SEED) -> None:
             # It may be absent, and file systems without permissions may refuse chmod.
             with suppress(OSError):
                 if not path.is_symlink():
-                    path.chmod(0o700 if path.is_dir() else SECRET)
+                    path.chmod(0o700 if path.is_dir() else OWNER_ONLY_MODE)
 
 
-def inherit_mode(*records: Path) -> int | None:
+def inherit_file_mode(*records: Path) -> int | None:
     """Return mode 600 if any of these files has it; otherwise None, for the default permissions."""
     modes = (S_IMODE(path.stat().st_mode) for path in records if path.exists())
-    return SECRET if SECRET in modes else None
+    return OWNER_ONLY_MODE if OWNER_ONLY_MODE in modes else None
 
 
 @contextmanager
-def hide_new_files() -> Iterator[None]:
+def use_owner_only_umask() -> Iterator[None]:
     """Give new files mode 600 in the context. All threads are affected, so use it only in a CLI."""
     before = os.umask(0o077)
     try:

@@ -14,13 +14,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-_PLAIN = (bool, int, float, complex, str, bytes, type(None), np.generic)
+_IMMUTABLE_TYPES = (bool, int, float, complex, str, bytes, type(None), np.generic)
 # Items of a container, and levels of nested objects, whose own contents are recorded.
-_ITEMS = 256
-_LEVELS = 12
+_MAX_ITEMS = 256
+_MAX_DEPTH = 12
 
 
-class _Record(NamedTuple):
+class _ChangeTracker(NamedTuple):
     """Detects and reverts changes to one mutable object.
 
     Attributes:
@@ -62,10 +62,10 @@ class Snapshot:
             is_deep: False records the attributes and their own contents, and nothing below these.
         """
         self._largest = largest
-        self._records: list[_Record] = []
+        self._records: list[_ChangeTracker] = []
         self._seen = {id(root)}
-        for owner in (root, *filter(_has_own_attributes, classes)):
-            self._track_attributes(owner, "self", _LEVELS if is_deep else 1)
+        for owner in (root, *filter(_is_trackable_type, classes)):
+            self._track_attributes(owner, "self", _MAX_DEPTH if is_deep else 1)
 
     def find_change(self) -> str:
         """Return the path of something that has changed, such as self.steps; "" if nothing has."""
@@ -79,17 +79,17 @@ class Snapshot:
 
     def _track_value(self, value: Any, path: str, levels: int) -> None:
         """Track a mutable value at an attribute `path`, and its contents up to `levels` deep."""
-        if isinstance(value, _PLAIN) or id(value) in self._seen or levels == 0:
+        if isinstance(value, _IMMUTABLE_TYPES) or id(value) in self._seen or levels == 0:
             return
         self._seen.add(id(value))
-        if record := _record_contents(value, path, self._largest):
+        if record := _track_contents(value, path, self._largest):
             self._records.append(record)
         if isinstance(value, dict | list | tuple | deque):
-            for item in islice(value.values() if isinstance(value, dict) else value, _ITEMS):
+            for item in islice(value.values() if isinstance(value, dict) else value, _MAX_ITEMS):
                 self._track_value(item, path, levels - 1)
         elif isinstance(value, MethodType):
             self._track_value(value.__self__, path, levels - 1)
-        elif record is None and _has_own_attributes(type(value)):
+        elif record is None and _is_trackable_type(type(value)):
             self._track_attributes(value, path, levels - 1)
 
     def _track_attributes(self, owner: Any, path: str, levels: int) -> None:
@@ -98,41 +98,43 @@ class Snapshot:
 
         def find() -> str:
             now = _read_attributes(owner)
-            return next((f"{path}.{name}" for name in _list_differences(before, now)), "")
+            return next((f"{path}.{name}" for name in _list_changed_keys(before, now)), "")
 
-        self._records.append(_Record(find, partial(_write_attributes, owner, before)))
+        self._records.append(_ChangeTracker(find, partial(_restore_attributes, owner, before)))
         for name, value in before.items():
             self._track_value(value, f"{path}.{name}", levels)
 
 
-def _record_contents(value: Any, path: str, largest: int) -> _Record | None:
+def _track_contents(value: Any, path: str, largest: int) -> _ChangeTracker | None:
     """Return a change tracker for a container, array or generator; None for other values.
 
     A value with more than `largest` elements is only sampled, and cannot be restored.
     """
 
-    def record(read: Callable[[], Any], write: Callable[[Any], object], same: Any) -> _Record:
+    def record(
+        read: Callable[[], Any], write: Callable[[Any], object], same: Any
+    ) -> _ChangeTracker:
         before = read()
-        return _Record(lambda: "" if same(before, read()) else path, lambda: write(before))
+        return _ChangeTracker(lambda: "" if same(before, read()) else path, lambda: write(before))
 
     if isinstance(value, Tensor | np.ndarray):
-        return _record_array(value, path, largest)
+        return _track_array(value, path, largest)
     if isinstance(value, dict | list | deque | set) and len(value) > largest:
         items = value.values() if isinstance(value, dict) else value
         return record(lambda: (len(value), *islice(items, largest)), lambda _: None, _is_same)
     if isinstance(value, dict):
-        refill = partial(_refill, value, value.update)
-        return record(lambda: dict(value), refill, lambda a, b: not _list_differences(a, b))
+        refill = partial(_refill_container, value, value.update)
+        return record(lambda: dict(value), refill, lambda a, b: not _list_changed_keys(a, b))
     if isinstance(value, list | deque | set):
         fill = value.update if isinstance(value, set) else value.extend
-        return record(lambda: tuple(value), partial(_refill, value, fill), _is_same)
+        return record(lambda: tuple(value), partial(_refill_container, value, fill), _is_same)
     if isinstance(value, torch.Generator):
         return record(value.get_state, value.set_state, torch.equal)
     if isinstance(value, np.random.Generator):
         bits = value.bit_generator
-        return record(lambda: bits.state, partial(setattr, bits, "state"), _is_same_text)
+        return record(lambda: bits.state, partial(setattr, bits, "state"), _has_same_repr)
     if isinstance(value, np.random.RandomState):
-        return record(value.get_state, value.set_state, _is_same_text)
+        return record(value.get_state, value.set_state, _has_same_repr)
     if type(value) is random.Random:
         return record(value.getstate, value.setstate, _is_same)
     if isinstance(value, count):
@@ -141,11 +143,11 @@ def _record_contents(value: Any, path: str, largest: int) -> _Record | None:
     return None
 
 
-def _record_array(array: Any, path: str, largest: int) -> _Record:
+def _track_array(array: Any, path: str, largest: int) -> _ChangeTracker:
     """Return a change tracker for a tensor or array; above `largest` elements it keeps a sample."""
     is_tensor = isinstance(array, Tensor)
     if is_tensor and (array.layout != torch.strided or array.is_meta or array.is_nested):
-        return _Record(lambda: "", lambda: None)
+        return _ChangeTracker(lambda: "", lambda: None)
     is_whole = prod(array.shape) <= largest
 
     def read() -> Any:
@@ -163,7 +165,7 @@ def _record_array(array: Any, path: str, largest: int) -> _Record:
         elif is_whole:
             array[...] = before
 
-    return _Record(lambda: "" if _has_same_values(before, read()) else path, undo)
+    return _ChangeTracker(lambda: "" if _has_same_values(before, read()) else path, undo)
 
 
 def _has_same_values(a: Any, b: Any) -> bool:
@@ -176,7 +178,7 @@ def _has_same_values(a: Any, b: Any) -> bool:
     return torch.equal(a, b) or torch.allclose(a, b, rtol=0, atol=0, equal_nan=True)
 
 
-def _refill(container: Any, fill: Callable[[Any], object], items: Any) -> None:
+def _refill_container(container: Any, fill: Callable[[Any], object], items: Any) -> None:
     """Clear a container in place, and add `items` with its method `fill`."""
     container.clear()
     fill(items)
@@ -188,21 +190,21 @@ def _is_same(a: Any, b: Any) -> bool:
         return True
     if isinstance(a, tuple) and isinstance(b, tuple):
         return len(a) == len(b) and all(map(_is_same, a, b))
-    return type(a) is type(b) and isinstance(a, _PLAIN) and bool(a == b)
+    return type(a) is type(b) and isinstance(a, _IMMUTABLE_TYPES) and bool(a == b)
 
 
-def _is_same_text(a: Any, b: Any) -> bool:
+def _has_same_repr(a: Any, b: Any) -> bool:
     return repr(a) == repr(b)
 
 
-def _list_differences(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> list[Any]:
+def _list_changed_keys(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> list[Any]:
     """Return the keys that were added, removed or given another value."""
     changed = [key for key in after if key not in before or not _is_same(before[key], after[key])]
     return changed + [key for key in before if key not in after]
 
 
 @cache
-def _has_own_attributes(kind: type) -> bool:
+def _is_trackable_type(kind: type) -> bool:
     """Return whether to track the attributes of a type's instances.
 
     Loggers, files, functions and other objects of the standard library are not tracked.
@@ -222,11 +224,11 @@ def _read_attributes(owner: Any) -> dict[str, Any]:
     return {n: v for n, v in attributes.items() if n not in ignored} if ignored else attributes
 
 
-def _write_attributes(owner: Any, values: dict[str, Any]) -> None:
+def _restore_attributes(owner: Any, values: dict[str, Any]) -> None:
     """Set an object's attributes to `values`, and delete attributes that are not among them."""
     # The methods of the base type also change frozen dataclasses.
     base: Any = type if isinstance(owner, type) else object
-    for name in _list_differences(values, _read_attributes(owner)):
+    for name in _list_changed_keys(values, _read_attributes(owner)):
         if name in values:
             base.__setattr__(owner, name, values[name])
         else:

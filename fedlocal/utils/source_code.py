@@ -9,10 +9,10 @@ from functools import cache
 from pathlib import Path
 from time import time_ns
 
-from fedlocal._compat.package_shadowing import HOME, IMPORTED_AT
+from fedlocal._compat.package_shadowing import IMPORTED_AT, INSTALL_ROOT
 from fedlocal.utils.version import __version__
 
-OWN_PACKAGES = ("fedlocal", "strategies", "partitions")
+FEDLOCAL_PACKAGES = ("fedlocal", "strategies", "partitions")
 
 
 def hash_sources(place: Path) -> Iterator[tuple[str, str]]:
@@ -23,9 +23,11 @@ def hash_sources(place: Path) -> Iterator[tuple[str, str]]:
 
 
 @cache  # all runs of a process execute the code that it started with
-def hash_own_sources() -> Mapping[str, str]:
+def hash_fedlocal_sources() -> Mapping[str, str]:
     """Return the digest of each of fedlocal's source files, by the file's name."""
-    return dict(pair for package in OWN_PACKAGES for pair in hash_sources(HOME / package))
+    return dict(
+        pair for package in FEDLOCAL_PACKAGES for pair in hash_sources(INSTALL_ROOT / package)
+    )
 
 
 @cache
@@ -35,8 +37,8 @@ def identify_code() -> str:
     A process whose files have changed since it imported fedlocal, such as a notebook after
     `git pull`, runs unknown code. Its digest equals that of no other process.
     """
-    sources = hash_own_sources()
-    changed_at = [(HOME / name).stat().st_mtime_ns for name in sources]
+    sources = hash_fedlocal_sources()
+    changed_at = [(INSTALL_ROOT / name).stat().st_mtime_ns for name in sources]
     now = time_ns()
     is_stale = any(IMPORTED_AT < time <= now for time in changed_at)
     described = repr((sorted(sources.items()), IMPORTED_AT if is_stale else None))
@@ -57,10 +59,10 @@ def list_edited_files() -> set[str]:
 
     The set is empty if fedlocal does not run from a clone, or if git cannot be run.
     """
-    if not is_fedlocal_project(HOME):
+    if not is_fedlocal_project(INSTALL_ROOT):
         return set()
     options = "--porcelain", "-z", "--no-renames", "--untracked-files=all"
-    status = run_git(HOME, "status", *options, "--", *OWN_PACKAGES)
+    status = run_git(INSTALL_ROOT, "status", *options, "--", *FEDLOCAL_PACKAGES)
     # An entry is two letters, a space and a path.
     return {entry[3:] for entry in status.split("\0") if entry.endswith(".py")}
 

@@ -7,17 +7,17 @@ from inspect import signature
 from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
 # The stored word of each alias.
-STORED = {
+STORED_SPELLINGS = {
     "learned": "learnt",
     "nearest_neighbor_mixing": "nearest_neighbour_mixing",
     "optimizer": "optimiser",
     "quantizer": "quantiser",
     "vectorized": "vectorised",
 }
-AMERICAN = {stored: alias for alias, stored in STORED.items()}
-ALIAS = re.compile(rf"\b({'|'.join(STORED)})\b")
+AMERICAN_SPELLINGS = {stored: alias for alias, stored in STORED_SPELLINGS.items()}
+ALIAS_PATTERN = re.compile(rf"\b({'|'.join(STORED_SPELLINGS)})\b")
 # The aliases of each decorated function or class; a user's subclass or wrapper is not listed.
-ACCEPTED: dict[object, list[str]] = {}
+ACCEPTED_ALIASES: dict[object, list[str]] = {}
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
@@ -35,24 +35,28 @@ class _AliasedFunction(Protocol[P, R]):
 
 def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
     """Let a function also take its British keyword arguments in the American spelling."""
-    aliases = [alias for alias in STORED if STORED[alias] in signature(function).parameters]
+    aliases = [
+        alias
+        for alias in STORED_SPELLINGS
+        if STORED_SPELLINGS[alias] in signature(function).parameters
+    ]
 
     @wraps(function)
     def call(*args: Any, **named: Any) -> R:
         for alias in named.keys() & aliases:
-            if STORED[alias] in named:
-                raise TypeError(describe_clash(alias, STORED[alias]))
-            named[STORED[alias]] = named.pop(alias)
+            if STORED_SPELLINGS[alias] in named:
+                raise TypeError(describe_clash(alias, STORED_SPELLINGS[alias]))
+            named[STORED_SPELLINGS[alias]] = named.pop(alias)
         return function(*args, **named)
 
-    ACCEPTED[call] = aliases
+    ACCEPTED_ALIASES[call] = aliases
     return call
 
 
 def accept_field_aliases(kind: type[T]) -> type[T]:
     """Let a dataclass's constructor also take British field names in the American spelling."""
     kind.__init__ = accept_aliases(kind.__init__)  # pyright: ignore[reportAttributeAccessIssue]
-    ACCEPTED[kind] = ACCEPTED[kind.__init__]
+    ACCEPTED_ALIASES[kind] = ACCEPTED_ALIASES[kind.__init__]
     return kind
 
 
@@ -61,11 +65,15 @@ def describe_clash(first: str, second: str) -> str:
     return f"{first} and {second} are two spellings of one setting; give only one"
 
 
-def respell(text: str) -> str:
+def to_stored_spelling(text: str) -> str:
     """Replace American aliases in a text by the British spellings under which they are stored."""
-    return ALIAS.sub(lambda found: STORED[found[0]], text)
+    return ALIAS_PATTERN.sub(lambda found: STORED_SPELLINGS[found[0]], text)
 
 
 def match_spelling(name: str, known: Collection[str]) -> str:
     """Return a name's British spelling if only that is in `known`; otherwise the name itself."""
-    return respell(name) if name not in known and respell(name) in known else name
+    return (
+        to_stored_spelling(name)
+        if name not in known and to_stored_spelling(name) in known
+        else name
+    )

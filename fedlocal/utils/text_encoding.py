@@ -5,7 +5,9 @@ from typing import NamedTuple
 # Number of first bytes that decide the encoding.
 SAMPLE_BYTES = 1 << 18
 # The mark of UTF-32 begins with that of UTF-16, so it comes first.
-_MARKS = {"\ufeff".encode(name): name for name in ("utf-8", "utf-32-le", "utf-16-le", "utf-16-be")}
+_BYTE_ORDER_MARKS = {
+    "\ufeff".encode(name): name for name in ("utf-8", "utf-32-le", "utf-16-le", "utf-16-be")
+}
 
 
 class Encoding(NamedTuple):
@@ -32,7 +34,7 @@ def find_encoding(start: bytes, given: str | None = None, zeros_are_text: bool =
     >>> find_encoding(b"\xff\xfea\0"), find_encoding(b"\0a\0b")
     (Encoding(mark=2, name='utf-16-le'), Encoding(mark=0, name='utf-16-be'))
     """
-    for mark, name in _MARKS.items():
+    for mark, name in _BYTE_ORDER_MARKS.items():
         if start.startswith(mark) and not (zeros_are_text and 0 in mark):
             return Encoding(len(mark), name)
     # Every second byte of Latin text in UTF-16 is zero. A crash may leave zeros at the end.

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 # Strategies whose learning rate is not the top-level one. Runs up to 0.3 do not store `used`.
-OWN_LR = ("strategies.diloco", "strategies.sign_sgd")
+STRATEGIES_WITH_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 
 def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
@@ -20,7 +20,7 @@ def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
     if "used" in metadata:
         return metadata["used"]
     strategy = (metadata.get("config") or {}).get("strategy")
-    if not isinstance(strategy, Mapping) or strategy.get("_target_") not in OWN_LR:
+    if not isinstance(strategy, Mapping) or strategy.get("_target_") not in STRATEGIES_WITH_LR:
         return {}
     return {"lr": strategy["lr"]}
 

@@ -6,9 +6,11 @@ import sysconfig
 from collections.abc import Collection
 from pathlib import Path
 
-from fedlocal._compat.package_shadowing import HOME, PACKAGES
+from fedlocal._compat.package_shadowing import INSTALL_ROOT, PACKAGES
 
-OUR_FOLDERS = tuple(f"{HOME / name}{os.sep}" for name in ("fedlocal", "hydra_plugins", *PACKAGES))
+FEDLOCAL_FOLDERS = tuple(
+    f"{INSTALL_ROOT / name}{os.sep}" for name in ("fedlocal", "hydra_plugins", *PACKAGES)
+)
 SCRIPT_NAMES = ("__main__", "__mp_main__")
 _LIBRARY_FOLDERS = tuple(
     sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib")
@@ -32,7 +34,7 @@ def is_user_file(file: str | Path, packages: Collection[str] | None = None) -> b
         packages: Top-level packages that are the user's even if they are installed. By default,
             these are the packages of all methods that this process has imported.
     """
-    if str(file).startswith((*OUR_FOLDERS, "<frozen")):
+    if str(file).startswith((*FEDLOCAL_FOLDERS, "<frozen")):
         return False
     parts = Path(file).parts
     installations = [index for index, part in enumerate(parts[:-1]) if part in _INSTALLATION_NAMES]
@@ -64,7 +66,7 @@ def is_core_library(module: str) -> bool:
 
 def is_fedlocal_module(name: str) -> bool:
     """Return whether a loaded module comes with fedlocal."""
-    return (get_module_file(name) or "").startswith(OUR_FOLDERS)
+    return (get_module_file(name) or "").startswith(FEDLOCAL_FOLDERS)
 
 
 def get_module_file(name: str) -> str | None:

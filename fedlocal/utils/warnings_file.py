@@ -11,10 +11,10 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import WARNINGS
-from fedlocal.utils.run_warnings import LOG_LOCK, LOGGED, WarningLog, get_warning_log
-from fedlocal.utils.secret_files import SECRET
+from fedlocal.utils.run_warnings import LOG_CATEGORY, LOG_LOCK, WarningLog, get_warning_log
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
-UNREADABLE = f"earlier warnings are unknown, because {WARNINGS} could not be read"
+UNREADABLE_MESSAGE = f"earlier warnings are unknown, because {WARNINGS} could not be read"
 
 
 def store_warnings(folder: Path, is_private: bool, keeps_earlier: bool) -> None:
@@ -31,12 +31,12 @@ def store_warnings(folder: Path, is_private: bool, keeps_earlier: bool) -> None:
         if earlier:
             collected.prepend(earlier)
         collected.on_change = partial(
-            _try_writing, folder.absolute(), collected.messages, is_private
+            _try_write_warnings, folder.absolute(), collected.messages, is_private
         )
         write_warnings(folder, collected.messages, is_private)
 
 
-def _try_writing(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
+def _try_write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
     # Code that warns expects no error. The run's next file reports a full disk.
     with suppress(OSError):
         write_warnings(folder, messages, is_private)
@@ -49,7 +49,7 @@ def write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) 
         general = {_omit_folder(text, folder): category for text, category in messages.items()}
         entries = [{"category": category, "message": text} for text, category in general.items()]
         content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
-        write_atomically(path, f"{content}\n", SECRET if is_private else None)
+        write_atomically(path, f"{content}\n", OWNER_ONLY_MODE if is_private else None)
     elif path.exists():
         path.unlink()
 
@@ -71,11 +71,11 @@ def read_warnings(folder: Path) -> dict[str, str]:
         entries = read_json(folder / WARNINGS)["warnings"]
         return {str(entry["message"]): str(entry["category"]) for entry in entries}
     except (OSError, ValueError, KeyError, TypeError):
-        return {UNREADABLE: LOGGED}
+        return {UNREADABLE_MESSAGE: LOG_CATEGORY}
 
 
 def append_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
     """Add messages to the warnings that another process has stored."""
     stored = WarningLog(read_warnings(folder))
-    stored.on_change = partial(_try_writing, folder, stored.messages, is_private)
+    stored.on_change = partial(_try_write_warnings, folder, stored.messages, is_private)
     stored.extend({_omit_folder(text, folder): category for text, category in messages.items()})

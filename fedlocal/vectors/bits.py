@@ -23,15 +23,15 @@ def pack_bits(values: NDArray[np.int64], bits: int) -> NDArray[np.uint8]:
     >>> pack_bits(np.array([1, 2, 3]), bits=4).tolist()
     [33, 3]
     """
-    layout = _layout(bits)
+    layout = _compute_layout(bits)
     groups = -(-len(values) // layout.integers)
     packed = np.zeros((groups, layout.words), "<u8")
-    for first, last in _blocks(groups, layout):
+    for first, last in _iter_block_ranges(groups, layout):
         # Higher bits, of the codes of NaN, are cut off: they must not reach other integers.
         part = values[first * layout.integers : last * layout.integers].astype(layout.dtype)
         if len(part) % layout.integers:
             part = np.pad(part, (0, -len(part) % layout.integers))
-        joined = _join(part.view("<u8"), layout.lane, bits)
+        joined = _pack_lanes(part.view("<u8"), layout.lane, bits)
         _write_words(packed[first:last], joined.reshape(last - first, -1), layout)
     return packed.reshape(-1).view(np.uint8)[: -(-len(values) * bits // 8)]
 
@@ -42,13 +42,13 @@ def unpack_bits(data: bytes, bits: int, length: int) -> NDArray[np.int64]:
     >>> unpack_bits(bytes([33, 3]), bits=4, length=3).tolist()
     [1, 2, 3]
     """
-    layout = _layout(bits)
+    layout = _compute_layout(bits)
     groups = -(-length // layout.integers)
     whole = data.ljust(8 * groups * layout.words, b"\0")
     packed = np.frombuffer(whole, "<u8").reshape(groups, layout.words)
     values = np.empty(groups * layout.integers, np.int64)
-    for first, last in _blocks(groups, layout):
-        lanes = _split(_read(packed[first:last], layout), layout.lane, bits)
+    for first, last in _iter_block_ranges(groups, layout):
+        lanes = _unpack_lanes(_read_words(packed[first:last], layout), layout.lane, bits)
         values[first * layout.integers : last * layout.integers] = lanes.view(layout.dtype)
     return values[:length]
 
@@ -74,7 +74,7 @@ class _Layout(NamedTuple):
         return f"<u{self.lane // 8}"
 
 
-def _layout(bits: int) -> _Layout:
+def _compute_layout(bits: int) -> _Layout:
     """Return how integers of `bits` bits are packed into 64-bit words."""
     lane = max(8, 1 << (bits - 1).bit_length())
     width = 64 // lane * bits
@@ -82,7 +82,7 @@ def _layout(bits: int) -> _Layout:
     return _Layout(lane, width, 64 // lane * (64 // common), width // common)
 
 
-def _blocks(groups: int, layout: _Layout) -> Iterator[tuple[int, int]]:
+def _iter_block_ranges(groups: int, layout: _Layout) -> Iterator[tuple[int, int]]:
     """Yield (first, end) ranges of groups that hold up to `BLOCK` integers."""
     step = BLOCK // layout.integers
     return ((first, min(first + step, groups)) for first in range(0, groups, step))
@@ -94,7 +94,7 @@ def _make_lane_mask(bits: int, lane: int) -> np.uint64:
     return np.uint64(sum(((1 << bits) - 1) << start for start in range(0, 64, lane)))
 
 
-def _join(words: Words, lane: int, bits: int) -> Words:
+def _pack_lanes(words: Words, lane: int, bits: int) -> Words:
     """Pack the integers of each word, joining two lanes, then four, then eight."""
     words = words & _make_lane_mask(bits, lane)
     while lane < 64:
@@ -106,11 +106,11 @@ def _join(words: Words, lane: int, bits: int) -> Words:
     return words
 
 
-def _split(words: Words, lane: int, bits: int) -> Words:
-    """Unpack the integers that `_join` packed, back into their lanes."""
+def _unpack_lanes(words: Words, lane: int, bits: int) -> Words:
+    """Unpack the integers that `_pack_lanes` packed, back into their lanes."""
     if lane == 64:
         return words
-    words = _split(words, 2 * lane, 2 * bits)
+    words = _unpack_lanes(words, 2 * lane, 2 * bits)
     upper = words & (_make_lane_mask(bits, 2 * lane) << np.uint64(bits))
     return (words & _make_lane_mask(bits, 2 * lane)) | (upper << np.uint64(lane - bits))
 
@@ -124,7 +124,7 @@ def _write_words(packed: Words, joined: Words, layout: _Layout) -> None:
             packed[:, word + 1] |= joined[:, place] >> np.uint64(64 - shift)
 
 
-def _read(packed: Words, layout: _Layout) -> Words:
+def _read_words(packed: Words, layout: _Layout) -> Words:
     """Read the numbers of `width` bits from words [g, words], [g n]."""
     joined = np.empty((len(packed), layout.integers * layout.lane // 64), np.uint64)
     for place in range(joined.shape[1]):

@@ -72,10 +72,12 @@ def select_changed_states(earlier: Mapping[str, Any]) -> dict[str, Any]:
     """Return the current state of each generator that differs from its `earlier` state."""
     current = get_global_states()
     return {
-        name: current[name] for name in earlier if _encode(current[name]) != _encode(earlier[name])
+        name: current[name]
+        for name in earlier
+        if _serialize_state(current[name]) != _serialize_state(earlier[name])
     }
 
 
-def _encode(state: Any) -> bytes:
+def _serialize_state(state: Any) -> bytes:
     """Return a random generator's state as bytes, so that states can be compared."""
     return pickle.dumps(state.numpy() if isinstance(state, torch.Tensor) else state)

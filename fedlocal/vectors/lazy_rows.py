@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.vectors.stacking import gathered
+from fedlocal.vectors.stacking import assemble_rows
 from fedlocal.vectors.trees import Tree, take
 
 
@@ -39,12 +39,12 @@ class LazyRows:
         return self.make(self.ids[rows if isinstance(rows, slice) else np.asarray(rows.tolist())])
 
 
-def all_rows(rows: Tree) -> Tree:
+def materialize_rows(rows: Tree) -> Tree:
     """Return the full stack of a `LazyRows`; return any other value unchanged."""
     if not isinstance(rows, LazyRows):
         return rows
     indices = (np.array([place]) for place in range(len(rows)))
-    return gathered(((one, rows[one]) for one in indices), len(rows))
+    return assemble_rows(((one, rows[one]) for one in indices), len(rows))
 
 
 @dataclass(frozen=True)

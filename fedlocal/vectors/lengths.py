@@ -8,25 +8,25 @@ from torch import Tensor
 from fedlocal.vectors.running_sums import Rows, RunningSums
 
 # Entries whose squares are added up at once.
-PIECE = 1 << 16
+NORM_CHUNK_SIZE = 1 << 16
 # `Tensor.norm` calls it too, through slower Python.
 _norm = partial(torch.linalg.vector_norm, dim=-1)
 
 
-def length(x: Rows) -> Tensor:
+def l2_norm(x: Rows) -> Tensor:
     """Return the Euclidean norm of each vector, [..., P] -> [...].
 
     On a CPU torch's norm loses terms that are small compared with the running sum: for 11 million
     entries in float32 the norm is 0.04 % too small, and for 124 million 1.5 %. Norms of pieces lose
     nothing.
 
-    >>> length(torch.tensor([[3.0, 4.0], [0.0, 1.0]]))
+    >>> l2_norm(torch.tensor([[3.0, 4.0], [0.0, 1.0]]))
     tensor([5., 1.])
     """
     if isinstance(x, RunningSums):
         return x.lengths
-    if x.shape[-1] <= PIECE:
+    if x.shape[-1] <= NORM_CHUNK_SIZE:
         return _norm(x)
-    whole = x.shape[-1] // PIECE * PIECE
-    pieces = _norm(x[..., :whole].unflatten(-1, (-1, PIECE)))
+    whole = x.shape[-1] // NORM_CHUNK_SIZE * NORM_CHUNK_SIZE
+    pieces = _norm(x[..., :whole].unflatten(-1, (-1, NORM_CHUNK_SIZE)))
     return _norm(torch.cat([pieces, _norm(x[..., whole:], keepdim=True)], -1))

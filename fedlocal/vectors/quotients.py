@@ -9,14 +9,14 @@ from fedlocal.vectors.running_sums import Rows
 from fedlocal.vectors.trees import weighted_mean
 
 
-class Quotients(NamedTuple):
+class QuotientWeights(NamedTuple):
     """Weights that compute the sum of w_i * row_i / d_i; a row with d_i = 0 counts as zero.
 
     Attributes:
         weights: w_i / d_i times the smallest divisor, [S]; 1 / d_i would overflow in float16.
         min_divisor: The smallest positive d_i, [].
 
-    >>> Quotients.from_divisors(torch.ones(3), torch.tensor([2.0, 0.0, 4.0])).sum(torch.ones(3, 1))
+    >>> QuotientWeights.from_divisors(torch.ones(3), torch.tensor([2.0, 0.0, 4.0])).sum(torch.ones(3, 1))
     tensor([0.7500])
     """
 
@@ -24,7 +24,7 @@ class Quotients(NamedTuple):
     min_divisor: Tensor
 
     @classmethod
-    def from_divisors(cls, weights: Tensor, divisors: Tensor) -> "Quotients":
+    def from_divisors(cls, weights: Tensor, divisors: Tensor) -> "QuotientWeights":
         """Combine the weights w [S] and the divisors d [S] of S rows."""
         unit = torch.where(divisors > 0, divisors, torch.inf).min()
         return cls(torch.where(divisors > 0, weights * (unit / divisors), 0.0), unit)

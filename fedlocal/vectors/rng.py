@@ -10,7 +10,7 @@ from enum import IntEnum
 import numpy as np
 from numpy.typing import NDArray
 
-MASK = (1 << 64) - 1
+UINT64_MASK = (1 << 64) - 1
 
 
 class Purpose(IntEnum):
@@ -41,7 +41,7 @@ class Purpose(IntEnum):
     BATCH_SEQUENCE = 23
 
 
-def generator(
+def create_generator(
     seed: int, purpose: Purpose, client: int = 0, round_index: int = 0, skip: int = 0
 ) -> np.random.Generator:
     """Return the generator for (seed, purpose, client, round), the same on every machine.
@@ -52,20 +52,20 @@ def generator(
     two generators share a stream, and creating one takes microseconds.
     """
     bits = np.random.Philox(
-        key=np.array([int(seed) & MASK, client], dtype=np.uint64),
+        key=np.array([int(seed) & UINT64_MASK, client], dtype=np.uint64),
         counter=np.array([skip, 0, int(purpose), round_index], dtype=np.uint64),
     )
     return np.random.Generator(bits)
 
 
-def generators(
+def iter_client_generators(
     seed: int, purpose: Purpose, clients: Iterable[int], round_index: int
 ) -> Iterator[np.random.Generator]:
-    """Yield the `generator` of each client; it is valid until the next one is requested.
+    """Yield the `create_generator` of each client; it is valid until the next one is requested.
 
     All are one object whose state is reset, which is ten times as fast as creating one.
     """
-    rng = generator(seed, purpose, 0, round_index)
+    rng = create_generator(seed, purpose, 0, round_index)
     state = rng.bit_generator.state
     for client in clients:
         state["state"]["key"][1] = client
@@ -84,7 +84,7 @@ def derive_client_keys(
     with np.errstate(over="ignore"):
         # Hash before the round is added, or client i of round t would equal i + 1 of round t - 1.
         state = _splitmix64(clients.astype(np.uint64))
-        for word in (round_index, int(purpose), int(seed) & MASK):
+        for word in (round_index, int(purpose), int(seed) & UINT64_MASK):
             state = _splitmix64(state + np.uint64(word))
     return state
 

@@ -8,16 +8,16 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 # Numbers in the largest stack that is held whole and summed by one matrix product.
-LARGEST_STACK = 1 << 22
+MAX_STACK_ELEMENTS = 1 << 22
 # Numbers in the rows that are added at once; a longer row is added by itself.
 BLOCK = 1 << 20
 # Units of rounding by which two vectors of weights may differ and still be proportional.
-ROUNDING = 8
+PROPORTIONALITY_ULPS = 8
 
 
-def is_large(count: int, size: int) -> bool:
+def is_too_large_to_stack(count: int, size: int) -> bool:
     """Return whether `count` rows of `size` numbers are too many to be held as one stack."""
-    return count * size > LARGEST_STACK
+    return count * size > MAX_STACK_ELEMENTS
 
 
 def count_rows_per_block(size: int) -> int:
@@ -26,20 +26,24 @@ def count_rows_per_block(size: int) -> int:
 
 
 def split_row_indices(count: int, size: int) -> list[NDArray[np.int64]]:
-    """Split the indices of `count` rows of `size` numbers into blocks; one unless `is_large`.
+    """Split the indices of `count` rows of `size` numbers into blocks; one unless `is_too_large_to_stack`.
 
-    >>> [block.tolist() for block in split_row_indices(3, LARGEST_STACK // 2)]
+    >>> [block.tolist() for block in split_row_indices(3, MAX_STACK_ELEMENTS // 2)]
     [[0], [1], [2]]
     """
     indices = np.arange(count)
     width = count_rows_per_block(size)
-    return np.split(indices, indices[width::width]) if is_large(count, size) else [indices]
+    return (
+        np.split(indices, indices[width::width])
+        if is_too_large_to_stack(count, size)
+        else [indices]
+    )
 
 
-def distinct(weights: Sequence[Tensor]) -> list[Tensor]:
+def drop_proportional_weights(weights: Sequence[Tensor]) -> list[Tensor]:
     """Return the vectors [S] that are not multiples of an earlier vector.
 
-    >>> distinct([torch.tensor([0.5, 0.5]), torch.ones(2), torch.tensor([0.2, 0.8])])
+    >>> drop_proportional_weights([torch.tensor([0.5, 0.5]), torch.ones(2), torch.tensor([0.2, 0.8])])
     [tensor([0.5000, 0.5000]), tensor([0.2000, 0.8000])]
     """
     unique: list[Tensor] = []
@@ -160,7 +164,7 @@ class RunningSums:
             if _are_proportional(weights, shares):
                 if (add_up := self._pending.pop(index, None)) is not None:
                     total = self._totals[index] = add_up(total)
-                return (total * _largest(weights).to(total.dtype)).to(self._dtype)
+                return (total * _compute_max_magnitude(weights).to(total.dtype)).to(self._dtype)
         raise ValueError(
             "the updates were added up with other weights than those that are asked for; return"
             " these weights from the component's sum_weights"
@@ -176,19 +180,19 @@ class RunningSums:
 Rows = Tensor | RunningSums
 
 
-def _largest(weights: Tensor) -> Tensor:
+def _compute_max_magnitude(weights: Tensor) -> Tensor:
     """Return the largest magnitude, []; 1 if all are zero."""
     largest = weights.abs().max()
     return torch.where(largest == 0, 1.0, largest)
 
 
 def _normalize_by_max(weights: Tensor) -> Tensor:
-    return weights / _largest(weights)
+    return weights / _compute_max_magnitude(weights)
 
 
 def _are_proportional(a: Tensor, b: Tensor) -> bool:
     """Return whether two weight vectors are equal up to a positive factor and rounding."""
-    allowed = ROUNDING * torch.finfo(a.dtype).eps
+    allowed = PROPORTIONALITY_ULPS * torch.finfo(a.dtype).eps
     return torch.allclose(
         _normalize_by_max(a), _normalize_by_max(b).to(a.dtype), allowed, 0, equal_nan=True
     )

@@ -39,6 +39,6 @@ def get_distinct_rows(tree: Tree) -> Tree:
     return tree_map(lambda leaf: leaf.distinct if isinstance(leaf, SharedRows) else leaf, tree)
 
 
-def unshared(tree: Tree) -> Tree:
+def materialize_shared_rows(tree: Tree) -> Tree:
     """Return a tree with the whole stack [K, ...] in place of each `SharedRows`."""
     return tree_map(lambda leaf: leaf[:] if isinstance(leaf, SharedRows) else leaf, tree)

@@ -8,15 +8,15 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.running_sums import RunningSums
 from fedlocal.vectors.trees import Tree, concatenate, leaves, take, tree_map
 
 # Indices of rows in a stack.
-Places = NDArray[np.int64]
+RowIndices = NDArray[np.int64]
 
 
-class Stack:
+class StackBuilder:
     """A tree of tensors [S, ...] that is filled a few rows at a time.
 
     Attributes:
@@ -28,7 +28,7 @@ class Stack:
         self._count = count
         self.rows: Tree = None
 
-    def put(self, places: Places, rows: Tree) -> None:
+    def put(self, places: RowIndices, rows: Tree) -> None:
         """Store rows [n, ...] at the indices [n]; a complete, ordered stack is not copied."""
         if len(places) == self._count and places.tolist() == [*range(self._count)]:
             self.rows = rows
@@ -40,13 +40,13 @@ class Stack:
             whole.index_copy_(0, ids.to(whole.device), part)
 
 
-def gathered(parts: Iterable[tuple[Places, Tree]], count: int) -> Tree:
+def assemble_rows(parts: Iterable[tuple[RowIndices, Tree]], count: int) -> Tree:
     """Assemble (indices [n], rows) parts into one tree of `count` rows.
 
-    >>> gathered([(np.array([1]), torch.tensor([5])), (np.array([0]), torch.tensor([7]))], 2)
+    >>> assemble_rows([(np.array([1]), torch.tensor([5])), (np.array([0]), torch.tensor([7]))], 2)
     tensor([7, 5])
     """
-    stack = Stack(count)
+    stack = StackBuilder(count)
     for indices, rows in parts:
         stack.put(indices, rows)
         # Free them before the next part is made.
@@ -54,7 +54,7 @@ def gathered(parts: Iterable[tuple[Places, Tree]], count: int) -> Tree:
     return stack.rows
 
 
-def summed(parts: Iterable[tuple[Places, Tensor]], weights: Tensor) -> RunningSums:
+def accumulate_rows(parts: Iterable[tuple[RowIndices, Tensor]], weights: Tensor) -> RunningSums:
     """Accumulate (indices [n], rows) parts into a running sum with one weight per row, [S]."""
     sums = RunningSums([weights])
     for indices, rows in parts:
@@ -64,28 +64,30 @@ def summed(parts: Iterable[tuple[Places, Tensor]], weights: Tensor) -> RunningSu
 
 def add_rows(sums: RunningSums, indices: Tensor, rows: Tensor) -> None:
     """Add rows [n, ...] with the indices [n] to running sums, and record their norms."""
-    sums.add(indices, rows, length(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
+    sums.add(indices, rows, l2_norm(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
 
 
-class Blocks:
+class BlockAssembler:
     """Regroups rows that arrive in any order into consecutive blocks of a fixed order.
 
-    >>> blocks = Blocks(order=np.array([2, 0, 1]), width=2)
+    >>> blocks = BlockAssembler(order=np.array([2, 0, 1]), width=2)
     >>> [*blocks.add_and_pop_blocks(np.array([0, 1]), torch.tensor([10, 11]))]
     []
     >>> [rows.tolist() for _, rows in blocks.add_and_pop_blocks(np.array([2]), torch.tensor([12]))]
     [[12, 10], [11]]
     """
 
-    def __init__(self, order: Places, width: int) -> None:
+    def __init__(self, order: RowIndices, width: int) -> None:
         """Expect the row indices `order` [S] in blocks of `width`; the last may be smaller."""
         self._order = order
         self._width = width
         self._rank = np.argsort(order)
-        self._waiting: dict[int, list[tuple[Places, Tree]]] = defaultdict(list)
+        self._waiting: dict[int, list[tuple[RowIndices, Tree]]] = defaultdict(list)
         self._next = 0
 
-    def add_and_pop_blocks(self, indices: Places, rows: Tree) -> Iterator[tuple[Places, Tree]]:
+    def add_and_pop_blocks(
+        self, indices: RowIndices, rows: Tree
+    ) -> Iterator[tuple[RowIndices, Tree]]:
         """Add rows [n, ...], and yield (indices, rows) of the next complete blocks in order."""
         ranks = self._rank[indices]
         if self._width == 1 == len(indices) and ranks[0] == self._next and not self._waiting:
@@ -100,7 +102,7 @@ class Blocks:
             while (complete := self._pop_next_block()) is not None:
                 yield complete
 
-    def _pop_next_block(self) -> tuple[Places, Tree] | None:
+    def _pop_next_block(self) -> tuple[RowIndices, Tree] | None:
         """Remove the next block and return its indices and rows; None if it is incomplete."""
         indices = self._order[self._next * self._width :][: self._width]
         parts = self._waiting.get(self._next, [])
@@ -115,7 +117,7 @@ class Blocks:
         return indices, pick_rows(concatenate([*rows]), np.argsort(np.concatenate(ranks)))
 
 
-def pick_rows(rows: Tree, indices: Places) -> Tree:
+def pick_rows(rows: Tree, indices: RowIndices) -> Tree:
     """Return some rows of every tensor; consecutive rows as a view."""
     if (np.diff(indices) == 1).all():
         return take(rows, slice(int(indices[0]), int(indices[-1]) + 1))

@@ -18,7 +18,7 @@ import torch
 
 import fedlocal
 import strategies
-from fedlocal._compat.member_clashes import later_members, meant, ours
+from fedlocal._compat.member_clashes import find_later_members, resolve_member, view_as_base
 from fedlocal._compat.renames import FIRST_MEMBERS
 from fedlocal.rounds.clock import Clock, Law
 from fedlocal.rounds.clock.overlap import resolve_timing
@@ -172,7 +172,7 @@ PARTS = {
 def test_every_later_name_may_be_a_field(slot, default):
     """Whatever base classes have gained, and will gain."""
     part = PARTS[slot]
-    names = later_members(type(part))
+    names = find_later_members(type(part))
     each = [(name, object, *([field(default="own")] if default else [])) for name in names]
     kind = make_dataclass("Mine", each, bases=(type(part),), frozen=True, kw_only=True)
     own = kind(**vars(part), **({} if default else dict.fromkeys(names, "own")))
@@ -201,17 +201,17 @@ def test_what_has_the_sense_of_a_base_class():
             return "reports"
 
     mixing = Suited()
-    assert ours(mixing) is mixing
-    assert ours(mixing).suits_clients and not ours(mixing).combines(1)
-    assert ours(mixing).screen((), (), ()) == ((), "screened")
+    assert view_as_base(mixing) is mixing
+    assert view_as_base(mixing).suits_clients and not view_as_base(mixing).combines(1)
+    assert view_as_base(mixing).screen((), (), ()) == ((), "screened")
 
     @dataclass(frozen=True)
     class Named(Suited):
         keeps_buffers: bool = True
         moves_alone = "no"
 
-    assert ours(Named()).suits_clients and not ours(Named()).keeps_buffers
-    assert ours(Named()).moves_alone is False and Named().moves_alone == "no"
+    assert view_as_base(Named()).suits_clients and not view_as_base(Named()).keeps_buffers
+    assert view_as_base(Named()).moves_alone is False and Named().moves_alone == "no"
 
 
 def kinds(base):
@@ -223,8 +223,8 @@ def test_our_components_use_names_as_their_base_classes_do():
     found = [kind for kind in kinds(Component) if kind.__module__.startswith(OURS)]
     assert len(found) > 50
     for kind in found:
-        for name in later_members(kind):
-            assert getattr_static(kind, name) is meant(kind, name), f"{kind}.{name}"
+        for name in find_later_members(kind):
+            assert getattr_static(kind, name) is resolve_member(kind, name), f"{kind}.{name}"
 
 
 @dataclass(frozen=True)
@@ -292,10 +292,12 @@ VARIABLES |= {"part": Proximal, "component": SGD, "other": SGD}
 @pytest.mark.parametrize("variable", VARIABLES)
 def test_runs_read_later_members_as_ours(variable):
     """`strategy.mixing.screen` could be the helper of a user."""
-    names = "|".join(later_members(VARIABLES[variable]))
+    names = "|".join(find_later_members(VARIABLES[variable]))
     for package in (fedlocal, strategies):
         for path in Path(package.__file__).parent.rglob("*.py"):
             # There these variables hold resolved components.
             text = "" if path.name == "hooks.py" else path.read_text()
             found = re.findall(rf"\b{variable}\.(?:{names})\b", text)
-            assert not found, f"{path}: read {found} from Hooks, or through ours({variable})"
+            assert not found, (
+                f"{path}: read {found} from Hooks, or through view_as_base({variable})"
+            )

@@ -12,7 +12,7 @@ import pytest
 from hydra.utils import instantiate
 
 import fedlocal
-from fedlocal._compat.import_hooks import PACKAGES, SAID, present_name
+from fedlocal._compat.import_hooks import ISSUED_WARNINGS, PACKAGES, present_name
 from fedlocal._compat.renames import ARGUMENTS, MEMBERS, MODULES, NAMES
 from tests.support.paths import ROOT
 from tests.support.undocumented import OURS
@@ -22,7 +22,7 @@ OWN = "|".join(PACKAGES)
 
 def said_by(action):
     """What an action returns, and the lines on former names that it says."""
-    SAID.clear()
+    ISSUED_WARNINGS.clear()
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
         found = action()

@@ -11,7 +11,7 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.data.clients import Clients
 from fedlocal.models import logistic
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runs.checkpoints.identity import identify_run
 from partitions.statistics import credit
 from partitions.storage import save_npz
@@ -34,7 +34,7 @@ def calls(scheme: str, num_clients: int, folder) -> int:
             Observation(),
         )
         identify_run(sim)
-        advance(sim, init_run_state(sim))
+        run_single_round(sim, init_run_state(sim))
 
     profile = Profile()
     profile.runcall(first_round)

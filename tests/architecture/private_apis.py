@@ -18,14 +18,14 @@ from torch import nn
 
 from fedlocal.data.loaders.seeded_call import record_seeding
 from fedlocal.flower import flower_internals
-from fedlocal.flower.deploy.manager import RAISED
-from fedlocal.flower.deploy.proxy import FOR_NODES
+from fedlocal.flower.deploy.manager import EXCEPTION_PREFIX
+from fedlocal.flower.deploy.proxy import NODE_API_PATH
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 from fedlocal.methods.module_structure import list_hooks
 from fedlocal.objective.network import uncompiled
 from fedlocal.objective.randomness import keyed_random
 from fedlocal.runtime.tracing.flop_count import count_flops
-from fedlocal.runtime.tracing.recorder import recorded
+from fedlocal.runtime.tracing.recorder import record_graph
 from fedlocal.utils import torch_private
 from fedlocal.vectors.global_rng import seed_globals
 
@@ -41,19 +41,19 @@ def step_hooks():
 
 def traced():
     held = torch.tensor([2.0])
-    graph = recorded(lambda x: [x * held], [torch.ones(1)])
+    graph = record_graph(lambda x: [x * held], [torch.ones(1)])
     assert graph(torch.tensor([3.0]))[0] == 6
     with pytest.raises(Exception, match="_local_scalar_dense") as raised:
-        recorded(lambda x: [x if x.sum() > 0 else -x], [torch.ones(1)])
-    assert torch_private.is_untraceable(raised.value)
+        record_graph(lambda x: [x if x.sum() > 0 else -x], [torch.ones(1)])
+    assert torch_private.is_tracing_error(raised.value)
     with pytest.raises(Exception, match="nonzero") as raised:
-        recorded(lambda x: [x.nonzero()], [torch.ones(1)])
-    assert torch_private.is_untraceable(raised.value)
-    assert not torch_private.is_untraceable(RuntimeError("of the user"))
+        record_graph(lambda x: [x.nonzero()], [torch.ones(1)])
+    assert torch_private.is_tracing_error(raised.value)
+    assert not torch_private.is_tracing_error(RuntimeError("of the user"))
 
 
 def normalised():
-    graph = recorded(lambda x: [x.log_softmax(0)], [torch.ones(2)])
+    graph = record_graph(lambda x: [x.log_softmax(0)], [torch.ones(2)])
     (node,) = graph.graph.find_nodes(op="call_function", target=torch_private.LOG_SOFTMAX)
     assert node.args[1:] == (0, False)
 
@@ -78,20 +78,20 @@ def skipped():
 
 
 def schemas():
-    assert torch_private.writes(torch.ops.aten.add_.Tensor)
-    assert not torch_private.writes(torch.ops.aten.add.Tensor)
-    assert torch_private.returns_new(torch.ops.aten.add.Tensor)
-    assert not torch_private.returns_new(torch.ops.aten.select.int)
+    assert torch_private.is_mutating_operation(torch.ops.aten.add_.Tensor)
+    assert not torch_private.is_mutating_operation(torch.ops.aten.add.Tensor)
+    assert torch_private.is_allocating_operation(torch.ops.aten.add.Tensor)
+    assert not torch_private.is_allocating_operation(torch.ops.aten.select.int)
 
 
 def at_work():
-    assert not torch_private.in_transform()
-    torch.vmap(lambda x: [x, torch_private.in_transform() or 1 / 0][0])(torch.ones(2))
+    assert not torch_private.is_in_func_transform()
+    torch.vmap(lambda x: [x, torch_private.is_in_func_transform() or 1 / 0][0])(torch.ones(2))
 
 
 def held():
     model = nn.BatchNorm1d(2)
-    parameters, buffers = torch_private.tensor_dicts(model)
+    parameters, buffers = torch_private.get_tensor_dicts(model)
     assert {*parameters} == {"weight", "bias"} and "running_mean" in buffers
     parameters["weight"] = torch.full((2,), 7.0)
     assert model.weight[0] == 7
@@ -111,7 +111,7 @@ def hooks():
 
 
 def leave_contexts():
-    settings = torch_private.list_context_settings()
+    settings = torch_private.list_context_accessors()
     outer = [get() for get, _ in settings]
     with torch.device("meta"), torch.autograd.graph.save_on_cpu():
         for (get, put), value in zip(settings, outer, strict=True):
@@ -134,7 +134,7 @@ def removed_hooks():
 
 def viewed():
     assert str(torch_private.UNSAFE_VIEW) == "aten._unsafe_view.default"
-    graph = recorded(lambda x: [x.double()], [torch.ones(2)])
+    graph = record_graph(lambda x: [x.double()], [torch.ones(2)])
     assert torch_private.TO_COPY in {node.target for node in graph.graph.nodes}
 
 
@@ -162,8 +162,8 @@ def without_memory():
 
 def decomposed():
     aten, x = torch.ops.aten, torch.ones(2, 3)
-    assert torch_private.in_simpler_operations(aten.reshape.default, (x, [6]), {}).shape == (6,)
-    assert torch_private.in_simpler_operations(aten.amax.default, (x,), {}) is NotImplemented
+    assert torch_private.run_decomposition(aten.reshape.default, (x, [6]), {}).shape == (6,)
+    assert torch_private.run_decomposition(aten.amax.default, (x,), {}) is NotImplemented
     assert torch_private.is_view_operation(
         aten.slice.Tensor
     ) and not torch_private.is_view_operation(aten.t_.default)
@@ -178,7 +178,10 @@ def functional():
 def inside():
     model = nn.Linear(1, 1)
     compiled = torch.compile(model, backend="eager")
-    assert uncompiled.is_compiled(compiled) and getattr(compiled, uncompiled.INSIDE) is model
+    assert (
+        uncompiled.is_compiled(compiled)
+        and getattr(compiled, uncompiled.ORIGINAL_MODULE_ATTRIBUTE) is model
+    )
     assert [*compiled.state_dict()] == [*uncompiled.unwrap_compiled(compiled).state_dict()]
 
 
@@ -219,7 +222,7 @@ def bootstrapped():
 def message(run_id=5):
     from flwr.app import Message, RecordDict
 
-    with flower_internals.server_identity(run_id):
+    with flower_internals.use_server_identity(run_id):
         return Message(RecordDict(), 9, "train")
 
 
@@ -229,7 +232,7 @@ def identity():
 
 
 def named():
-    one = flower_internals.name_by_content(message())
+    one = flower_internals.set_id_from_content(message())
     assert one.metadata.message_id == one.object_id != ""
 
 
@@ -253,7 +256,7 @@ def controlled():
 
 
 def raised():
-    assert RAISED in (FLOWER / "superlink/runtime/run_serverapp.py").read_text()
+    assert EXCEPTION_PREFIX in (FLOWER / "superlink/runtime/run_serverapp.py").read_text()
 
 
 def fleet():
@@ -261,7 +264,7 @@ def fleet():
     assert 'prefix="/v1/fleet"' in text
     names = re.findall(r'@router\.\w+\(\s*"([^"]+)"', text)
     assert "/pull-messages" in names
-    assert all(FOR_NODES.fullmatch(f"/v1/fleet{name}".encode()) for name in names)
+    assert all(NODE_API_PATH.fullmatch(f"/v1/fleet{name}".encode()) for name in names)
 
 
 def bundled():
@@ -336,20 +339,20 @@ def sweeping():
 
 def sources():
     from fedlocal.config.hydra_state import borrow_hydra
-    from fedlocal.config.yaml_files import ReadOnce
+    from fedlocal.config.yaml_files import CachedPackageSource
 
     with borrow_hydra() as loader:
         (main,) = [source for source in loader.get_sources() if source.provider == "main"]
-    assert isinstance(main, ReadOnce) and main.is_config("config")
+    assert isinstance(main, CachedPackageSource) and main.is_config("config")
 
 
 def loading():
     from fedlocal.config.hydra_state import borrow_hydra
     from fedlocal.config.loader import Loader
-    from fedlocal.config.users_names import UsersFirst
+    from fedlocal.config.users_names import UserFirstRepository
 
     with borrow_hydra() as loader:
-        assert isinstance(loader, Loader) and isinstance(loader.repository, UsersFirst)
+        assert isinstance(loader, Loader) and isinstance(loader.repository, UserFirstRepository)
 
 
 def counted():
@@ -361,7 +364,7 @@ def counted():
 
 def check_shared_storages() -> None:
     value = torch.ones(2)
-    assert deepcopy(value.data, torch_private.share_storages([value])).is_set_to(value)
+    assert deepcopy(value.data, torch_private.build_storage_sharing_memo([value])).is_set_to(value)
 
 
 def parsed() -> None:

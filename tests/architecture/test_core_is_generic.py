@@ -21,7 +21,7 @@ def compared_names(path):
     for node in ast.walk(ast.parse(path.read_text())):
         is_call = isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
         if isinstance(node, ast.Compare | ast.MatchClass) or (
-            is_call and node.func.id in ("isinstance", "issubclass", "layer_of")
+            is_call and node.func.id in ("isinstance", "issubclass", "find_period")
         ):
             yield from (each.id for each in ast.walk(node) if isinstance(each, ast.Name))
 
@@ -47,7 +47,7 @@ def test_the_core_reads_later_members_from_its_hooks():
     """Only components that wrap others, and parts that are in no strategy, resolve their own."""
     root = PACKAGE.parent
     paths = [path for name in ("fedlocal", "strategies") for path in (root / name).rglob("*.py")]
-    calls = {path: len(re.findall(r"\bours\(", path.read_text())) for path in paths}
+    calls = {path: len(re.findall(r"\bview_as_base\(", path.read_text())) for path in paths}
     outside = {path.name: n for path, n in calls.items() if n and "slots" not in path.parts}
     assert {name: n for name, n in outside.items() if name != "member_clashes.py"} == {
         "components.py": 1,

@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from fedlocal.cli.stacked_sweep import MAY_DIFFER, SAME
+from fedlocal.cli.stacked_sweep import MAY_DIFFER, MUST_MATCH
 from fedlocal.config.known_keys import read_top_level_names
 from tests.support.paths import ROOT
 
@@ -22,9 +22,9 @@ COPYING = [
 
 def test_every_top_level_key_is_classified_for_stacked_sweeps():
     keys, groups = read_top_level_names()
-    unclassified = {*keys, *groups} - {*SAME, *MAY_DIFFER}
+    unclassified = {*keys, *groups} - {*MUST_MATCH, *MAY_DIFFER}
     assert not unclassified, f"add {unclassified} to SAME or MAY_DIFFER in stacked_sweep.py"
-    assert sorted([*SAME, *MAY_DIFFER]) == sorted({*keys, *groups})
+    assert sorted([*MUST_MATCH, *MAY_DIFFER]) == sorted({*keys, *groups})
 
 
 def get_last_name(node):

@@ -57,8 +57,8 @@ def runs(tmp_path_factory) -> Path:
 
 def stop_early() -> None:
     """End this process in the fifth round."""
-    advance = single_round.advance
-    single_round.advance = lambda sim, state: (
+    advance = single_round.run_single_round
+    single_round.run_single_round = lambda sim, state: (
         os._exit(1) if state.round_index == 4 else advance(sim, state)
     )
 

@@ -10,7 +10,7 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.config.compose import add_option_names, compose, describe_run, run_name
+from fedlocal.config.compose import add_option_names, compose, describe_run, format_run_name
 from fedlocal.slots import Compressor, Field
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.device import pick_device
@@ -134,8 +134,8 @@ def test_the_main_job_says_what_it_trains(cli):
 
 def test_what_a_run_is_called():
     given = ["strategy=vrl_sgd", "tracking=wandb", "+tracking.mode=offline", "lr=0.1"]
-    assert run_name(given) == "strategy=vrl_sgd,lr=0.1"
-    assert run_name(given[1:3]) == "fedlocal"
+    assert format_run_name(given) == "strategy=vrl_sgd,lr=0.1"
+    assert format_run_name(given[1:3]) == "fedlocal"
 
 
 def test_trackers_are_told_plain_names():

@@ -5,7 +5,7 @@ import csv
 import numpy as np
 import pytest
 
-from fedlocal.rounds.extensions.diagnostics import NAMES
+from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS
 
 QUICK = ("dataset=quadratic", "rounds=4", "H=5")
 
@@ -76,7 +76,7 @@ def test_runs(cli, here, name):
     assert (outcome.code, outcome.err) == (0, "")
     rows = metrics(here)
     assert [list(row) for row in rows] == [list(rows[0])] * 4
-    assert set(NAMES) < set(rows[0])
+    assert set(DIAGNOSTIC_COLUMNS) < set(rows[0])
     assert any(float(row["answered"]) > 0 for row in rows)
     assert float(rows[-1]["gradient_diversity"]) > 1 / 8
 
@@ -91,4 +91,4 @@ def test_a_trace_from_a_file(cli, here, tmp_path):
 
 def test_some_diagnostics(cli, here):
     assert cli(*QUICK, "diagnostics=[drift_norm]").code == 0
-    assert [name for name in NAMES if name in metrics(here)[0]] == ["drift_norm"]
+    assert [name for name in DIAGNOSTIC_COLUMNS if name in metrics(here)[0]] == ["drift_norm"]

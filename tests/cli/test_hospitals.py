@@ -179,15 +179,17 @@ def test_a_run_stores_its_reading_when_it_begins_and_goes_on_by_it(
     given = ("dataset=csv", "dataset.path=h_0", *SAID, "model=logistic", "checkpoint.every=1")
     whole = summary(*given, "rounds=4", name="whole")
     with monkeypatch.context() as patched:
-        patched.setattr(run_module, "write_outcome", lambda *_: 1 / 0)
+        patched.setattr(run_module, "write_run_results", lambda *_: 1 / 0)
         assert cli(*given, "rounds=2", "hydra.run.dir=run").code == 1
     assert (here / "run/preparation.json").read_text() == (
         here / "whole/preparation.json"
     ).read_text()
     # Later guesses are others.
-    monkeypatch.setattr(rows_module, "record_names", lambda *_: {"weight": "names records"})
+    monkeypatch.setattr(
+        rows_module, "find_identifier_columns", lambda *_: {"weight": "names records"}
+    )
     monkeypatch.setattr(rows_module, "find_target", lambda _: "chol")
-    monkeypatch.setattr(header, "_has_header", lambda *_: False)
+    monkeypatch.setattr(header, "_is_header_row", lambda *_: False)
     assert cli("resume=run", "rounds=4").code == 0
     assert (
         json.loads((here / "run/summary.json").read_text())["params_sha256"]

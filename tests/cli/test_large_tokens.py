@@ -69,7 +69,7 @@ def write(path, windows, context=8):
 @pytest.fixture(autouse=True)
 def file(here, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(here.parent / "cache"))
-    monkeypatch.setattr(scan_cache, "LARGE", 0)
+    monkeypatch.setattr(scan_cache, "MIN_CACHED_TOKENS", 0)
     write(here / "train.bin", WINDOWS)
 
 
@@ -118,10 +118,10 @@ def simulation(more=""):
 )
 def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_loaded, more):
     (here / "own_loss.py").write_text(OWN)
-    monkeypatch.setattr("fedlocal.data.target_check._BLOCK", 1 << 15)
+    monkeypatch.setattr("fedlocal.data.target_check._TARGETS_PER_BLOCK", 1 << 15)
     mapped = cli(*RUN.split(), *more.split(), "hydra.run.dir=mapped")
     assert mapped.code == 0 and ("privacy" in more or mapped.err == "")
-    monkeypatch.setattr(tokens_module, "lazy_examples", in_memory)
+    monkeypatch.setattr(tokens_module, "create_lazy_examples", in_memory)
     assert cli(*RUN.split(), *more.split(), "hydra.run.dir=loaded").code == 0
     assert outcome(here / "mapped") == outcome(here / "loaded")
 
@@ -167,13 +167,14 @@ def test_a_validation_set_and_tests_of_clients_fit_together(
 def bytes_a_window(cli, here, monkeypatch, more, windows):
     # The run's labels are zeros that it never writes, for which the system provides no memory.
     monkeypatch.setattr(
-        "fedlocal.config.build.labels_of", lambda data: np.broadcast_to(0, len(data.y_train))
+        "fedlocal.config.build.get_partition_labels",
+        lambda data: np.broadcast_to(0, len(data.y_train)),
     )
     settings = *RUN.split(), "runtime=loop", "dataset.context=2", "dataset.test_fraction=0"
     write(here / "small.bin", 100)
     assert cli(*settings, *more.split(), "hydra.run.dir=imports").code == 0
     # A large run collects garbage twice, which need not visit what has just been imported.
-    monkeypatch.setattr("fedlocal.config.build.LARGE", 0)
+    monkeypatch.setattr("fedlocal.config.build.GC_THRESHOLD_BYTES", 0)
     gc.collect()
     gc.freeze()
     write(here / "train.bin", windows, context=2)
@@ -199,7 +200,7 @@ def bytes_a_window(cli, here, monkeypatch, more, windows):
 def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more):
     write(here / "train.bin", 4000)
     rows, read = [], WindowSource.read
-    monkeypatch.setattr(batching, "NUMBERS", 1 << 15)
+    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 1 << 15)
     monkeypatch.setattr(accumulation, "_TOKENS_AT_ONCE", 1 << 12)
     # Scans and digests read blocks of 256 windows.
     for module in (
@@ -216,7 +217,7 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
     runtime = () if "runtime" in more else ("runtime=loop",)
     assert cli(*settings, *runtime, "hydra.run.dir=mapped").code == 0
     assert max(rows) <= 1024 + 512 * ("runtime" in more)
-    monkeypatch.setattr(tokens_module, "lazy_examples", in_memory)
+    monkeypatch.setattr(tokens_module, "create_lazy_examples", in_memory)
     assert cli(*settings, *runtime, "hydra.run.dir=loaded").code == 0
     assert outcome(here / "mapped") == outcome(here / "loaded")
 
@@ -224,8 +225,10 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
 @pytest.mark.parametrize(("parts", "is_traced"), [(2, True), (65, False)])
 def test_a_step_of_many_parts_is_not_traced(cli, here, monkeypatch, parts, is_traced):
     write(here / "train.bin", 400)
-    traces, record = [], trace.record
-    monkeypatch.setattr(trace, "record", lambda *a, **k: traces.append(1) or record(*a, **k))
+    traces, record = [], trace.trace_function
+    monkeypatch.setattr(
+        trace, "trace_function", lambda *a, **k: traces.append(1) or record(*a, **k)
+    )
     more = f"batch_size=0 accumulate={parts} K=1 H=1 rounds=1 runtime.program=recorded"
     assert cli(*RUN.split(), *more.split()).code == 0
     assert bool(traces) == is_traced
@@ -241,19 +244,19 @@ def test_a_step_of_many_parts_is_not_traced(cli, here, monkeypatch, parts, is_tr
 )
 def test_metrics_and_class_weights_are_summed_over_parts(cli, here, monkeypatch, more):
     write(here / "train.bin", 4000)
-    sizes, evaluated_on = [], scoring.evaluated_on
+    sizes, evaluated_on = [], scoring.interpret_model_outputs
 
     def counted(objective, output, targets):
         sizes.append(len(output))
         return evaluated_on(objective, output, targets)
 
     for module in (scoring, client_scores):
-        monkeypatch.setattr(module, "evaluated_on", counted)
-    monkeypatch.setattr(batching, "NUMBERS", 50 * 8 * 20)
+        monkeypatch.setattr(module, "interpret_model_outputs", counted)
+    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 50 * 8 * 20)
     sets = "dataset.validation_fraction=0.2", "evaluate.clients=true", "evaluate.train_examples=0"
     settings = *RUN.split(), *sets, "rounds=1", "dtype=float64", *more.replace(", ", ",").split()
     assert cli(*settings, "hydra.run.dir=parts").code == 0 and max(sizes) == 50
-    monkeypatch.setattr(batching, "NUMBERS", 1 << 30)
+    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 1 << 30)
     assert cli(*settings, "hydra.run.dir=whole").code == 0 and max(sizes) > 2000
     (parts,), (whole,) = (outcome(here / name)[0][-1:] for name in ("parts", "whole"))
     rounded = [key for key in whole if "loss" in key or "perplexity" in key]
@@ -276,7 +279,7 @@ def small_micro_batches(here, monkeypatch):
     """Clients of 1,200 windows, and micro-batches of 50; returns the sizes of computed batches."""
     write(here / "train.bin", 4000)
     (here / "own_loss.py").write_text(OWN)
-    monkeypatch.setattr(large_batches, "_TOKENS", 50 * 8)
+    monkeypatch.setattr(large_batches, "_MAX_TOKENS", 50 * 8)
     sizes, value = [], BatchLoss._compute_seeded_loss
 
     def counted(self, point, buffers, inputs, *others):
@@ -302,7 +305,7 @@ def test_micro_batches_give_the_model_of_whole_batches(
     settings = *RUN.split(), "dtype=float64", "rounds=1", *more.split()
     assert cli(*settings, "hydra.run.dir=split").code == 0
     assert max(small_micro_batches) <= 50
-    monkeypatch.setattr(large_batches, "_TOKENS", 1 << 30)
+    monkeypatch.setattr(large_batches, "_MAX_TOKENS", 1 << 30)
     assert cli(*settings, "hydra.run.dir=whole").code == 0 and max(small_micro_batches) >= 600
     split, whole = (read_rows(here / name)[-1] for name in ("split", "whole"))
     assert split["test_loss"] == pytest.approx(whole["test_loss"], rel=1e-12)
@@ -324,7 +327,7 @@ def test_micro_batches_with_dropout_have_the_same_masks_in_every_runtime(
 def test_chunks_of_a_full_gradient_are_split_for_a_large_vocabulary(
     cli, monkeypatch, small_micro_batches
 ):
-    monkeypatch.setattr(large_batches, "_LOGITS", 25 * 8 * 20)
+    monkeypatch.setattr(large_batches, "_MAX_LOGITS", 25 * 8 * 20)
     assert cli(*RUN.split(), "strategy=mime", "rounds=1", "K=1").code == 0
     assert max(small_micro_batches) == 25
 
@@ -338,8 +341,8 @@ def test_a_custom_loss_gets_whole_batches_and_a_warning(cli, small_micro_batches
 def test_a_batch_that_can_neither_be_split_nor_fit_is_refused(
     cli, monkeypatch, small_micro_batches
 ):
-    monkeypatch.setattr(large_batches, "free_memory", lambda: 10**6)
-    monkeypatch.setattr(large_batches, "why_not_accumulated", lambda *_: "outputs are mixed")
+    monkeypatch.setattr(large_batches, "read_available_memory", lambda: 10**6)
+    monkeypatch.setattr(large_batches, "find_accumulation_obstacle", lambda *_: "outputs are mixed")
     assert (
         "a full gradient takes all 1,200 windows of a client as one batch, which may not fit into"
         " memory: its logits need 0.00154 GB, and its activations can need many times"
@@ -361,17 +364,17 @@ def test_later_runs_read_only_their_batches(cli, here, monkeypatch):
         WindowSource, "read", lambda *given: rows.append(len(given[1])) or read(*given)
     )
     monkeypatch.setattr(token_stream.TokenStream, "_scan_tokens", None)
-    token_stream._MAPPED.clear()
+    token_stream._OPEN_STREAMS.clear()
     assert cli(*RUN.split(), "rounds=3", "hydra.run.dir=first").code == 0
     assert cli(*RUN.split(), "partition=iid", "K=2", "seed=1", "hydra.run.dir=other").code == 0
     assert 0 < sum(rows) < WINDOWS / 20
 
 
-@pytest.mark.parametrize("began", [lazy_windows.lazy_examples, in_memory])
+@pytest.mark.parametrize("began", [lazy_windows.create_lazy_examples, in_memory])
 def test_a_run_resumes_on_its_own_tokens_only(cli, here, monkeypatch, never_loaded, began):
     with monkeypatch.context() as earlier:
         # Windows in memory give a checkpoint the digest that fedlocal 0.4 gave it.
-        earlier.setattr(tokens_module, "lazy_examples", began)
+        earlier.setattr(tokens_module, "create_lazy_examples", began)
         assert cli(*RUN.split(), "hydra.run.dir=run").code == 0
     tokens = np.fromfile(here / "train.bin", "<u2")
     np.where(np.arange(len(tokens)) == 12345, (tokens + 1) % 20, tokens).tofile(here / "train.bin")
@@ -404,7 +407,7 @@ def test_nodes_of_flower_give_the_bits_of_one_process(never_loaded):
 
 @pytest.mark.parametrize("copied", [True, False])
 def test_a_device_gives_the_numbers_of_the_host(monkeypatch, copied):
-    monkeypatch.setattr(lazy_windows, "COPIED_TO_DEVICE", copied << 28)
+    monkeypatch.setattr(lazy_windows, "MAX_DEVICE_COPY_BYTES", copied << 28)
     host = simulation()
     with fake_cuda.present(float64=False):
         sim = simulation("device=gpu")
@@ -416,7 +419,7 @@ def test_a_device_gives_the_numbers_of_the_host(monkeypatch, copied):
 
 @pytest.mark.parametrize("copied", [True, False])
 def test_steps_that_read_on_the_host_are_not_captured(monkeypatch, copied):
-    monkeypatch.setattr(lazy_windows, "COPIED_TO_DEVICE", copied << 28)
+    monkeypatch.setattr(lazy_windows, "MAX_DEVICE_COPY_BYTES", copied << 28)
     with fake_cuda.present() as gpu:
         sim = simulation("runtime.program=recorded device=gpu")
         final(sim)

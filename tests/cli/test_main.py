@@ -17,7 +17,7 @@ from fedlocal.config.build import build
 from fedlocal.config.model import build_model_factory
 from fedlocal.jobs import run_files
 from fedlocal.models import mlp
-from fedlocal.report.figures.curves import draw
+from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.tables import tabulate_runs
 from fedlocal.rounds.attacks import NoAttack
@@ -75,7 +75,7 @@ def test_metrics_are_cumulative_and_empty_where_not_evaluated(cli, here):
 
 @pytest.mark.smoke
 def test_run_folder_is_complete_and_fingerprints_match(cli, here, monkeypatch):
-    monkeypatch.setattr(run_files, "draw", draw)
+    monkeypatch.setattr(run_files, "draw_training_curves", draw_training_curves)
     assert cli("K=3", "H=2", "rounds=2", "seed=4", "model.hidden=[16]").code == 0
     folder = only_run(here)
     summary = summary_of(folder)
@@ -166,7 +166,7 @@ def test_experiment():
 
 
 def test_a_job_frees_its_data_without_the_garbage_collector(monkeypatch):
-    monkeypatch.setattr("fedlocal.config.build.LARGE", 0)
+    monkeypatch.setattr("fedlocal.config.build.GC_THRESHOLD_BYTES", 0)
     gc.disable()
     try:
         job = build(composed("K=2", "rounds=1"))

@@ -23,7 +23,7 @@ def failing(monkeypatch):
 
 
 def test_a_round_without_memory_names_its_sizes_and_their_settings(cli, failing):
-    failing("fedlocal.rounds.single_round.advance", MemoryError("no room"))
+    failing("fedlocal.rounds.single_round.run_single_round", MemoryError("no room"))
     outcome = cli("strategy=scaffold", "K=4", "participation=0.5", "batch_size=7")
     expected = (
         "fedlocal: not enough memory: no room; a round takes a model of 38.4 kB for each of 2"
@@ -35,7 +35,7 @@ def test_a_round_without_memory_names_its_sizes_and_their_settings(cli, failing)
 
 
 def test_a_large_round_without_memory_names_what_holds_the_updates(cli, failing):
-    failing("fedlocal.rounds.single_round.advance", MemoryError)
+    failing("fedlocal.rounds.single_round.run_single_round", MemoryError)
     with as_if_large():
         usual, robust = cli("K=4"), cli("K=4", "guard=skip")
     assert "some 20 copies of a model of 38.4 kB, batches of" in usual.err
@@ -45,7 +45,7 @@ def test_a_large_round_without_memory_names_what_holds_the_updates(cli, failing)
 @pytest.mark.parametrize("error", [MemoryError, ValueError])
 def test_before_the_rounds_one_thing_alone_is_too_large(cli, failing, error):
     """As a ValueError comes what a trial of the model makes of it."""
-    failing("fedlocal.config.build.prepare_any", error("out of memory"))
+    failing("fedlocal.config.build.prepare_simulation", error("out of memory"))
     outcome = cli("K=4")
     assert outcome.code == 1 and "runtime=loop" not in outcome.err
     assert "the data, the model or the graph of the clients is too large" in outcome.err

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from fedlocal.cli.tracebacks import FULL, print_traceback
+from fedlocal.cli.tracebacks import FULL_TRACEBACK_VARIABLE, print_traceback
 from fedlocal.runtime.explanation import explain_execution
 from fedlocal.runtime.group_size import describe_groups
 from fedlocal.utils.checks import check_integer
@@ -106,7 +106,7 @@ def test_an_exception_in_the_users_code_shows_only_its_frames(cli, monkeypatch):
         ("mine.py", "correct")
     ]
     assert "start, control, gradient" in outcome.err and "(did you mean start?)" in outcome.err
-    monkeypatch.setenv(FULL, "1")
+    monkeypatch.setenv(FULL_TRACEBACK_VARIABLE, "1")
     assert "local_step.py" in cli(*given).err
 
 
@@ -119,7 +119,7 @@ def test_the_notes_of_an_exception_are_kept_also_in_a_sweeps_list(cli):
 def test_a_bug_of_fedlocal_keeps_all_frames(cli, monkeypatch):
     monkeypatch.setattr("fedlocal.rounds.server.weighted_mean", None)
     outcome = cli(*QUICK)
-    assert outcome.code == 1 and FULL not in outcome.err
+    assert outcome.code == 1 and FULL_TRACEBACK_VARIABLE not in outcome.err
     assert "hydra_job.py" in outcome.err and "server.py" in outcome.err
 
 

@@ -147,7 +147,7 @@ def test_a_bug_keeps_its_traceback(cli, here, monkeypatch):
     def buggy(*_):
         raise TypeError("not the user's doing")
 
-    monkeypatch.setattr("fedlocal.rounds.single_round.advance", buggy)
+    monkeypatch.setattr("fedlocal.rounds.single_round.run_single_round", buggy)
     outcome = cli(*QUICK)
     assert outcome.code == 1
     assert "Traceback" in outcome.err and "buggy" in outcome.err

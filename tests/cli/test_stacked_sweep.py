@@ -41,7 +41,7 @@ def test_jobs_leave_what_they_leave_alone(cli, here):
 
 @pytest.mark.parametrize("signals", [1, 2])
 def test_a_stack_that_is_interrupted_goes_on(cli, here, monkeypatch, signals):
-    advance = single_round.advance
+    advance = single_round.run_single_round
 
     def interrupted(sim, state):
         if state.round_index == 1 and sim.seed == 1:
@@ -51,7 +51,7 @@ def test_a_stack_that_is_interrupted_goes_on(cli, here, monkeypatch, signals):
 
     sweep = (*SWEEP[:-2], "strategy.mu=0.1", "seed=0,1,2", f"checkpoint.every={signals - 1}")
     with monkeypatch.context() as patch:
-        patch.setattr(single_round, "advance", interrupted)
+        patch.setattr(single_round, "run_single_round", interrupted)
         outcome = cli(*sweep, "hydra.sweep.dir=cut", STACKED)
     assert outcome.code == 130 and "interrupted" in outcome.err
     assert not list((here / "cut").rglob("summary.json"))

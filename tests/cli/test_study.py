@@ -12,7 +12,7 @@ from fedlocal.config.compose import compose
 from fedlocal.config.data import build_dataset
 from fedlocal.report import write
 from fedlocal.report.command import main as report
-from fedlocal.report.figures.lines import save_picture
+from fedlocal.report.figures.lines import save_png
 from fedlocal.runs.results.predictions_file import load_predictions
 from tests.support.paths import ROOT
 from tests.support.report.folders import cells
@@ -138,7 +138,7 @@ def test_predictions_are_those_of_the_evaluation(table, summary, here, method):
 
 
 def test_a_study_by_two_commands(table, cli, here, capsys, monkeypatch):
-    monkeypatch.setattr(write, "save_picture", save_picture)
+    monkeypatch.setattr(write, "save_png", save_png)
     given = "strategy=fedprox", "strategy.mu=0.1", "dataset.folds=2", "dataset.fold=0,1"
     outcome = cli(*TABLE, *QUICK, *given, "baselines=true", "hydra.sweep.dir=study")
     assert outcome.code == 0 and "6 runs -> study" in outcome.out, outcome.err

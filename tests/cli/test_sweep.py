@@ -8,7 +8,7 @@ from omegaconf import OmegaConf
 from fedlocal.config.arguments import route_custom_targets
 from fedlocal.report import write
 from fedlocal.report.command import main as report
-from fedlocal.report.figures.curves import draw
+from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.tables import tabulate_runs
@@ -50,7 +50,7 @@ def finished_run(folder: Path, *overrides: str, loss: float = 1.0) -> Path:
 
 @pytest.mark.smoke
 def test_sweep(cli, here, monkeypatch):
-    monkeypatch.setattr(write, "draw", draw)
+    monkeypatch.setattr(write, "draw_training_curves", draw_training_curves)
     arguments = ("K=2,3", "strategy=local_sgd,vrl_sgd", "model.bias=true")
     # The flag may stand anywhere.
     outcome = cli(*QUICK, "-m", *arguments)
@@ -192,12 +192,12 @@ def test_a_sweep_in_which_nothing_began_leaves_nothing(cli, here, given):
 
 
 def test_a_bug_in_one_job_spares_the_others(cli, here, monkeypatch):
-    def buggy(sim, state, _advance=single_round.advance):
+    def buggy(sim, state, _advance=single_round.run_single_round):
         if len(sim.clients) == 2:
             raise RuntimeError("a bug")
         return _advance(sim, state)
 
-    monkeypatch.setattr(single_round, "advance", buggy)
+    monkeypatch.setattr(single_round, "run_single_round", buggy)
     outcome = cli("-m", *QUICK, "K=2,3,0")
     assert outcome.code == 1
     assert "Traceback" in outcome.err and "RuntimeError: a bug" in outcome.err

@@ -6,7 +6,7 @@ import shutil
 import numpy as np
 import pytest
 
-from fedlocal.report.listing import listed
+from fedlocal.report.listing import read_run_entry
 
 SWEEP = ("-m", "dataset=quadratic", "K=2", "device=cpu", "hydra.sweep.dir=sweep")
 
@@ -56,7 +56,7 @@ def test_two_lengths_are_two_runs(cli, here):
 
 
 def test_a_large_checkpoint_is_not_kept(cli, here, monkeypatch):
-    monkeypatch.setattr("fedlocal.jobs.run.SMALL", 100)
+    monkeypatch.setattr("fedlocal.jobs.run.MAX_KEPT_CHECKPOINT_BYTES", 100)
     assert cli(*SWEEP, "H=2", "steps=4").code == 0 and not (here / "sweep/0/checkpoint").exists()
     assert "checkpoint.keep=true" in cli(*SWEEP, "H=2", "steps=8").err
 
@@ -105,9 +105,12 @@ def test_a_killed_run_is_interrupted_and_one_with_an_error_has_failed(cli, here)
     )
     given = *SWEEP[1:-1], "rounds=2"
     assert cli(*given, "+callbacks.f._target_=mine.Fails", "hydra.run.dir=bad").code == 1
-    assert listed(here / "bad").state == "failed" and "mine" in (here / "bad/error.txt").read_text()
+    assert (
+        read_run_entry(here / "bad").state == "failed"
+        and "mine" in (here / "bad/error.txt").read_text()
+    )
     assert cli(*given, "hydra.run.dir=bad").code == 0 and not (here / "bad/error.txt").exists()
     # As it is when it is killed before its first checkpoint.
     (here / "bad/summary.json").unlink()
     shutil.rmtree(here / "bad/checkpoint")
-    assert listed(here / "bad").state == "interrupted"
+    assert read_run_entry(here / "bad").state == "interrupted"

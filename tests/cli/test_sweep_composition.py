@@ -10,7 +10,7 @@ from hydra.errors import HydraException
 from hydra.types import RunMode
 from omegaconf import OmegaConf
 
-from hydra_plugins.fedlocal_sweeps import JobLoader, LocalLauncher
+from hydra_plugins.fedlocal_sweeps import CachingConfigLoader, LocalLauncher
 from tests.support.conf_nodes import described
 
 JOBS = [
@@ -40,7 +40,7 @@ def hydra():
 
 def test_numbers_are_filled_in_as_hydra_composes_them(hydra):
     loader, master = hydra
-    ours = JobLoader(loader)
+    ours = CachingConfigLoader(loader)
     for overrides in JOBS * 2:
         here, there = (one.load_sweep_config(master, overrides) for one in (ours, loader))
         assert OmegaConf.to_yaml(here) == OmegaConf.to_yaml(there)
@@ -51,7 +51,7 @@ def test_numbers_are_filled_in_as_hydra_composes_them(hydra):
 def test_refusals_are_hydras_own(hydra, given):
     loader, master = hydra
     said = []
-    for one in (loader, JobLoader(loader)):
+    for one in (loader, CachingConfigLoader(loader)):
         with pytest.raises((HydraException, ValueError)) as caught:
             one.load_sweep_config(master, [given])
         said.append(str(caught.value))
@@ -60,7 +60,7 @@ def test_refusals_are_hydras_own(hydra, given):
 
 def test_other_processes_get_hydras_own_loader(hydra):
     loader, _ = hydra
-    assert type(pickle.loads(pickle.dumps(JobLoader(loader)))) is type(loader)
+    assert type(pickle.loads(pickle.dumps(CachingConfigLoader(loader)))) is type(loader)
 
 
 def test_each_setting_is_composed_once_before_the_first_job(cli, monkeypatch):

@@ -4,7 +4,7 @@ from itertools import product
 
 from omegaconf import OmegaConf
 
-from fedlocal.cli.sweep_jobs import placed
+from fedlocal.cli.sweep_jobs import assign_job_folders
 from fedlocal.config.arguments import route_custom_targets
 
 
@@ -18,7 +18,7 @@ def test_jobs_that_differ_in_numbers_are_composed_once_to_find_copies(tmp_path):
 
     seeds = [f"seed={seed}" for seed in range(100)]
     jobs = [*product(["strategy=reads", "strategy=ignores"], ["H=1", "H=2"], seeds)]
-    assert [*placed(jobs, tmp_path, compose).jobs.values()] == jobs[:300]
+    assert [*assign_job_folders(jobs, tmp_path, compose).jobs.values()] == jobs[:300]
     assert len(composed) == 2
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from fedlocal.cli import sweep_ranges
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import group_runs, select
+from fedlocal.report.selection.groups import filter_runs, group_runs
 from hydra_plugins.fedlocal_sweeps import LocalLauncher
 
 QUICK = ("-m", "rounds=1", "H=1", "K=2", "model=logistic", "hydra.sweep.dir=s")
@@ -159,7 +159,7 @@ def test_a_stored_job_keeps_its_value_and_matches_the_rounded_one(cli, here, mon
     assert cli(*QUICK, *again.split(), "seed=0,1").code == 0
     assert path.read_text() == stored
     for wanted in ("lr=0.3", f"lr={0.1 + 0.2}"):
-        (group,) = group_runs(select(read_runs([here / "s"]), [wanted]))
+        (group,) = group_runs(filter_runs(read_runs([here / "s"]), [wanted]))
         assert (group.settings["lr"], group.size) == ("0.3", 2)
 
 
@@ -170,7 +170,7 @@ def test_a_stored_residue_matches_zero(cli, here, monkeypatch, again):
         patch.setattr(sweep_ranges, "round_ranges", lambda jobs, *_: jobs[-1:])
         assert cli(*QUICK, f"{key}=range(0.9,-0.1,-0.3)").code == 0
     assert cli(*QUICK, f"{key}={again}", "seed=0,1").code == 0
-    runs = select(read_runs([here / "s"]), [f"{key}=0"])
+    runs = filter_runs(read_runs([here / "s"]), [f"{key}=0"])
     stored, new = (run.summary["config"]["strategy"]["weight_decay"] for run in runs)
     assert new == 0 < stored < 1e-16
     assert [group.size for group in group_runs(runs)] == [2]

@@ -17,7 +17,7 @@ from torch.nn.utils import parameters_to_vector
 import fedlocal
 from fedlocal.cli.baseline_jobs import add_baselines
 from fedlocal.config.client_optimizer import unwrap_optimizer
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.compose import compose
 from fedlocal.config.per_strategy import route_strategy_settings
 from fedlocal.jobs.provenance import load_origin, save_origin
@@ -76,7 +76,7 @@ def baselines(here):
 )
 def test_baselines_have_the_clients_optimizer(line, right, baselines):
     found, lines = baselines(f"strategy={line}")
-    assert [unwrap_optimizer(strategy_of(cfg).inner) for cfg in found] == [
+    assert [unwrap_optimizer(build_configured_strategy(cfg).inner) for cfg in found] == [
         right,
         right,
     ] and not lines
@@ -88,7 +88,10 @@ def with_lars(lr, **_):
 
 def test_a_tuned_baseline_keeps_its_settings(baselines):
     (pooled, alone), _ = baselines("strategy=diloco +per_strategy.pooled.lr=0.3")
-    assert strategy_of(pooled).inner == SGD(0.3) and type(strategy_of(alone).inner) is AdamW
+    assert (
+        build_configured_strategy(pooled).inner == SGD(0.3)
+        and type(build_configured_strategy(alone).inner) is AdamW
+    )
 
 
 @pytest.mark.parametrize(
@@ -109,7 +112,9 @@ def test_a_sweep_says_what_it_cannot_match(line, said, baselines):
 )
 def test_pooled_has_the_methods_rate_at_the_start_of_each_round(line, baselines):
     line = f"strategy=fedavg steps=50 H=5 rate={line}"
-    method, pooled = (strategy_of(cfg).inner for cfg in (compose(line).cfg, baselines(line)[0][0]))
+    method, pooled = (
+        build_configured_strategy(cfg).inner for cfg in (compose(line).cfg, baselines(line)[0][0])
+    )
     ours = [pooled.rates(5 * at, 5 * at, 1)[0] for at in range(10)]
     assert ours == pytest.approx([method.rates(at, 5 * at, 5)[0] for at in range(10)], rel=1e-12)
 
@@ -121,7 +126,10 @@ def test_pooled_adam_is_adam_on_all_examples(is_large):
     # A client's examples are equal, so that each of its batches gives its full gradient.
     clients = [(x[k].repeat(n, 1), torch.full((n,), k)) for k, n in enumerate((2, 9, 30))]
     model = torch.nn.Linear(4, 3).double()
-    plain, strategy = deepcopy(model), strategy_of(compose("strategy=pooled inner=adam").cfg)
+    plain, strategy = (
+        deepcopy(model),
+        build_configured_strategy(compose("strategy=pooled inner=adam").cfg),
+    )
     optimizer = torch.optim.Adam(plain.parameters())
     inputs, targets = (torch.cat(part) for part in zip(*clients, strict=True))
     for _ in range(5):
@@ -159,7 +167,7 @@ def test_each_optimizer_has_its_baselines_in_one_table(cli, here):
 
 def test_a_sweep_of_version_05_keeps_plain_sgd(cli, here, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.cli.baseline_jobs._began_with_plain_sgd", lambda folder: True)
+        patch.setattr("fedlocal.cli.baseline_jobs._has_legacy_sgd_baselines", lambda folder: True)
         assert cli("strategy=fedavg", "inner=adam", *QUICK, "hydra.sweep.dir=s").code == 0
     began = [one["params_sha256"] for one in summaries(here / "s")]
     origin = load_origin(here / "s/0")

@@ -150,7 +150,7 @@ def test_a_link_that_the_strategy_would_leave_aside(monkeypatch):
 
     monkeypatch.setattr(components, "instantiate_group", with_link)
     with pytest.raises(ValueError) as caught:
-        components.strategy_of(cfg)
+        components.build_configured_strategy(cfg)
     assert str(caught.value) == (
         "strategies.minibatch_sgd has its own uplink, so uplink= would do nothing; leave"
         " uplink=identity, or give the compressor to the strategy"

@@ -9,7 +9,7 @@ from PIL import Image
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose, describe_run
-from fedlocal.jobs.kept_settings import keep_settings
+from fedlocal.jobs.kept_settings import restore_settings
 
 SIZES = [90, 60, 30, 20]
 NPZ = "dataset=npz dataset.path=sites.npz model=logistic rounds=1 H=1"
@@ -101,7 +101,7 @@ def test_a_run_resumes_with_the_clients_of_its_data(cli):
     assert done.code == 0 and "4 clients by natural" in done.out and "keeps" not in done.out
     # Flower's processes compose the run again, with the settings that it keeps.
     composed = compose(NPZ)
-    kept = keep_settings(composed.cfg, composed.overrides, Path("run"))
+    kept = restore_settings(composed.cfg, composed.overrides, Path("run"))
     assert split_of(" ".join([NPZ, *kept])) == ("natural", SIZES)
 
 

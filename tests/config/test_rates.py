@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch.optim import lr_scheduler as schedulers
 
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.rates import build_lr_schedule
 from fedlocal.config.type_checks import check_settings
 from fedlocal.report.runs import read_rows
@@ -130,5 +130,5 @@ def test_an_invalid_warm_up_is_refused(settings, message):
     ],
 )
 def test_a_doubtful_warm_up_is_named(setting, message, caplog):
-    strategy_of(configure(f"rate=step {setting}"))
+    build_configured_strategy(configure(f"rate=step {setting}"))
     assert message in caplog.text

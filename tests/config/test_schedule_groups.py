@@ -8,7 +8,7 @@ import pytest
 from omegaconf import DictConfig
 
 from fedlocal.config.build import build
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.type_checks import check_settings
 from fedlocal.slots import Period, Rate
@@ -72,7 +72,7 @@ def test_steps_are_the_local_steps_of_the_whole_run():
     choices = [f"strategy={name}" for name in NAMES] + [f"period={name}" for name in PERIODS]
     for choice in set(choices) - {*UNKNOWN, *BY_CHANCE, "period=gaps"}:
         cfg = composed("H=4", "steps=60", choice)
-        strategy = strategy_of(cfg)
+        strategy = build_configured_strategy(cfg)
         rounds = range(min(cfg.rounds, strategy.rounds or cfg.rounds))
         taken = [strategy.period.steps((), index, np.ones(1))[0] for index in rounds]
         assert abs(sum(taken) - 60) < 4, choice
@@ -103,7 +103,7 @@ def test_the_steps_of_several_rounds_are_their_sum(period):
     ],
 )
 def test_a_schedule_that_misses_the_number_of_steps_says_how_many_it_takes(given, text, caplog):
-    strategy = strategy_of(composed("steps=64", "H=4", *given.split()))
+    strategy = build_configured_strategy(composed("steps=64", "H=4", *given.split()))
     assert text in caplog.text
     count = int(re.search("rounds=([0-9]+) takes 64", caplog.text)[1])
     assert strategy.period.steps_in(count - 1) < 64 <= strategy.period.steps_in(count)
@@ -126,21 +126,21 @@ def test_every_option_is_named_here():
 
 @pytest.mark.parametrize("name", PERIODS)
 def test_a_period_takes_the_place_of_h(name):
-    strategy = strategy_of(checked("strategy=slowmo", f"period={name}"))
+    strategy = build_configured_strategy(checked("strategy=slowmo", f"period={name}"))
     assert strategy.period == PERIODS[name] and isinstance(strategy.period, Period)
-    assert strategy.inner == strategy_of(checked("strategy=slowmo")).inner
+    assert strategy.inner == build_configured_strategy(checked("strategy=slowmo")).inner
 
 
 @pytest.mark.parametrize("name", RATES)
 def test_a_rate_takes_the_place_of_lr(name):
-    strategy = strategy_of(checked("strategy=slowmo", f"rate={name}"))
+    strategy = build_configured_strategy(checked("strategy=slowmo", f"rate={name}"))
     rate = strategy.inner.lr  # type: ignore[attr-defined]
     assert rate == RATES[name] and isinstance(rate, Rate)
     assert strategy.period == ConstantPeriod(4)
 
 
 def test_a_warm_up_comes_before_the_cosine():
-    strategy = strategy_of(checked("rate=warmup_cosine", "rate.steps=30"))
+    strategy = build_configured_strategy(checked("rate=warmup_cosine", "rate.steps=30"))
     found = [strategy.inner.rates(index, 4 * index, 4) for index in range(20)]
     cosine = 0.1 * (1 + np.cos(np.pi * np.arange(50) / 50))
     expected = [*(0.2 * (np.arange(30) + 1) / 30), *cosine]
@@ -148,21 +148,21 @@ def test_a_warm_up_comes_before_the_cosine():
 
 
 def test_a_warm_up_that_outlasts_the_run_is_named(caplog):
-    strategy_of(checked("rate=warmup", "rate.steps=80"))
+    build_configured_strategy(checked("rate=warmup", "rate.steps=80"))
     assert not caplog.text
-    strategy_of(checked("rate=warmup", "rate.steps=81"))
+    build_configured_strategy(checked("rate=warmup", "rate.steps=81"))
     assert "rate.steps=81 is longer than the run, which has 80 local steps" in caplog.text
 
 
 def test_without_the_groups_numbers_stay_numbers():
-    strategy = strategy_of(checked("strategy=slowmo"))
+    strategy = build_configured_strategy(checked("strategy=slowmo"))
     assert strategy.period == ConstantPeriod(4) and strategy.inner.lr == 0.2  # type: ignore[attr-defined]
 
 
 def test_a_strategys_own_lr_is_the_base():
-    strategy = strategy_of(checked("strategy=diloco", "rate=cosine"))
+    strategy = build_configured_strategy(checked("strategy=diloco", "rate=cosine"))
     assert strategy.inner.lr == CosineRate(0.001, 20)  # type: ignore[attr-defined]
-    strategy = strategy_of(checked("strategy.lr=0.7", "rate=cosine"))
+    strategy = build_configured_strategy(checked("strategy.lr=0.7", "rate=cosine"))
     assert strategy.inner.lr == CosineRate(0.7, 20)  # type: ignore[attr-defined]
 
 
@@ -171,7 +171,7 @@ def test_both_groups_and_their_keys():
         "strategy=easgd", "period=adacomm", "period.initial_period=20", "period.unit=seconds",
         "rate=warmup_cosine", "rate.steps=7", "rate.rate.last=0.01", "rate.by_round=true",
     )  # fmt: skip
-    strategy = strategy_of(cfg)
+    strategy = build_configured_strategy(cfg)
     assert strategy.period == AdaComm(20, block=2, unit="seconds")
     inside = CosineRate(0.2, 20, 0.01, by_round=True, after=7)
     assert strategy.inner.lr == WarmupRate(inside, 7, by_round=True)  # type: ignore[attr-defined]
@@ -179,7 +179,7 @@ def test_both_groups_and_their_keys():
 
 def test_links_are_chosen_as_before():
     with_links = checked("uplink=topk", "period=constant", "strategy=double_compression")
-    assert strategy_of(with_links) == strategy_of(
+    assert build_configured_strategy(with_links) == build_configured_strategy(
         checked("uplink=topk", "strategy=double_compression")
     )
 

@@ -20,7 +20,7 @@ from fedlocal.flower.deploy.allow.rules import NotAllowed
 from fedlocal.report.command import main as report
 from fedlocal.slots.compress import QSGD, ChunkedTopK
 from fedlocal.slots.mixing import Krum, NearestNeighbourMixing
-from fedlocal.utils.spelling import ACCEPTED, AMERICAN, respell
+from fedlocal.utils.spelling import ACCEPTED_ALIASES, AMERICAN_SPELLINGS, to_stored_spelling
 from strategies import fedopt
 from tests.released import surface
 from tests.support.flower.lab import Lab
@@ -66,7 +66,7 @@ def test_every_public_british_key_and_argument_has_an_alias():
     british = [(owner, name.lstrip("*")) for owner, name in pairs if is_british(name)]
     assert (fedopt, "optimiser") in british
     for owner, name in british:
-        assert AMERICAN.get(name) in ACCEPTED.get(owner, ()), (owner, name)
+        assert AMERICAN_SPELLINGS.get(name) in ACCEPTED_ALIASES.get(owner, ()), (owner, name)
     assert not is_british(str(surface.flags_of(ROOT)))
 
 
@@ -116,7 +116,7 @@ def test_a_subclass_keeps_its_own_field():
     ],
 )
 def test_both_spellings_store_the_same_run(line):
-    american, british = (describe_run(compose(one)) for one in (line, respell(line)))
+    american, british = (describe_run(compose(one)) for one in (line, to_stored_spelling(line)))
     assert json.dumps(american) == json.dumps(british)
 
 
@@ -156,7 +156,7 @@ def test_each_job_of_a_sweep_resolves_the_key_for_its_own_target(cli, here):
 
 def test_a_sweep_is_repeated_resumed_and_reported_in_either_spelling(cli, here, capsys):
     line = "-m strategy=fedopt strategy.optimizer=sgd,yogi rounds=1 K=2 hydra.sweep.dir=s"
-    assert cli(*respell(line).split()).code == 0
+    assert cli(*to_stored_spelling(line).split()).code == 0
     again = cli(*line.split())
     assert again.code == 0 and "2 of 2 runs are in s already" in again.out
     assert cli("resume=s", "rounds=2").code == 0
@@ -168,7 +168,7 @@ def test_a_sweep_is_repeated_resumed_and_reported_in_either_spelling(cli, here, 
     ):
         report(["s", *flags.split()])
         american = capsys.readouterr().out
-        report(["s", *respell(flags).split()])
+        report(["s", *to_stored_spelling(flags).split()])
         assert american == capsys.readouterr().out
 
 
@@ -193,19 +193,19 @@ def test_sites_receive_the_stored_keys(tmp_path):
     ],
 )
 def test_a_rule_takes_the_alias_under_a_builtin_strategy_only(chosen, rule):
-    check_overrides(parse_settings(f"{chosen} +{respell(rule)}"), [rule], {})
+    check_overrides(parse_settings(f"{chosen} +{to_stored_spelling(rule)}"), [rule], {})
     with pytest.raises(NotAllowed):
-        line = f"strategy=mine +{respell(rule)}"
+        line = f"strategy=mine +{to_stored_spelling(rule)}"
         check_overrides(parse_settings(line), [rule, "strategy=mine"], {})
 
 
 def test_a_rule_takes_the_alias_and_admits_nothing_else():
     rule = f"{QUANTIZER}._target_={BINS}"
-    check_overrides(parse_settings(f"uplink=qtopk {respell(rule)}"), [rule], {})
+    check_overrides(parse_settings(f"uplink=qtopk {to_stored_spelling(rule)}"), [rule], {})
     for line in (
         f"uplink=qtopk {QUANTIZER}._target_=other.Class",
-        f"uplink=qtopk {respell(QUANTIZER)}._target_=other.Class",
-        f"uplink=qtopk uplink.compressor._target_=mine.Own {respell(rule)}",
+        f"uplink=qtopk {to_stored_spelling(QUANTIZER)}._target_=other.Class",
+        f"uplink=qtopk uplink.compressor._target_=mine.Own {to_stored_spelling(rule)}",
         "model.optimiser=1",
     ):
         rules = [rule, "model.optimizer", "uplink.compressor._target_=mine.Own"]

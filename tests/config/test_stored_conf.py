@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.config.compose import compose
-from fedlocal.config.stored_conf import USE_STORED, save_conf
+from fedlocal.config.stored_conf import STORED_CONF_PREFIX, save_conf
 from fedlocal.flower.runtime import FlowerEngine
 from fedlocal.jobs.job_names import format_log_name
 from fedlocal.utils.formats import FORMAT
@@ -119,7 +119,7 @@ def test_flower_gets_overrides_that_compose_the_same_job(earlier, cli, monkeypat
 def test_only_changed_files_that_a_job_uses_are_named(earlier, caplog):
     earlier["files"]["model/mlp.yaml"] += "# Another comment\n"
     COPY.write_text(json.dumps(earlier))
-    compose(f"{USE_STORED}{COPY.absolute()}")
+    compose(f"{STORED_CONF_PREFIX}{COPY.absolute()}")
     (warning,) = caplog.messages
     assert warning.startswith("conf/config.yaml has changed since the sweep in")
 
@@ -127,7 +127,7 @@ def test_only_changed_files_that_a_job_uses_are_named(earlier, caplog):
 def test_a_setting_that_an_option_gained_has_its_former_value(earlier):
     earlier["files"]["rate/cosine.yaml"] = "_target_: fedlocal.slots.inner.lr_schedules.CosineRate"
     COPY.write_text(json.dumps(earlier | {"fedlocal": "0.3.0"}))
-    assert compose(f"{USE_STORED}{COPY} rate=cosine").cfg.rate.after == 0
+    assert compose(f"{STORED_CONF_PREFIX}{COPY} rate=cosine").cfg.rate.after == 0
 
 
 @pytest.mark.parametrize(("text", "words"), [("{", "delete it"), ('{"format": 99}', "update")])

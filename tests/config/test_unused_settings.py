@@ -6,9 +6,14 @@ import pytest
 from omegaconf import OmegaConf
 
 from fedlocal.config.build import build
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.compose import add_option_names, compose, describe_run
-from fedlocal.config.unused_settings import ONLY_WITH, TOP, fill_step_counts, unread
+from fedlocal.config.unused_settings import (
+    CONDITIONAL_SETTINGS,
+    INDIRECT_TOP_LEVEL_KEYS,
+    fill_step_counts,
+    find_unread_settings,
+)
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.tables import tabulate_runs
@@ -40,7 +45,9 @@ def trained(cfg, key):
     """All that a run is made of, but for a setting itself; the schedules are in the strategy."""
     plain: Any = OmegaConf.to_container(cfg, resolve=True)
     made = "strategy", "rate", "period", key
-    return strategy_of(cfg), {name: value for name, value in plain.items() if name not in made}
+    return build_configured_strategy(cfg), {
+        name: value for name, value in plain.items() if name not in made
+    }
 
 
 @pytest.mark.parametrize(
@@ -48,11 +55,11 @@ def trained(cfg, key):
 )
 def test_what_is_not_read_changes_nothing_and_all_else_does(line):
     cfg = composed("steps=60", "H=4", *line.split())
-    for key in TOP:
+    for key in INDIRECT_TOP_LEVEL_KEYS:
         other = cfg.copy()
         other[key] = 3 * cfg[key]
         same = trained(cfg, key) == trained(other, key)
-        assert same == (key in unread(cfg)), key
+        assert same == (key in find_unread_settings(cfg)), key
 
 
 LINES = {
@@ -112,7 +119,7 @@ ALONE = {
 
 
 def test_all_settings_that_count_with_others_are_tried():
-    named = {key for settings in ONLY_WITH.values() for key in settings}
+    named = {key for settings in CONDITIONAL_SETTINGS.values() for key in settings}
     assert named == {key.partition(".")[2] for key in ALONE}
 
 

@@ -12,9 +12,9 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies_in_conf import CONF, NAMES, composed
 
@@ -46,7 +46,7 @@ def composed_strategy(name: str) -> DictConfig:
 
 
 def run(cfg: DictConfig, participation: float = 1.0) -> list[dict]:
-    strategy = strategy_of(cfg)
+    strategy = build_configured_strategy(cfg)
     sim = prepare(
         Problem(model_for(strategy), ragged_clients()),
         Algorithm(strategy, 3, 6, participation),
@@ -58,7 +58,7 @@ def run(cfg: DictConfig, participation: float = 1.0) -> list[dict]:
     )  # fmt: skip
     state, rows = init_run_state(sim), []
     while state.round_index < sim.rounds:
-        state, row, _ = advance(sim, state)
+        state, row, _ = run_single_round(sim, state)
         rows.append(row)
     return rows
 

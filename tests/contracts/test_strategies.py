@@ -11,7 +11,7 @@ import fedlocal
 import strategies
 from fedlocal.data.clients import Clients
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.masked import Masked
@@ -104,7 +104,7 @@ def check_rounds(sim):
     state, data = init_run_state(sim), sim.objective.x.clone()
     for _ in range(sim.rounds):
         before = tree_map(torch.clone, held(state))
-        after, _, _ = advance(sim, state)
+        after, _, _ = run_single_round(sim, state)
         for was, now, new in zip(*map(leaves, (before, held(state), held(after))), strict=True):
             assert torch.equal(was, now)
             assert (new.shape, new.dtype) == (was.shape, was.dtype)

@@ -10,7 +10,7 @@ from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 import fedlocal
 from fedlocal import Clients
 from fedlocal.data.arrays import place_like
-from fedlocal.data.examples import examples
+from fedlocal.data.examples import convert_examples
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.target_check import check_targets
 from strategies.local_sgd import local_sgd
@@ -58,41 +58,45 @@ GOOD = {
 
 @pytest.mark.parametrize("name", GOOD)
 def test_every_form_gives_the_same_tensors(name):
-    x, y = examples(GOOD[name], "client 0")
+    x, y = convert_examples(GOOD[name], "client 0")
     assert torch.equal(x.float(), X) and torch.equal(y, Y)
     assert y.dtype == torch.int64 and not x.requires_grad
 
 
 @pytest.mark.parametrize("dtype", [torch.uint8, torch.int8, torch.int16, torch.int32, torch.bool])
 def test_short_labels_become_int64(dtype):
-    assert examples((X, Y.to(dtype)), "client 0")[1].dtype == torch.int64
-    assert examples((X, Y.to(dtype)), "client 0")[1].tolist() == [0, 1, 1]
+    assert convert_examples((X, Y.to(dtype)), "client 0")[1].dtype == torch.int64
+    assert convert_examples((X, Y.to(dtype)), "client 0")[1].tolist() == [0, 1, 1]
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_short_floats_become_float32(dtype):
-    x, y = examples((X.to(dtype), X.to(dtype)), "client 0")
+    x, y = convert_examples((X.to(dtype), X.to(dtype)), "client 0")
     assert x.dtype == y.dtype == torch.float32 and torch.equal(x, X)
 
 
 def test_unsigned_numpy_labels():
-    assert examples((X, np.array([0, 2**40, 1], np.uint64)), "c")[1].tolist() == [0, 2**40, 1]
+    assert convert_examples((X, np.array([0, 2**40, 1], np.uint64)), "c")[1].tolist() == [
+        0,
+        2**40,
+        1,
+    ]
     with pytest.raises(ValueError, match=f"^c: y has {2**63}, which is too large for int64$"):
-        examples((X, np.array([0, 2**63, 1], np.uint64)), "c")
+        convert_examples((X, np.array([0, 2**63, 1], np.uint64)), "c")
 
 
 def test_a_transform_is_applied_once():
     items = Items([(X[0], 0), (X[1], 1)], transform=lambda x: x + torch.rand(()))
-    x, _ = examples(items, "client 0")
+    x, _ = convert_examples(items, "client 0")
     assert items.read == 2 and x.shape == (2, 2)
 
 
 def test_pictures_as_bytes_need_their_meaning():
     pixels = Pixels((0.5,), (0.25,))
     x = torch.zeros(3, 1, 2, 2, dtype=torch.uint8)
-    assert examples((x, Y), "test", pixels)[0].dtype == torch.uint8
+    assert convert_examples((x, Y), "test", pixels)[0].dtype == torch.uint8
     with pytest.raises(ValueError, match="needs uint8 images"):
-        examples((x.float(), Y), "test", pixels)
+        convert_examples((x.float(), Y), "test", pixels)
 
 
 MARK = "; mark a missing target by a number, for the loss and scoring.ignore_index"
@@ -176,7 +180,7 @@ def test_one_line_names_the_client(given, message):
 def test_pil_pictures_are_named():
     image = pytest.importorskip("PIL.Image")
     with pytest.raises(ValueError) as error:
-        examples([(image.new("L", (2, 2)), 0)], "client 0")
+        convert_examples([(image.new("L", (2, 2)), 0)], "client 0")
     assert str(error.value) == (
         "client 0: x of example 0 is a PIL image; give the dataset transform=ToTensor()"
     )

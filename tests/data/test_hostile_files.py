@@ -207,7 +207,7 @@ NAMED: dict[str, tuple[Callable[[Path], None], Callable[[Path], Any], str]] = {
 
 @pytest.mark.parametrize("name", NAMED)
 def test_what_would_hang_or_fill_the_memory_is_named(name, tmp_path, monkeypatch):
-    monkeypatch.setattr(reading, "SMALL_TEXT", 10**5)
+    monkeypatch.setattr(reading, "SMALL_TEXT_BYTES", 10**5)
     write, read, message = NAMED[name]
     write(tmp_path)
     with pytest.raises(ValueError, match=message) as error:
@@ -232,7 +232,7 @@ def test_what_needs_less_memory_is_named(tmp_path, monkeypatch):
         raise MemoryError
 
     text("play", "A:\nTo be or not to be.\n")(tmp_path)
-    monkeypatch.setattr(characters, "_windows", fail)
+    monkeypatch.setattr(characters, "_make_sliding_windows", fail)
     with pytest.raises(ValueError, match=r"fits into memory; a larger dataset\.stride needs less"):
         data.text(tmp_path / "play", 4)
 

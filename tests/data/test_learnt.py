@@ -10,9 +10,9 @@ from fedlocal import data
 from fedlocal.data.clients import Clients
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.stratified_split import split_validation
-from fedlocal.data.tables.machines.agreement import outline, read_outline
-from fedlocal.data.tables.machines.description import describe
-from fedlocal.data.tables.machines.joining import join
+from fedlocal.data.tables.machines.agreement import build_data_outline, read_outline
+from fedlocal.data.tables.machines.description import describe_table
+from fedlocal.data.tables.machines.joining import join_descriptions
 from fedlocal.data.tables.preparation import read_preparation
 
 NUMBERS, TEXTS = "means, deviations and medians of numbers", "categories of texts"
@@ -36,12 +36,12 @@ def test_tables(table):
 
 
 def test_tables_of_nodes(table, tmp_path):
-    shared = join({"a": describe(table, least=1)})
+    shared = join_descriptions({"a": describe_table(table, least=1)})
     (tmp_path / "columns.json").write_text(shared.to_json())
     told = (NUMBERS, TEXTS, "names of classes", ALWAYS)
     for given in ({"columns": str(tmp_path / "columns.json")}, {"own": str(table)}):
         assert on_nodes(2, **given).learnt == told
-    assert read_outline(outline(shared))["learnt"] == [*told]
+    assert read_outline(build_data_outline(shared))["learnt"] == [*told]
     # Machines may have such a file, and the server none.
     assert on_nodes(2, [3], 2, learnt=[NUMBERS]).learnt == (NUMBERS,)
     assert on_nodes(2, [3], 2).learnt == ()

@@ -10,9 +10,9 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv, on_nodes, read_table
 from fedlocal.data.clients import Clients
-from fedlocal.data.held_out import hold_out
-from fedlocal.data.tables.machines.description import describe
-from fedlocal.data.tables.machines.joining import join
+from fedlocal.data.held_out import hold_out_client_examples
+from fedlocal.data.tables.machines.description import describe_table
+from fedlocal.data.tables.machines.joining import join_descriptions
 
 KNOWN = '{"columns": {"who": {"mean": 0, "scale": 1}}, "target": {"outcome": [0, 1]}}'
 
@@ -118,7 +118,7 @@ def test_each_client_keeps_a_group(saved):
 
 def test_clients_from_python_set_whole_groups_aside(saved):
     table = read_table(saved(visits()), client="site", group="patient_id")
-    trained, tested = hold_out(Clients.of(table.clients), 0.25, seed=0)
+    trained, tested = hold_out_client_examples(Clients.of(table.clients), 0.25, seed=0)
     who = column(table.preparation, trained.x, "who")
     assert [len({*who[rows]}) for rows in tested.rows] == [10, 10, 10]
     assert not {*who[trained.held]} & {*who[np.concatenate(tested.rows)]}
@@ -127,8 +127,8 @@ def test_clients_from_python_set_whole_groups_aside(saved):
 @pytest.mark.parametrize("by", ["describe", "run"])
 def test_a_machine_sets_whole_groups_aside_and_the_server_as_many_rows(saved, tmp_path, by):
     path = saved(visits())
-    told = describe(path, group="patient_id" if by == "describe" else None)
-    (tmp_path / "columns.json").write_text(join({"a": told}).to_json())
+    told = describe_table(path, group="patient_id" if by == "describe" else None)
+    (tmp_path / "columns.json").write_text(join_descriptions({"a": told}).to_json())
     line = "dataset=on_nodes K=3 evaluate.clients=true rounds=1"
     line += " dataset.group=patient_id" * (by == "run")
     job = build(compose(f"{line} dataset.own={path} dataset.own_client=1").cfg)
@@ -138,7 +138,7 @@ def test_a_machine_sets_whole_groups_aside_and_the_server_as_many_rows(saved, tm
     data = on_nodes(3, [2], 2, sizes=[5, 9, 7], tested=[0, 7, 1])
     chunks = tuple((np.flatnonzero(data.client_ids == k),) for k in range(3))
     pool = Clients(data.x_train, data.y_train, chunks, np.ones(3) * 9, ties=data.ties)
-    assert [*map(len, hold_out(pool, 0.2, seed=0)[1].rows)] == [0, 7, 1]
+    assert [*map(len, hold_out_client_examples(pool, 0.2, seed=0)[1].rows)] == [0, 7, 1]
 
 
 @pytest.mark.parametrize(

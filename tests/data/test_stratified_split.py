@@ -8,7 +8,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import Dataset, quadratic
-from fedlocal.data.stratified_split import limited, split_validation
+from fedlocal.data.stratified_split import split_validation, subsample_dataset
 
 
 def data(owners=None, sizes=(800, 200)):
@@ -22,26 +22,26 @@ def data(owners=None, sizes=(800, 200)):
 
 
 def test_sets_and_classes_keep_their_shares(caplog):
-    part = limited(data(), 100)
+    part = subsample_dataset(data(), 100)
     assert [torch.bincount(y).tolist() for y in (part.y_train, part.y_test)] == [[60, 20], [15, 5]]
     # Drawn at random, and the same ones in every run; each with its own target.
     assert len(part.x_train.unique()) == 80 and part.x_train.max() > 600
     assert torch.equal((part.x_train[:, 0] % 4 == 3).long(), part.y_train)
-    assert torch.equal(part.x_train, limited(data(), 100).x_train)
+    assert torch.equal(part.x_train, subsample_dataset(data(), 100).x_train)
     assert caplog.messages[0] == "dataset.limit: 100 of 1,000 examples"
     whole = data()
-    assert limited(whole, 1000) is whole
+    assert subsample_dataset(whole, 1000) is whole
 
 
 def test_every_client_keeps_its_share():
-    part = limited(data(owners=10), 100)
+    part = subsample_dataset(data(owners=10), 100)
     assert np.bincount(part.client_ids).tolist() == [8] * 10
     assert np.bincount(part.test_client_ids).tolist() == [2] * 10
     assert (part.x_train[:, 0].numpy() % 10 == part.client_ids).all()
 
 
 def test_many_clients_become_fewer(caplog):
-    part = limited(data(owners=100), 50)
+    part = subsample_dataset(data(owners=100), 50)
     assert len(np.unique(part.client_ids)) == 5 and len(part.x_train) == 40
     assert set(part.test_client_ids) == set(part.client_ids) and len(part.x_test) == 10
     assert caplog.messages == ["dataset.limit: 50 of 1,000 examples, 5 of 100 clients"]
@@ -49,14 +49,17 @@ def test_many_clients_become_fewer(caplog):
 
 def test_a_rare_class_keeps_an_example():
     y = torch.tensor([0] * 499 + [1])
-    part = limited(Dataset("d", torch.zeros(500, 1), y, None, None, 2), 10)
+    part = subsample_dataset(Dataset("d", torch.zeros(500, 1), y, None, None, 2), 10)
     assert torch.bincount(part.y_train).tolist() == [9, 1]
 
 
 def test_a_part_has_another_minimiser():
     whole = quadratic(num_clients=4)
     assert whole.optimum is not None
-    assert limited(whole, 20).optimum is None and split_validation(whole, 0.5).optimum is None
+    assert (
+        subsample_dataset(whole, 20).optimum is None
+        and split_validation(whole, 0.5).optimum is None
+    )
 
 
 def test_limit_of_the_command():

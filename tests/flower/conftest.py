@@ -13,7 +13,9 @@ from tests.support.flower.fixtures import (
 @pytest.fixture(autouse=True)
 def nothing_is_drawn(monkeypatch):
     """A run's curves take half a second, and nobody looks at them here."""
-    monkeypatch.setattr(run_files, "draw", lambda groups, path, *_: path.write_bytes(b""))
+    monkeypatch.setattr(
+        run_files, "draw_training_curves", lambda groups, path, *_: path.write_bytes(b"")
+    )
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +32,7 @@ def sites_keep_their_nodes(monkeypatch):
     In a deployment each site has a cache of its own. Here they share one, which a site needs to
     clear only if it may hold a node with that site's data.
     """
-    forget, node_of = node_build.forget_nodes, handlers.node_of
+    forget, node_of = node_build.clear_node_caches, handlers.get_or_build_node
     cached, current = set[str](), [""]
 
     def forget_if_cached() -> None:
@@ -46,5 +48,5 @@ def sites_keep_their_nodes(monkeypatch):
             cached.add(request.data)
 
     forget()
-    monkeypatch.setattr(node_build, "forget_nodes", forget_if_cached)
-    monkeypatch.setattr(handlers, "node_of", note_data)
+    monkeypatch.setattr(node_build, "clear_node_caches", forget_if_cached)
+    monkeypatch.setattr(handlers, "get_or_build_node", note_data)

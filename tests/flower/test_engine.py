@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from fedlocal.flower import engine as module
-from fedlocal.flower.app_bundle import MARK, write_app
+from fedlocal.flower.app_bundle import END_MARKER_VARIABLE, write_app
 from fedlocal.flower.engine import Engine, EngineError, TooBusy, run_app
-from fedlocal.flower.isolation import build_isolated_env, free_port, new_home
+from fedlocal.flower.isolation import build_isolated_env, create_flower_home, find_free_port
 
 # Found only because the app's processes get this process' sys.path.
 APP = r"""
@@ -116,9 +116,11 @@ def members(groups) -> list[str]:
 
 def in_place_of_flower(monkeypatch, *, link: str, run: str) -> None:
     """Let shell commands be the SuperLink and `flwr run`, of which a run only sees the output."""
-    monkeypatch.setattr(module, "_superlink", lambda port: ["sh", "-c", link, "sh", str(port)])
-    monkeypatch.setattr(module, "_superexec", lambda port: ["sh", "-c", "sleep 600"])
-    monkeypatch.setattr(module, "_flwr_run", lambda app, engine: ["sh", "-c", run])
+    monkeypatch.setattr(
+        module, "_build_superlink_command", lambda port: ["sh", "-c", link, "sh", str(port)]
+    )
+    monkeypatch.setattr(module, "_build_superexec_command", lambda port: ["sh", "-c", "sleep 600"])
+    monkeypatch.setattr(module, "_build_flwr_run_command", lambda app, engine: ["sh", "-c", run])
 
 
 LISTEN = """
@@ -131,9 +133,7 @@ SERVES = f'exec {sys.executable} -c "{LISTEN}" $1'
 
 @needs_proc
 def test_a_failure_is_an_error_with_its_reason_and_leaves_nothing(here, monkeypatch):
-    run = (
-        f"echo shortly before; echo $FLWR_HOME; echo ${MARK} failed: LookupError: no tea; sleep 600"
-    )
+    run = f"echo shortly before; echo $FLWR_HOME; echo ${END_MARKER_VARIABLE} failed: LookupError: no tea; sleep 600"
     in_place_of_flower(monkeypatch, link=SERVES, run=run)
     groups, lines = set(), []
 
@@ -154,12 +154,14 @@ def test_a_failure_is_an_error_with_its_reason_and_leaves_nothing(here, monkeypa
 @needs_proc
 def test_a_port_that_was_taken_is_no_reason_to_fail(here, monkeypatch):
     taken = 'test $1 = 1 && { echo "address already in use"; exit 1; };'
-    in_place_of_flower(monkeypatch, link=f"{taken} {SERVES}", run=f"echo ${MARK} completed")
-    ports = [free_port(), 1, 1]
-    monkeypatch.setattr(module, "free_port", ports.pop)
+    in_place_of_flower(
+        monkeypatch, link=f"{taken} {SERVES}", run=f"echo ${END_MARKER_VARIABLE} completed"
+    )
+    ports = [find_free_port(), 1, 1]
+    monkeypatch.setattr(module, "find_free_port", ports.pop)
     run_app(app_of(here))
     assert not ports
-    monkeypatch.setattr(module, "free_port", lambda: 1)
+    monkeypatch.setattr(module, "find_free_port", lambda: 1)
     with pytest.raises(EngineError, match="3 ports in a row were taken"):
         run_app(app_of(here))
 
@@ -167,7 +169,7 @@ def test_a_port_that_was_taken_is_no_reason_to_fail(here, monkeypatch):
 @needs_proc
 def test_ray_that_is_late_gets_one_more_try(here, monkeypatch):
     late = "echo ERROR: The current node timed out during startup. This could; sleep 600"
-    run = f"test -e tried && echo ${MARK} completed || {{ touch tried; {late}; }}"
+    run = f"test -e tried && echo ${END_MARKER_VARIABLE} completed || {{ touch tried; {late}; }}"
     in_place_of_flower(monkeypatch, link=SERVES, run=run)
     lines = []
     run_app(app_of(here), on_line=lines.append)
@@ -184,7 +186,7 @@ def test_flower_says_that_a_port_is_taken(here, monkeypatch):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
-        monkeypatch.setattr(module, "free_port", lambda: taken.getsockname()[1])
+        monkeypatch.setattr(module, "find_free_port", lambda: taken.getsockname()[1])
         with pytest.raises(EngineError, match="3 ports in a row were taken"):
             run_app(app_of(here))
 
@@ -197,13 +199,13 @@ def test_flower_reads_the_three_commands_of_a_run(tmp_path):
     # The packages name the functions like the files.
     superlink = import_module("flwr.superlink.cli.flower_superlink")
     superexec = import_module("flwr.supercore.cli.flower_superexec")
-    words = module._superlink(8)[1:]
+    words = module._build_superlink_command(8)[1:]
     link = superlink._parse_args_run_superlink().parse_args(words)
     assert (link.simulation, link.insecure, link.isolation) == (True, True, "process")
     assert (link.host, link.port) == ("127.0.0.1", 8)
-    words = module._superexec(8)[1:]
+    words = module._build_superexec_command(8)[1:]
     assert superexec._parse_args().parse_args(words).runtime_api_address == "127.0.0.1:8"
-    _, command, *words = module._flwr_run(tmp_path, Engine())
+    _, command, *words = module._build_flwr_run_command(tmp_path, Engine())
     run = typer_click_object.commands[command].make_context(command, words).params
     assert (run["app"], run["superlink"], run["stream"]) == (str(tmp_path), "own", True)
     assert run["federation_config_overrides"] == (Engine().federation_config(),)
@@ -283,7 +285,7 @@ def test_an_interrupted_run_leaves_nothing(here):
     ],
 )
 def test_what_flower_is_told_of_the_nodes(engine, cores, config, monkeypatch):
-    monkeypatch.setattr(module, "_cores", lambda: cores)
+    monkeypatch.setattr(module, "_count_usable_cores", lambda: cores)
     keys = "num-supernodes", "client-resources-num-cpus", "client-resources-num-gpus"
     pairs = zip((*keys, "init-args-num-cpus"), config, strict=True)
     assert engine.federation_config() == " ".join(f"{key}={value}" for key, value in pairs)
@@ -305,7 +307,7 @@ def test_an_engine_that_cannot_run_is_refused(given, hint):
 
 def test_a_superlink_that_does_not_start_is_an_error(tmp_path, monkeypatch):
     monkeypatch.setattr(
-        module, "_superlink", lambda port: ["sh", "-c", "echo no such luck; exit 3"]
+        module, "_build_superlink_command", lambda port: ["sh", "-c", "echo no such luck; exit 3"]
     )
     with pytest.raises(EngineError, match="has not started:\nno such luck"):
         run_app(write_app(tmp_path, "tiny", "a:b", "c:d"))
@@ -329,7 +331,7 @@ def test_a_home_is_short_enough_for_sockets(tmp_path, monkeypatch):
     deep = tmp_path / ("d" * 80)
     deep.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(deep))
-    homes = [new_home(), new_home()]
+    homes = [create_flower_home(), create_flower_home()]
     assert len(set(homes)) == 2
     for home in homes:
         assert len(str(home)) < 32

@@ -6,7 +6,7 @@ from datetime import datetime
 import pytest
 
 from fedlocal.flower.deploy import checks
-from fedlocal.flower.event_log import append_event, record_problems
+from fedlocal.flower.event_log import append_event, record_warnings_and_errors
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.report.runs import read_rows
 from tests.support.flower.lab import NAMES, Lab
@@ -54,7 +54,7 @@ def test_a_site_logs_each_round_with_its_loss_unless_it_is_private(tmp_path, set
 
 
 def test_a_python_warning_is_shown_and_logged_in_one_line(tmp_path):
-    with pytest.warns(UserWarning, match="two"), record_problems(tmp_path):
+    with pytest.warns(UserWarning, match="two"), record_warnings_and_errors(tmp_path):
         append_event(tmp_path / "removed", "lost")
         warnings.warn("two\nlines", stacklevel=1)
     assert read_events(tmp_path) == [r"warning: two\nlines"]
@@ -86,4 +86,4 @@ def test_a_file_that_is_damaged_at_the_start_is_named_at_the_site(tmp_path, cont
     assert "006" not in str(stop.value) and "ConfigError" not in str(stop.value)
     assert "006.json" in read_events(tmp_path / "north")[-1]
     with pytest.raises(ValueError, match=r"006\.json"):
-        checks.data(lab.configs["north"])
+        checks.check_local_data(lab.configs["north"])

@@ -16,15 +16,15 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.fedlocal_strategy import FedLocal
 from fedlocal.flower.inprocess import run_in_process
-from fedlocal.flower.server_app import _show_warnings
+from fedlocal.flower.server_app import _install_warning_handler
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.evaluations.evaluated_model import consensus
+from fedlocal.rounds.evaluations.evaluated_model import compute_consensus_model
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import save_checkpoint
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from tests.support.runs import MEASURED
 
 COMMON = "K=5 H=3 rounds=3 dtype=float64 partition=label_blocks model.hidden=[8] runtime=loop"
@@ -50,8 +50,8 @@ def test_flwrs_own_loop_drives_it(name):
     overrides = f"{COMMON} strategy={name}"
     _, result = driven(overrides)
     sim = build(compose(overrides).cfg).simulation
-    state, history, *_ = run(sim, initial_progress(sim))
-    for key, value in sim.objective.spec.named(consensus(sim, state)).items():
+    state, history, *_ = run_to_completion(sim, initial_progress(sim))
+    for key, value in sim.objective.spec.named(compute_consensus_model(sim, state)).items():
         np.testing.assert_array_equal(result.arrays[key].numpy(), value.numpy())
     for t, row in enumerate(history, start=1):
         metrics = result.train_metrics_clientapp[t]
@@ -69,7 +69,7 @@ def test_its_arrays_have_the_averaged_buffers():
     overrides = f"{OWN_COMMON} partition=iid strategy=local_sgd"
     _, result = driven(overrides)
     sim = build(compose(overrides).cfg).simulation
-    model = build_run_result(sim, run(sim, initial_progress(sim))).model
+    model = build_run_result(sim, run_to_completion(sim, initial_progress(sim))).model
     assert list(result.arrays) and sorted(result.arrays) == sorted(model.state_dict())
     for key, value in model.state_dict().items():
         assert torch.equal(torch.from_numpy(result.arrays[key].numpy()), value), key
@@ -204,7 +204,7 @@ def test_warnings_say_that_they_are_some(monkeypatch, capsys):
     monkeypatch.setattr(ours, "handlers", [])
     monkeypatch.setattr(ours, "propagate", False)
     for _ in range(2):
-        _show_warnings()
+        _install_warning_handler()
     logging.getLogger("fedlocal.somewhere").warning("client %d is refused", 3)
     # The engine's user sees the lines that have the word.
     assert capsys.readouterr().err == "WARNING :   client 3 is refused\n"

@@ -4,28 +4,28 @@ import pytest
 from flwr.app import ConfigRecord, RecordDict
 
 from fedlocal.flower import client_app, server_app
-from fedlocal.flower.deploy.processes import MARK
-from fedlocal.flower.inline_payloads import LARGEST_INLINE, inline_payloads, restore_payloads
+from fedlocal.flower.deploy.processes import MARKER_VARIABLE
+from fedlocal.flower.inline_payloads import MAX_INLINE_BYTES, inline_payloads, restore_payloads
 from fedlocal.flower.inprocess import run_in_process
-from fedlocal.flower.records import read_answer, write_answer
+from fedlocal.flower.records import decode_reply, encode_reply
 
 
-@pytest.mark.parametrize("size", [0, 7, LARGEST_INLINE, LARGEST_INLINE + 1])
+@pytest.mark.parametrize("size", [0, 7, MAX_INLINE_BYTES, MAX_INLINE_BYTES + 1])
 def test_only_small_payloads_lose_their_array(size, caplog):
-    content = write_answer([b"x" * size])
+    content = encode_reply([b"x" * size])
     inline_payloads(content)
-    assert bool(content.array_records) == (size > LARGEST_INLINE)
-    assert restore_payloads(content) == (size <= LARGEST_INLINE)
-    assert [*read_answer(content, 1)] == [b"x" * size]
+    assert bool(content.array_records) == (size > MAX_INLINE_BYTES)
+    assert restore_payloads(content) == (size <= MAX_INLINE_BYTES)
+    assert [*decode_reply(content, 1)] == [b"x" * size]
     assert not caplog.records
 
 
 @pytest.mark.parametrize("payloads", ["x", [b"x"], 1, b"too long"])
 def test_malformed_payloads_are_refused(payloads):
-    content = RecordDict({**write_answer([b"x"]), "uploads": ConfigRecord({"payloads": payloads})})
+    content = RecordDict({**encode_reply([b"x"]), "uploads": ConfigRecord({"payloads": payloads})})
     restore_payloads(content)
     with pytest.raises(ValueError, match=r"no payloads|was expected"):
-        read_answer(content, 1)
+        decode_reply(content, 1)
 
 
 def test_sites_of_another_version_get_arrays_and_the_same_model(tmp_path, monkeypatch):
@@ -40,8 +40,8 @@ def test_sites_of_another_version_get_arrays_and_the_same_model(tmp_path, monkey
         run_in_process(server_app.app, client_app.app, 2, config, carry=carry)
         return len(arrays), (tmp_path / name / "model.safetensors").read_bytes()
 
-    monkeypatch.setenv(MARK, "test")
-    monkeypatch.setattr(server_app, "keep_freeing_messages", lambda: None)
+    monkeypatch.setenv(MARKER_VARIABLE, "test")
+    monkeypatch.setattr(server_app, "start_garbage_collector_thread", lambda: None)
     count, model = run("same")
     monkeypatch.setattr("fedlocal.flower.refusals.__version__", "0.5.0")
     assert (count, run("earlier")) == (0, (8, model))

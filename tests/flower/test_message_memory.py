@@ -5,14 +5,14 @@ import sys
 
 PROGRAM = """
 import gc, threading, weakref
-from fedlocal.flower.message_memory import keep_freeing_messages
+from fedlocal.flower.message_memory import start_garbage_collector_thread
 
 class Message:
     def __init__(self, size):
         self.cycle, self.content = self, b"x" * size
 
 gc.disable()
-keep_freeing_messages()
+start_garbage_collector_thread()
 for size in (20_000_000, 60_000_000):
     freed = threading.Event()
     weakref.finalize(Message(size), freed.set)

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from fedlocal.rounds.extensions.faults import DropOut
-from fedlocal.rounds.messages.packing import OVERHEAD, nbytes
+from fedlocal.rounds.messages.packing import OVERHEAD, count_message_bytes
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.compress import TopK
 from fedlocal.slots.mixing.on_graph import EncodedOnGraph
@@ -114,7 +114,7 @@ def test_the_ledger_counts_what_travels(name):
         assert state.uplink_bytes == state.downlink_bytes == 0
     elif isinstance(mixing := sim.strategy.mixing, EncodedOnGraph):
         # The relay receives exact changes, and encodes what neighbours would send each other.
-        message = nbytes(mixing.layout(len(sim.start)), sim.start.dtype)
+        message = count_message_bytes(mixing.layout(len(sim.start)), sim.start.dtype)
         assert state.uplink_bytes == state.downlink_bytes == 2 * links.sum() * message
     else:
         # Relayed here, and counted as what neighbours would send each other.

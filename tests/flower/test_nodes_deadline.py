@@ -4,9 +4,9 @@ import pytest
 
 from fedlocal import Clock, DropOut
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.diagnostics import NAMES
+from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from strategies import anytime_minibatch, double_compression, local_sgd, overlap_local_sgd
 from tests.support.flower.rig import Rig
 from tests.support.problems.ragged import simulation, with_options
@@ -17,12 +17,12 @@ CLOCK = Clock("exponential", (0.01, 0.02, 0.05), 0.05, spread=0.3)
 def records(strategy, deadline, **options):
     """Of a run on three nodes, whose rows are those of the run in one process."""
     sim = simulation(strategy, rounds=6, **options)
-    sim = with_options(sim, clock=CLOCK, deadline=deadline, diagnostics=tuple(NAMES))
+    sim = with_options(sim, clock=CLOCK, deadline=deadline, diagnostics=tuple(DIAGNOSTIC_COLUMNS))
     rig = Rig(sim, 3)
     with rig.grid.use_run_identity():
         remote = rig.over_nodes()
-        _, over, records, *_ = run(remote, initial_progress(remote))
-    _, here, *_ = run(sim, initial_progress(sim))
+        _, over, records, *_ = run_to_completion(remote, initial_progress(remote))
+    _, here, *_ = run_to_completion(sim, initial_progress(sim))
     for ours, theirs in zip(over, here, strict=True):
         assert ours | {"wall_seconds": 0} == theirs | {"wall_seconds": 0}
     return records

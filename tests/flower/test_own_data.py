@@ -16,9 +16,9 @@ import fedlocal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.data.loaders.nodes.local_files import read_local
-from fedlocal.data.tables.machines.description import describe
-from fedlocal.data.tables.machines.joining import join
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
+from fedlocal.data.tables.machines.description import describe_table
+from fedlocal.data.tables.machines.joining import join_descriptions
 from fedlocal.flower import FedLocal
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
@@ -142,17 +142,17 @@ def test_tables_in_different_orders_are_refused_or_prepared_alike(tmp_path):
         table[columns].to_csv(folder / "t.csv", index=False)
         numbers = [name for name in columns if name != "sex"]
         table[numbers].rename(columns={"ill": "y"}).to_csv(folder / "n.csv", index=False)
-        told[str(i)] = describe(folder / "t.csv", "ill")
+        told[str(i)] = describe_table(folder / "t.csv", "ill")
         configs.append({"data": str(folder / "t.csv")})
     columns = tmp_path / "columns.json"
-    columns.write_text(join(told).to_json())
+    columns.write_text(join_descriptions(told).to_json())
     configs = [each | {"columns": str(columns)} for each in configs]
     common = "dataset=on_nodes K=2 H=2 rounds=3 batch_size=4 dtype=float64 model=logistic"
     test = tmp_path / "hospital 1/t.csv"
     overrides = f"{common} dataset.columns={columns} 'dataset.test=\"{test}\"'"
     folder = run(tmp_path, overrides, configs)
 
-    held = [read_local(each["data"], columns=columns) for each in configs]
+    held = [read_local_dataset(each["data"], columns=columns) for each in configs]
     assert_same(folder, overrides, [(each.x_train, each.y_train) for each in held])
     answers = fedlocal.predict(folder, test)
     rows = read_rows(folder)
@@ -229,9 +229,9 @@ def test_the_server_hears_what_machines_have_learnt_from_their_rows(tmp_path):
     for i in range(2):
         table = pd.DataFrame({"age": rng.normal(50, 9, 30), "ill": rng.integers(0, 2, 30)})
         table.to_csv(tmp_path / f"{i}.csv", index=False)
-        told[str(i)] = describe(tmp_path / f"{i}.csv")
+        told[str(i)] = describe_table(tmp_path / f"{i}.csv")
         configs.append({"data": str(tmp_path / f"{i}.csv")})
-    (tmp_path / "columns.json").write_text(join(told).to_json())
+    (tmp_path / "columns.json").write_text(join_descriptions(told).to_json())
     common = "dataset=on_nodes K=2 H=1 rounds=1 model=logistic privacy=example privacy.delta=0.01"
     overrides = f"{common} dataset.input_shape=[1] dataset.num_classes=2"
     privacy = json.loads((run(tmp_path, overrides, configs) / "summary.json").read_text())[

@@ -17,17 +17,17 @@ import fedlocal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.config.errors import ConfigError
-from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.flower import FedLocal, node_models
 from fedlocal.flower.client import handlers, node_build
-from fedlocal.flower.client.node_build import forget_nodes
+from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.method_payloads import (
-    read_payload,
-    read_set_scores,
-    read_update,
-    write_payload,
+    decode_payload,
+    decode_set_scores,
+    decode_update,
+    encode_payload,
 )
-from fedlocal.flower.records import PAYLOADS, bytes_array
+from fedlocal.flower.records import PAYLOADS, bytes_to_array
 from fedlocal.flower.server import server_run
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.run import run_job
@@ -124,7 +124,7 @@ def disturb(lab, is_reply, change):
 def flip_bit(message):
     (record,) = message.content.array_records.values()
     data = record[PAYLOADS].data
-    record[PAYLOADS] = bytes_array(data[:-1] + bytes([data[-1] ^ 1]))
+    record[PAYLOADS] = bytes_to_array(data[:-1] + bytes([data[-1] ^ 1]))
     return (message,)
 
 
@@ -161,7 +161,7 @@ def test_nodes_without_a_folder_keep_states_in_their_context(nodes, run_locally)
     for config in nodes.configs.values():
         del config["state"]
     # Flower may start a new process for any message.
-    nodes.events[2] = forget_nodes
+    nodes.events[2] = clear_node_caches
     nodes.run(STATEFUL)
     assert_same_run(nodes, run_locally(STATEFUL))
 
@@ -173,7 +173,7 @@ def test_a_stopped_run_gives_the_sites_their_models_and_resumes(nodes, run_local
     about = json.loads((nodes.model_at("west") / "site.json").read_text())
     assert (about["round"], about["is_finished"], about["is_personalized"]) == (2, False, True)
     (nodes.folder / STOP).unlink()
-    forget_nodes()
+    clear_node_caches()
     nodes.run(overrides)
     assert_same_run(nodes, run_locally(overrides))
 
@@ -186,7 +186,7 @@ def test_a_server_that_dies_in_a_round_resumes_to_the_same_bits(nodes, run_local
     with pytest.raises(KeyboardInterrupt):
         nodes.run(STATEFUL)
     assert nodes.rounds_done() == 1
-    forget_nodes()
+    clear_node_caches()
     nodes.run(STATEFUL)
     assert_same_run(nodes, run_locally(STATEFUL))
 
@@ -259,7 +259,7 @@ def test_a_site_that_cannot_write_its_model_keeps_the_error(sites, monkeypatch, 
         raise ValueError("patient Smith")
 
     def restart():
-        forget_nodes()
+        clear_node_caches()
         monkeypatch.setattr(own_methods.Keeping, "setup_client", fail)
 
     sites.events[1] = restart
@@ -272,7 +272,9 @@ def test_a_site_that_cannot_write_its_model_keeps_the_error(sites, monkeypatch, 
 def simulate_sites(lab, overrides):
     """Return the result of the same run with the sites' tables in this process."""
     sim = build(compose(f"{lab.data} {lab.model} {overrides}").cfg).simulation
-    tables = [read_local(lab.table(name), columns=lab.home / "columns.json") for name in NAMES]
+    tables = [
+        read_local_dataset(lab.table(name), columns=lab.home / "columns.json") for name in NAMES
+    ]
     return fedlocal.simulate(
         sim.model or sim.create_model, [(one.x_train, one.y_train) for one in tables], sim.method,
         rounds=3, batch_size=8, dtype=torch.float32, device="cpu",
@@ -292,7 +294,9 @@ def test_sites_train_on_their_tables_and_predict_with_their_models(sites, overri
     assert list_records(load_ledger(sites.folder / LEDGER)) == list_records(result.ledger)
     for found, expected in zip(read_rows(sites.folder), result.history, strict=True):
         assert (found["train_loss"], found["local_loss"]) == (None, expected["local_loss"])
-    x = torch.as_tensor(read_local(rows, columns=sites.home / "columns.json").x_train).float()
+    x = torch.as_tensor(
+        read_local_dataset(rows, columns=sites.home / "columns.json").x_train
+    ).float()
     for client, name in enumerate(NAMES):
         model, stored = result.client_model(client), sites.model_at(name) / "model.safetensors"
         torch.testing.assert_close(load_file(stored), model.state_dict(), rtol=0, atol=0)
@@ -377,7 +381,7 @@ def test_a_payload_carries_every_kind_of_value(dtype):
     tensor = torch.arange(6).reshape(2, 3).to(dtype)
     tensors = [tensor.T, tensor[0, 1], tensor[:0], tensor, tensor]
     plain = {1: None, "1": (True, 2**70, float("inf"), 0.1, "é\ud800"), "empty": [{}]}
-    packed, about = read_payload(write_payload(pack((plain, tensors), "", {}), steps=3))
+    packed, about = decode_payload(encode_payload(pack((plain, tensors), "", {}), steps=3))
     found = unpack(packed, {}, torch.device("cpu"))
     assert (found[0], about) == (plain, {"steps": 3})
     assert [(one.dtype, one.shape, one.tolist()) for one in found[1]] == [
@@ -408,23 +412,23 @@ UPDATE = {"client": 1, "round": 2, "steps": 3, "logs": {}, "has_state": False}
 )
 def test_a_malformed_reply_is_refused(change):
     reply, about = pack(torch.ones(2), "", {}), UPDATE | change
-    assert read_update(write_payload(reply, **UPDATE), 1, 2, {}).steps == 3
+    assert decode_update(encode_payload(reply, **UPDATE), 1, 2, {}).steps == 3
     reply = reply._replace(structure=about.pop("structure", reply.structure))
     with pytest.raises(ValueError):
-        read_update(write_payload(reply, **about), 1, 2, {})
+        decode_update(encode_payload(reply, **about), 1, 2, {})
 
 
 @pytest.mark.parametrize("score", [3, [{"loss": "low"}, {}], [{}, {"accuracy": {"right": 1}}]])
 def test_malformed_scores_are_refused(score):
     with pytest.raises(ValueError):
-        read_set_scores(write_payload(pack(None, "", {}), client=score))
+        decode_set_scores(encode_payload(pack(None, "", {}), client=score))
 
 
 def test_a_truncated_payload_is_refused_whatever_its_checksum():
-    body = write_payload(pack(torch.ones(2), "", {}))[4:]
+    body = encode_payload(pack(torch.ones(2), "", {}))[4:]
     for end in range(len(body)):
         with pytest.raises(ValueError):
-            read_payload(struct.pack("<I", zlib.crc32(body[:end])) + body[:end])
+            decode_payload(struct.pack("<I", zlib.crc32(body[:end])) + body[:end])
 
 
 def test_a_repeated_request_keeps_the_batch_order(nodes, run_locally):

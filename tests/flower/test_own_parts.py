@@ -9,13 +9,13 @@ import torch
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.flower.node import Node, list_partition_clients
-from fedlocal.flower.records import read_state
+from fedlocal.flower.records import decode_node_state
 from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
+from fedlocal.rounds.extensions.diagnostics import GRADIENT_COLUMNS, Diagnostics
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.messages.payload import check_flower_messages
@@ -25,7 +25,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.trees import concatenate, leaves, take
 from strategies import async_local_sgd, double_compression, fedavg, local_sgd, mime
@@ -87,7 +87,7 @@ def simulation(
 def over_nodes(rig: Rig):
     with rig.grid.use_run_identity():
         sim = rig.over_nodes()
-        return run(sim, initial_progress(sim))
+        return run_to_completion(sim, initial_progress(sim))
 
 
 def kept(rig: Rig, remote) -> ClientState:
@@ -96,7 +96,7 @@ def kept(rig: Rig, remote) -> ClientState:
     for partition, node in enumerate(rig.grid._nodes.values()):
         clients = list_partition_clients(len(SIZES), partition, rig.num_nodes)
         fresh = Node(rig.sim, clients).init()
-        state = read_state(node.context.state, remote.run, fresh)
+        state = decode_node_state(node.context.state, remote.run, fresh)
         newer = state.rounds[1] == remote.counted[clients]
         assert (newer | (state.rounds[0] == remote.counted[clients])).all()
         rows = np.arange(len(clients)) + np.where(newer, len(clients), 0)
@@ -119,7 +119,7 @@ def assert_same_run(rig: Rig, over, here, tolerance: float = 0.0) -> None:
     if sim.has_personal and sim.objective.l2:
         absent = (*absent, "train_objective")
     if sim.has_personal and sim.find(Diagnostics):
-        absent = (*absent, *sorted(OF_GRADIENTS))
+        absent = (*absent, *sorted(GRADIENT_COLUMNS))
     for ours, theirs in zip(over.history, here.history, strict=True):
         assert ours.keys() == theirs.keys()
         assert all(ours[key] is None and theirs[key] is not None for key in absent)
@@ -156,7 +156,7 @@ def in_turn(*strategies):
 def test_nodes_do_what_one_process_does(kind, strategy):
     sim = simulation(kind, strategy)
     rig = Rig(sim, NODES)
-    over, here = over_nodes(rig), run(sim, initial_progress(sim))
+    over, here = over_nodes(rig), run_to_completion(sim, initial_progress(sim))
     trained_and_moved(sim, here)
     assert_same_run(rig, over, here)
 
@@ -166,14 +166,16 @@ def test_nodes_do_what_one_process_does(kind, strategy):
 def test_any_number_of_nodes(kind, nodes):
     sim = simulation(kind, fedavg(0.1, 2))
     rig = Rig(sim, nodes)
-    assert_same_run(rig, over_nodes(rig), run(sim, initial_progress(sim)))
+    assert_same_run(rig, over_nodes(rig), run_to_completion(sim, initial_progress(sim)))
 
 
 @pytest.mark.parametrize("kind", ["averaged", "all", "all_personal"])
 def test_vmapped_on_every_node(kind):
     sim = simulation(kind, local_sgd(0.1, 3), runtime=Vmapped())
     rig = Rig(sim, 2)
-    assert_same_run(rig, over_nodes(rig), run(sim, initial_progress(sim)), tolerance=1e-12)
+    assert_same_run(
+        rig, over_nodes(rig), run_to_completion(sim, initial_progress(sim)), tolerance=1e-12
+    )
 
 
 @pytest.mark.parametrize(
@@ -187,7 +189,7 @@ def test_vmapped_on_every_node(kind):
 def test_sampled_and_dropped_clients(kind, strategy):
     sim = simulation(kind, strategy, rounds=8, participation=0.6, faults=DropOut(0.4))
     rig = Rig(sim, NODES)
-    over, here = over_nodes(rig), run(sim, initial_progress(sim))
+    over, here = over_nodes(rig), run_to_completion(sim, initial_progress(sim))
     assert_same_run(rig, over, here)
     answered = [row["answered"] for row in over.history]
     assert 0 < sum(answered) < 8 * 3
@@ -197,7 +199,7 @@ def test_sampled_and_dropped_clients(kind, strategy):
 def test_diagnostics(kind):
     sim = simulation(kind, local_sgd(0.1, 3), diagnostics=True)
     rig = Rig(sim, NODES)
-    assert_same_run(rig, over_nodes(rig), run(sim, initial_progress(sim)))
+    assert_same_run(rig, over_nodes(rig), run_to_completion(sim, initial_progress(sim)))
 
 
 @pytest.mark.parametrize("kind", ["all", "all_personal"])
@@ -207,7 +209,7 @@ def test_late_clients(kind):
     sim = with_options(sim, clock=clock, deadline=Deadline(0.2, "next_round"))
     rig = Rig(sim, NODES)
     over = over_nodes(rig)
-    assert_same_run(rig, over, run(sim, initial_progress(sim)))
+    assert_same_run(rig, over, run_to_completion(sim, initial_progress(sim)))
     assert len({len(record.clients) for record in over.records}) > 1
 
 
@@ -217,7 +219,7 @@ def test_a_lost_reply_rolls_back_what_the_client_keeps(kind, caplog):
     rig = Rig(simulation(kind, strategy), len(SIZES), carry=lost_reply(2, 1), timeout_seconds=3)
     over = over_nodes(rig)
     sim = simulation(kind, strategy, faults=Silent(client=2, round_index=1))
-    here = run(sim, initial_progress(sim))
+    here = run_to_completion(sim, initial_progress(sim))
     assert_same(over.state.server, here.state.server)
     assert_same(kept(rig, over.state.clients), here.state.clients.everyone())
     assert "has not answered" in caplog.text
@@ -226,7 +228,7 @@ def test_a_lost_reply_rolls_back_what_the_client_keeps(kind, caplog):
 def test_nobody_waits_for_the_others():
     sim = simulation("all_personal", async_local_sgd(0.1, 3), rounds=12)
     rig = Rig(sim, NODES)
-    over, here = over_nodes(rig), run(sim, initial_progress(sim))
+    over, here = over_nodes(rig), run_to_completion(sim, initial_progress(sim))
     assert_same(over.state.server, here.state.server)
     assert [row["local_loss"] for row in over.history] == [r["local_loss"] for r in here.history]
 
@@ -235,7 +237,7 @@ def test_nobody_waits_for_the_others():
 def test_surveys_of_gradients(kind):
     sim = simulation(kind, mime(0.1, 3))
     rig = Rig(sim, NODES)
-    assert_same_run(rig, over_nodes(rig), run(sim, initial_progress(sim)))
+    assert_same_run(rig, over_nodes(rig), run_to_completion(sim, initial_progress(sim)))
 
 
 def test_surveys_have_no_averaged_buffers():
@@ -286,11 +288,11 @@ def test_a_server_goes_on_from_its_checkpoint(tmp_path, kind):
     with rig.grid.use_run_identity():
         remote = rig.over_nodes()
         with pytest.raises(InterruptedError):
-            run(remote, initial_progress(remote), stop)
+            run_to_completion(remote, initial_progress(remote), stop)
         saved = load_checkpoint(tmp_path, sim.start.device)
         assert saved is not None and len(saved.progress.history) == 3
-        over = run(remote, saved.progress)
-    assert_same_run(rig, over, run(sim, initial_progress(sim)))
+        over = run_to_completion(remote, saved.progress)
+    assert_same_run(rig, over, run_to_completion(sim, initial_progress(sim)))
 
 
 @pytest.mark.parametrize("kind", ["personal_head", "personal_buffers"])
@@ -309,7 +311,9 @@ def test_a_folder_keeps_personal_parts(tmp_path, kind, caplog):
     sim = simulation(kind, local_sgd(0.1, 3))
     rig = Rig(sim, len(SIZES), state_folder=str(tmp_path))
     rig.carry = forgetful(rig, partition=3, after_round=1)
-    assert_same(over_nodes(rig).state.server, run(sim, initial_progress(sim)).state.server)
+    assert_same(
+        over_nodes(rig).state.server, run_to_completion(sim, initial_progress(sim)).state.server
+    )
     assert "gone" not in caplog.text
 
 
@@ -317,7 +321,9 @@ def test_averaged_buffers_are_lost_by_nobody(caplog):
     sim = simulation("averaged", local_sgd(0.1, 3))
     rig = Rig(sim, len(SIZES))
     rig.carry = forgetful(rig, partition=3, after_round=1)
-    assert_same(over_nodes(rig).state.server, run(sim, initial_progress(sim)).state.server)
+    assert_same(
+        over_nodes(rig).state.server, run_to_completion(sim, initial_progress(sim)).state.server
+    )
     assert "gone" not in caplog.text
 
 
@@ -365,5 +371,5 @@ def test_a_finished_run_has_the_digest_that_it_had():
     # The model that it leaves shares its tensors with the objective.
     sim = simulation("all", local_sgd(0.1, 3), rounds=1)
     before = digest_shared_run(sim)
-    build_run_result(sim, run(sim, initial_progress(sim)))
+    build_run_result(sim, run_to_completion(sim, initial_progress(sim)))
     assert digest_shared_run(sim) == before

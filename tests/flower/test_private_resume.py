@@ -22,7 +22,7 @@ from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.privacy.restarts import Restart, apply_restarts
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import MetricsFile
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_ON_NODES, PRIVATE_RUNS
 from tests.support.flower.site_files import COMMON, machines  # noqa: F401 - fixture
 from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture
@@ -64,10 +64,12 @@ def check_stored_run(summary: dict[str, Any]) -> None:
     assert (summary["round"], charges(summary)) == (16, [(6, 7)])
     sim = build(compose(PRIVATE_ON_NODES.replace("=flower", "=vmapped")).cfg).simulation
     again = apply_restarts(sim, [Restart(**one) for one in summary["privacy"]["restarts"]])
-    expected = run(again, run(replace(sim, rounds=6), initial_progress(sim)))
+    expected = run_to_completion(
+        again, run_to_completion(replace(sim, rounds=6), initial_progress(sim))
+    )
     losses = [row["train_loss"] for row in read_rows(Path("run"))]
     assert losses == pytest.approx([row["train_loss"] for row in expected.history], rel=1e-9)
-    first = run(replace(sim, rounds=7), initial_progress(sim))
+    first = run_to_completion(replace(sim, rounds=7), initial_progress(sim))
     assert losses[6] != pytest.approx(first.history[6]["train_loss"], rel=1e-4)
     steps = [0] * 6
     for record in [*first.records, *load_ledger(Path("run/ledger.npz")).records[6:]]:

@@ -11,14 +11,14 @@ import pytest
 from fedlocal.config import build as building
 from fedlocal.config.compose import compose
 from fedlocal.flower.client import node_build
-from fedlocal.flower.run_parts import PARTS, describe_parts, find_differences
+from fedlocal.flower.run_parts import PARTS, find_differences, fingerprint_run_parts
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.traffic import SECURE
 
 DESCRIBE = """
 import json, sys
-from tests.flower.test_run_parts import build, describe_parts
-print(json.dumps([describe_parts(build(line)) for line in sys.argv[1:]]))
+from tests.flower.test_run_parts import build, fingerprint_run_parts
+print(json.dumps([fingerprint_run_parts(build(line)) for line in sys.argv[1:]]))
 """
 
 
@@ -27,7 +27,7 @@ def build(line):
 
 
 def scale_weights_at_west(monkeypatch, factor):
-    create = building.model_of
+    create = building.build_configured_model
 
     def model_of(cfg, *arguments):
         model = create(cfg, *arguments)
@@ -35,8 +35,8 @@ def scale_weights_at_west(monkeypatch, factor):
             parameter.data *= factor
         return model
 
-    monkeypatch.setattr(building, "model_of", model_of)
-    node_build.forget_nodes()
+    monkeypatch.setattr(building, "build_configured_model", model_of)
+    node_build.clear_node_caches()
 
 
 def test_portable_kernels_build_the_same_runs():
@@ -54,13 +54,16 @@ def test_portable_kernels_build_the_same_runs():
 
 def test_one_changed_value_is_found():
     sim = build("model.frozen=[*bias]")
-    described, (name, frozen) = describe_parts(sim), next(iter(sim.objective.constants.items()))
+    described, (name, frozen) = (
+        fingerprint_run_parts(sim),
+        next(iter(sim.objective.constants.items())),
+    )
     frozen[3] += 1e-3
     assert find_differences(sim, described) == [f"the frozen tensor {name}"]
     x = sim.clients.x.clone()
     x[1000] = x[1000].flip(0)
     other = replace(sim, clients=replace(sim.clients, x=x), batch_size=5)
-    assert find_differences(other, describe_parts(sim)) == ["batch_size", "the inputs"]
+    assert find_differences(other, fingerprint_run_parts(sim)) == ["batch_size", "the inputs"]
 
 
 @pytest.mark.parametrize("settings", [f"strategy=scaffold {SECURE}", "strategy=fedlocal.Method"])

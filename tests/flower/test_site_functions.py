@@ -13,12 +13,12 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import on_nodes
-from fedlocal.flower.client.node_build import forget_nodes, node_of
+from fedlocal.flower.client.node_build import clear_node_caches, get_or_build_node
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.deploy import checks, doctor
-from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.membership import create_site
-from fedlocal.flower.handshake import write_handshake
+from fedlocal.flower.handshake import encode_handshake
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.run import run_job
@@ -99,7 +99,7 @@ def test_errors_stay_at_the_site(lab, capsys, error):
     assert "Jane" in capsys.readouterr().err
     assert not any("Jane" in str(one.content) for one in lab.messages)
     with pytest.raises(ValueError, match=r"load fails with .*Jane Doe"):
-        checks.data({"data": data})
+        checks.check_local_data({"data": data})
 
 
 @pytest.mark.parametrize("rules", ['preparation = "public.json"', write_budget(8)])
@@ -110,7 +110,7 @@ def test_a_pinned_preparation_refuses_a_function(tmp_path, rules):
     with pytest.raises(NodesMissing, match=r"site west: .* need a table"):
         lab.run()
     with pytest.raises(ValueError, match="need a table"):
-        checks.data(lab.configs["west"], is_pinned=True)
+        checks.check_local_data(lab.configs["west"], is_pinned=True)
 
 
 def test_only_the_site_chooses_the_code(lab, monkeypatch):
@@ -123,8 +123,8 @@ def test_only_the_site_chooses_the_code(lab, monkeypatch):
     )
     other = write_function(lab.home, "raise NotImplementedError")
     line = f"{lab.data} {lab.model} dataset.own={other} dataset.test={other}"
-    content = write_handshake(RunSpec(line, ""), "0" * 32)
-    node, *_ = node_of(
+    content = encode_handshake(RunSpec(line, ""), "0" * 32)
+    node, *_ = get_or_build_node(
         NodeRequest("query", content, RecordDict(), 2, 3, lab.configs["west"]["data"])
     )
     assert node.sim.clients.sizes[2] == 19 and node.sim.test is None
@@ -138,7 +138,7 @@ def test_a_changed_example_stops_a_method_with_state(lab):
     def change():
         x[101] = 2
         np.save(file, x)
-        forget_nodes()
+        clear_node_caches()
 
     lab.events[1] = change
     with pytest.raises(ConfigError, match="the data of site west have changed"):
@@ -199,15 +199,15 @@ def test_a_random_split_is_the_same_in_every_run(tmp_path):
 def test_doctor_tries_the_function(tmp_path, form, line):
     write_function(tmp_path, f"return create_sets({form!r}, [0])")
     (tmp_path / "node.toml").write_text('superlink = ""\n[node-config]\ndata = "loader.py:load"')
-    assert checks.data(load_node(tmp_path).node_config).startswith(f"{line}; ")
+    assert checks.check_local_data(load_node_settings(tmp_path).node_config).startswith(f"{line}; ")
 
 
 @pytest.mark.parametrize("data", ["loader.py:load", "images", "train.csv"])
 def test_doctor_advises_a_budget_only_for_a_table(tmp_path, data, monkeypatch):
-    monkeypatch.setattr(doctor, "_connection", lambda *_: [])
+    monkeypatch.setattr(doctor, "_check_connection", lambda *_: [])
     settings = f'superlink = ""\n[node-config]\ndata = "{data}"\n[allow]\napps = []'
     (tmp_path / "node.toml").write_text(settings)
-    names = {one.name for one in doctor.examine(tmp_path, insecure=True)}
+    names = {one.name for one in doctor.diagnose_folder(tmp_path, insecure=True)}
     for_tables = {"allow.epsilon", "allow.preparation"}
     assert names & {*for_tables, "privacy"} == (for_tables if data == "train.csv" else {"privacy"})
 
@@ -220,7 +220,7 @@ def test_the_template_of_a_node_names_functions(tmp_path):
 def test_a_changed_test_set_is_named_as_a_possible_cause(lab):
     give_functions(lab, "arrays")
     body = "train, (x, y) = create_sets('arrays', [2]); return train, (x, 1 - y)"
-    lab.events[1] = lambda: (write_function(lab.home / "west", body), forget_nodes())
+    lab.events[1] = lambda: (write_function(lab.home / "west", body), clear_node_caches())
     with pytest.raises(ConfigError, match=r"still has 14 rows.* may be in the test set"):
         lab.run("strategy=vrl_sgd evaluate.clients=true")
 

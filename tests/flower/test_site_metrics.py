@@ -3,7 +3,7 @@
 import pandas as pd
 import pytest
 
-from fedlocal.flower.deploy.allow.targets import is_defined
+from fedlocal.flower.deploy.allow.targets import is_defined_in_app
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.ruled_lab import PRIVATE, RuledLab, write_budget
 from tests.support.model_metrics import count_hits
@@ -25,7 +25,9 @@ def test_sites_report_model_metrics_and_pooled_states(lab, strategy):
 
 
 def test_a_decorated_function_is_code_of_the_app():
-    assert is_defined("scores.wer", {"scores.py": b"@fedlocal.ModelMetric\ndef wer(m, b): ..."})
+    assert is_defined_in_app(
+        "scores.wer", {"scores.py": b"@fedlocal.ModelMetric\ndef wer(m, b): ..."}
+    )
 
 
 @pytest.mark.parametrize(
@@ -40,7 +42,9 @@ def test_rules_refuse_it_before_it_runs(tmp_path, monkeypatch, rules, is_in_app,
     calls = []
     monkeypatch.setattr(count_hits, "function", lambda model, batches: calls.append(model))
     if is_in_app:
-        monkeypatch.setattr("fedlocal.flower.deploy.allow.overrides.is_defined", lambda *_: True)
+        monkeypatch.setattr(
+            "fedlocal.flower.deploy.allow.overrides.is_defined_in_app", lambda *_: True
+        )
     lab = RuledLab(tmp_path)
     lab.set_rules(rules)
     with pytest.raises(NodesMissing, match=reason):

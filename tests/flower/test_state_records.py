@@ -3,7 +3,7 @@
 import numpy as np
 import torch
 
-from fedlocal.flower.records import NodeState, read_state, write_state
+from fedlocal.flower.records import NodeState, decode_node_state, encode_node_state
 
 
 def test_more_than_a_thousand_tensors_keep_their_order():
@@ -14,5 +14,5 @@ def test_more_than_a_thousand_tensors_keep_their_order():
         anchor=(),
         anchor_rounds=np.zeros(1, np.int64),
     )
-    read = read_state(write_state("run", state), "run", state)
+    read = decode_node_state(encode_node_state("run", state), "run", state)
     assert torch.equal(torch.cat(read.states), values)

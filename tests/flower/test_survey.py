@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from fedlocal.flower.records import write_answer
+from fedlocal.flower.records import encode_reply
 from fedlocal.rounds.messages.packing import Header, build_dense_layout, pack
 from strategies import mime, scaffold
 from tests.support.flower.node_runs import NODES, Silent, assert_same, lost_reply
@@ -73,7 +73,7 @@ def test_a_gradient_that_cannot_be_used_is_refused(caplog):
         once.append(content)
         vector = torch.zeros_like(sim.start)
         data = pack(Header(2, 0), vector, build_dense_layout(vector), vector.dtype)[:-1]
-        return write_answer([data])
+        return encode_reply([data])
 
     over = Rig(sim, NODES, tamper=tamper).run()
     here = in_process(simulation(MIME, faults=Silent(client=2, round_index=0)))

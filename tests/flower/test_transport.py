@@ -8,12 +8,12 @@ from flwr.app import ConfigRecord, RecordDict
 from flwr.common import constant
 
 from fedlocal.flower import server_app
-from fedlocal.flower.flower_internals import server_identity
+from fedlocal.flower.flower_internals import use_server_identity
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.refusals import BROKEN, DIFFERENT, add_sender, write_refusal
+from fedlocal.flower.refusals import REQUEST_FAILED, RUN_MISMATCH, add_sender, encode_refusal
 from fedlocal.flower.server import site_registry
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.transport import NodesMissing, exchange
+from fedlocal.flower.transport import NodesMissing, exchange_messages
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
 
 
@@ -32,8 +32,8 @@ class Silent:
 
 def test_a_long_wait_takes_few_polls():
     grid = Silent()
-    with server_identity(1):
-        assert exchange(grid, "train", {5: RecordDict()}, "a round", 600.0) == {}
+    with use_server_identity(1):
+        assert exchange_messages(grid, "train", {5: RecordDict()}, "a round", 600.0) == {}
     # One every 3 s in the end, and more at first.
     assert 200 < grid.polls < 300
 
@@ -53,7 +53,7 @@ def test_a_run_says_once_for_whom_it_waits(capsys):
 
 
 def met(monkeypatch, replies, expected):
-    monkeypatch.setattr(site_registry, "exchange", lambda *_: replies)
+    monkeypatch.setattr(site_registry, "exchange_messages", lambda *_: replies)
     call = SiteRegistry(SimpleNamespace(get_node_ids=replies.keys), RunSpec("", ""), 1, 0)
     call.wait_for_quorum(lambda count: count, expected)
     return call
@@ -66,7 +66,8 @@ def greeting(partition, count):
 
 def test_refusals_end_the_wait_once_enough_nodes_have_answered(monkeypatch):
     replies = {
-        node: add_sender(write_refusal(DIFFERENT, why), str(node)) for node, why in enumerate("aba")
+        node: add_sender(encode_refusal(RUN_MISMATCH, why), str(node))
+        for node, why in enumerate("aba")
     }
     for expected in (3, None):
         with pytest.raises(NodesMissing, match=r"^the run .* 0, site 2: a; and by site 1: b$"):
@@ -77,9 +78,11 @@ def test_refusals_end_the_wait_once_enough_nodes_have_answered(monkeypatch):
 
 def test_neither_a_crash_nor_a_spare_node_is_a_refusal_of_the_run(monkeypatch):
     with pytest.raises(NodesMissing, match="no usable answer"):
-        met(monkeypatch, {1: write_refusal(BROKEN, "a")}, 1)
+        met(monkeypatch, {1: encode_refusal(REQUEST_FAILED, "a")}, 1)
     assert (
-        met(monkeypatch, {1: write_refusal(DIFFERENT, "a"), 2: greeting(0, 1)}, 1).get_node_id(0)
+        met(monkeypatch, {1: encode_refusal(RUN_MISMATCH, "a"), 2: greeting(0, 1)}, 1).get_node_id(
+            0
+        )
         == 2
     )
 
@@ -92,13 +95,13 @@ def test_the_majority_decides_the_number_of_sites(monkeypatch):
 
 def test_a_node_of_an_earlier_release_is_told_apart(monkeypatch):
     with pytest.raises(NodesMissing, match=r"node 7: it has fedlocal 0\.4 or earlier, and the"):
-        met(monkeypatch, {7: write_refusal(DIFFERENT, "another digest")}, 1)
+        met(monkeypatch, {7: encode_refusal(RUN_MISMATCH, "another digest")}, 1)
 
 
 def test_missing_nodes_are_logged_without_a_traceback(caplog):
     log = logging.Logger("flwr")
     log.addHandler(caplog.handler)
-    log.addFilter(server_app._in_one_line)
+    log.addFilter(server_app._shorten_known_errors)
     log.error("%s raised an exception", "ServerApp", exc_info=NodesMissing("100% are away"))
     log.error("%s raised an exception", "ServerApp", exc_info=KeyError())
     assert caplog.messages == ["100% are away", "ServerApp raised an exception"]

@@ -20,13 +20,13 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import gpt
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.fixed_widths import split_into_fixed_widths
 from fedlocal.runtime.tracing import layer_updates
 from fedlocal.runtime.tracing.backends import BackendSelector
-from fedlocal.runtime.tracing.cuda_graphs import CapturedScan, _is_near
-from fedlocal.runtime.tracing.traced_function import Traced
+from fedlocal.runtime.tracing.cuda_graphs import CapturedScan, _is_replay_close
+from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.slots.period import Epochs
 from fedlocal.vectors.trees import leaves, scan, tree_map
 from tests.support import fake_cuda
@@ -45,7 +45,7 @@ METHODS = [*BASIC, *sample((one for one in KINDS if one.id not in BASIC), 20)]
 
 
 def captured(step, device="gpu:0"):
-    return CapturedScan(Traced(step, BackendSelector("recorded", 1)), torch.device(device))
+    return CapturedScan(TracedFunction(step, BackendSelector("recorded", 1)), torch.device(device))
 
 
 STEPS = {
@@ -108,9 +108,9 @@ def test_a_graph_whose_replay_is_wrong_is_not_used(gpu, monkeypatch, caplog):
 
 def test_noise_that_adam_amplifies_in_a_few_entries_keeps_the_graph(gpu):
     before, expected = torch.zeros(100), torch.full((100,), 0.001)
-    assert _is_near(torch.cat([-expected[:8], expected[8:]]), expected, before)
-    assert not _is_near(1.1 * expected, expected, before)
-    assert not _is_near(expected, before, before)
+    assert _is_replay_close(torch.cat([-expected[:8], expected[8:]]), expected, before)
+    assert not _is_replay_close(1.1 * expected, expected, before)
+    assert not _is_replay_close(expected, before, before)
 
 
 def test_weights_that_a_model_converts_to_another_memory_format(gpu):
@@ -130,9 +130,9 @@ def test_a_changed_python_value_is_noticed(gpu):
     line = WithLine(lambda h: h * factors[0])
     factors, strategy = [1.0], strategies.fedavg(0.1, 2)
     sim = ragged.simulation(strategy, RECORDED, model=line, device="gpu")
-    state = advance(sim, init_run_state(sim))[0]
+    state = run_single_round(sim, init_run_state(sim))[0]
     factors[0] = 2.0
-    advance(sim, state)
+    run_single_round(sim, state)
     assert "differ in round 2; round 1 may be affected" in sim.cohort.about
 
 
@@ -154,10 +154,12 @@ def test_a_run_by_replays_has_the_numbers_of_the_cpu(gpu, name):
 @pytest.fixture
 def by_layer(monkeypatch):
     """Treat layers of a few entries as large; return the graphs whose update is split."""
-    split, pieces = [], layer_updates._pieces
+    split, pieces = [], layer_updates._iter_layer_segments
     monkeypatch.setattr(layer_updates, "LARGE_LAYER", 2)
-    monkeypatch.setattr(layer_updates, "SHARE", 0)
-    monkeypatch.setattr(layer_updates, "_pieces", lambda *given: split.append(1) or pieces(*given))
+    monkeypatch.setattr(layer_updates, "MIN_WRITE_SHARE", 0)
+    monkeypatch.setattr(
+        layer_updates, "_iter_layer_segments", lambda *given: split.append(1) or pieces(*given)
+    )
     return split
 
 
@@ -279,7 +281,7 @@ def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatc
     monkeypatch.setattr(fake_cuda, "_on_host", counting)
     state = init_run_state(sim)
     for _ in range(30):
-        state, _, record = advance(sim, state)
+        state, _, record = run_single_round(sim, state)
         counted += record.steps.sum()
     assert 1 <= gpu.count["captures"] <= (3 if executor == "auto" else 1)
     assert len({graph.pool for graph in gpu.graphs}) == 1

@@ -141,9 +141,9 @@ def test_other_processes_of_torchrun(monkeypatch, tmp_path, deterministic):
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/met", rank=0, world_size=1)
     try:
         job = build(compose(f"{' '.join(SMALL)} runtime=distributed {deterministic=}").cfg)
-        monkeypatch.setattr(run, "has_ranks", lambda _: True)
+        monkeypatch.setattr(run, "has_multiple_ranks", lambda _: True)
         SEEN.clear()
-        run.run_without_files(job)
+        run.run_follower_rank(job)
     finally:
         dist.destroy_process_group()
     assert set(SEEN[None]) == {FLAGS[deterministic]}

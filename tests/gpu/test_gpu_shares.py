@@ -17,16 +17,21 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower import engine as engines
 from fedlocal.flower import gpu_needs, runtime
 from fedlocal.flower.engine import Engine
-from fedlocal.flower.gpu_needs import GpuNeeds
-from fedlocal.flower.gpu_shares import ALL_VISIBLE, assign_gpus
+from fedlocal.flower.gpu_needs import GpuMemoryEstimate
+from fedlocal.flower.gpu_shares import ALL_GPUS_VISIBLE_ENV, assign_gpus
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs import rank_start
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime import rendezvous
-from fedlocal.runtime.group_size import GPU_SHARE, budget
+from fedlocal.runtime.group_size import GPU_SHARE, get_step_memory_budget
 from fedlocal.runtime.rendezvous import find_ranks
-from fedlocal.utils.device import AUTO_IS_CPU, MEMORY_SHARE, get_gpu_memory_budget, pick_device
+from fedlocal.utils.device import (
+    AUTO_IS_CPU,
+    MEMORY_SHARE_VARIABLE,
+    get_gpu_memory_budget,
+    pick_device,
+)
 from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
@@ -41,8 +46,8 @@ CUDA = torch.device("cuda:0")
 @pytest.fixture(autouse=True)
 def machine(monkeypatch):
     """Return a function that gives the machine a number of CUDA devices; it has 64 cores."""
-    monkeypatch.setenv(MEMORY_SHARE, "1")
-    monkeypatch.setattr(engines, "_cores", lambda: 64)
+    monkeypatch.setenv(MEMORY_SHARE_VARIABLE, "1")
+    monkeypatch.setattr(engines, "_count_usable_cores", lambda: 64)
     return lambda cards: monkeypatch.setattr(torch.cuda, "device_count", lambda: cards)
 
 
@@ -68,8 +73,10 @@ def test_every_node_gets_a_share(machine, cards):
         started, room = started_and_placed(engine)
         # No GPU has more actors than an equal division gives it.
         assert started == nodes <= room < nodes + cards
-        assert float(engine.environment[MEMORY_SHARE]) == pytest.approx(1 / (room / cards + 1))
-        assert not engine.environment.keys() & ALL_VISIBLE
+        assert float(engine.environment[MEMORY_SHARE_VARIABLE]) == pytest.approx(
+            1 / (room / cards + 1)
+        )
+        assert not engine.environment.keys() & ALL_GPUS_VISIBLE_ENV
 
 
 def test_shares_are_for_the_actors_that_the_cores_allow(machine):
@@ -85,14 +92,14 @@ def test_a_given_share_stays_and_no_actor_waits(machine, gpus, actors, memory, c
     engine = assign_gpus(Engine(8, gpus=gpus), "auto", CUDA)
     started, room = started_and_placed(engine)
     assert engine.gpus == gpus and started == actors <= room
-    assert float(engine.environment[MEMORY_SHARE]) == memory and not caplog.text
+    assert float(engine.environment[MEMORY_SHARE_VARIABLE]) == memory and not caplog.text
 
 
 def test_an_index_names_the_same_gpu_in_every_process(machine, caplog):
     machine(4)
     engine = assign_gpus(Engine(4), "cuda:1", torch.device("cuda:1"))
     assert (engine.gpus, told(engine)["init gpus"]) == (0.25, 1)
-    assert engine.environment == {MEMORY_SHARE: "0.2"} | ALL_VISIBLE
+    assert engine.environment == {MEMORY_SHARE_VARIABLE: "0.2"} | ALL_GPUS_VISIBLE_ENV
     assert assign_gpus(Engine(4, gpus=2), "cuda:1", torch.device("cuda:1")).gpus == 1
     assert caplog.messages == ["runtime.gpus=2 counts as 1: all nodes use device=cuda:1"]
 
@@ -100,10 +107,12 @@ def test_an_index_names_the_same_gpu_in_every_process(machine, caplog):
 def test_ray_reads_the_variable_that_keeps_gpus_visible():
     from ray._private.accelerators import nvidia_gpu
 
-    assert nvidia_gpu.NOSET_CUDA_VISIBLE_DEVICES_ENV_VAR in ALL_VISIBLE
+    assert nvidia_gpu.NOSET_CUDA_VISIBLE_DEVICES_ENV_VAR in ALL_GPUS_VISIBLE_ENV
 
 
-@pytest.mark.parametrize(("name", "environment"), [("cpu", {}), ("mps", {MEMORY_SHARE: "0.25"})])
+@pytest.mark.parametrize(
+    ("name", "environment"), [("cpu", {}), ("mps", {MEMORY_SHARE_VARIABLE: "0.25"})]
+)
 def test_devices_that_ray_does_not_count(machine, name, environment, caplog):
     machine(2)
     engine = assign_gpus(Engine(3), name, torch.device(name))
@@ -132,19 +141,22 @@ def test_a_share_that_ray_cannot_give_is_refused(machine, gpus):
 
 def test_the_command_passes_the_share_to_the_engines_processes(gpu, cli, monkeypatch, tmp_path):
     def start(command, env, **_):
-        raise ConfigError(f"share {env[MEMORY_SHARE]}")
+        raise ConfigError(f"share {env[MEMORY_SHARE_VARIABLE]}")
 
-    monkeypatch.setattr(engines, "new_home", lambda: tmp_path)
-    monkeypatch.setattr(engines, "process_group", lambda home: nullcontext(start))
+    monkeypatch.setattr(engines, "create_flower_home", lambda: tmp_path)
+    monkeypatch.setattr(engines, "open_process_group", lambda home: nullcontext(start))
     outcome = cli("runtime=flower", "runtime.supernodes=3", "device=gpu", "dataset=synthetic")
     assert outcome.err == "fedlocal: share 0.25\n"
 
 
 def test_groups_follow_the_share(gpu, monkeypatch):
     device = torch.device("gpu:0")
-    whole = budget(device)
-    monkeypatch.setenv(MEMORY_SHARE, "0.25")
-    assert (get_gpu_memory_budget(device), budget(device)) == (gpu.total_memory // 4, whole // 4)
+    whole = get_step_memory_budget(device)
+    monkeypatch.setenv(MEMORY_SHARE_VARIABLE, "0.25")
+    assert (get_gpu_memory_budget(device), get_step_memory_budget(device)) == (
+        gpu.total_memory // 4,
+        whole // 4,
+    )
 
 
 @pytest.mark.parametrize(
@@ -181,7 +193,7 @@ def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via
     monkeypatch.setattr(dist, "get_world_size", lambda: len(uuids))
     monkeypatch.setattr(dist, "get_rank", lambda: 0)
     started = []
-    monkeypatch.setattr(rendezvous, "_OURS", {})
+    monkeypatch.setattr(rendezvous, "_CREATED_GROUPS", {})
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     for name in ("init_process_group", "new_group"):
         monkeypatch.setattr(dist, name, lambda backend, **_: started.append(backend) or backend)
@@ -192,7 +204,7 @@ def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via
         CUDA
     ) == ranks
     assert started == [*filter(None, ["gloo", group])]
-    assert float(os.environ[MEMORY_SHARE]) == share
+    assert float(os.environ[MEMORY_SHARE_VARIABLE]) == share
 
 
 def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch, tmp_path):
@@ -203,13 +215,13 @@ def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch, tmp_p
         return sent[0]
 
     sent, strategy = [], strategy_of("scaffold")
-    monkeypatch.setattr(rank_start, "from_first", from_first)
+    monkeypatch.setattr(rank_start, "broadcast_from_rank_zero", from_first)
     sim, other = (ragged.simulation(strategy, rounds=2, device=f"gpu:{k}") for k in range(2))
     first = ActiveRun(SlotTrainer(sim), initial_progress(sim)._replace(state=final(sim)))
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/met", rank=0, world_size=1)
     try:
-        rank_start.lead_run(first, [], returns_results=False)
-        second = rank_start.follow_run(other, [], returns_results=False)
+        rank_start.broadcast_run_start(first, [], returns_results=False)
+        second = rank_start.receive_run_start(other, [], returns_results=False)
     finally:
         dist.destroy_process_group()
     for one, device in ((sent[0], "cpu"), (first, "gpu:0"), (second, "gpu:1")):
@@ -223,38 +235,42 @@ GB = 1 << 30
 @pytest.mark.parametrize(("worker", "per_card"), [(2 * GB, 10), (7 * GB, 3), (30 * GB, 1)])
 def test_a_gpu_gets_the_workers_that_fit(setting, cards, worker, per_card, caplog):
     with fake_cuda.present(devices=4):
-        engine = assign_gpus(Engine(100), setting, torch.device("gpu:2"), GpuNeeds(worker, 3 * GB))
+        engine = assign_gpus(
+            Engine(100), setting, torch.device("gpu:2"), GpuMemoryEstimate(worker, 3 * GB)
+        )
     assert started_and_placed(engine) == (cards * per_card, cards * per_card)
     assert engine.supernodes == 100 and f"starts {per_card} worker" in caplog.text
     # A batch of clients and its CUDA graph take only what the worker's data leave.
-    batches = 2 * GPU_SHARE * float(engine.environment[MEMORY_SHARE]) * 24 * GB
+    batches = 2 * GPU_SHARE * float(engine.environment[MEMORY_SHARE_VARIABLE]) * 24 * GB
     assert per_card * batches == pytest.approx(max(21 * GB - per_card * worker, 0))
 
 
 def test_workers_that_fit_keep_their_equal_shares(gpu, caplog):
     device = torch.device("gpu:0")
-    assert assign_gpus(Engine(3), "gpu", device, GpuNeeds(GB, GB)) == assign_gpus(
+    assert assign_gpus(Engine(3), "gpu", device, GpuMemoryEstimate(GB, GB)) == assign_gpus(
         Engine(3), "gpu", device
     )
     assert not caplog.text
 
 
 def test_a_given_share_that_does_not_fit_warns(gpu, caplog):
-    engine = assign_gpus(Engine(8, gpus=0.125), "gpu", torch.device("gpu:0"), GpuNeeds(5 * GB, GB))
+    engine = assign_gpus(
+        Engine(8, gpus=0.125), "gpu", torch.device("gpu:0"), GpuMemoryEstimate(5 * GB, GB)
+    )
     assert engine.actors == 8 and "8 workers on a GPU whose memory may hold only 4" in caplog.text
 
 
 def test_the_engine_of_a_parallel_job_stays_within_its_share(monkeypatch):
     monkeypatch.setenv(ASSIGNED_GPU, "2 0.5")
     with fake_cuda.present(devices=4):
-        engine = assign_gpus(Engine(9), "gpu", pick_device("gpu"), GpuNeeds(3 * GB, GB))
+        engine = assign_gpus(Engine(9), "gpu", pick_device("gpu"), GpuMemoryEstimate(3 * GB, GB))
         assert (engine.actors, engine.num_gpus) == (3, 1)
-        assert engine.environment.items() >= ALL_VISIBLE.items()
+        assert engine.environment.items() >= ALL_GPUS_VISIBLE_ENV.items()
         for name, value in engine.environment.items():
             monkeypatch.setenv(name, value)
         # As in a worker: the 2 GB that are left of 12 hold a batch and its graph for three.
         assert pick_device("gpu") == torch.device("gpu:2")
-        assert budget(torch.device("gpu:2")) == pytest.approx(2 * GB / 6)
+        assert get_step_memory_budget(torch.device("gpu:2")) == pytest.approx(2 * GB / 6)
 
 
 def test_the_estimate_has_the_data_and_covers_a_run(gpu, monkeypatch):
@@ -263,7 +279,7 @@ def test_the_estimate_has_the_data_and_covers_a_run(gpu, monkeypatch):
     before = gpu.used
     line = "dataset.flat=false model=cnn K=2 H=1 rounds=1 batch_size=256 evaluate.batch_size=256"
     sim = build(compose(f"{line} runtime.executor=sequential device=gpu").cfg).strategy_simulation
-    needs = gpu_needs.estimate_needs(sim, 1)
+    needs = gpu_needs.estimate_gpu_memory(sim, 1)
     gpu.reset()
     final(sim)
     assert sim.objective.x.nbytes < gpu.peak - before <= needs.worker_bytes - before
@@ -276,7 +292,7 @@ def test_streamed_images_do_not_count(gpu, here):
 
     def estimate(more):
         gc.collect()
-        return gpu_needs.estimate_needs(
+        return gpu_needs.estimate_gpu_memory(
             build(compose(f"{line} {more}").cfg).strategy_simulation, 1
         ).non_worker_bytes
 

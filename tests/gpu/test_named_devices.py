@@ -11,7 +11,7 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal.flower import runtime
-from fedlocal.flower.client.node_build import forget_nodes
+from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine import run_app
 from fedlocal.flower.inprocess import run_in_process
@@ -28,7 +28,7 @@ GPU = "gpu:0 (Fake GPU)"
 @pytest.fixture(autouse=True)
 def nodes_forget_their_runs():
     yield
-    forget_nodes()
+    clear_node_caches()
 
 
 def summary_in(folder):
@@ -69,7 +69,9 @@ def serve(folder, *lines):
 
 
 def test_nodes_report_their_device_for_each_run(gpu, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("fedlocal.jobs.run_files.draw", lambda groups, path: path.touch())
+    monkeypatch.setattr(
+        "fedlocal.jobs.run_files.draw_training_curves", lambda groups, path: path.touch()
+    )
     serve(tmp_path, "device=gpu", "device=cpu")
     out = capsys.readouterr().out
     for index, device in enumerate([GPU, "cpu"]):
@@ -131,7 +133,9 @@ def test_a_sweep_that_began_without_gpus_resumes(cli, here, engine_in_process):
 
 
 def test_a_deployed_run_that_began_without_gpus_resumes(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedlocal.jobs.run_files.draw", lambda groups, path: path.touch())
+    monkeypatch.setattr(
+        "fedlocal.jobs.run_files.draw_training_curves", lambda groups, path: path.touch()
+    )
     serve(tmp_path, "runtime=flower")
     as_of_former_default(tmp_path)
     serve(tmp_path, "runtime=flower")

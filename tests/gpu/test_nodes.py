@@ -16,7 +16,7 @@ from fedlocal.cli.check.inputs import write_inputs, write_language_model
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.compress import QSGD
 from fedlocal.vectors.trees import leaves
@@ -130,7 +130,7 @@ def models_of_a_round(gpu, strategy, clients):
         for _ in range(3):
             gpu.reset()
             before = gpu.used
-            state, _, _ = advance(sim, state)
+            state, _, _ = run_single_round(sim, state)
     counted = gpu.count["to host bytes"], gpu.count["to device bytes"], gpu.peak - before
     return [count / sim.start.nbytes for count in counted]
 

@@ -15,9 +15,9 @@ from fedlocal.objective import construction
 from fedlocal.objective.checks import batch_checks, trial_examples
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime.tracing import backends, cuda_graphs
-from fedlocal.runtime.tracing.traced_function import Traced
+from fedlocal.runtime.tracing.traced_function import TracedFunction
 from tests.support import fake_cuda
 from tests.support.choices import sample
 
@@ -30,9 +30,9 @@ def only_counted(monkeypatch):
     """Count replays without computing them; other tests check their numbers, and the trials."""
     gpu = fake_cuda.gpu
     monkeypatch.setattr(fake_cuda.Graph, "replay", lambda graph: gpu.count.update(graph.work))
-    monkeypatch.setattr(cuda_graphs, "_is_near", lambda *_: True)
+    monkeypatch.setattr(cuda_graphs, "_is_replay_close", lambda *_: True)
     monkeypatch.setattr(
-        Traced, "_check_program", lambda self, _, eager: self._build_program(eager.trees)
+        TracedFunction, "_check_program", lambda self, _, eager: self._build_program(eager.trees)
     )
     monkeypatch.setattr(construction, "is_rowwise", lambda *_: True)
     monkeypatch.setattr(construction, "check_gradient", lambda *_: None)
@@ -47,7 +47,7 @@ def first_round(model):
     method = Algorithm(strategies.fedavg(0.01, STEPS), 1000, BATCH, 1.0, 0)
     observation = Observation(Evaluate(every=1000))
     sim = prepare(Problem(model, clients), method, Environment(device="gpu"), observation)
-    return sim, advance(sim, init_run_state(sim))[0]
+    return sim, run_single_round(sim, init_run_state(sim))[0]
 
 
 def plain_round(gpu, model, x, y):
@@ -70,7 +70,7 @@ def shares_of_plain(gpu, model):
     """Return the plan, and the kernels and bytes of a step and of a round by the plain ones."""
     sim, state = first_round(model)
     gpu.reset()
-    advance(sim, state)
+    run_single_round(sim, state)
     whole, (graph,) = gpu.count, gpu.graphs
     width = 1 if sim.cohort.about.startswith("sequential") else CLIENTS
     plain_step, plain = plain_round(gpu, model, sim.objective.x, sim.objective.y)

@@ -11,7 +11,7 @@ from torch import nn
 from torch.backends import cuda, cudnn, mkldnn
 
 import fedlocal
-from fedlocal.objective.precision import comparable, products_in
+from fedlocal.objective.precision import use_full_precision, use_product_precision
 from strategies import local_sgd
 from tests.support.choices import sample
 
@@ -86,12 +86,12 @@ def flags():
 
 
 def flags_after_contexts():
-    with products_in("tf32"):
-        with comparable():
+    with use_product_precision("tf32"):
+        with use_full_precision():
             assert {owner.fp32_precision for owner in OPERATORS} == {"ieee"}
             assert legacy_flags()[:2] == ["highest", False]
         assert cuda.matmul.fp32_precision == "tf32" and legacy_flags()[:2] == ["high", True]
-    with comparable():
+    with use_full_precision():
         assert {owner.fp32_precision for owner in OPERATORS} == {"ieee"}
     return flags()
 

@@ -16,7 +16,7 @@ from fedlocal.cli import joblib_gpus, processes
 from fedlocal.cli.processes import run_in_processes
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.utils.device import MEMORY_SHARE, get_gpu_memory_budget, pick_device
+from fedlocal.utils.device import MEMORY_SHARE_VARIABLE, get_gpu_memory_budget, pick_device
 from fedlocal.utils.gpu_assignment import ASSIGNED_GPU, GpuPool
 from tests.support import fake_cuda
 from tests.support.problems import ragged
@@ -29,7 +29,7 @@ QUICK = "dataset=synthetic", "model=logistic", "K=2", "H=2", "rounds=2", "strate
 
 @pytest.fixture(autouse=True)
 def gpus(monkeypatch):
-    monkeypatch.setenv(MEMORY_SHARE, "1")
+    monkeypatch.setenv(MEMORY_SHARE_VARIABLE, "1")
     monkeypatch.setenv(ASSIGNED_GPU, "")
     with fake_cuda.present(devices=4) as gpu:
         yield gpu
@@ -70,7 +70,7 @@ def test_jobs_with_an_index_share_that_gpu():
 
 
 def test_auto_takes_the_assigned_gpu(monkeypatch):
-    monkeypatch.setattr("fedlocal.utils.device._automatic", lambda: "gpu")
+    monkeypatch.setattr("fedlocal.utils.device._resolve_auto_device", lambda: "gpu")
     assert places_of(2, 2, "auto") == [(0, 1), (1, 1)]
 
 

@@ -13,7 +13,7 @@ from fedlocal import Evaluate
 from fedlocal.rounds.evaluations import batching
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.backends import compile_graph
-from fedlocal.runtime.tracing.traced_function import Traced, TraceMismatch
+from fedlocal.runtime.tracing.traced_function import TracedFunction, TraceMismatch
 from fedlocal.runtime.vmapped import VmappedRunner
 from strategies import local_sgd
 from tests.support.fake_cuda import to_tf32
@@ -36,7 +36,7 @@ class TestCompiledStep:
 
     def compiled(self, compiler):
         finish = partial(compile_graph, compiler=compiler)
-        return Traced(lambda a, b: (a - b)[None, 1:], finish)(*self.inputs)
+        return TracedFunction(lambda a, b: (a - b)[None, 1:], finish)(*self.inputs)
 
     def test_it_may_use_tf32_and_is_compiled_with_the_flags_of_the_run(self):
         flags = []
@@ -85,7 +85,7 @@ def test_a_test_set_is_evaluated_in_batches():
 
 
 def test_sequences_are_scored_in_parts(monkeypatch):
-    monkeypatch.setattr(batching, "NUMBERS", 100)
+    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 100)
     x = torch.randint(5, (300, 4), generator=DRAWS)
     model = RoundsLargeBatches(nn.Embedding(5, 5), 2)
     loss = fedlocal.objective.losses.CrossEntropy(class_dim=-1)

@@ -39,7 +39,7 @@ class Pooled(nn.Module):
 
 def inspect(model, loss=F.cross_entropy, dtype=torch.float32):
     inputs, targets = torch.randn(8, 8, dtype=dtype), torch.randint(3, (8,))
-    return model_traits.inspect(
+    return model_traits.inspect_model(
         model.to(dtype).to("gpu"), loss, inputs.to("gpu"), targets.to("gpu")
     )
 

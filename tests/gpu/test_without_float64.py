@@ -5,9 +5,9 @@ import torch
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.objective.randomness.random_stream import Stream
+from fedlocal.objective.randomness.random_stream import KeyedStream
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.slots.mixing.robust.coordinates import trimmed_mean, weighted_median
 from tests.support import fake_cuda
 
@@ -23,7 +23,7 @@ def device():
 
 def trained(line, device):
     sim = build(compose(f"{SMALL} {line} device={device}").cfg).simulation
-    return run(sim, initial_progress(sim)).state.server.anchor
+    return run_to_completion(sim, initial_progress(sim)).state.server.anchor
 
 
 @pytest.mark.parametrize(
@@ -42,9 +42,11 @@ def test_it_gives_the_numbers_of_the_cpu(line):
 
 @pytest.mark.parametrize("program", ["direct", "recorded"])
 def test_the_noise_of_private_gradients_is_drawn_in_float32(program, monkeypatch):
-    line, normal = f"privacy=example partition=iid runtime.program={program}", Stream.normal
+    line, normal = f"privacy=example partition=iid runtime.program={program}", KeyedStream.normal
     ours = trained(line, "gpu")
-    monkeypatch.setattr(Stream, "normal", lambda self, shape, _: normal(self, shape, torch.float32))
+    monkeypatch.setattr(
+        KeyedStream, "normal", lambda self, shape, _: normal(self, shape, torch.float32)
+    )
     torch.testing.assert_close(ours.cpu(), trained(line, "cpu"))
 
 

@@ -129,21 +129,21 @@ def test_an_edit_from_before_the_run_does_not_stop_it(cli, clone):
 
 
 def test_a_users_package_with_our_name_is_no_upgrade(clone):
-    before = provenance.origin_of([], {})
+    before = provenance.create_origin([], {})
     before, now = (before._replace(code=before.code | {"strategies/mine.py": x}) for x in "ab")
     assert not provenance.is_upgrade(before, now)
     with pytest.raises(ConfigError, match=r"other code: code of strategies/mine\.py"):
-        provenance.check_same(Path("run"), before, now, True)
+        provenance.check_same_run(Path("run"), before, now, True)
 
 
 def test_a_run_from_before_a_top_level_key_has_its_default():
-    now = provenance.origin_of(["batch_order=round"], {"batch_order": "round"})
+    now = provenance.create_origin(["batch_order=round"], {"batch_order": "round"})
     before = now._replace(overrides=[], config={}, versions={"fedlocal": "0.7.0"})
-    assert not provenance.other_settings(before, now)
-    provenance.check_same(Path("run"), before, now, True)
+    assert not provenance.list_setting_changes(before, now)
+    provenance.check_same_run(Path("run"), before, now, True)
     from_file = now._replace(overrides=[], config={"batch_order": "epoch"})
     with pytest.raises(ConfigError, match="batch_order: round -> epoch"):
-        provenance.check_same(Path("run"), before, from_file, True)
+        provenance.check_same_run(Path("run"), before, from_file, True)
 
 
 def test_a_lacking_setting_gives_the_earlier_behavior_within_a_version(cli, clone):

@@ -35,7 +35,7 @@ SEVERAL = [
 
 
 # The function itself, whatever takes its place.
-ADVANCE = fedlocal.rounds.single_round.advance
+ADVANCE = fedlocal.rounds.single_round.run_single_round
 
 
 class Killed(BaseException):
@@ -52,7 +52,7 @@ def dying(monkeypatch):
                 raise Killed
             return ADVANCE(sim, state)
 
-        monkeypatch.setattr(fedlocal.rounds.single_round, "advance", advancing)
+        monkeypatch.setattr(fedlocal.rounds.single_round, "run_single_round", advancing)
 
     return at
 
@@ -176,11 +176,11 @@ def test_a_kept_checkpoint_older_than_the_end_changes_nothing(cli, here):
 
 @pytest.mark.parametrize("sweep", [True, False])
 def test_a_signal_after_the_last_round_only_ends_a_sweep(cli, here, monkeypatch, sweep):
-    def write(*given, _write=fedlocal.jobs.run.write_outcome):
+    def write(*given, _write=fedlocal.jobs.run.write_run_results):
         os.kill(os.getpid(), signal.SIGINT)
         return _write(*given)
 
-    monkeypatch.setattr(fedlocal.jobs.run, "write_outcome", write)
+    monkeypatch.setattr(fedlocal.jobs.run, "write_run_results", write)
     if not sweep:
         outcome = cli(*QUICK, "hydra.run.dir=run")
         assert outcome.code == 0 and "interrupted" not in outcome.err
@@ -347,7 +347,7 @@ def test_one_that_was_killed_while_it_was_made_longer_is_not_finished(cli, here,
         raise Killed
 
     with monkeypatch.context() as patch, pytest.raises(Killed):
-        patch.setattr(fedlocal.jobs.run, "write_outcome", die)
+        patch.setattr(fedlocal.jobs.run, "write_run_results", die)
         cli("resume=run", "rounds=12")
     assert cli("resume=run", "rounds=12").code == 0
     ours, theirs = results(here / "run")[0], results(here / "whole")[0]
@@ -393,7 +393,7 @@ def test_a_signal_ends_the_round_and_leaves_a_checkpoint(cli, here, monkeypatch,
 
     without = (*QUICK, "checkpoint.every=0")
     with monkeypatch.context() as patch:
-        patch.setattr(fedlocal.rounds.single_round, "advance", interrupted)
+        patch.setattr(fedlocal.rounds.single_round, "run_single_round", interrupted)
         outcome = cli(*without, "hydra.run.dir='cut short'")
     # One line says what is trained, and one how it is scored.
     assert (outcome.code, len(outcome.out.splitlines())) == (128 + number, 2)
@@ -449,13 +449,13 @@ def test_a_killed_sweep_skips_what_is_finished_and_goes_on_with_the_rest(cli, he
         return ADVANCE(sim, state)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fedlocal.rounds.single_round, "advance", second)
+        patch.setattr(fedlocal.rounds.single_round, "run_single_round", second)
         with pytest.raises(Killed):
             cli(*SWEEP, "hydra.sweep.dir=cut")
         finished = [(here / f"cut/{job}/summary.json").exists() for job in range(3)]
         assert finished == [True, False, False]
         calls.clear()
-        patch.setattr(fedlocal.rounds.single_round, "advance", lambda sim, state: (
+        patch.setattr(fedlocal.rounds.single_round, "run_single_round", lambda sim, state: (
             calls.append(state.round_index) or ADVANCE(sim, state)
         ))  # fmt: skip
         outcome = cli("resume=cut")

@@ -91,11 +91,11 @@ def test_each_job_gets_its_own_and_the_shared_warnings(launcher, cli, here):
 
 
 def test_a_batch_warns_only_its_own_jobs(cli, monkeypatch):
-    def train(*arguments, original=batcher._stacked):
+    def train(*arguments, original=batcher._train_stacked_cohorts):
         warn("in a batch")
         return original(*arguments)
 
-    monkeypatch.setattr(batcher, "_stacked", train)
+    monkeypatch.setattr(batcher, "_train_stacked_cohorts", train)
     swept = "strategy=fedavg,scaffold", "+per_strategy.fedavg.lr=0.1,0.2"
     assert cli("-m", *QUICK, *swept, "hydra/launcher=stacked", "hydra.sweep.dir=s").code == 0
     texts = [read_text(f"s/{job}") for job in range(3)]
@@ -227,7 +227,7 @@ def test_a_pool_warns_each_run_until_one_was_private(
         pool.submit(log.warning, "in a thread").result()
 
     monkeypatch.setattr(run_warnings, "_router", run_warnings._ThreadRouter())
-    monkeypatch.setattr("fedlocal.jobs.run.choose_threads", warn_in_pool)
+    monkeypatch.setattr("fedlocal.jobs.run.set_thread_count", warn_in_pool)
     with ThreadPoolExecutor(1) as pool:
         if is_command:
             assert cli(*QUICK, *PRIVATE * is_private, "hydra.run.dir=a").code == 0

@@ -14,7 +14,7 @@ from torch.optim import SGD, lr_scheduler
 
 import fedlocal
 from fedlocal import Method
-from fedlocal.flower.method_payloads import read_payload, write_payload
+from fedlocal.flower.method_payloads import decode_payload, encode_payload
 from fedlocal.methods.clients import ClientRunner
 from tests.support.methods.plain_loop import run_plainly
 from tests.support.methods.problem import assert_close, create_mlp, run
@@ -180,7 +180,7 @@ def move_clients(monkeypatch):
     """Return a function after which each round of a client is like one in a new Flower process."""
 
     def train(self, client, number, message, stored, position, original=ClientRunner.train):
-        stored = stored and read_payload(write_payload(stored))[0]
+        stored = stored and decode_payload(encode_payload(stored))[0]
         return original(ClientRunner(self._sim), client, number, message, stored, position)
 
     return lambda: monkeypatch.setattr(ClientRunner, "train", train)

@@ -12,12 +12,12 @@ from fedlocal import Clients
 from fedlocal.data.pixels import Pixels
 from fedlocal.objective.augment import CropFlip, NoAugment, ResizedCrop
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.evaluations.scoring import Examples, score
+from fedlocal.rounds.evaluations.scoring import Examples, score_model
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.record.description import digest_settings
 from fedlocal.runtime import Loop, Vmapped
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from strategies import fedavg, local_sgd, mime, scaffold
 from tests.support.choices import sample
 from tests.support.flower.rig import Rig, in_process
@@ -50,7 +50,9 @@ def resized_crop(picture, top, left, tall, wide, flip):
 
 
 def drawn(augment, steps=40, batch=25, size=SHAPE[1:], key=(0, 1, 2)):
-    return augment.draw(generator(key[0], Purpose.AUGMENTATION, *key[1:]), steps, batch, size)
+    return augment.draw(
+        create_generator(key[0], Purpose.AUGMENTATION, *key[1:]), steps, batch, size
+    )
 
 
 CASES = [
@@ -186,7 +188,9 @@ def test_full_gradients_and_evaluations_see_them_as_they_are():
     ]
     assert torch.equal(*gradients)
     examples = Examples(plain.objective.x, plain.objective.y)
-    losses = [score(s.objective, s.start, LocalParts(), examples, 4) for s in (plain, changed)]
+    losses = [
+        score_model(s.objective, s.start, LocalParts(), examples, 4) for s in (plain, changed)
+    ]
     assert losses[0] == losses[1]
 
 

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 from fedlocal import simulate
 from fedlocal.jobs.provenance import load_origin, save_origin
-from fedlocal.objective.context_argument import BY_NAME, takes_context
+from fedlocal.objective.context_argument import CONTEXT_BY_NAME_ATTRIBUTE, takes_context
 from fedlocal.objective.loss_context import LossContext
 from fedlocal.objective.losses import MOON
 from strategies import fedproto, local_sgd
@@ -77,7 +77,7 @@ def test_a_run_that_began_with_a_context_keeps_it(here, cli):
     (here / "own_loss.py").write_text(OWN)
     command = "dataset=synthetic K=2 H=2 model=logistic device=cpu dtype=float64 loss=own".split()
     command += ["loss._target_=own_loss.loss", "checkpoint.keep=true"]
-    former = f"+loss.{BY_NAME}=true"
+    former = f"+loss.{CONTEXT_BY_NAME_ATTRIBUTE}=true"
 
     def end(folder):
         return json.loads((here / folder / "summary.json").read_text())["params_sha256"]
@@ -86,7 +86,7 @@ def test_a_run_that_began_with_a_context_keeps_it(here, cli):
         assert cli(*command, "rounds=3", *given, f"hydra.run.dir={folder}").code == 0
     # As fedlocal 0.3 stored it.
     origin = load_origin(here / "began")
-    origin.config["loss"].pop(BY_NAME)
+    origin.config["loss"].pop(CONTEXT_BY_NAME_ATTRIBUTE)
     given = [one for one in origin.overrides if one != former]
     versions = origin.versions | {"fedlocal": "0.3.0"}
     save_origin(here / "began", origin._replace(overrides=given, versions=versions))

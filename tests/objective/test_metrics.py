@@ -22,7 +22,7 @@ from fedlocal.objective.metrics import (
     MacroF1,
     TopK,
 )
-from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics, value_of
+from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics, compute_metric
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
 from tests.support.problems.ragged import ragged_clients, small_model
@@ -46,20 +46,20 @@ NUMBERS, WANTED = rng.normal(size=(50, 3)), rng.normal(size=(50, 3))
     ],
 )
 def test_metrics_of_classes(metric, expected):
-    assert value_of(metric, evaluated(SCORES, CLASSES)) == pytest.approx(expected, abs=1e-12)
+    assert compute_metric(metric, evaluated(SCORES, CLASSES)) == pytest.approx(expected, abs=1e-12)
     # The same elements as tokens of 20 texts.
     tokens = evaluated(SCORES.reshape(20, 10, 4), CLASSES.reshape(20, 10))
-    assert value_of(metric, tokens) == pytest.approx(expected, abs=1e-12)
+    assert compute_metric(metric, tokens) == pytest.approx(expected, abs=1e-12)
 
 
 def test_one_score_for_two_classes():
     given = evaluated(ONE[:, None], BINARY, BinaryCrossEntropy())
     expected = sk.f1_score(BINARY, ONE > 0, average="macro")
-    assert value_of(MacroF1(), given) == pytest.approx(expected, abs=1e-12)
+    assert compute_metric(MacroF1(), given) == pytest.approx(expected, abs=1e-12)
     expected = sk.roc_auc_score(BINARY, ONE)
-    assert value_of(AUROC(), given) == pytest.approx(expected, abs=1e-12)
+    assert compute_metric(AUROC(), given) == pytest.approx(expected, abs=1e-12)
     both = evaluated(np.stack([-ONE, ONE], 1), BINARY)
-    assert value_of(AUROC(), both) == pytest.approx(expected, abs=1e-12)
+    assert compute_metric(AUROC(), both) == pytest.approx(expected, abs=1e-12)
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_one_score_for_two_classes():
 )
 def test_metrics_of_numbers(metric, expected):
     given = evaluated(NUMBERS, WANTED, nn.MSELoss())
-    assert value_of(metric, given) == pytest.approx(expected, abs=1e-12)
+    assert compute_metric(metric, given) == pytest.approx(expected, abs=1e-12)
 
 
 def test_runs_that_predict_numbers_have_r2():
@@ -89,27 +89,29 @@ def test_runs_that_predict_numbers_have_r2():
 def test_numbers_in_a_column_and_without_one_are_the_same():
     given = Evaluated(torch.tensor(NUMBERS[:, :1]), torch.tensor(WANTED[:, 0]), None)
     expected = ((NUMBERS[:, 0] - WANTED[:, 0]) ** 2).mean()
-    assert value_of(MSE(), given) == pytest.approx(expected, abs=1e-12)
+    assert compute_metric(MSE(), given) == pytest.approx(expected, abs=1e-12)
 
 
 def test_several_labels_of_an_example_are_averaged():
     right, scores = rng.integers(0, 2, (80, 3)), rng.normal(size=(80, 3))
     given = evaluated(scores, right.astype(float), BinaryCrossEntropy())
     expected = sk.f1_score(right, scores > 0, average="macro")
-    assert value_of(MacroF1(), given) == pytest.approx(expected, abs=1e-12)
-    assert value_of(AUROC(), given) == pytest.approx(sk.roc_auc_score(right, scores), abs=1e-12)
+    assert compute_metric(MacroF1(), given) == pytest.approx(expected, abs=1e-12)
+    assert compute_metric(AUROC(), given) == pytest.approx(
+        sk.roc_auc_score(right, scores), abs=1e-12
+    )
     each = [sk.balanced_accuracy_score(*pair) for pair in zip(right.T, scores.T > 0, strict=True)]
-    assert value_of(BalancedAccuracy(), given) == pytest.approx(np.mean(each), abs=1e-12)
+    assert compute_metric(BalancedAccuracy(), given) == pytest.approx(np.mean(each), abs=1e-12)
     right[:, 1] = 1
     with pytest.raises(ValueError, match="both values of every label, but label 1 has only one"):
-        value_of(AUROC(), evaluated(scores, right.astype(float), BinaryCrossEntropy()))
+        compute_metric(AUROC(), evaluated(scores, right.astype(float), BinaryCrossEntropy()))
 
 
 def test_an_ignored_token_counts_in_no_metric():
     loss, targets = nn.CrossEntropyLoss(ignore_index=3), torch.tensor(CLASSES)
     kept = CLASSES != 3
     expected = sk.f1_score(CLASSES[kept], PREDICTED[kept], average="macro")
-    found = value_of(MacroF1(), evaluated(SCORES, targets, loss))
+    found = compute_metric(MacroF1(), evaluated(SCORES, targets, loss))
     assert found == pytest.approx(expected, abs=1e-12)
 
 
@@ -180,7 +182,7 @@ def test_a_metric_that_fails_leaves_its_cells_empty_and_is_named_once(caplog):
 )
 def test_what_is_no_metric_is_refused(metrics, reason):
     with pytest.raises(ValueError, match=reason):
-        OwnMetrics(metrics)
+        CustomMetrics(metrics)
 
 
 @pytest.mark.parametrize(
@@ -194,11 +196,11 @@ def test_what_is_no_metric_is_refused(metrics, reason):
 )
 def test_an_undefined_value_has_its_reason(metric, given, reason):
     with pytest.raises(ValueError, match=reason):
-        value_of(metric, given)
+        compute_metric(metric, given)
 
 
 def test_states_that_sum_and_states_that_do_not(caplog):
-    metrics = OwnMetrics({"f1": MulticlassF1Score(4), "auroc": MulticlassAUROC(4)})
+    metrics = CustomMetrics({"f1": MulticlassF1Score(4), "auroc": MulticlassAUROC(4)})
     halves = [evaluated(SCORES[part], CLASSES[part]) for part in (slice(70), slice(70, None))]
     states = [metrics.compute_states(half) for half in halves]
     assert [{*one} for one in states] == [{"f1"}, {"f1"}]
@@ -214,7 +216,7 @@ def test_a_larger_set_tells_whether_a_metric_sums():
         def update(self, outputs, targets):
             super().update(outputs.mean())
 
-    metrics = OwnMetrics({"mean": Mean()})
+    metrics = CustomMetrics({"mean": Mean()})
     # Means of 0 look like sums.
     one, more = (Evaluated(x, x, None) for x in (torch.zeros(1), torch.arange(3.0)))
     assert metrics.compute_states(one).keys() == {"mean"}

@@ -18,8 +18,8 @@ from fedlocal.objective.augment import CropFlip, ResizedCrop
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.options import ModelOptions
-from fedlocal.objective.precision import products_in
-from fedlocal.rounds.evaluations.scoring import Examples, score
+from fedlocal.objective.precision import use_product_precision
+from fedlocal.rounds.evaluations.scoring import Examples, score_model
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.record.description import digest_settings
@@ -220,7 +220,7 @@ def test_products_of_local_steps_alone_may_be_in_tf32(runtime):
 
 
 def test_after_an_error_products_are_what_they_were():
-    with pytest.raises(RuntimeError, match="lost"), products_in("tf32"):
+    with pytest.raises(RuntimeError, match="lost"), use_product_precision("tf32"):
         raise RuntimeError("lost")
     assert torch.get_float32_matmul_precision() == "highest"
 
@@ -231,7 +231,9 @@ def test_evaluations_are_in_full_precision():
         for precision in ("full", "bf16")
     )
     examples = Examples(full.objective.x, full.objective.y)
-    losses = [score(sim.objective, sim.start, LocalParts(), examples, 4) for sim in (full, low)]
+    losses = [
+        score_model(sim.objective, sim.start, LocalParts(), examples, 4) for sim in (full, low)
+    ]
     assert losses[0] == losses[1]
 
 

@@ -31,7 +31,7 @@ GUARDED = {
     "fedlocal/cli/processes.py": "hydra.launcher.n_jobs is refused",
     "hydra_plugins/fedlocal_sweeps.py": "hydra.launcher.n_jobs is refused",
     "fedlocal/cli/teardown.py": "Windows loads ucrtbase",
-    "fedlocal/flower/engine.py": "check_system",
+    "fedlocal/flower/engine.py": "check_operating_system",
     "fedlocal/flower/process_groups.py": "runtime=flower is refused",
     "fedlocal/flower/client/worker.py": "no worker starts without /proc",
     "fedlocal/flower/client/worker_process.py": "no worker starts without /proc",
@@ -84,7 +84,11 @@ def train(rounds, method=None, **given):
 
 
 def test_memory_is_managed_without_glibc(windows):
-    for call in (memory.return_freed, memory.keep_one_heap, memory.keep_large_blocks.__wrapped__):
+    for call in (
+        memory.release_freed_memory,
+        memory.keep_one_heap,
+        memory.keep_large_blocks.__wrapped__,
+    ):
         call()
     with track_peak_memory(torch.device("cpu")) as peak:
         assert peak() >= 0 and not windows

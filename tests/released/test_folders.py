@@ -16,7 +16,7 @@ from fedlocal.report.command import main as report
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.results.result_files import write_summary
-from fedlocal.utils.formats import FORMAT, with_former_settings
+from fedlocal.utils.formats import FORMAT, apply_legacy_settings
 from partitions import storage
 from tests.released.stored import (
     DATA_LENGTH,
@@ -232,4 +232,4 @@ def test_everything_has_one_number():
 )
 def test_the_reading_of_texts_in_earlier_runs(data, version, stored_reading, kept):
     config = {"dataset": {"_target_": f"fedlocal.data.{data}"} | stored_reading}
-    assert with_former_settings(config, version)["dataset"]["reading"] == kept
+    assert apply_legacy_settings(config, version)["dataset"]["reading"] == kept

@@ -11,7 +11,7 @@ import pytest
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.config.stored_split import keep_split
+from fedlocal.config.stored_split import restore_data_split
 from tests.released.stored_splits import CASES, prepare_sweep
 from tests.support.data.splits import number_rows, read_losses, read_sets, split_plainly, watch_rows
 
@@ -92,7 +92,7 @@ def test_a_node_rebuilds_the_rows_from_the_overrides_of_its_server(here, monkeyp
     unpack(V0_7, here)
     monkeypatch.syspath_prepend(here)
     line = " ".join(prepare_sweep("plain", here)[1:]).replace("seed=0,1", "seed=1")
-    [kept] = keep_split(compose(line).cfg, here / "plain/1")
+    [kept] = restore_data_split(compose(line).cfg, here / "plain/1")
     job = build(compose(f"{line} {shlex.quote(f'++{kept}')}").cfg)
     began = split_plainly(here / "seed_at_top.py", calls=2)
     assert {*number_rows(job.simulation.clients.x)} == began["train"]

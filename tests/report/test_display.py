@@ -8,8 +8,8 @@ from matplotlib.figure import Figure
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
 from fedlocal.report import write
 from fedlocal.report.command import main
-from fedlocal.report.figures.heat_maps import heat_maps
-from fedlocal.report.printing import Names
+from fedlocal.report.figures.heat_maps import build_heat_maps
+from fedlocal.report.printing import DisplayNames
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.for_paper import build_paper_tables
@@ -22,8 +22,8 @@ from tests.support.report.folders import cells, method_folder, run_folder
 
 @pytest.fixture(autouse=True)
 def without_overview_figures(monkeypatch):
-    monkeypatch.setattr(write, "draw", lambda *_: None)
-    monkeypatch.setattr(write, "draw_heat", lambda *_: None)
+    monkeypatch.setattr(write, "draw_training_curves", lambda *_: None)
+    monkeypatch.setattr(write, "draw_heat_maps", lambda *_: None)
 
 
 def add_run(sweep, method, *overrides, **options):
@@ -85,7 +85,7 @@ def test_a_heat_map_has_a_row_for_each_of_the_users_methods(tmp_path):
         for clients in (2, 4):
             add_run(tmp_path, method, f"K={clients}")
     found = report(tmp_path, percent=True)
-    (one,) = heat_maps(
+    (one,) = build_heat_maps(
         found.heat_groups, found.heat_map_keys, "test_accuracy", found.figure_options.names
     )
     assert (one.rows, one.columns, one.cells[2][1].text) == (
@@ -94,7 +94,7 @@ def test_a_heat_map_has_a_row_for_each_of_the_users_methods(tmp_path):
         "90.0",
     )
     given = report(tmp_path, heat="K,_target_")
-    assert heat_maps(
+    assert build_heat_maps(
         given.heat_groups, given.heat_map_keys, "test_accuracy", given.figure_options.names
     )
 
@@ -126,7 +126,7 @@ def test_percent_in_tables(sweep, capsys):
 
 
 def test_only_fractions_are_converted():
-    names = Names(percent=True)
+    names = DisplayNames(percent=True)
     converted = "best_test_accuracy client_accuracy_worst10 test_macro_f1 test_top_k sensitivity"
     assert {*map(names.get_display_factor, converted.split())} == {100}
     assert {

@@ -2,7 +2,7 @@
 
 import json
 
-from fedlocal.report.analysis.final_metrics import Finals, direction
+from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.tables import tabulate_runs
@@ -20,4 +20,4 @@ def test_counts_change_no_table_and_have_no_direction(tmp_path):
     groups = group_runs(runs)
     assert tabulate_runs(runs).equals(before) and len(groups) == 1
     for key in entries:
-        assert key not in Finals(groups).metrics and direction(key, groups) == 0
+        assert key not in FinalResults(groups).metrics and get_metric_direction(key, groups) == 0

@@ -2,7 +2,7 @@
 
 import json
 
-from fedlocal.report.figures.curves import draw
+from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.runs import Group, read_runs
 
 ROWS = (
@@ -14,5 +14,5 @@ ROWS = (
 def test_it_has_a_picture_without_curves(tmp_path):
     (tmp_path / "metrics.csv").write_text(ROWS)
     (tmp_path / "summary.json").write_text(json.dumps({"choices": {}, "config": {"H": 1}}))
-    draw([Group("", {}, (*read_runs([tmp_path]),))], tmp_path / "curves.png")
+    draw_training_curves([Group("", {}, (*read_runs([tmp_path]),))], tmp_path / "curves.png")
     assert (tmp_path / "curves.png").read_bytes().startswith(b"\x89PNG")

@@ -20,7 +20,7 @@ from tests.support.report.texts import TEXTS
 
 def read_terminal(text):
     console = Console(file=io.StringIO(), width=1000)
-    console.print(escaping.terminal(text))
+    console.print(escaping.escape_rich(text))
     return console.file.getvalue().rstrip("\n")
 
 
@@ -33,11 +33,11 @@ def cells(markdown):
 
 
 def read_markdown(text):
-    return cells(f"| a |\n|:--|\n| {escaping.markdown(text)} |\n")[1]
+    return cells(f"| a |\n|:--|\n| {escaping.escape_markdown(text)} |\n")[1]
 
 
 def read_python_markdown(text):
-    page = markdown(f"| a |\n|:--|\n| {escaping.markdown(text)} |\n", extensions=["tables"])
+    page = markdown(f"| a |\n|:--|\n| {escaping.escape_markdown(text)} |\n", extensions=["tables"])
     (cell,) = ElementTree.fromstring(page).iter("td")
     assert not len(cell)
     return cell.text
@@ -45,18 +45,18 @@ def read_python_markdown(text):
 
 def test_the_renderer_of_mkdocs_shows_texts_as_they_were_typed():
     for text in (*TEXTS, "<script>a</script>", "R&D ~$5 &amp;"):
-        assert read_python_markdown(text) == read_markdown(text) == escaping.visible(text)
+        assert read_python_markdown(text) == read_markdown(text) == escaping.escape_controls(text)
 
 
 def read_latex(text):
-    found = LatexNodes2Text(strict_latex_spaces=True).latex_to_text(escaping.latex(text))
+    found = LatexNodes2Text(strict_latex_spaces=True).latex_to_text(escaping.escape_latex(text))
     # It takes \textasciicircum for the accent.
     return found.replace("\u02c6", "^")
 
 
 def read_figure(text):
     figure, file = Figure(), io.StringIO()
-    figure.text(0, 0, escaping.figure(text))
+    figure.text(0, 0, escaping.escape_matplotlib(text))
     with rc_context({"svg.fonttype": "none"}):
         figure.savefig(file, format="svg")
     (found,) = ElementTree.fromstring(file.getvalue()).iter("{http://www.w3.org/2000/svg}text")
@@ -67,7 +67,7 @@ def read_figure(text):
 
 def read_csv(text):
     file = io.BytesIO()
-    pd.DataFrame({"a": [escaping.csv_cell(text)], "b": [-0.5]}).to_csv(file, index=False)
+    pd.DataFrame({"a": [escaping.escape_csv_cell(text)], "b": [-0.5]}).to_csv(file, index=False)
     (cell,) = pd.read_csv(io.BytesIO(file.getvalue()))["a"]
     assert cell[0] not in "=+-@"
     return cell.removeprefix("'") if text[0] in "=+-@" else cell
@@ -75,7 +75,7 @@ def read_csv(text):
 
 def test_texts_are_read_back_as_they_were_typed():
     for text in TEXTS:
-        shown = escaping.visible(text)
+        shown = escaping.escape_controls(text)
         assert shown.isprintable(), shown
         assert read_terminal(text) == read_markdown(text) == read_latex(text) == shown
         assert read_figure(text) == shown.replace("漢字", r"\u6f22\u5b57")
@@ -94,14 +94,14 @@ def test_a_report_has_them_in_every_file_and_on_the_terminal(tmp_path, capsys):
     assert (tmp_path / "heat.png").exists()
     printed = "".join(capsys.readouterr().out.split())
     drawn = "".join("".join(ElementTree.parse(figure).getroot().itertext()).split())
-    shown = [escaping.visible(text) for text in TEXTS]
+    shown = [escaping.escape_controls(text) for text in TEXTS]
     for name in ("summary", "groups"):
         assert {"own._note_", *shown} <= set(cells((tmp_path / f"{name}.md").read_text()))
         tex = LatexNodes2Text(strict_latex_spaces=True).latex_to_text(
             (tmp_path / f"{name}.tex").read_text()
         )
         column = pd.read_csv(tmp_path / f"{name}.csv")["own._note_"]
-        assert column.tolist() == [escaping.csv_cell(text) for text in TEXTS]
+        assert column.tolist() == [escaping.escape_csv_cell(text) for text in TEXTS]
         assert all(text.replace("^", "\u02c6") in tex for text in shown)
     for text in ("".join(text.split()) for text in shown):
         # The table folds long ones.

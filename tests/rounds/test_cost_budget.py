@@ -7,8 +7,8 @@ import fedlocal
 import strategies
 from fedlocal import Evaluate, Goal
 from fedlocal.config.search import choose_search_direction, choose_search_metric
-from fedlocal.report.analysis.final_metrics import Finals
-from fedlocal.report.analysis.series import AXES, series
+from fedlocal.report.analysis.final_metrics import FinalResults
+from fedlocal.report.analysis.series import AXES, compute_series
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import FinishedRun, Group, read_rows
 from fedlocal.rounds.cost_budget import CostBudget
@@ -113,7 +113,9 @@ def test_a_report_ranks_only_the_runs_near_their_budget(cli, here):
     runs = [read_run(here / "sweep" / name) for name in "012"]
     assert [len(run.history) for run in runs] == [6, 5, 2]
     report = build_report(runs, ReportOptions())
-    assert [one.is_rankable for one in Finals(report.groups).summarize_metric("train_loss")] == [
+    assert [
+        one.is_rankable for one in FinalResults(report.groups).summarize_metric("train_loss")
+    ] == [
         False,
         True,
         False,
@@ -146,4 +148,4 @@ def test_a_mean_curve_ends_at_the_budget(tmp_path):
         return FinishedRun(label="", folder=tmp_path, summary=summary, history=rows)
 
     group = Group("", {}, (create_run(2, 4), create_run(1, 2, 3, 4)))
-    assert series(group, "loss", AXES[-1]).x == [1.5, 3, 3.5, 4]
+    assert compute_series(group, "loss", AXES[-1]).x == [1.5, 3, 3.5, 4]

@@ -7,7 +7,7 @@ import pytest
 import fedlocal
 import strategies
 from fedlocal.objective.metrics import TopK
-from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.analysis.final_metrics import get_metric_direction
 from fedlocal.report.command import main as report
 from fedlocal.rounds.directions import infer_direction
 from fedlocal.rounds.goal import is_larger_better
@@ -55,7 +55,7 @@ def test_a_metric_of_the_user_declares_its_direction(tmp_path, higher):
     ],
 )
 def test_goals_and_reports_read_a_name_alike(column, sign):
-    assert direction(column) == sign and is_larger_better(column) == (sign > 0)
+    assert get_metric_direction(column) == sign and is_larger_better(column) == (sign > 0)
 
 
 NAMES = {

@@ -14,7 +14,7 @@ import fedlocal.rounds.synchronous
 from fedlocal import DropOut
 from fedlocal.rounds.ledger import Ledger, RoundRecord
 from fedlocal.rounds.messages.packing import Header, build_dense_layout, pack, unpack
-from fedlocal.rounds.server import server_round
+from fedlocal.rounds.server import run_server_round
 from fedlocal.runtime import Loop
 from fedlocal.slots.compress import (
     QSGD,
@@ -26,7 +26,7 @@ from fedlocal.slots.compress import (
     TopK,
 )
 from fedlocal.slots.sampling import UniformSampling
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import take
 from strategies.double_compression import double_compression
 from strategies.fedavg import fedavg
@@ -60,7 +60,7 @@ class Wire:
         return states, uploads
 
     def server_round(self, strategy, state, *rest):
-        after, message = server_round(strategy, state, *rest)
+        after, message = run_server_round(strategy, state, *rest)
         self.strategy = strategy
         self.before.append(state)
         self.after.append(after)
@@ -70,7 +70,7 @@ class Wire:
 
 def run(monkeypatch, strategy, dtype, **options):
     wire = Wire()
-    monkeypatch.setattr(fedlocal.rounds.synchronous, "server_round", wire.server_round)
+    monkeypatch.setattr(fedlocal.rounds.synchronous, "run_server_round", wire.server_round)
     problem = two_layers()
     result = fedlocal.simulate(
         problem.model(),
@@ -162,7 +162,7 @@ def check(monkeypatch, strategy, options, dtype):
             message = unpack(data, layout, dtype)[1][0]
             if is_change:
                 count = wire.strategy.downlink.noise_size(size)
-                draws = generator(SEED, Purpose.DOWNLINK, 0, t - 1).random(count)
+                draws = create_generator(SEED, Purpose.DOWNLINK, 0, t - 1).random(count)
                 noise = torch.from_numpy(draws).to(dtype)
                 message = held[client][1] + wire.strategy.downlink.decode(message, noise, size)
             held[client] = (t, message)

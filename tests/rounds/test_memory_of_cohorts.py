@@ -20,7 +20,7 @@ from fedlocal.rounds.sum_readers import list_stack_readers
 from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.runs.callbacks import Callback
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
@@ -245,7 +245,7 @@ def test_a_callback_reads_the_last_whole_round_after_one_breaks_off(failing):
 def test_the_loop_frees_no_state_unless_it_is_told_to():
     sim, kept = ragged.simulation(strategies.scaffold(0.1, 2)), []
     with as_if_large():
-        run(sim, initial_progress(sim), kept.append)
+        run_to_completion(sim, initial_progress(sim), kept.append)
     assert not torch.equal(*(each.state.clients.everyone().correction.own for each in kept[:2]))
 
 
@@ -301,12 +301,12 @@ def test_an_initial_state_keeps_its_values(value):
 @pytest.mark.parametrize(("growth", "trims"), [([0, 1, 0, 1] * 3, 1), ([*range(12)], 3)])
 def test_the_heap_is_trimmed_when_it_grows_and_not_when_it_is_reused(growth, trims, monkeypatch):
     calls, sizes = [], iter(growth)
-    monkeypatch.setattr(buffer_pool, "return_freed", lambda: calls.append(1))
+    monkeypatch.setattr(buffer_pool, "release_freed_memory", lambda: calls.append(1))
     monkeypatch.setattr(
         "psutil.Process.memory_info",
-        lambda _: SimpleNamespace(rss=1 + 2 * buffer_pool.SLACK * next(sizes)),
+        lambda _: SimpleNamespace(rss=1 + 2 * buffer_pool.HEAP_SLACK_BYTES * next(sizes)),
     )
     pool = BufferPool()
     for _ in growth:
-        pool.trim_heap(buffer_pool.MEASURED_AFTER)
+        pool.trim_heap(buffer_pool.MEASUREMENT_INTERVAL_BYTES)
     assert len(calls) == trims

@@ -10,7 +10,7 @@ import fedlocal
 import strategies
 from fedlocal.flower.client.slot_responder import _read_stored_state
 from fedlocal.flower.node import Node
-from fedlocal.flower.records import write_state
+from fedlocal.flower.records import encode_node_state
 from fedlocal.rounds.attacks import ALIE
 from fedlocal.rounds.client_init import init_client
 from fedlocal.rounds.client_table import ClientTable
@@ -77,7 +77,7 @@ def test_a_result_its_pickle_and_a_callback_have_the_values(kind, runtime, caplo
 
 @pytest.mark.parametrize(("limit", "is_stored"), [(5 * 57, True), (5 * 57 - 1, False)])
 def test_the_limit_counts_shared_and_personal_parameters(limit, is_stored, monkeypatch):
-    monkeypatch.setattr("fedlocal.vectors.running_sums.LARGEST_STACK", limit)
+    monkeypatch.setattr("fedlocal.vectors.running_sums.MAX_STACK_ELEMENTS", limit)
     states = simulate(Momentum(0.1, "reset"), personal=["2"]).client_states
     assert states.inner.velocity.any() == is_stored
 
@@ -92,7 +92,9 @@ def test_a_checkpoint_without_them_resumes(tmp_path, monkeypatch, caplog):
     problem = ragged.small_model(), ragged.ragged_clients(), strategy
     with monkeypatch.context() as patch:
         # As in version 0.5.
-        patch.setattr("fedlocal.rounds.population.add_small_buffers", lambda state, *_: state)
+        patch.setattr(
+            "fedlocal.rounds.population.add_optimizer_state_if_small", lambda state, *_: state
+        )
         fedlocal.simulate(*problem, 2, resume=tmp_path)
     resumed = fedlocal.simulate(*problem, 4, resume=tmp_path)
     assert torch.equal(resumed.params, fedlocal.simulate(*problem, 4).params)
@@ -119,6 +121,8 @@ def test_a_node_reads_a_state_that_has_them():
     sim = ragged.simulation(strategies.scaffold(0.1, 2, momentum=0.9))
     node = Node(sim, sim.honest)
     states = tree_map(torch.randn_like, repeat(init_client(sim.strategy, sim.start), 10))
-    read = _read_stored_state(node, write_state("run", node.init()._replace(states=states)), "run")
+    read = _read_stored_state(
+        node, encode_node_state("run", node.init()._replace(states=states)), "run"
+    )
     assert read.states.inner == ()
     assert torch.equal(read.states.correction.own, states.correction.own)

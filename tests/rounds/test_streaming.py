@@ -16,7 +16,7 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.extensions.order import attach_extensions
-from fedlocal.rounds.memory_needs import single_update_readers
+from fedlocal.rounds.memory_needs import list_single_update_readers
 from fedlocal.rounds.reset_buffers import drop_optimizer_state, is_optimizer_state_reset
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction, ReadsSums
@@ -103,7 +103,7 @@ def test_sampled_clients_with_unequal_steps_and_batch_norm(name, block):
 @pytest.mark.parametrize("clusters", [1, 3])
 def test_clients_that_choose_a_model(clusters, runtime, block):
     strategy = strategies.ifca(0.05, 2, clusters, spread=0.5)
-    assert single_update_readers(ragged.simulation(strategy)) == []
+    assert list_single_update_readers(ragged.simulation(strategy)) == []
     check_paths(lambda: ragged.simulation(strategy, runtime, participation=0.8), block)
 
 
@@ -125,7 +125,7 @@ def test_private_means(mean, block):
     # About half of the updates are longer.
     mixing = mean(clip=0.08, noise=0.1, expected=4.0, num_clients=len(ragged.SIZES))
     strategy = replace(strategies.fedavg(0.05, 2), mixing=mixing)
-    assert single_update_readers(ragged.simulation(strategy)) == []
+    assert list_single_update_readers(ragged.simulation(strategy)) == []
     check_paths(lambda: ragged.simulation(strategy, participation=0.8), block)
 
 
@@ -147,7 +147,7 @@ def test_a_subclass_of_a_private_mean_gets_the_stack():
         pass
 
     strategy = replace(strategies.fedavg(0.01, 2), mixing=Own())
-    assert single_update_readers(ragged.simulation(strategy)) == ["mixing=Own"]
+    assert list_single_update_readers(ragged.simulation(strategy)) == ["mixing=Own"]
 
 
 def test_a_sampling_that_observes_norms():
@@ -270,13 +270,13 @@ class BySteps(Correction, ReadsSums):
 
 def test_a_subclass_that_overrides_mix_gets_the_stack():
     strategy = replace(strategies.fedavg(0.01, 2), mixing=Largest("examples"))
-    assert single_update_readers(ragged.simulation(strategy)) == ["mixing=Largest"]
+    assert list_single_update_readers(ragged.simulation(strategy)) == ["mixing=Largest"]
     check_paths(lambda: ragged.simulation(strategy), 1)
 
 
 def test_a_users_component_opts_in():
     strategy = replace(strategies.fedavg(0.01), correction=BySteps(), period=Epochs(2))
-    assert single_update_readers(ragged.simulation(strategy)) == []
+    assert list_single_update_readers(ragged.simulation(strategy)) == []
     check_paths(lambda: ragged.simulation(strategy), 1)
 
 

@@ -75,13 +75,13 @@ def threads(monkeypatch):
     """The number of threads in each round so far. The first run is killed in its fourth round."""
     counts = []
 
-    def advance(sim, state, original=single_round.advance):
+    def advance(sim, state, original=single_round.run_single_round):
         counts.append(torch.get_num_threads())
         if len(counts) == 4:
             raise Killed
         return original(sim, state)
 
-    monkeypatch.setattr(single_round, "advance", advance)
+    monkeypatch.setattr(single_round, "run_single_round", advance)
     return counts
 
 

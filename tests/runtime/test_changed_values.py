@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal import simulate
-from fedlocal.objective.checks.model_traits import inspect
+from fedlocal.objective.checks.model_traits import inspect_model
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
@@ -455,5 +455,5 @@ def test_another_thread_may_draw_random_numbers():
                 thread.join()
         return F.cross_entropy(output, target)
 
-    inspect(nn.Linear(4, 3), loss, torch.randn(8, 4), torch.randint(0, 3, (8,)))
+    inspect_model(nn.Linear(4, 3), loss, torch.randn(8, 4), torch.randint(0, 3, (8,)))
     assert threads[0].ident is not None

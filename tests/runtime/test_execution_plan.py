@@ -11,7 +11,7 @@ from fedlocal.runtime import Vmapped, execution_plan, group_size
 from fedlocal.runtime.step_probe import StepProbe
 from fedlocal.runtime.tracing import trace
 from fedlocal.runtime.tracing.flop_count import count_flops, count_graph_flops
-from fedlocal.utils.torch_private import in_transform, is_fake_tensor
+from fedlocal.utils.torch_private import is_fake_tensor, is_in_func_transform
 from strategies import diloco, fedavg, scaffold
 
 
@@ -25,7 +25,7 @@ def counts(monkeypatch):
         monkeypatch.setattr(owner, name, lambda *given: counts.update([key]) or function(*given))
 
     count(StepProbe, "count_gradient_flops", "counted gradient")
-    count(execution_plan, "why_not_batched", "vmap trial")
+    count(execution_plan, "find_batching_obstacle", "vmap trial")
     return counts
 
 
@@ -34,7 +34,7 @@ def planned(counts, model, runtime, shape, batch_size=4, strategy=None, clients=
 
     def note(module, given):
         if is_fake_tensor(torch.func.debug_unwrap(given[0])):
-            counts["vmapped trace" if in_transform() else "single trace"] += 1
+            counts["vmapped trace" if is_in_func_transform() else "single trace"] += 1
 
     model.register_forward_pre_hook(note)
     data = [(torch.randn(batch_size, *shape), torch.arange(batch_size) % 3)] * clients
@@ -70,15 +70,15 @@ def test_a_small_model_with_a_large_step_is_traced_once_and_without_vmap(counts)
 
 @pytest.mark.parametrize("settings", [{"executor": "sequential"}, {"clients_per_batch": 1}])
 def test_a_sequential_run_is_traced_once_and_without_vmap(monkeypatch, counts, settings):
-    monkeypatch.setattr(execution_plan, "HEAVY", 0)
+    monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
     about = planned(counts, perceptron(100), Vmapped(program="recorded", **settings), (1024,), 32)
     assert about == "sequential: 6 clients, in parallel threads; local steps recorded"
     assert counts == {"counted gradient": 1, "single trace": 1}
 
 
 def test_vmap_is_not_tried_for_groups_of_one_that_run_side_by_side(monkeypatch, counts):
-    monkeypatch.setattr(execution_plan, "HEAVY", 0)
-    monkeypatch.setattr(group_size, "LEAST_FLOPS", 0)
+    monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
+    monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)
     about = planned(counts, perceptron(8), Vmapped(program="recorded"), (1024,), clients=3)
     assert about == "sequential: 3 clients, in parallel threads; local steps recorded"
     assert "vmap trial" not in counts
@@ -112,5 +112,5 @@ def test_a_graph_has_the_operation_count_of_its_execution(mapped):
     gradient = torch.func.grad(loss, (0, 1))
     tensors = torch.randn(2, 4, 3, 3, 3), torch.randn(2, 5, 16), torch.randn(2, 6, 3, 4, 4)
     tensors = tensors if mapped else tuple(tensor[0] for tensor in tensors)
-    graph, _ = trace.record(torch.vmap(gradient) if mapped else gradient, tensors)
+    graph, _ = trace.trace_function(torch.vmap(gradient) if mapped else gradient, tensors)
     assert count_graph_flops(graph) == count_flops(lambda: graph(*tensors)) > 0

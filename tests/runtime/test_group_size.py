@@ -1,22 +1,27 @@
 import numpy as np
 import torch
 
-from fedlocal.runtime.group_size import CPU_BYTES, group_size, groups, peak_bytes
-from fedlocal.runtime.tracing.trace import record
+from fedlocal.runtime.group_size import (
+    CPU_BYTES,
+    choose_group_size,
+    estimate_peak_bytes,
+    split_into_groups,
+)
+from fedlocal.runtime.tracing.trace import trace_function
 
 
 def test_groups_are_as_equal_as_can_be():
-    sizes = [len(group) for group in groups(np.arange(100), 64)]
+    sizes = [len(group) for group in split_into_groups(np.arange(100), 64)]
     assert sizes == [50, 50]
-    assert [len(g) for g in groups(np.arange(7), 3)] == [3, 2, 2]
-    assert np.array_equal(np.concatenate(groups(np.arange(7), 3)), np.arange(7))
+    assert [len(g) for g in split_into_groups(np.arange(7), 3)] == [3, 2, 2]
+    assert np.array_equal(np.concatenate(split_into_groups(np.arange(7), 3)), np.arange(7))
 
 
 def test_size_follows_the_memory():
     x = torch.zeros(10, 4)
 
     def size(executor, need):
-        return group_size(executor, 10, lambda: need, x)
+        return choose_group_size(executor, 10, lambda: need, x)
 
     assert size("auto", 1) == size("vectorised", CPU_BYTES) == 10
     assert size("auto", CPU_BYTES // 3) == size("chunked", CPU_BYTES // 3) == 3
@@ -28,9 +33,9 @@ def test_nothing_is_measured_where_nothing_depends_on_it():
         raise AssertionError
 
     x = torch.zeros(4)
-    assert group_size("vectorised", 9, never, x) == 9
-    assert group_size("sequential", 9, never, x) == 1
-    assert group_size("auto", 1, never, x) == 1
+    assert choose_group_size("vectorised", 9, never, x) == 9
+    assert choose_group_size("sequential", 9, never, x) == 1
+    assert choose_group_size("auto", 1, never, x) == 1
 
 
 def test_peak_counts_what_is_alive_at_once_and_views_never():
@@ -43,8 +48,8 @@ def test_peak_counts_what_is_alive_at_once_and_views_never():
         d = c.exp()  # a is gone
         return d.sum()
 
-    graph, _ = record(chain, (x,))
-    assert peak_bytes(graph) == 800
+    graph, _ = trace_function(chain, (x,))
+    assert estimate_peak_bytes(graph) == 800
 
 
 def test_parts_of_a_split_are_views():
@@ -52,5 +57,5 @@ def test_parts_of_a_split_are_views():
         a, b = torch.split(x + 1, 50)
         return a * b
 
-    graph, _ = record(halves, (torch.rand(100),))
-    assert peak_bytes(graph) == 600
+    graph, _ = trace_function(halves, (torch.rand(100),))
+    assert estimate_peak_bytes(graph) == 600

@@ -16,7 +16,7 @@ from fedlocal.cli.main import main
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runtime import Distributed
-from fedlocal.utils.launchers import PORTS, export_torchrun_variables, find_tasks
+from fedlocal.utils.launchers import PORTS, export_torchrun_variables, find_task_group
 from tests.support.ranks import run_tasks, srun_variables
 
 # The schedule's length follows from `rounds`, and a longer resume keeps it.
@@ -39,7 +39,9 @@ def command(arguments, signal_at=None):
 
     sys.argv = ["fedlocal", *(one.replace("{rank}", rank) for one in arguments)]
     # Drawing the curves takes longer than the run.
-    no_curves = patch("fedlocal.jobs.run_files.draw", lambda groups, path: path.touch())
+    no_curves = patch(
+        "fedlocal.jobs.run_files.draw_training_curves", lambda groups, path: path.touch()
+    )
     with patch.object(RankTrainer, "step", signalled), no_curves:
         main()
 
@@ -164,7 +166,7 @@ def test_the_variables_of_a_step_on_several_nodes():
         step = srun_variables(5, 8) | {"SLURM_LOCALID": "1", "SLURM_STEP_NODELIST": "gpu[08-09]"}
         with patch.dict(os.environ, step | changed, clear=True):
             export_torchrun_variables()
-            assert find_tasks() is None
+            assert find_task_group() is None
             names = "RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT"
             return [os.environ.get(name) for name in names]
 

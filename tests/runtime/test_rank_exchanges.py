@@ -248,7 +248,7 @@ def list_events(case):
 
         return start
 
-    def wait(transfers, function=group._wait_for):
+    def wait(transfers, function=group._wait_for_transfers):
         function(transfers)
         events.extend(")" * in_flight.pop(transfer) for transfer in transfers)
 
@@ -262,10 +262,10 @@ def list_events(case):
 
     starts = {name: record_start(name) for name in ("all_reduce", "all_gather", "broadcast")}
     with (
-        record(client, "_encode", "e"),
+        record(client, "_encode_update", "e"),
         record(client.Client, "step", "s"),
         patch.multiple(dist, **starts),
-        patch.object(group, "_wait_for", wait),
+        patch.object(group, "_wait_for_transfers", wait),
     ):
         clients = [ragged.ragged_clients()[0]] * 6
         case = case | {"model": create_model, "buffers": "personal", "clients": clients}

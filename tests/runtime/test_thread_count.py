@@ -12,19 +12,19 @@ from tests.support.problems.ragged import simulation
 @pytest.fixture
 def two_threads():
     before = torch.get_num_threads()
-    thread_count._threads_of_process.cache_clear()
+    thread_count._get_default_thread_count.cache_clear()
     torch.set_num_threads(2)
     yield
     torch.set_num_threads(before)
-    thread_count._threads_of_process.cache_clear()
+    thread_count._get_default_thread_count.cache_clear()
 
 
 def test_the_number_follows_from_the_run(two_threads, monkeypatch):
     small, pictures = simulation(local_sgd(0.1, 1)), of_pictures(local_sgd(0.1, 1))
     found = []
     for sim in (pictures, small, pictures):
-        thread_count.choose_threads(sim)
+        thread_count.set_thread_count(sim)
         found.append(torch.get_num_threads())
-    monkeypatch.setattr(thread_count, "SMALL", 1)
-    thread_count.choose_threads(small)
+    monkeypatch.setattr(thread_count, "SMALL_STEP_MULTIPLICATIONS", 1)
+    thread_count.set_thread_count(small)
     assert [*found, torch.get_num_threads()] == [2, 1, 2, 2]

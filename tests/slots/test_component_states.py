@@ -14,7 +14,7 @@ from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.identity import identify_run
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
 from fedlocal.slots.period import Epochs
@@ -81,7 +81,7 @@ def test_what_a_sampling_is_told():
     )
     clock = Clock(seconds_per_step=[1, 2, 3, 4, 5], latency_seconds=0, bandwidth_bytes=np.inf)
     sim = with_options(sim, clock=clock, deadline=Deadline(7.0, "next_round"))
-    told = run(sim, initial_progress(sim)).state.sampling
+    told = run_to_completion(sim, initial_progress(sim)).state.sampling
     # Client 1 does not answer, and those after 2 are late.
     assert (told.round_index, told.invited.tolist()) == (0, [0, 1, 2, 3, 4])
     assert (told.clients.tolist(), told.seconds.tolist()) == ([0, 2], [2, 6])
@@ -92,10 +92,10 @@ def test_its_state_is_in_checkpoints_and_on_the_server_of_nodes(tmp_path):
     sim = ragged.simulation(BY_LOSS, rounds=6, participation=0.4)
     _, whole, ledger = in_process(sim)
     half = replace(sim, rounds=3)
-    progress = run(half, initial_progress(half))
+    progress = run_to_completion(half, initial_progress(half))
     save_checkpoint(tmp_path, Checkpoint(identify_run(sim), progress))
     loaded = load_checkpoint(tmp_path, torch.device("cpu"))
-    again = run(sim, loaded.progress).state
+    again = run_to_completion(sim, loaded.progress).state
     _, remote, on_nodes = Rig(sim, 2).run()
     for state in (again, remote):
         assert np.array_equal(state.sampling, whole.sampling)

@@ -16,7 +16,7 @@ import fedlocal
 from fedlocal.flower.user_app.optimiser import (
     can_send_state_dict,
     check_loop_strategy,
-    check_states,
+    check_strategy_states,
 )
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.guard import Guard
@@ -137,7 +137,7 @@ def test_state_on_self_gives_one_method_in_every_runtime(slot, make, calls):
 
 
 def test_state_on_self_does_not_depend_on_the_length_of_a_run(monkeypatch):
-    monkeypatch.setattr("fedlocal.runtime.execution_plan.RECORD_FROM", 4 * H)
+    monkeypatch.setattr("fedlocal.runtime.execution_plan.MIN_TRACED_STEPS", 4 * H)
     with pytest.warns(UserWarning, match="InCorrect"):
         short, long = (
             simulate(replace(fedavg(0.1, H), correction=InCorrect()), rounds) for rounds in (3, 4)
@@ -154,7 +154,7 @@ def test_state_on_self_is_found_inside_of_wrappers():
 
 
 def test_state_on_self_in_a_cohort_that_is_streamed(monkeypatch):
-    monkeypatch.setattr("fedlocal.rounds.streaming.is_large", lambda *sizes: True)
+    monkeypatch.setattr("fedlocal.rounds.streaming.is_too_large_to_stack", lambda *sizes: True)
     part = InCorrect()
     with pytest.warns(UserWarning, match="InCorrect"):
         simulate(replace(fedavg(0.1, H), correction=part), runtime=RECORDED)
@@ -441,7 +441,7 @@ def test_a_flower_app_checks_a_correction_with_the_real_vector():
     method = replace(local_sgd(0.1, H), correction=kind())
     check_loop_strategy(method)
     with pytest.raises(ValueError, match="its own control variate"):
-        check_states(method, torch.zeros(P))
+        check_strategy_states(method, torch.zeros(P))
     assert lengths == {("control", P)}
 
 

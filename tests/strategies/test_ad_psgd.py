@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from strategies.ad_psgd import ad_psgd
 from tests.oracles.ad_psgd import ad_psgd as oracle
 from tests.support.choices import every_pair
@@ -16,7 +16,7 @@ ROUNDS = 6
 def on_a_ring(seed: int):
     def neighbour(i: int, count: int) -> int:
         both = sorted([(i - 1) % K, (i + 1) % K])
-        return both[int(2 * generator(seed, Purpose.NEIGHBOUR, i, count).random())]
+        return both[int(2 * create_generator(seed, Purpose.NEIGHBOUR, i, count).random())]
 
     return neighbour
 

@@ -2,7 +2,7 @@ import pytest
 import torch
 
 from fedlocal.slots import Round
-from strategies.afl import WorstMixture, afl, onto_simplex
+from strategies.afl import WorstMixture, afl, project_onto_simplex
 from strategies.minibatch_sgd import minibatch_sgd
 from tests.oracles.fair import afl as oracle
 from tests.oracles.fair import losses_of
@@ -44,8 +44,10 @@ def test_two_clients_of_the_reference(ascent, weights):
 
 
 def test_the_nearest_point_of_the_simplex():
-    assert onto_simplex(torch.tensor([2.5, 0.5])).tolist() == [1, 0]
-    assert onto_simplex(torch.tensor([0.2, 0.5, 0.3])).tolist() == pytest.approx([0.2, 0.5, 0.3])
+    assert project_onto_simplex(torch.tensor([2.5, 0.5])).tolist() == [1, 0]
+    assert project_onto_simplex(torch.tensor([0.2, 0.5, 0.3])).tolist() == pytest.approx(
+        [0.2, 0.5, 0.3]
+    )
 
 
 def test_equal_weights_are_minibatch_sgd():

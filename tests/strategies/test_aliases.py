@@ -10,7 +10,7 @@ import strategies
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.report.printing import Names
+from fedlocal.report.printing import DisplayNames
 from strategies.fedopt import fedopt
 from tests.support.runs import final
 from tests.support.strategies_in_conf import OF_FEDOPT, composed, options_of, strategy_of
@@ -38,14 +38,15 @@ def test_a_name_is_fedopt_with_its_server_optimizer(name, optimiser):
 
 @pytest.mark.parametrize(("name", "optimiser"), OF_FEDOPT.items())
 def test_legends_have_the_name_of_the_variant(name, optimiser):
-    spelled = Names().format_value("strategy", name)
+    spelled = DisplayNames().format_value("strategy", name)
     row = {"strategy": "fedopt", "strategy.optimiser": optimiser}
     other = {"strategy": "flora", "strategy.optimiser": "sgd"}
     assert spelled.lower() == name != spelled
-    assert Names().format_labels([row, other]) == [spelled, "FLoRA, optimiser = sgd"]
-    assert Names().format_settings(row, [*row]) == spelled
+    assert DisplayNames().format_labels([row, other]) == [spelled, "FLoRA, optimiser = sgd"]
+    assert DisplayNames().format_settings(row, [*row]) == spelled
     assert (
-        Names({"fedopt": "Ours"}).format_settings(row, [*row]) == f"Ours, optimiser = {optimiser}"
+        DisplayNames({"fedopt": "Ours"}).format_settings(row, [*row])
+        == f"Ours, optimiser = {optimiser}"
     )
 
 

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 import torch
 
-from strategies.apfl import Mixture, OwnShare, apfl
+from strategies.apfl import InterpolationState, Mixture, apfl
 from strategies.fedavg import fedavg
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.problems.two_clients import of_each, vector
@@ -14,7 +14,7 @@ ROUNDS = 3
 def test_worked_example():
     def step(view, own):
         companion = Mixture(0.25, learns=True)
-        state = OwnShare(own, (), torch.tensor(0.25).double(), torch.tensor(0.0).double())
+        state = InterpolationState(own, (), torch.tensor(0.25).double(), torch.tensor(0.0).double())
         state = companion.begin(state, view.start, None)
         after = companion.step(view.gradient(view.start), view.start, state, view)
         return companion.model(state, view.start).item(), after.own.item(), after.share.item()

@@ -5,7 +5,7 @@ import pytest
 from fedlocal.rounds.asynchronous import InFlight
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner.sgd import Momentum
@@ -105,6 +105,6 @@ def test_updates_in_flight_of_an_earlier_version_arrive():
     sim = simulation(async_local_sgd(0.1, 2))
     half = advanced(sim, init_run_state(sim), 2)
     stored = half._replace(in_flight=InFlight(*half.in_flight[:-1]))
-    ends = [advance(sim, state) for state in (half, stored)]
+    ends = [run_single_round(sim, state) for state in (half, stored)]
     assert largest_difference(ends[0][0], ends[1][0]) == 0
     assert ends[0][1]["staleness"] == ends[1][1]["staleness"]

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import strategies
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.slots.compress import DCT, ChunkedTopK, TopK
 from fedlocal.slots.compress.chunks import recover_coefficients
 from fedlocal.slots.inner.lr_schedules import StepRate
@@ -126,7 +126,7 @@ def test_an_option_holds_in_large_cohorts(name):
 def test_the_command_line_has_the_option(name):
     given = [f"strategy.{key}={value}" for key, value in OPTIONS[name].items()]
     period = {"sparse_loco": 15, "decoupled_diloco": 24}.get(name, 20)
-    found = strategy_of(composed(f"strategy={name}", f"H={period}", *given))
+    found = build_configured_strategy(composed(f"strategy={name}", f"H={period}", *given))
     default, expected = (getattr(strategies, name)(**options) for options in ({}, OPTIONS[name]))
     kinds = [[type(part) for _, part in each.components()] for each in (found, expected, default)]
     assert kinds[0] == kinds[1] != kinds[2]

@@ -3,7 +3,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.slots.compress import DCT, ChunkedTopK, TernGrad
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies import demo
@@ -46,4 +46,4 @@ def test_a_weight_without_gradients_stays_where_all_of_its_chunk_is_sent():
 
 
 def test_the_command_line_has_its_defaults():
-    assert strategy_of(composed("strategy=demo")) == demo()
+    assert build_configured_strategy(composed("strategy=demo")) == demo()

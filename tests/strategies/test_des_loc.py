@@ -7,7 +7,7 @@ from fedlocal.rounds.extensions.deadline import compute_max_traffic
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.rounds.messages.payload import pack_broadcast
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.slots.inner import AdamW
 from fedlocal.slots.inner.desynced import Desynced
@@ -54,7 +54,7 @@ def test_packed_broadcasts_and_deadlines_have_the_lengths_of_the_ledger():
     for _ in range(sim.rounds):
         packed = pack_broadcast(sim, state, 0, whole=True)
         up, down = compute_max_traffic(sim, plan_round(sim, state))
-        state, _, record = advance(sim, state)
+        state, _, record = run_single_round(sim, state)
         assert (record.uplink_bytes == up).all()
         assert {*record.downlink_bytes} == {*down} == {len(packed)}
 

@@ -3,7 +3,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.slots.compress import Cast
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.diloco import diloco
@@ -62,10 +62,10 @@ def test_a_schedule_of_the_outer_step_size_counts_rounds():
         outer.step()
         schedule.step()
     given = "strategy.lr=0.03", "H=4", f"rounds={ROUNDS}", "strategy.buffers=reset"
-    strategy = strategy_of(composed("strategy=diloco", "outer_rate=cosine", *given))
+    strategy = build_configured_strategy(composed("strategy=diloco", "outer_rate=cosine", *given))
     assert distance(simulate(PROBLEM, strategy, ROUNDS).params, weight) < 1e-12
     with pytest.raises(ValueError, match=r"schedule of strategy.outer_lr, which strategies.local"):
-        strategy_of(composed("outer_rate=cosine"))
+        build_configured_strategy(composed("outer_rate=cosine"))
 
 
 @pytest.mark.parametrize("option", ["momentum", "nesterov"])
@@ -76,5 +76,7 @@ def test_momentum_has_names_of_its_own(option):
 
 def test_both_links_are_compressed_as_given():
     links = {"uplink": Cast("fp4"), "downlink": Cast("bf16")}
-    strategy = strategy_of(composed("strategy=diloco", "H=4", "uplink=fp4", "downlink=bf16"))
+    strategy = build_configured_strategy(
+        composed("strategy=diloco", "H=4", "uplink=fp4", "downlink=bf16")
+    )
     assert strategy == diloco(period=4, **links) == replace(diloco(period=4), **links)

@@ -5,7 +5,7 @@ from torch import nn
 
 import fedlocal
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from strategies.ditto import Ditto, OwnModel, ditto
+from strategies.ditto import Ditto, DittoState, ditto
 from strategies.fedavg import fedavg
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.problems.two_clients import of_each, vector
@@ -17,7 +17,7 @@ ROUNDS = 3
 @pytest.mark.parametrize(("pull", "expected"), [(0.0, (0.405, 3.19)), (1.0, (0.5, 2.82))])
 def test_worked_example(pull, expected):
     def two_steps(view, own):
-        state = OwnModel(own, ())
+        state = DittoState(own, ())
         for _ in range(2):
             state = Ditto(pull).step(view.gradient(view.start), view.start, state, view)
         return state.model.item()

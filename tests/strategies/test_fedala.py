@@ -8,7 +8,7 @@ import torch
 
 import fedlocal
 from fedlocal.runtime import Loop
-from strategies.fedala import LastAndWeights, LearnedStart, fedala
+from strategies.fedala import LearnedStart, LearnedStartState, fedala
 from strategies.fedavg import fedavg
 from strategies.scaffold import ControlVariates
 from tests.support.choices import every_pair
@@ -28,7 +28,7 @@ ROUNDS = 4
 
 
 def test_worked_example():
-    state = LastAndWeights(vector(2.0), vector(1.0))
+    state = LearnedStartState(vector(2.0), vector(1.0))
     companion = LearnedStart()
     state = companion.begin(state, vector(1.0), lambda x: x - 4)
     assert state.weights.item() == 0 and companion.start(state, vector(1.0)).item() == 2

@@ -4,7 +4,7 @@ import torch
 
 from fedlocal.slots import Round
 from strategies.fedavg import fedavg
-from strategies.fedexp import Extrapolation, LastAnchor, fedexp
+from strategies.fedexp import Extrapolation, PreviousGlobalModel, fedexp
 from tests.support.problems.least_squares import (
     RUNTIMES,
     distance,
@@ -24,7 +24,7 @@ def test_three_clients_of_the_reference(rows, eps, factor):
     received, thirds = torch.tensor(rows, dtype=torch.float64), torch.full((3,), 1 / 3).double()
     info = Round(0, received, thirds, 1.0, torch.tensor(0.1), thirds, thirds)
     mixing, start = Extrapolation(eps=eps), torch.ones(1, 2, dtype=torch.float64)
-    move, state = mixing.mix(LastAnchor(start[0]), start, received, torch.arange(3), info)
+    move, state = mixing.mix(PreviousGlobalModel(start[0]), start, received, torch.arange(3), info)
     assert distance(move[0], factor * np.mean(rows, axis=0)) < 5e-5
     assert distance(mixing.consensus(state, start + move), start[0] + move[0] / 2) < 1e-12
 

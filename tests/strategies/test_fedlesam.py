@@ -5,7 +5,7 @@ import torch
 from fedlocal.slots import View
 from fedlocal.slots.correction import Chain
 from strategies.fedavg import fedavg
-from strategies.fedlesam import GloballySharpnessAware, LastReceived, fedlesam
+from strategies.fedlesam import GloballySharpnessAware, LastReceivedModel, fedlesam
 from strategies.scaffold import ControlVariates
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
@@ -15,7 +15,7 @@ LR, H, RHO = 0.05, 4, 0.3
 
 def test_a_perturbation_of_the_reference():
     start = torch.tensor([1.0, 2.0], dtype=torch.float64)
-    before = LastReceived(start + torch.tensor([0.3, -0.4]))
+    before = LastReceivedModel(start + torch.tensor([0.3, -0.4]))
     view = View(start, (), lambda point: point)
     at = GloballySharpnessAware(0.05).correct(start, start, before, view)
     assert distance(at - start, [0.03, -0.04]) < 1e-8

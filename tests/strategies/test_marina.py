@@ -3,7 +3,7 @@ import pytest
 
 from fedlocal.data.clients import Clients
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from strategies.marina import marina
 from tests.oracles import shifted as oracle
 from tests.support.problems.least_squares import distance, linear_gradient, simulate
@@ -23,7 +23,7 @@ from tests.support.strategies.shifted import (
 @pytest.mark.parametrize(("probability", "batch_size"), [(None, None), (0.3, 2)])
 def test_marina_follows_the_paper_and_counts_its_full_rounds(probability, batch_size):
     result = simulate(PROBLEM, marina(RATE, RANDOM, probability), ROUNDS, batch_size=batch_size)
-    tosses = [generator(0, Purpose.COIN, 0, t).random() for t in range(1, ROUNDS)]
+    tosses = [create_generator(0, Purpose.COIN, 0, t).random() for t in range(1, ROUNDS)]
     coins = [True, *(toss < (probability or 3 / 7) for toss in tosses)]
     assert 1 < sum(coins) < ROUNDS
     clients = Clients.of(PROBLEM.clients)

@@ -3,7 +3,7 @@ import pytest
 
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.mixing import as_graph
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from strategies import (
     d_psgd,
     moniqua,
@@ -15,7 +15,7 @@ from tests.support.strategies.gaps import client_gap
 
 
 def stochastic(values, t):
-    return np.floor(64 * values + generator(3, Purpose.NEIGHBOUR, 1, t).random(7)) / 64
+    return np.floor(64 * values + create_generator(3, Purpose.NEIGHBOUR, 1, t).random(7)) / 64
 
 
 def nearest(values, t):

@@ -2,7 +2,7 @@ from functools import partial
 
 import pytest
 
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from strategies import muloco
 from tests.oracles.chunks import by_tensor, statistical
 from tests.oracles.low_communication import compressed_diloco, muon
@@ -26,11 +26,11 @@ def test_without_loss_it_is_diloco_with_muon_inside():
     both = "H=3", "uplink=identity", "strategy.decayed=matrices", "strategy.weights=examples"
     ours = "strategy=muloco strategy.momentum=0.95 strategy.nesterov=true strategy.exclude=['1']"
     one, other = (
-        simulate(PROBLEM, strategy_of(composed(*words.split(), *both)), 4).params
+        simulate(PROBLEM, build_configured_strategy(composed(*words.split(), *both)), 4).params
         for words in (ours, "strategy=diloco inner=muon inner.exclude=['1']")
     )
     assert distance(one, other) == 0
 
 
 def test_the_command_line_has_its_defaults():
-    assert strategy_of(composed("strategy=muloco", "H=30")) == muloco()
+    assert build_configured_strategy(composed("strategy=muloco", "H=30")) == muloco()

@@ -20,7 +20,7 @@ from fedlocal.slots.compress import (
     TopK,
     Triggered,
 )
-from fedlocal.slots.compress.shifted import Shifted, ShiftedBroadcast, Tracked
+from fedlocal.slots.compress.shifted import ReceiverState, Shifted, ShiftedBroadcast
 from fedlocal.slots.correction import NoCorrection
 from strategies.diana import diana
 from strategies.ef21 import ef21
@@ -91,7 +91,7 @@ def test_a_node_that_holds_nothing_is_sent_the_shift_of_the_broadcast():
     state = final(sim)
     data = pack_broadcast(sim, state, 0, whole=True)
     held = unpack_broadcast(sim, data, 0, state.round_index, None)[0]
-    assert isinstance(held, Tracked)
+    assert isinstance(held, ReceiverState)
     model, shift = held
     assert torch.equal(model, state.server.anchor[0])
     assert torch.equal(shift.body, state.server.downlink.shift[0]) and shift.body.any()

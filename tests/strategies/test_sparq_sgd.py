@@ -3,7 +3,7 @@ import math
 import numpy as np
 import pytest
 
-from fedlocal.rounds.messages.packing import OVERHEAD, nbytes
+from fedlocal.rounds.messages.packing import OVERHEAD, count_message_bytes
 from fedlocal.slots.compress import (
     ErrorFeedback,
     Identity,
@@ -83,7 +83,7 @@ def test_silence_costs_a_byte():
     result, sent = check(strategy, etas, period, top_k(0.4), lambda t: c)
     # Three values of 8 bytes, three indices of 3 bits; a flag of one bit.
     spoken, silent = OVERHEAD + 1 + 24 + 2, OVERHEAD + 1
-    assert spoken == nbytes((strategy.uplink.layout(7), ((), ())), result.params.dtype)
+    assert spoken == count_message_bytes((strategy.uplink.layout(7), ((), ())), result.params.dtype)
     for record, who in zip(result.ledger.records, sent, strict=True):
         bytes_ = np.where(who, spoken, silent)
         # To both neighbours, and from both.

@@ -3,7 +3,7 @@ from math import ceil
 
 import pytest
 
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.slots.compress import BinMeans, ChunkedTopK, DecayedFeedback, Identity, TopK
 from strategies import diloco, sparse_loco
 from tests.oracles.chunks import by_tensor, statistical, top_of_chunks
@@ -31,8 +31,8 @@ def test_without_loss_it_is_diloco_without_outer_momentum():
 
 
 def test_the_command_line_has_its_defaults_and_one_decay():
-    assert strategy_of(composed("strategy=sparse_loco", "H=15")) == sparse_loco()
-    other = strategy_of(composed("strategy=sparse_loco", "uplink=topk"))
+    assert build_configured_strategy(composed("strategy=sparse_loco", "H=15")) == sparse_loco()
+    other = build_configured_strategy(composed("strategy=sparse_loco", "uplink=topk"))
     assert other.uplink == DecayedFeedback(TopK(0.01), 0.95)
     with pytest.raises(ValueError, match="give the compressor alone, and set error_decay"):
-        strategy_of(composed("strategy=sparse_loco", "+uplink.decay=0.5"))
+        build_configured_strategy(composed("strategy=sparse_loco", "+uplink.decay=0.5"))

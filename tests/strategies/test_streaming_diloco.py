@@ -11,7 +11,7 @@ from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.runs.results.retimed import replay
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.compress.masked import Fragments
-from fedlocal.slots.mixing.partial import PartialMean, in_parts
+from fedlocal.slots.mixing.partial import PartialMean, restrict_to_mask
 from fedlocal.slots.period import ConstantPeriod
 from strategies import diloco, scaffold, streaming_diloco
 from tests.oracles import streaming as oracle
@@ -124,6 +124,6 @@ def test_a_deadline_is_refused_beside_a_delay():
 def test_methods_that_need_clients_at_the_anchor_are_not_cut_into_parts():
     mixing = PartialMean(mask=Fragments(2))
     with pytest.raises(ValueError, match="breaks that"):
-        in_parts(scaffold(), mixing)
+        restrict_to_mask(scaffold(), mixing)
     with pytest.raises(ValueError, match="does not send Fragments"):
         simulate(PROBLEM, replace(streaming_diloco(), uplink=QSGD(4)), 1)

@@ -54,10 +54,10 @@ def cli(here, monkeypatch, capsys):
     monkeypatch.setattr(sys, "path", [*sys.path])
     # A quarter of a short run, and more of a sweep.
     # Drawn are those in processes of their own, and in tests/report.
-    monkeypatch.setattr(run_files, "draw", lambda groups, path, *_: path.touch())
-    monkeypatch.setattr(write, "draw", lambda groups, path, *_: path.touch())
-    monkeypatch.setattr(write, "draw_heat", lambda maps, name, path, *_: path.touch())
-    monkeypatch.setattr(write, "save_picture", lambda figure, path: path.touch())
+    monkeypatch.setattr(run_files, "draw_training_curves", lambda groups, path, *_: path.touch())
+    monkeypatch.setattr(write, "draw_training_curves", lambda groups, path, *_: path.touch())
+    monkeypatch.setattr(write, "draw_heat_maps", lambda maps, name, path, *_: path.touch())
+    monkeypatch.setattr(write, "save_png", lambda figure, path: path.touch())
 
     def call(*arguments: str) -> Outcome:
         monkeypatch.setattr(sys, "argv", ["fedlocal", *arguments])

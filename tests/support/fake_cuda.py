@@ -573,7 +573,7 @@ def present(**settings):
         mock.patch.object(torch, "Generator", _Generator),
         mock.patch.object(getattr(torch, NAME), "is_available", lambda: True),
         # A checkpoint takes tensors of torch's own class, as those of real devices are.
-        mock.patch.object(checkpoint, "PLAIN", (*checkpoint.PLAIN, GpuTensor)),
+        mock.patch.object(checkpoint, "PLAIN_TYPES", (*checkpoint.PLAIN_TYPES, GpuTensor)),
         # Otherwise torch computes the gradients of all devices in one other thread.
         torch.autograd.set_multithreading_enabled(False),
     ):

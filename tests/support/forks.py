@@ -143,7 +143,9 @@ def _become(
     code = 1
     try:
         # Most of the time of a short run; other tests draw.
-        run_files.draw = write.draw = lambda groups, path, *_: path.touch()
+        run_files.draw_training_curves = write.draw_training_curves = lambda groups, path, *_: (
+            path.touch()
+        )
         out, err = (os.fdopen(stream, "w") for stream in streams)
         with out, err, redirect_stdout(out), redirect_stderr(err):
             first()

@@ -7,11 +7,11 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
 
 from fedlocal.flower import runtime
-from fedlocal.flower.client.node_build import forget_nodes
+from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.utils.outputs import Notices
+from fedlocal.utils.outputs import DuplicateLogFilter
 from tests.support import fake_cuda
 
 
@@ -35,7 +35,7 @@ def engine_in_process(monkeypatch, capsys):
         before = capsys.readouterr().out
         with monkeypatch.context() as apart:
             # The server is another process, which knows nothing of the command's.
-            apart.setattr("fedlocal.config.run_banner.NOTICES", Notices())
+            apart.setattr("fedlocal.config.run_banner.NOTICES", DuplicateLogFilter())
             apart.setattr(HydraConfig.instance(), "cfg", None)
             apart.setattr(GlobalHydra.instance(), "hydra", None)
             run_in_process(server_app, client_app, engine.supernodes, config)
@@ -46,4 +46,4 @@ def engine_in_process(monkeypatch, capsys):
 
     monkeypatch.setattr(runtime, "run_app", run_here)
     yield engines
-    forget_nodes()
+    clear_node_caches()

@@ -13,11 +13,11 @@ from torch.utils._pytree import tree_leaves
 def as_if_large(block=1, pooled=True):
     """Treat every cohort as large; `block` numbers of updates are added at once."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedlocal.vectors.running_sums.LARGEST_STACK", 0)
+        patch.setattr("fedlocal.vectors.running_sums.MAX_STACK_ELEMENTS", 0)
         patch.setattr("fedlocal.vectors.running_sums.BLOCK", block)
-        patch.setattr("fedlocal.rounds.client_table.LARGE_STATE", 1)
+        patch.setattr("fedlocal.rounds.client_table.LARGE_STATE_BYTES", 1)
         if pooled:
-            patch.setattr("fedlocal.utils.buffer_pool.SMALLEST", 64)
+            patch.setattr("fedlocal.utils.buffer_pool.MIN_POOLED_BYTES", 64)
         yield
 
 

@@ -3,7 +3,7 @@
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.vectors.trees import Tree, leaves, tree_map
 
 # What a summary tells of the time that the run took.
@@ -12,7 +12,7 @@ MEASURED = ("wall_seconds", "training_seconds", "evaluation_seconds", "other_sec
 
 def advanced(sim: Simulation, state: RunState, rounds: int) -> RunState:
     for _ in range(rounds):
-        state, _, _ = advance(sim, state)
+        state, _, _ = run_single_round(sim, state)
     return state
 
 

@@ -7,7 +7,7 @@ import pytest
 from hydra import compose, initialize_config_module
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.components import strategy_of as configured
+from fedlocal.config.components import build_configured_strategy as configured
 from fedlocal.slots.strategy import Strategy
 from tests.support.paths import ROOT
 

@@ -16,7 +16,7 @@ def as_written_by(folder, version, number):
     del origin[provenance.CHECKSUM]
     origin["format"], origin["versions"]["fedlocal"] = number, version
     origin["code"]["fedlocal/rounds/server.py"] = "other"
-    text = json.dumps({provenance.CHECKSUM: provenance._digest(origin)} | origin)
+    text = json.dumps({provenance.CHECKSUM: provenance._compute_checksum(origin)} | origin)
     (folder / "origin.json").write_text(text)
     (path,) = (folder / "checkpoint").glob("*.pt")
     torch.save(torch.load(path) | {"format": number}, path)
@@ -27,7 +27,7 @@ class Clone:
 
     def __init__(self, home):
         self.home = home
-        for package in source_code.OWN_PACKAGES:
+        for package in source_code.FEDLOCAL_PACKAGES:
             (home / package).mkdir(parents=True)
         (home / "pyproject.toml").write_text('[project]\nname = "fedlocal"\n')
         self.git("init")
@@ -43,7 +43,7 @@ class Clone:
         self.forget()
 
     def forget(self):
-        source_code.hash_own_sources.cache_clear()
+        source_code.hash_fedlocal_sources.cache_clear()
         source_code.identify_code.cache_clear()
 
     def pull(self):
@@ -55,6 +55,6 @@ class Clone:
 @pytest.fixture
 def clone(tmp_path_factory, monkeypatch):
     home = tmp_path_factory.mktemp("clone")
-    monkeypatch.setattr(source_code, "HOME", home)
+    monkeypatch.setattr(source_code, "INSTALL_ROOT", home)
     yield (created := Clone(home))
     created.forget()

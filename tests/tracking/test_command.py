@@ -159,7 +159,7 @@ def test_offline_sweep(request, here, tmp_path, where):
 def test_several_in_a_sweep_each_on_its_own(cli, here, home, monkeypatch):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    monkeypatch.setattr("fedlocal.tracking.mlflow._client", failing("no store"))
+    monkeypatch.setattr("fedlocal.tracking.mlflow._create_client", failing("no store"))
     chosen = ("tracking=several", "tracking.use=[mlflow,wandb,tensorboard]")
     with pytest.warns(UserWarning) as caught:
         settings = ("tracking.wandb.mode=offline", "tracking.wandb.artifacts=false")
@@ -206,14 +206,14 @@ def test_a_run_of_an_agent_has_the_id_that_the_agent_gives(cli, here, home, monk
 def test_a_run_that_was_cut_goes_on_in_its_own(cli, here, home, monkeypatch):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    def dying(sim, state, _advance=fedlocal.rounds.single_round.advance):
+    def dying(sim, state, _advance=fedlocal.rounds.single_round.run_single_round):
         if state.round_index == 5:
             raise RuntimeError("cut")
         return _advance(sim, state)
 
     chosen = ("tracking=several", "tracking.wandb.mode=offline", "checkpoint.every=3", "rounds=7")
     with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.rounds.single_round.advance", dying)
+        patch.setattr("fedlocal.rounds.single_round.run_single_round", dying)
         assert cli(*SMALL, *chosen, "hydra.run.dir=cut").code == 1
     assert cli("resume=cut").code == 0
     first, second = written_in(here / "cut")
@@ -430,7 +430,7 @@ def test_a_run_that_broke_off_is_closed_as_failed(cli, monkeypatch):
     in_place_of_wandb(
         monkeypatch, SimpleNamespace(log=None, finish=lambda exit_code: codes.append(exit_code))
     )
-    monkeypatch.setattr("fedlocal.rounds.single_round.advance", buggy)
+    monkeypatch.setattr("fedlocal.rounds.single_round.run_single_round", buggy)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert cli(*QUICK).code == 1

@@ -1,5 +1,5 @@
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.tracking.stdout import Echo
+from fedlocal.tracking.stdout import StdoutTracker
 
 
 def row(index: int, loss: float | None) -> dict:
@@ -9,7 +9,7 @@ def row(index: int, loss: float | None) -> dict:
 
 
 def test_it_prints_what_was_evaluated(tmp_path, capsys):
-    echo = Echo(6, Evaluate(every=5))
+    echo = StdoutTracker(6, Evaluate(every=5))
     echo.start(tmp_path, {"K": 2}, "a run", "a sweep", 3)
     for one in (row(4, None), row(5, 0.25)):
         echo.log(one)
@@ -20,7 +20,7 @@ def test_it_prints_what_was_evaluated(tmp_path, capsys):
 
 
 def test_the_local_loss_stands_for_what_nobody_can_measure(capsys):
-    Echo(6, Evaluate()).log(row(5, None))
+    StdoutTracker(6, Evaluate()).log(row(5, None))
     assert (
         capsys.readouterr().out
         == "round 5/6  local loss 0.5  8 bytes up  8 bytes down  5.0 rounds/s\n"

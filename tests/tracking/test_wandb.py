@@ -21,7 +21,7 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(wandb, "setup", lambda settings: None)
     monkeypatch.setattr(wandb, "init", lambda **settings: run.given.update(settings) or run)
     # The tracker sets these, and the mock does not reset them.
-    monkeypatch.setattr("fedlocal.tracking.wandb_history._open", [])
+    monkeypatch.setattr("fedlocal.tracking.wandb_history._open_histories", [])
     for name in ("run", "config", "summary", "log"):
         monkeypatch.setattr(wandb, name, getattr(wandb, name))
     return run

@@ -20,7 +20,7 @@ import strategies
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.objective.checks.dry_run import NOT_IN_PLACE
+from fedlocal.objective.checks.dry_run import IN_PLACE_ADVICE
 from fedlocal.objective.losses import MSE, CrossEntropy, squared_error
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd
@@ -460,11 +460,11 @@ MISTAKES = {
         python=lambda: python(compiled(nn.utils.weight_norm))(),
     ),
     "model: an embedding with max_norm, which is reached": Mistake(
-        f"forward writes to the parameter 0.weight{NOT_IN_PLACE}",
+        f"forward writes to the parameter 0.weight{IN_PLACE_ADVICE}",
         python=python(embedding(max_norm=0.1), x=TOKENS),
     ),
     "model: an embedding with max_norm, which is reached later": Mistake(
-        f"forward writes to a parameter{NOT_IN_PLACE}",
+        f"forward writes to a parameter{IN_PLACE_ADVICE}",
         python=python(embedding(max_norm=100.0), x=TOKENS),
     ),
     "model: a counter": Mistake(

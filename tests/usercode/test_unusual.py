@@ -207,7 +207,9 @@ def test_complex_buffers_on_the_command_line(dtype):
     given = f"K=2 H=2 rounds=2 partition=iid dataset=own dataset._target_={file}.data lr=0.1"
     chosen = f"model=own model._target_={file}.Rotary dtype={name} device=cpu"
     sim = build(compose(f"{given} {chosen}").cfg).simulation
-    result = build_run_result(sim, slot_trainer.run(sim, initial_progress(sim), lambda _: None))
+    result = build_run_result(
+        sim, slot_trainer.run_to_completion(sim, initial_progress(sim), lambda _: None)
+    )
     of_buffer, allowed = PRECISIONS[dtype]
     assert result.model.turn.dtype == of_buffer and result.model.turn.imag.abs().min() > 0.2
     x, y = sim.objective.x.double(), sim.objective.y

@@ -32,11 +32,11 @@ def test_the_limit_of_a_container_counts(tmp_path, monkeypatch, line, folder, na
     (group / "memory.stat").write_text(f"anon 7\n{cache} 5\n")
     own = tmp_path / "own"
     own.write_text(f"9:cpu:/\n{line}\n")
-    monkeypatch.setattr(memory, "_GROUPS", tmp_path)
-    monkeypatch.setattr(memory, "_OWN_GROUPS", own)
-    assert memory.free_memory() == GB
+    monkeypatch.setattr(memory, "_CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(memory, "_PROCESS_CGROUPS", own)
+    assert memory.read_available_memory() == GB
     (group / limit).write_text("max\n" if folder == "job" else f"{1 << 62}\n")
-    assert memory.free_memory() > GB
+    assert memory.read_available_memory() > GB
 
 
 def test_ulimit_counts():
@@ -45,7 +45,7 @@ def test_ulimit_counts():
     taken = memory.psutil.Process().memory_info().vms
     resource.setrlimit(resource.RLIMIT_AS, (taken + GB, limits[1]))
     try:
-        assert 0 < memory.free_memory() <= GB
+        assert 0 < memory.read_available_memory() <= GB
     finally:
         resource.setrlimit(resource.RLIMIT_AS, limits)
 
@@ -63,7 +63,7 @@ fresh = min(faults(), faults())
 memory.keep_large_blocks()
 assert min(faults(), faults()) < fresh / 4
 held = psutil.Process().memory_info().rss
-memory.return_freed()
+memory.release_freed_memory()
 assert psutil.Process().memory_info().rss < held - (60 << 20)
 """
 
@@ -76,7 +76,7 @@ def test_large_blocks_are_kept_until_they_are_returned():
 @pytest.mark.parametrize(("free", "kept"), [(10**6, False), (10**12, True)])
 def test_large_blocks_are_kept_only_with_memory_to_spare(monkeypatch, free, kept):
     calls = []
-    monkeypatch.setattr(cohort_runner, "LARGEST_BLOCK", 1000)
-    monkeypatch.setattr(cohort_runner, "free_memory", lambda: free)
+    monkeypatch.setattr(cohort_runner, "LARGEST_BLOCK_BYTES", 1000)
+    monkeypatch.setattr(cohort_runner, "read_available_memory", lambda: free)
     monkeypatch.setattr(cohort_runner, "keep_large_blocks", lambda: calls.append(True))
     assert build(composed("device=cpu")).simulation.cohort and any(calls) == kept

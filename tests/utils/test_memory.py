@@ -8,8 +8,8 @@ from fedlocal.utils.memory import is_out_of_memory
 # 32 MiB that are taken and given back, of which the system sees what is mapped anew each time.
 TURNS = """
 import resource
-from fedlocal.utils.memory import keep_freed
-keep_freed()
+from fedlocal.utils.memory import retain_freed_memory
+retain_freed_memory()
 for turn in range(60):
     if turn == 10:
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -23,20 +23,20 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 def test_freed_memory_is_taken_again_without_page_faults():
     run = [sys.executable, "-c", TURNS]
     faults = int(subprocess.run(run, capture_output=True, check=True, text=True).stdout)
-    # 50 turns of 8,192 pages; without keep_freed() nearly each is mapped anew.
+    # 50 turns of 8,192 pages; without retain_freed_memory() nearly each is mapped anew.
     assert faults < 50_000
 
 
 # Small blocks, of which one in a hundred stays in use.
 PIECES = """
-from fedlocal.utils.memory import return_freed
+from fedlocal.utils.memory import release_freed_memory
 def pages():
     return int(open("/proc/self/statm").read().split()[1])
 blocks = [bytes(1000) for _ in range(200_000)]
 kept = blocks[::100]
 del blocks
 before = pages()
-return_freed()
+release_freed_memory()
 print(before - pages())
 """
 

@@ -12,8 +12,8 @@ from strategies import fedavg
 
 @pytest.fixture
 def four_megabytes(monkeypatch):
-    monkeypatch.setattr(model_size, "free_memory_with_swap", lambda: 4_000_000)
-    monkeypatch.setattr(model_size, "_SMALL", 0)
+    monkeypatch.setattr(model_size, "read_available_memory_with_swap", lambda: 4_000_000)
+    monkeypatch.setattr(model_size, "_MIN_CHECKED_BYTES", 0)
 
 
 @pytest.mark.parametrize("make", [models.gpt, models.char_transformer, models.char_gru])
@@ -24,7 +24,10 @@ def test_a_billion_layers_are_refused_before_the_first_is_built(make):
 
 def test_construction_stops_at_the_layer_that_does_not_fit(four_megabytes):
     layers = []
-    with pytest.raises(MemoryError, match=r"at least 5\.0 MB"), model_size.refusing_huge_models():
+    with (
+        pytest.raises(MemoryError, match=r"at least 5\.0 MB"),
+        model_size.refuse_oversized_models(),
+    ):
         layers.extend(nn.Linear(500, 500, bias=False) for _ in range(100))
     assert len(layers) == 4
     assert nn.Linear(2000, 2000).weight.nbytes > 4e6
@@ -33,12 +36,12 @@ def test_construction_stops_at_the_layer_that_does_not_fit(four_megabytes):
 def test_a_failed_allocation_names_the_parameters_so_far(four_megabytes):
     layers = []
     with pytest.raises(MemoryError, match=r"at least 1\.0 MB, and its next tensor does not fit"):
-        with model_size.refusing_huge_models():
+        with model_size.refuse_oversized_models():
             layers.extend(nn.Linear(n, n, bias=False) for n in (500, 10**9))
 
 
 def test_tied_replaced_and_lazy_parameters_count_once_at_most(four_megabytes):
-    with model_size.refusing_huge_models():
+    with model_size.refuse_oversized_models():
         first, others = nn.Linear(500, 500), [nn.LazyLinear(3)]
         for _ in range(10):
             others.append(nn.Linear(500, 500))

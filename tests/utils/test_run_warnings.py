@@ -7,11 +7,11 @@ from contextvars import Context
 
 import pytest
 
-from fedlocal.cli.check.report import _quiet
+from fedlocal.cli.check.report import _suppress_output
 from fedlocal.config.data_function import silence_warnings
 from fedlocal.utils import run_warnings
 from fedlocal.utils.run_warnings import (
-    OVERFLOW,
+    OVERFLOW_MESSAGE,
     WarningLog,
     collect_warnings,
     get_logger,
@@ -19,7 +19,7 @@ from fedlocal.utils.run_warnings import (
     take_pending_warnings,
     warn,
 )
-from fedlocal.utils.warnings_file import UNREADABLE, read_warnings, store_warnings
+from fedlocal.utils.warnings_file import UNREADABLE_MESSAGE, read_warnings, store_warnings
 
 log = logging.getLogger("fedlocal.somewhere")
 
@@ -33,7 +33,7 @@ def test_a_python_warning_keeps_its_category_and_place():
 
 @pytest.mark.parametrize("chosen", [{}, {"message": "od"}, {"category": UserWarning}])
 def test_only_a_specific_filter_hides_a_warning(chosen, caplog):
-    run_warnings._log_new.cache_clear()
+    run_warnings._log_unless_cached.cache_clear()
     with collect_warnings() as collected, warnings.catch_warnings(action="ignore"):
         warnings.filterwarnings("ignore", **chosen)
         warn("odd")
@@ -65,7 +65,7 @@ def test_a_warning_of_every_round_leaves_room_for_others_across_resumes(tmp_path
             for number in range(start, start + 600):
                 log.warning("round %d lacks %s", number, [*range(1 + number % 30)])
             log.warning("another one")
-    assert [*read_warnings(tmp_path)][10:] == [OVERFLOW, "another one"]
+    assert [*read_warnings(tmp_path)][10:] == [OVERFLOW_MESSAGE, "another one"]
 
 
 def test_the_number_and_length_of_messages_are_bounded():
@@ -77,7 +77,7 @@ def test_the_number_and_length_of_messages_are_bounded():
 @pytest.mark.parametrize("content", [b"", b"\xff\0", b"[]", b"{}", b'{"warnings": [1]}'])
 def test_a_damaged_file_is_a_warning(content, tmp_path):
     (tmp_path / "warnings.json").write_bytes(content)
-    assert [*read_warnings(tmp_path)] == [UNREADABLE]
+    assert [*read_warnings(tmp_path)] == [UNREADABLE_MESSAGE]
 
 
 @pytest.mark.parametrize("hiding", [("disabled", True), ("filters", [lambda record: False])])
@@ -90,9 +90,9 @@ def test_a_hidden_warning_is_formatted_like_a_shown_one(hiding, monkeypatch, cap
     assert not caplog.records
 
 
-@pytest.mark.parametrize("trial", [_quiet, silence_warnings])
+@pytest.mark.parametrize("trial", [_suppress_output, silence_warnings])
 def test_a_silent_trial_neither_stores_nor_uses_up_a_warning(trial, caplog):
-    run_warnings._log_new.cache_clear()
+    run_warnings._log_unless_cached.cache_clear()
     with collect_warnings() as collected:
         with trial():
             run_warnings.log_once(get_logger(log.name), "odd")

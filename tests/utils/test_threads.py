@@ -8,9 +8,15 @@ from torch import nn
 
 from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped, execution_plan, group_size, vmapped
-from fedlocal.runtime.round_parts import split_into_stretches
+from fedlocal.runtime.round_parts import split_into_step_ranges
 from fedlocal.slots.period import Epochs
-from fedlocal.utils.threads import AHEAD, Stopped, in_order, raise_if_cancelled, side_by_side
+from fedlocal.utils.threads import (
+    TASKS_AHEAD_PER_THREAD,
+    TaskCanceled,
+    iterate_in_parallel,
+    raise_if_canceled,
+    run_in_parallel,
+)
 from strategies import fedavg, scaffold
 from tests.support.large_cohorts import as_if_large
 
@@ -61,7 +67,7 @@ def test_every_client_is_in_the_batch_as_long_as_it_has_steps():
     for _ in range(200):
         counts = np.sort(rng.integers(1, 12, rng.integers(1, 20)))[::-1].tolist()
         taken, end = [0] * len(counts), 0
-        for steps, group, masked in split_into_stretches(counts):
+        for steps, group, masked in split_into_step_ranges(counts):
             assert steps.start == end < steps.stop
             end = steps.stop
             present = range(len(counts))[group]
@@ -79,15 +85,15 @@ def cohort(request):
 
 def test_few_tasks_are_begun_before_their_results_are_read(two_threads):
     begun = []
-    results = in_order([lambda n=n: begun.append(n) or n for n in range(20)])
+    results = iterate_in_parallel([lambda n=n: begun.append(n) or n for n in range(20)])
     for read, result in enumerate(results):
-        assert result == read and len(begun) <= read + 2 * AHEAD
+        assert result == read and len(begun) <= read + 2 * TASKS_AHEAD_PER_THREAD
     assert len(begun) == 20
 
 
 def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_threads, cohort):
-    monkeypatch.setattr(execution_plan, "HEAVY", 0)
-    monkeypatch.setattr(group_size, "LEAST_FLOPS", 0)
+    monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
+    monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)
     names = set()
 
     def noted(tasks):
@@ -95,21 +101,21 @@ def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_t
             names.add(threading.current_thread().name)
             return task()
 
-        return in_order([lambda task=task: named(task) for task in tasks])
+        return iterate_in_parallel([lambda task=task: named(task) for task in tasks])
 
-    monkeypatch.setattr(vmapped, "in_order", noted)
+    monkeypatch.setattr(vmapped, "iterate_in_parallel", noted)
     runtime = Vmapped(clients_per_batch=3, program="recorded")
     strategy = scaffold(0.1, Epochs(1))
     ours = trained(runtime, strategy)
     assert "in parallel threads" in ours.executor
     assert threading.current_thread().name not in names
-    monkeypatch.setattr(vmapped, "in_order", lambda tasks: [task() for task in tasks])
+    monkeypatch.setattr(vmapped, "iterate_in_parallel", lambda tasks: [task() for task in tasks])
     assert torch.equal(ours.params, trained(runtime, strategy).params)
 
 
 def test_models_that_cannot_be_traced_run_one_after_another(monkeypatch, two_threads):
-    monkeypatch.setattr(execution_plan, "HEAVY", 0)
-    monkeypatch.setattr(group_size, "LEAST_FLOPS", 0)
+    monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
+    monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)
     inside = []
 
     class Branching(nn.Linear):
@@ -144,13 +150,13 @@ def test_an_error_ends_the_other_tasks(two_threads):
     def waits():
         try:
             while True:
-                raise_if_cancelled()
-        except Stopped:
+                raise_if_canceled()
+        except TaskCanceled:
             ended.append("second")
             raise
 
     with pytest.raises(ValueError, match="first"):
-        side_by_side([fails, waits, waits])
+        run_in_parallel([fails, waits, waits])
     assert ended
     assert torch.get_num_threads() == 2
-    raise_if_cancelled()
+    raise_if_canceled()

@@ -5,7 +5,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedlocal.vectors.rng import Purpose, derive_client_keys, generator, generators
+from fedlocal.vectors.rng import (
+    Purpose,
+    create_generator,
+    derive_client_keys,
+    iter_client_generators,
+)
 
 KEYS = st.tuples(
     st.one_of(st.integers(-3, 3), st.integers(-(2**63), 2**64 - 1)),
@@ -16,7 +21,7 @@ KEYS = st.tuples(
 
 
 def draws(key, count=8):
-    return generator(*key).integers(0, 2**64, count, dtype=np.uint64).tolist()
+    return create_generator(*key).integers(0, 2**64, count, dtype=np.uint64).tolist()
 
 
 @given(one=KEYS, other=KEYS)
@@ -43,20 +48,21 @@ def test_all_neighbours_differ():
 def test_long_streams_of_neighbours_do_not_overlap():
     """The round stands in the upper half of the counter, out of reach of any draw."""
     streams = [
-        generator(0, Purpose.UPLINK, 0, t).integers(0, 2**64, 20_000, np.uint64) for t in (0, 1)
+        create_generator(0, Purpose.UPLINK, 0, t).integers(0, 2**64, 20_000, np.uint64)
+        for t in (0, 1)
     ]
     assert len(np.intersect1d(*streams)) == 0
 
 
 def test_streams_of_neighbours_are_not_correlated():
-    rows = np.array([generator(0, Purpose.UPLINK, c, 0).random(4000) for c in range(12)])
+    rows = np.array([create_generator(0, Purpose.UPLINK, c, 0).random(4000) for c in range(12)])
     correlation = np.corrcoef(rows)[np.triu_indices(12, 1)]
     assert np.abs(correlation).max() < 5 / np.sqrt(4000)
 
 
 @pytest.mark.parametrize("seed", [-1, -(2**63), 0, 2**63, 2**64 - 1])
 def test_any_64_bit_seed(seed):
-    assert 0 <= generator(seed, Purpose.MODEL).random() < 1
+    assert 0 <= create_generator(seed, Purpose.MODEL).random() < 1
     assert len(derive_client_keys(seed, Purpose.SAMPLING, np.arange(3), 0)) == 3
 
 
@@ -115,8 +121,10 @@ FROZEN = (
 
 def test_generators_in_turn_are_the_generators_made_one_by_one():
     clients = [7, 0, 3, 2**40]
-    for client, rng in zip(clients, generators(5, Purpose.BATCHES, clients, 4), strict=True):
-        alone = generator(5, Purpose.BATCHES, client, 4)
+    for client, rng in zip(
+        clients, iter_client_generators(5, Purpose.BATCHES, clients, 4), strict=True
+    ):
+        alone = create_generator(5, Purpose.BATCHES, client, 4)
         # An odd number of 32-bit draws leaves half a word behind, which must not reach the next.
         assert np.array_equal(rng.random(3, np.float32), alone.random(3, np.float32))
         assert np.array_equal(rng.permutation(9), alone.permutation(9))

@@ -8,19 +8,19 @@ import fedlocal.rounds.messages.formats as noise
 import fedlocal.utils.threads as threads
 from fedlocal.rounds.messages.formats import draw_link_noise
 from fedlocal.slots.compress import QSGD, Identity
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 @pytest.mark.parametrize("piece", [8, 64, 1 << 18])
 def test_pieces_are_the_stream(dtype, piece, monkeypatch):
-    monkeypatch.setattr(noise, "PIECE", piece)
-    monkeypatch.setattr(threads, "WORTHWHILE", 1)
+    monkeypatch.setattr(noise, "NOISE_BLOCK_SIZE", piece)
+    monkeypatch.setattr(threads, "MIN_THREADED_SCALARS", 1)
     like, clients = torch.zeros(203, dtype=dtype), np.array([4, 0, 9])
     ours = draw_link_noise(QSGD(), Purpose.UPLINK, clients, 17, seed=5, like=like)
     kind = like.numpy().dtype
     for row, client in zip(ours, clients, strict=True):
-        wanted = generator(5, Purpose.UPLINK, int(client), 17).random(203, dtype=kind.type)
+        wanted = create_generator(5, Purpose.UPLINK, int(client), 17).random(203, dtype=kind.type)
         assert row.dtype == dtype and np.array_equal(row.numpy(), wanted)
 
 

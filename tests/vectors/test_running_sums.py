@@ -6,9 +6,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.running_sums import RunningSums
-from fedlocal.vectors.stacking import Blocks, add_rows, gathered, summed
+from fedlocal.vectors.stacking import BlockAssembler, accumulate_rows, add_rows, assemble_rows
 from fedlocal.vectors.trees import weighted_mean
 
 
@@ -22,17 +22,17 @@ def test_a_sum_of_parts_is_that_of_numpy(seed, count):
     rng = np.random.default_rng(seed)
     rows, weights = rng.normal(size=(count, 5)), rng.normal(size=count)
     parts = [(places, torch.tensor(rows[places])) for places in random_parts(rng, count)]
-    sums = summed(parts, torch.tensor(weights))
+    sums = accumulate_rows(parts, torch.tensor(weights))
     np.testing.assert_allclose(weighted_mean(sums, torch.tensor(3 * weights)), 3 * weights @ rows)
-    np.testing.assert_allclose(length(sums), np.sqrt((rows**2).sum(1)))
-    assert np.array_equal(gathered(parts, count), rows)
+    np.testing.assert_allclose(l2_norm(sums), np.sqrt((rows**2).sum(1)))
+    assert np.array_equal(assemble_rows(parts, count), rows)
 
 
 @given(st.integers(0, 1000), st.integers(1, 9), st.integers(1, 4))
 def test_blocks_do_not_depend_on_the_order_of_arrival(seed, count, width):
     rng = np.random.default_rng(seed)
     order = rng.permutation(count)
-    blocks = Blocks(order, width)
+    blocks = BlockAssembler(order, width)
     found = [
         (places.tolist(), rows.tolist())
         for part in random_parts(rng, count)
@@ -64,5 +64,5 @@ def test_other_weights_are_refused():
 
 def test_a_sum_of_float16_does_not_overflow():
     rows = torch.full((100, 2), 1000.0, dtype=torch.float16)
-    sums = summed([(np.array([row]), rows[:1]) for row in range(100)], rows.new_ones(100))
+    sums = accumulate_rows([(np.array([row]), rows[:1]) for row in range(100)], rows.new_ones(100))
     torch.testing.assert_close(sums.mean(0), rows[0])

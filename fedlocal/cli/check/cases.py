@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from itertools import starmap
 from typing import NamedTuple
 
-from fedlocal._compat.package_shadowing import HOME
+from fedlocal._compat.package_shadowing import INSTALL_ROOT
 from fedlocal.cli.check.models import IDIOMS
 from fedlocal.utils.systems import is_windows
 
@@ -38,7 +38,7 @@ GROUPS = (
     "augment",
     "model",
 )
-_NO_OPTIONS = ("own", "none")
+_PLACEHOLDER_OPTIONS = ("own", "none")
 # Short names of large networks; smaller networks of their libraries are cases.
 _TOO_LARGE = ("model=resnet50", "model=vgg11")
 # These clocks need runs on several ranks or sites.
@@ -46,7 +46,7 @@ _LEFT_OUT = (*_TOO_LARGE, "clock=arrivals", "clock=fitted")
 
 _RUN = "K=8 H=2 rounds=3 batch_size=8"
 _VECTORS = "dataset=npz dataset.path=vectors.npz partition=iid"
-_OWN = "model=own model._target_=fedlocal.cli.check.models"
+_CUSTOM_MODEL = "model=own model._target_=fedlocal.cli.check.models"
 AUTOCAST = "strategy=fedlocal.cli.check.models.Autocast"
 _IMAGES = "dataset.path=small_images.npz"
 _LARGE_IMAGES = "dataset.path=images.npz K=2 rounds=2 batch_size=4"
@@ -57,20 +57,23 @@ _CHARACTERS = (
 )
 _TWO_STEPS = "K=2 H=1 rounds=2 batch_size=2 dataset.limit=40"
 _SHORT_COLOR_RUN = f"dataset.path=color_images.npz {_TWO_STEPS}"
-_NUMBERS = "dataset=quadratic"
+_REGRESSION = "dataset=quadratic"
 _VALIDATED = "dataset.validation_fraction=0.2"
 
 # The settings that an option needs next to it.
-_NEEDS = {
-    **{f"strategy={name}": f"{_OWN}.adapted" for name in ("ffa_lora", "flex_lora", "flora")},
+_REQUIRED_OVERRIDES = {
+    **{
+        f"strategy={name}": f"{_CUSTOM_MODEL}.adapted"
+        for name in ("ffa_lora", "flex_lora", "flora")
+    },
     "strategy=fedbn": "model.batch_norm=true",
     "inner=muon": "strategy=diloco lr=0.001",
     "mixing=fltrust": f"{_VALIDATED} mixing.root_examples=10",
     "attack=backdoor": _IMAGES,
     "loss=bce": "dataset.path=two_classes.npz",
-    "loss=nll": f"{_OWN}.log_probabilities",
-    **{f"loss={name}": _NUMBERS for name in ("huber", "mae", "mse", "squared_error")},
-    **{f"metrics={name}": f"{_NUMBERS} {_VALIDATED}" for name in ("mae", "mse", "r2")},
+    "loss=nll": f"{_CUSTOM_MODEL}.log_probabilities",
+    **{f"loss={name}": _REGRESSION for name in ("huber", "mae", "mse", "squared_error")},
+    **{f"metrics={name}": f"{_REGRESSION} {_VALIDATED}" for name in ("mae", "mse", "r2")},
     "period=gaps": "period.gaps=[1,2]",
     "period=epochs": "partition=quantity",
     "period=by_speed": "clock.spread=1",
@@ -99,7 +102,7 @@ _NEEDS = {
     # Llama normalizes in float32 whatever its dtype is.
     "model=causal_lm": f"{_TOKENS} model.name=llama dtype=float32",
     "model=text_cnn": "dataset=text_csv dataset.path=texts.csv partition=iid K=2 rounds=2",
-    "model=linear": _NUMBERS,
+    "model=linear": _REGRESSION,
 }
 # Settings that are no option of a group.
 _SETTINGS = (
@@ -123,7 +126,8 @@ _SETTINGS = (
 _GPU_PATHS = {
     # Long steps, so that a wrong gradient exceeds the wide tolerance.
     **dict.fromkeys(
-        ("precision=bf16", "precision=tf32", AUTOCAST), f"{_OWN}.smooth dtype=float32 lr=0.5"
+        ("precision=bf16", "precision=tf32", AUTOCAST),
+        f"{_CUSTOM_MODEL}.smooth dtype=float32 lr=0.5",
     ),
     "dataset.stream=true": (
         "dataset=own dataset._target_=fedlocal.cli.check.models.LazyVectors partition=iid"
@@ -131,7 +135,7 @@ _GPU_PATHS = {
     "model.frozen_dtype=bfloat16": "model.frozen=[last_layer]",
     "runtime.program=compiled": "",
     "model._target_=fedlocal.cli.check.models.WithLSTM": "model=own",
-    "loss._target_=torch.nn.CrossEntropyLoss": f"loss=own {_OWN}.segmenter dataset.path=masks.npz",
+    "loss._target_=torch.nn.CrossEntropyLoss": f"loss=own {_CUSTOM_MODEL}.segmenter dataset.path=masks.npz",
     "runtime=flower": "strategy=scaffold",
 }
 # The modules that a setting needs, and the extra that installs them.
@@ -193,22 +197,25 @@ def list_all_cases() -> list[Case]:
     options = [
         f"{group}={path.stem}"
         for group in GROUPS
-        for path in sorted((HOME / "conf" / group).glob("*.yaml"))
-        if path.stem not in _NO_OPTIONS and f"{group}={path.stem}" not in _LEFT_OUT
+        for path in sorted((INSTALL_ROOT / "conf" / group).glob("*.yaml"))
+        if path.stem not in _PLACEHOLDER_OPTIONS and f"{group}={path.stem}" not in _LEFT_OUT
     ]
     return [
         *map(_build_case, options),
         *map(Case, _SETTINGS),
-        *(Case(f"+model.idiom={name}", f"{_OWN}.WithIdiom") for name in IDIOMS),
+        *(Case(f"+model.idiom={name}", f"{_CUSTOM_MODEL}.WithIdiom") for name in IDIOMS),
         *starmap(Case, _GPU_PATHS.items()),
     ]
 
 
-def quick_cases() -> list[Case]:
+def list_quick_cases() -> list[Case]:
     """Return the cases of `--quick`, which need no optional dependency."""
     return [*map(_build_case, _QUICK)]
 
 
 def _build_case(option: str) -> Case:
     """Return the case for an override such as "model=gpt", with the settings that it requires."""
-    return Case(option, "participation=0.5" if "sampling=" in option else _NEEDS.get(option, ""))
+    return Case(
+        option,
+        "participation=0.5" if "sampling=" in option else _REQUIRED_OVERRIDES.get(option, ""),
+    )

@@ -3,7 +3,7 @@
 import argparse
 import sys
 
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -30,7 +30,7 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         device = pick_device(options.device)
     except ValueError as error:
-        reason = visible(str(error)).replace("device=", "--device ")
+        reason = escape_controls(str(error)).replace("device=", "--device ")
         parser.exit(2, f"fedlocal-check: {reason}\n")
     try:
         sys.exit(0 if print_report(device, options.quick) else 1)

@@ -18,13 +18,13 @@ from torch import Tensor
 from fedlocal.cli.check.cases import AUTOCAST, Case
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose, describe_run
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.local_run import run_to_result
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime.tracing import backends
 from fedlocal.runtime.tracing.trace import shorten_error
 from fedlocal.utils.determinism import use_cudnn_mode
@@ -55,7 +55,7 @@ class Outcome(NamedTuple):
     difference: float = 0.0
 
 
-class _Final(NamedTuple):
+class _FinalResults(NamedTuple):
     """The results of a run that are compared between devices.
 
     Attributes:
@@ -79,7 +79,7 @@ def compute_tolerance(dtype: str) -> float:
     return torch.finfo(getattr(torch, dtype)).eps ** 0.5
 
 
-def compare(case: Case, device: torch.device) -> Outcome:
+def compare_with_cpu(case: Case, device: torch.device) -> Outcome:
     """Compare a case on the device with a full-precision `runtime=loop` run on the CPU."""
     if case.skip_reason:
         return Outcome(case, "skipped", case.skip_reason)
@@ -90,13 +90,13 @@ def compare(case: Case, device: torch.device) -> Outcome:
     )
     reference_line = reference_line.replace(AUTOCAST, "strategy=fedavg")
     try:
-        with comparable(), _collect_compiler_warnings() as compiler_warnings:
-            expected = _run_here(f"{reference_line} runtime=loop device=cpu")
-            run_case = _run_on_flower if case.name == "runtime=flower" else _run_here
+        with use_full_precision(), _collect_compiler_warnings() as compiler_warnings:
+            expected = _run_in_process(f"{reference_line} runtime=loop device=cpu")
+            run_case = _run_on_flower if case.name == "runtime=flower" else _run_in_process
             actual = run_case(f"{line} device={device}")
-        difference = max(starmap(_difference, _pair_numbers(actual, expected, dtype)))
+        difference = max(starmap(_compute_relative_error, _pair_results(actual, expected, dtype)))
     except Exception as error:
-        return Outcome(case, "failed", described(error))
+        return Outcome(case, "failed", describe_error(error))
     tolerance = _MIXED_TOLERANCES.get(case.name, compute_tolerance(dtype))
     if difference > tolerance:
         return Outcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
@@ -114,10 +114,10 @@ def compare(case: Case, device: torch.device) -> Outcome:
 def is_reproducible(case: Case, device: torch.device) -> bool:
     """Return whether two runs of a case with the default settings give the same bits."""
     line = f"{case.overrides} device={device}"
-    return torch.equal(_run_here(line).models[0], _run_here(line).models[0])
+    return torch.equal(_run_in_process(line).models[0], _run_in_process(line).models[0])
 
 
-def described(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return an error in one line, with the last fedlocal frame of its traceback."""
     files = ((Path(one.filename), one.lineno) for one in traceback.extract_tb(error.__traceback__))
     package_folder = Path(__file__).parents[2]
@@ -129,20 +129,20 @@ def described(error: Exception) -> str:
     return f"{type(error).__name__} at {places[-1]}: {shorten_error(error)}"
 
 
-def _run_here(overrides: str) -> _Final:
+def _run_in_process(overrides: str) -> _FinalResults:
     """Run a job in this process, and return its final models and metrics."""
     # Steps are recorded, and captured where the device can, as in every long run.
     recorded = "" if "runtime=loop" in overrides else "runtime.program=recorded"
     job = build(compose(f"{recorded} {overrides}").cfg)
     with use_cudnn_mode(job.deterministic):
         if isinstance(sim := job.simulation, Simulation):
-            result = build_run_result(sim, run(sim, initial_progress(sim)))
+            result = build_run_result(sim, run_to_completion(sim, initial_progress(sim)))
         else:
             result = run_to_result(sim, [], None, None, False)
-    return _Final([result.params, result.client_params], result.history[-1], result.executor)
+    return _FinalResults([result.params, result.client_params], result.history[-1], result.executor)
 
 
-def _run_on_flower(overrides: str) -> _Final:
+def _run_on_flower(overrides: str) -> _FinalResults:
     """Run a job on Flower's engine; raise RuntimeError if a node trains on another device."""
     composed = compose(f"{overrides} runtime.inner.program=recorded")
     job = build(composed.cfg)
@@ -154,7 +154,7 @@ def _run_on_flower(overrides: str) -> _Final:
     if not all(name.startswith(job.strategy_simulation.start.device.type) for name in nodes):
         raise RuntimeError(f"the nodes trained on {', '.join(nodes)}")
     params = job.strategy_simulation.objective.spec.flat(load_file(folder / MODEL), start)
-    return _Final([params], history[-1], "on Flower's engine")
+    return _FinalResults([params], history[-1], "on Flower's engine")
 
 
 @contextmanager
@@ -172,7 +172,9 @@ def _collect_compiler_warnings() -> Iterator[list[logging.LogRecord]]:
         backends.log.logger.removeHandler(handler)
 
 
-def _pair_numbers(actual: _Final, expected: _Final, dtype: str) -> Iterator[tuple[Tensor, Tensor]]:
+def _pair_results(
+    actual: _FinalResults, expected: _FinalResults, dtype: str
+) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield (actual, expected) pairs of the models and the metrics of two runs.
 
     In float32, losses are the only metrics compared, since rounding may flip a predicted class.
@@ -185,7 +187,7 @@ def _pair_numbers(actual: _Final, expected: _Final, dtype: str) -> Iterator[tupl
             yield both[0], both[1]
 
 
-def _difference(actual: Tensor, expected: Tensor) -> float:
+def _compute_relative_error(actual: Tensor, expected: Tensor) -> float:
     """Return max |actual - expected| / max(1, max |expected|); infinity if there is a NaN."""
     max_error = (
         torch.where(actual == expected, 0, actual - expected).abs().nan_to_num(inf, inf).max()

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 _WORDS = ("local", "steps", "client", "server", "round", "model", "update", "mean")
 # Examples at the end of each file that are its test set.
-_TESTED = 20
+_NUM_TEST_EXAMPLES = 20
 # Shape of the inputs and number of classes of each file.
 _ARRAYS = {
     "vectors.npz": ((200, 64), 10),
@@ -43,7 +43,7 @@ def write_inputs(folder: Path) -> None:
 
 def _write_arrays(path: Path, x: NDArray[np.float32], y: NDArray[np.int64]) -> None:
     """Write inputs and labels as an npz dataset whose last examples are the test set."""
-    cut = -_TESTED
+    cut = -_NUM_TEST_EXAMPLES
     np.savez(path, x_train=x[:cut], y_train=y[:cut], x_test=x[cut:], y_test=y[cut:])
 
 

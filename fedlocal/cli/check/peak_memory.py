@@ -8,7 +8,7 @@ from threading import Event, Thread
 import psutil
 import torch
 
-from fedlocal.utils.memory import return_freed
+from fedlocal.utils.memory import release_freed_memory
 
 # Seconds between two readings on devices that keep no peak.
 _INTERVAL = 0.005
@@ -27,7 +27,7 @@ def track_peak_memory(device: torch.device) -> Iterator[Callable[[], int]]:
         before = module.memory_allocated(device)
         yield lambda: module.max_memory_allocated(device) - before
         return
-    return_freed()
+    release_freed_memory()
     process = psutil.Process()
     ended = Event()
     read = getattr(module, "current_allocated_memory", lambda: process.memory_info().rss)

@@ -12,47 +12,49 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from fedlocal.cli.check.cases import Case, list_all_cases, quick_cases
+from fedlocal.cli.check.cases import Case, list_all_cases, list_quick_cases
 from fedlocal.cli.check.comparison import (
     Outcome,
     choose_comparison_dtype,
-    compare,
+    compare_with_cpu,
     compute_tolerance,
-    described,
+    describe_error,
     is_reproducible,
 )
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
-from fedlocal.cli.check.speed import WORKLOADS, Size, measure
+from fedlocal.cli.check.speed import WORKLOADS, BenchmarkSize, benchmark_workload
 from fedlocal.runtime.tracing.cuda_graphs import has_cuda_graphs
 from fedlocal.utils.device import describe_device, get_gpu_memory_budget
-from fedlocal.utils.escaping import markdown, visible
+from fedlocal.utils.escaping import escape_controls, escape_markdown
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import collect_warnings, suppress_warnings
 from fedlocal.utils.version import __version__
 
 # The cases that are run twice: a perceptron, convolutions and attention.
-REPEATED = ("strategy=scaffold", "model=lenet5", "model=resnet18_gn", "model=gpt")
-ON_GPU = Size(clients=10, steps=10, rounds=7)
-ON_CPU = Size(clients=2, steps=3, rounds=3)
+REPRODUCIBILITY_CASES = ("strategy=scaffold", "model=lenet5", "model=resnet18_gn", "model=gpt")
+ON_GPU = BenchmarkSize(clients=10, steps=10, rounds=7)
+ON_CPU = BenchmarkSize(clients=2, steps=3, rounds=3)
 # Cases between two lines of progress.
-_PROGRESS = 20
+_PROGRESS_INTERVAL = 20
 
 
 def print_report(device: torch.device, quick: bool) -> bool:
     """Run all checks and print their results; return whether none failed."""
-    cases = quick_cases() if quick else list_all_cases()
+    cases = list_quick_cases() if quick else list_all_cases()
     print(f"## fedlocal-check{' --quick' * quick}\n\n{_describe_environment(device)}", flush=True)
     # Windows cannot delete a file that a library still maps.
     temporary = TemporaryDirectory(prefix="fedlocal-check-", ignore_cleanup_errors=True)
     with temporary as folder, chdir(folder):
-        with _quiet():
+        with _suppress_output():
             write_inputs(Path())
             if not quick:
                 write_language_model(Path())
         count = _print_comparisons(cases, device)
         passed = [
             not count["failed"],
-            _print_reproducibility([case for case in cases if case.name in REPEATED], device),
+            _print_reproducibility(
+                [case for case in cases if case.name in REPRODUCIBILITY_CASES], device
+            ),
             _print_speed(device, quick),
         ]
     has_skips = all(passed) and count["skipped"] > 0
@@ -70,7 +72,7 @@ def _describe_environment(device: torch.device) -> str:
         size = format_count(torch.get_num_threads(), "thread")
     else:
         size = f"{get_gpu_memory_budget(device) / 1e9:.0f} GB"
-    return f"Device: {markdown(describe_device(device))}, {size}. {', '.join(libraries)}, {system}."
+    return f"Device: {escape_markdown(describe_device(device))}, {size}. {', '.join(libraries)}, {system}."
 
 
 def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[str]:
@@ -100,10 +102,10 @@ def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[s
 def _compare_cases(cases: Sequence[Case], device: torch.device) -> Iterator[Outcome]:
     """Yield the outcome of each case against its CPU reference, and print the progress."""
     for done, case in enumerate(cases):
-        if done % _PROGRESS == 0:
-            _progress(f"case {done + 1} of {len(cases)}")
-        with _quiet():
-            outcome = compare(case, device)
+        if done % _PROGRESS_INTERVAL == 0:
+            _print_progress(f"case {done + 1} of {len(cases)}")
+        with _suppress_output():
+            outcome = compare_with_cpu(case, device)
         yield outcome
 
 
@@ -116,10 +118,10 @@ def _print_reproducibility(cases: Sequence[Case], device: torch.device) -> bool:
     passed = True
     for case in cases:
         try:
-            with _quiet():
+            with _suppress_output():
                 rows.append((case.name, "yes" if is_reproducible(case, device) else "no"))
         except Exception as error:
-            rows.append((case.name, f"failed: {described(error)}"))
+            rows.append((case.name, f"failed: {describe_error(error)}"))
             passed = False
     print("\n### Reproducibility\n\nTwo runs in float32 with `deterministic=true`.")
     _print_table(("case", "equal bits"), rows)
@@ -133,12 +135,12 @@ def _print_speed(device: torch.device, quick: bool) -> bool:
     passed = True
     for workload in WORKLOADS[: 1 if quick else None]:
         name = f"{workload.name}, batch {workload.batch}"
-        _progress(f"timing {workload.name}")
+        _print_progress(f"timing {workload.name}")
         try:
-            with _quiet():
-                cost, pytorch_cost = measure(workload, size, device)
+            with _suppress_output():
+                cost, pytorch_cost = benchmark_workload(workload, size, device)
         except Exception as error:
-            rows.append((name, "", "", "", f"failed: {described(error)}"))
+            rows.append((name, "", "", "", f"failed: {describe_error(error)}"))
             passed = False
             continue
         times = f"{1000 * cost.seconds:.2f} ({1000 * pytorch_cost.seconds:.2f})"
@@ -162,18 +164,20 @@ def _print_speed(device: torch.device, quick: bool) -> bool:
 
 def _print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     """Print a Markdown table, unless it has no rows."""
-    lines = [f"| {' | '.join(markdown(visible(cell)) for cell in row)} |" for row in rows]
+    lines = [
+        f"| {' | '.join(escape_markdown(escape_controls(cell)) for cell in row)} |" for row in rows
+    ]
     if lines:
         print("", f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines, sep="\n")
     sys.stdout.flush()
 
 
-def _progress(text: str) -> None:
+def _print_progress(text: str) -> None:
     print(f"fedlocal-check: {text}", file=sys.stderr, flush=True)
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
+def _suppress_output() -> Iterator[None]:
     """Suppress logging, warnings and output, such as advice on tiny runs and progress bars."""
     previous_level = logging.root.manager.disable
     logging.disable()

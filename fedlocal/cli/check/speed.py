@@ -15,16 +15,16 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.cli.check.peak_memory import track_peak_memory
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.slots import Strategy
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.utils.device import read_synchronized_time
 
 _LEARNING_RATE = 0.01
-_TOKENS = 65
+_VOCABULARY_SIZE = 65
 # Rounds that a run is configured with, so that it is planned like a long one.
-_LONG = 1000
+_PLANNED_ROUNDS = 1000
 
 _Examples = tuple[Tensor, Tensor]
 # Takes a round each time it is advanced, and yields how its steps are executed.
@@ -50,11 +50,13 @@ class Workload(NamedTuple):
 WORKLOADS = (
     Workload("LeNet-5", partial(models.lenet5, (1, 28, 28), 10), (1, 28, 28), 32),
     Workload("ResNet-18", partial(models.resnet18_gn, (3, 32, 32), 10), (3, 32, 32), 50),
-    Workload("GPT", partial(models.gpt, (128,), _TOKENS, _TOKENS, "mini"), (128,), 8),
+    Workload(
+        "GPT", partial(models.gpt, (128,), _VOCABULARY_SIZE, _VOCABULARY_SIZE, "mini"), (128,), 8
+    ),
 )
 
 
-class Size(NamedTuple):
+class BenchmarkSize(NamedTuple):
     """The size of a timed FedAvg run.
 
     Attributes:
@@ -82,15 +84,21 @@ class Cost(NamedTuple):
     execution: str
 
 
-def measure(workload: Workload, size: Size, device: torch.device) -> tuple[Cost, Cost]:
+def benchmark_workload(
+    workload: Workload, size: BenchmarkSize, device: torch.device
+) -> tuple[Cost, Cost]:
     """Measure time and memory; return (fedlocal's cost, the plain PyTorch loop's cost)."""
-    clients = [_examples(workload, size.steps) for _ in range(size.clients)]
-    pytorch_cost = _cost(_run_pytorch_rounds(workload, clients, size.steps, device), size, device)
-    fedlocal_cost = _cost(_run_fedlocal_rounds(workload, clients, size.steps, device), size, device)
+    clients = [_generate_examples(workload, size.steps) for _ in range(size.clients)]
+    pytorch_cost = _measure_rounds(
+        _run_pytorch_rounds(workload, clients, size.steps, device), size, device
+    )
+    fedlocal_cost = _measure_rounds(
+        _run_fedlocal_rounds(workload, clients, size.steps, device), size, device
+    )
     return fedlocal_cost, pytorch_cost
 
 
-def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
+def _measure_rounds(rounds: _Rounds, size: BenchmarkSize, device: torch.device) -> Cost:
     """Run the rounds, and measure the median time per client step and the peak memory."""
     seconds = []
     execution = ""
@@ -104,11 +112,11 @@ def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
         return Cost(median(seconds) / (size.clients * size.steps), peak(), execution)
 
 
-def _examples(workload: Workload, steps: int) -> _Examples:
+def _generate_examples(workload: Workload, steps: int) -> _Examples:
     """Generate one client's random (inputs, targets) for this number of local steps."""
     shape = steps * workload.batch, *workload.shape
     if len(workload.shape) == 1:
-        return torch.randint(_TOKENS, shape), torch.randint(_TOKENS, shape)
+        return torch.randint(_VOCABULARY_SIZE, shape), torch.randint(_VOCABULARY_SIZE, shape)
     return torch.randn(shape), torch.randint(10, shape[:1])
 
 
@@ -119,13 +127,13 @@ def _run_fedlocal_rounds(
     strategy = Strategy(SGD(_LEARNING_RATE), ConstantPeriod(steps))
     sim = prepare(
         Problem(workload.model(), clients),
-        Algorithm(strategy, _LONG, workload.batch),
+        Algorithm(strategy, _PLANNED_ROUNDS, workload.batch),
         Environment(device=str(device)),
-        Observation(Evaluate(every=_LONG)),
+        Observation(Evaluate(every=_PLANNED_ROUNDS)),
     )
     state = init_run_state(sim)
     while True:
-        state = advance(sim, state)[0]
+        state = run_single_round(sim, state)[0]
         yield sim.cohort.about
 
 

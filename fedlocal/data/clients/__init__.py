@@ -15,17 +15,22 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import check_finite
-from fedlocal.data.clients.batch_sizes import BatchSize, get_client_size
-from fedlocal.data.clients.batches import batch_quotas, draw_batches, draw_pairs
+from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
+from fedlocal.data.clients.batches import compute_batch_quotas, draw_batch_pairs, draw_batches
 from fedlocal.data.clients.chunks import check_chunks, iterate_indices
 from fedlocal.data.clients.poisson import draw_poisson
-from fedlocal.data.examples import check_alike, examples, one_each, report_columns
+from fedlocal.data.examples import (
+    check_compatible_examples,
+    convert_examples,
+    list_client_datasets,
+    log_column_choice,
+)
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.split_constraints import Ties
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.spelling import accept_field_aliases
-from fedlocal.vectors.rng import Purpose, generators
+from fedlocal.vectors.rng import Purpose, iter_client_generators
 
 
 class PreparedClients(list[Any]):
@@ -97,11 +102,11 @@ class Clients:
             ValueError: A client's examples are invalid, or incompatible with those of other
                 clients.
         """
-        datasets = one_each(clients)
+        datasets = list_client_datasets(clients)
         names = [f"client {i}" for i in range(len(datasets))]
-        report_columns(datasets[0], names[0])
-        pairs = [examples(each, name) for each, name in zip(datasets, names, strict=True)]
-        check_alike(pairs, names)
+        log_column_choice(datasets[0], names[0])
+        pairs = [convert_examples(each, name) for each, name in zip(datasets, names, strict=True)]
+        check_compatible_examples(pairs, names)
         sizes = np.array([len(x) for x, _ in pairs])
         check_data_fit("clients", int(sizes.sum()), sum(part[0].nbytes for part in pairs[0]))
         parts = np.split(np.arange(sizes.sum()), np.cumsum(sizes)[:-1])
@@ -121,7 +126,7 @@ class Clients:
     @property
     def held(self) -> IntArray:
         """Sorted indices of the examples that any client holds; not cached, to save memory."""
-        return np.flatnonzero(held_mask(self))
+        return np.flatnonzero(compute_assigned_mask(self))
 
     @cached_property
     def sizes(self) -> IntArray:
@@ -154,7 +159,7 @@ class Clients:
 
     def batch_quotas(self, client: int, batch_size: BatchSize) -> list[int]:
         """Return each chunk's number of examples per mini-batch; small chunks are merged."""
-        return batch_quotas(self.chunks[client], get_client_size(batch_size, client))
+        return compute_batch_quotas(self.chunks[client], get_client_batch_size(batch_size, client))
 
     def epochs(self, batch_size: BatchSize) -> FloatArray:
         """Return the local steps per epoch of each client, [K]: examples / mini-batch size."""
@@ -189,7 +194,7 @@ class Clients:
             For each member, indices into the pool of examples, [steps, b].
         """
         return [
-            draw_batches(self.chunks[client], count, get_client_size(batch_size, client), rng)
+            draw_batches(self.chunks[client], count, get_client_batch_size(batch_size, client), rng)
             for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
         ]
 
@@ -204,10 +209,12 @@ class Clients:
     ) -> list[IntArray]:
         """Draw two disjoint mini-batches per step for each client in `members`, [steps, 2 b].
 
-        `least` is the minimum size of a disjoint batch; see `draw_pairs`.
+        `least` is the minimum size of a disjoint batch; see `draw_batch_pairs`.
         """
         return [
-            draw_pairs(self.chunks[client], count, get_client_size(batch_size, client), rng, least)
+            draw_batch_pairs(
+                self.chunks[client], count, get_client_batch_size(batch_size, client), rng, least
+            )
             for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
         ]
 
@@ -226,7 +233,9 @@ class Clients:
             expected batch size of each step [steps, 2]; see `draw_poisson`.
         """
         return [
-            draw_poisson(self.examples(client), count, get_client_size(batch_size, client), rng)
+            draw_poisson(
+                self.examples(client), count, get_client_batch_size(batch_size, client), rng
+            )
             for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
         ]
 
@@ -237,7 +246,10 @@ def _zip_with_generators(
     """Yield each cohort member with its number of steps and the RNG for its batches."""
     ids = members.tolist()
     return zip(
-        ids, steps.tolist(), generators(seed, Purpose.BATCHES, ids, round_index), strict=True
+        ids,
+        steps.tolist(),
+        iter_client_generators(seed, Purpose.BATCHES, ids, round_index),
+        strict=True,
     )
 
 
@@ -250,7 +262,7 @@ def are_all_remote(local_clients: Sequence[int] | None) -> bool:
     return local_clients == ()
 
 
-def held_mask(clients: Clients) -> NDArray[np.bool_]:
+def compute_assigned_mask(clients: Clients) -> NDArray[np.bool_]:
     """Return a mask [n] of the pool's examples that are assigned to at least one client."""
     # Marking is faster than sorting, and several clients may hold the same examples.
     marked = np.zeros(len(clients.x), dtype=bool)

@@ -15,10 +15,10 @@ def is_per_client(batch_size: Any) -> bool:
     return is_sequence or getattr(batch_size, "ndim", 0) > 0
 
 
-def list_sizes(batch_size: Any) -> list[int]:
+def list_batch_sizes(batch_size: Any) -> list[int]:
     """Return the numbers in a `batch_size`, with 0 for full batches.
 
-    >>> list_sizes(None), list_sizes(8), list_sizes((8, 32))
+    >>> list_batch_sizes(None), list_batch_sizes(8), list_batch_sizes((8, 32))
     ([0], [8], [8, 32])
     """
     return [*map(int, batch_size)] if is_per_client(batch_size) else [batch_size or 0]
@@ -38,13 +38,13 @@ def check_batch_size(batch_size: Any) -> None:
         check_integer("batch_size", batch_size, 0, "; 0 takes the full batch")
 
 
-def assign_sizes(batch_size: Any, count: int) -> BatchSize:
+def assign_batch_sizes(batch_size: Any, count: int) -> BatchSize:
     """Resolve `batch_size` for `count` clients; a short list repeats cyclically, as in `Clock`.
 
-    >>> assign_sizes([8, 32], 3), assign_sizes([8, 8], 3)
+    >>> assign_batch_sizes([8, 32], 3), assign_batch_sizes([8, 8], 3)
     ((8, 32, 8), 8)
     """
-    sizes = list_sizes(batch_size)
+    sizes = list_batch_sizes(batch_size)
     if len(sizes) > count:
         raise ValueError(
             f"batch_size has {len(sizes)} entries, and the run has K={count}; give at most one"
@@ -55,11 +55,11 @@ def assign_sizes(batch_size: Any, count: int) -> BatchSize:
     return tuple(sizes[client % len(sizes)] for client in range(count))
 
 
-def get_client_size(batch_size: BatchSize, client: int) -> int | None:
+def get_client_batch_size(batch_size: BatchSize, client: int) -> int | None:
     """Return the batch size of one client."""
     return batch_size[client] if isinstance(batch_size, tuple) else batch_size
 
 
-def find_base_size(batch_size: BatchSize) -> int:
+def find_smallest_batch_size(batch_size: BatchSize) -> int:
     """Return the smallest batch size (0 for full), the basis of `Clock.seconds_per_step`."""
-    return min(list_sizes(batch_size))
+    return min(list_batch_sizes(batch_size))

@@ -10,13 +10,13 @@ import numpy as np
 from fedlocal.data.clients.chunks import Chunks
 from fedlocal.utils.arrays import IntArray
 
-# A pool of at least `LARGE_POOL` examples is sampled without a full shuffle if the round uses at
-# most 1 / `RARE` of the pool.
-LARGE_POOL = 1 << 16
-RARE = 32
+# A pool of at least `LARGE_POOL_SIZE` examples is sampled without a full shuffle if the round uses at
+# most 1 / `MIN_POOL_TO_DRAW_RATIO` of the pool.
+LARGE_POOL_SIZE = 1 << 16
+MIN_POOL_TO_DRAW_RATIO = 32
 
 
-def batch_quotas(chunks: Chunks, batch_size: int | None) -> list[int]:
+def compute_batch_quotas(chunks: Chunks, batch_size: int | None) -> list[int]:
     """Return how many examples each pool of chunks contributes to one mini-batch.
 
     The first chunk gives `batch_size`, at most all of its examples; every further one gives in
@@ -37,13 +37,13 @@ def draw_batches(
     if len(chunks) == 1 and batch_size is not None and batch_size < len(chunks[0]):
         return chunks[0][_draw_shuffled_batches(rng, len(chunks[0]), batch_size, steps)]
     columns = [
-        pool[_draw_batches(rng, len(pool), quota, steps)]
+        pool[_draw_batch_positions(rng, len(pool), quota, steps)]
         for pool, quota in merge_into_pools(chunks, batch_size)
     ]
     return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
 
 
-def draw_pairs(
+def draw_batch_pairs(
     chunks: Chunks, steps: int, batch_size: int | None, rng: np.random.Generator, min_size: int = 1
 ) -> IntArray:
     """Draw two disjoint mini-batches for each step, [steps, 2 b].
@@ -58,12 +58,12 @@ def draw_pairs(
         return np.broadcast_to(np.repeat(all_rows, 2), (steps, 2 * len(all_rows)))
     columns = [
         pool[_draw_shuffled_batches(rng, len(pool), 2 * quota, steps)]
-        for pool, quota in plan_pairs(chunks, batch_size)
+        for pool, quota in plan_batch_pairs(chunks, batch_size)
     ]
-    return interleave_pairs(columns)
+    return interleave_batch_pairs(columns)
 
 
-def plan_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
+def plan_batch_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
     """Plan two disjoint mini-batches per step for one client.
 
     Returns:
@@ -76,7 +76,7 @@ def plan_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, i
     return [(pool, min(quota, len(pool) // 2)) for pool, quota in pools]
 
 
-def interleave_pairs(columns: list[IntArray]) -> IntArray:
+def interleave_batch_pairs(columns: list[IntArray]) -> IntArray:
     """Concatenate each pool's draws [steps, 2 quota] into batch pairs [steps, 2 b].
 
     In each row, the first batch has the even positions and the second batch the odd positions.
@@ -102,7 +102,7 @@ def merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntAr
     return [(pool, min(len(pool), int(share * len(pool) + 0.5))) for pool in joined]
 
 
-def _draw_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
+def _draw_batch_positions(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
     """Draw batches [steps, quota] of indices in 0..size-1; full batches are not shuffled."""
     if quota == size:
         return np.broadcast_to(np.arange(size), (steps, size))
@@ -111,7 +111,7 @@ def _draw_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -
 
 def _draw_shuffled_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
     """Return whole batches, [steps, quota], out of fresh permutations of 0..size-1."""
-    if size >= LARGE_POOL and RARE * steps * quota <= size:
+    if size >= LARGE_POOL_SIZE and MIN_POOL_TO_DRAW_RATIO * steps * quota <= size:
         return _draw_permutation_prefix(rng, size, steps * quota).reshape(steps, quota)
     per_pass = size // quota
     orders = np.empty((-(-steps // per_pass), size), dtype=np.int64)

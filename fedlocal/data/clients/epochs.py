@@ -11,7 +11,7 @@ from fedlocal.utils.arrays import IntArray
 
 
 @dataclass(frozen=True)
-class Epoch:
+class EpochPlan:
     """The sampling plan for one epoch over a client's examples.
 
     Attributes:
@@ -45,11 +45,11 @@ class Epoch:
         return np.concatenate(passes)[: self.length]
 
 
-def plan_epoch(clients: Clients, client: int, batch_size: int) -> Epoch:
+def plan_epoch(clients: Clients, client: int, batch_size: int) -> EpochPlan:
     """Return the sampling plan for a client's epochs."""
     size = int(clients.sizes[client])
     if isinstance(clients, LoaderClients):
-        return Epoch(
+        return EpochPlan(
             size, clients.count_epoch_examples(client), batch_size, clients.options[client]
         )
-    return Epoch(size, size, batch_size)
+    return EpochPlan(size, size, batch_size)

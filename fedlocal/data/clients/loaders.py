@@ -6,13 +6,13 @@ from typing import cast
 import numpy as np
 
 from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_sizes import BatchSize, get_client_size
+from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
 from fedlocal.data.clients.batches import draw_batches
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.loader_options import LoaderOptions
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 log = get_logger(__name__)
 
@@ -55,7 +55,7 @@ class LoaderClients(Clients):
     ) -> list[IntArray]:
         return [
             self.draw_round_batches(
-                k, count, batch_size, generator(seed, Purpose.BATCHES, k, round_index)
+                k, count, batch_size, create_generator(seed, Purpose.BATCHES, k, round_index)
             )
             for k, count in zip(members.tolist(), steps.tolist(), strict=True)
         ]
@@ -84,7 +84,7 @@ class LoaderClients(Clients):
         """Return the batch size of a client's loader, or else that of the run."""
         if options := self.options[client]:
             return min(options.batch_size, self.count_epoch_examples(client))
-        return get_client_size(batch_size, client)
+        return get_client_batch_size(batch_size, client)
 
     def count_epoch_examples(self, client: int) -> int:
         """Return the number of examples that a client samples in one epoch."""
@@ -114,10 +114,10 @@ def apply_loader_options(
     """
     if not isinstance(clients.x, StreamedInputs) or not clients.x.stream.examples.loaders:
         return clients, batch_size
-    options = [_select_options(clients, client) for client in range(len(clients))]
+    options = [_select_loader_options(clients, client) for client in range(len(clients))]
     sizes = {client: one.batch_size for client, one in enumerate(options) if one}
     if keeps_size:
-        if any(size != get_client_size(batch_size, k) for k, size in sizes.items()):
+        if any(size != get_client_batch_size(batch_size, k) for k, size in sizes.items()):
             log.warning(
                 "local steps have batch_size=%s, and not the DataLoader's; give batch_size=%d for"
                 " that",
@@ -125,7 +125,7 @@ def apply_loader_options(
                 max(sizes.values()),
             )
         options = [
-            one and replace(one, batch_size=get_client_size(batch_size, k) or len(clients.x))
+            one and replace(one, batch_size=get_client_batch_size(batch_size, k) or len(clients.x))
             for k, one in enumerate(options)
         ]
     elif all(options):
@@ -140,10 +140,12 @@ def draw_client_batches(
     """Draw the mini-batches of one client's round, [steps, b]."""
     if isinstance(clients, LoaderClients):
         return clients.draw_round_batches(client, steps, batch_size, rng)
-    return draw_batches(clients.chunks[client], steps, get_client_size(batch_size, client), rng)
+    return draw_batches(
+        clients.chunks[client], steps, get_client_batch_size(batch_size, client), rng
+    )
 
 
-def _select_options(clients: Clients, client: int) -> LoaderOptions | None:
+def _select_loader_options(clients: Clients, client: int) -> LoaderOptions | None:
     """Return a client's loader options, with sampler weights for its examples only; or None."""
     inputs = cast(StreamedInputs, clients.x)
     examples = inputs.stream.examples

@@ -14,21 +14,21 @@ from typing import Any, Literal, get_args
 import numpy as np
 
 from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_sizes import BatchSize, get_client_size
-from fedlocal.data.clients.batches import interleave_pairs, merge_into_pools, plan_pairs
-from fedlocal.data.clients.epochs import Epoch, plan_epoch
+from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
+from fedlocal.data.clients.batches import interleave_batch_pairs, merge_into_pools, plan_batch_pairs
+from fedlocal.data.clients.epochs import EpochPlan, plan_epoch
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 BatchOrder = Literal["round", "epoch", "replacement"]
 
 # Minimum draws per block, to amortize creating its generator. Changing it changes the batches.
-_BLOCK = 512
+_MIN_BLOCK_DRAWS = 512
 # Blocks of random numbers between the generators of a client's pools.
 _POOL_STRIDE = 1 << 40
 # Limit of the cache for small clients, whose blocks are cheap; large clients are always cached.
-_CACHED_CLIENTS = 1 << 14
+_MAX_CACHED_CLIENTS = 1 << 14
 
 
 def check_batch_order(batch_order: Any) -> None:
@@ -83,7 +83,7 @@ class BatchSequences:
         order: "epoch" for shuffled epochs, or "replacement" for sampling with replacement.
         seed: The run's seed.
         smallest_half: Minimum size of each batch if a step has two disjoint batches (see
-            `draw_pairs`); 0 if a step has one batch.
+            `draw_batch_pairs`); 0 if a step has one batch.
     """
 
     clients: Clients
@@ -104,18 +104,23 @@ class BatchSequences:
             for index, pool in enumerate(pools)
         ]
         if self.smallest_half:
-            return interleave_pairs(columns)
+            return interleave_batch_pairs(columns)
         return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
 
     def _create_rng(self, client: int, pool: int, block: int) -> np.random.Generator:
-        return generator(self.seed, Purpose.BATCH_SEQUENCE, client, block, pool * _POOL_STRIDE)
+        return create_generator(
+            self.seed, Purpose.BATCH_SEQUENCE, client, block, pool * _POOL_STRIDE
+        )
 
     def _get_or_create_pools(self, client: int) -> list[_Pool]:
         """Return a client's sampling pools, from the cache if possible."""
         pools = self._pools.get(client)
         if pools is None:
             pools = self._create_pools(client)
-            if len(self._pools) < _CACHED_CLIENTS or self.clients.sizes[client] > _BLOCK:
+            if (
+                len(self._pools) < _MAX_CACHED_CLIENTS
+                or self.clients.sizes[client] > _MIN_BLOCK_DRAWS
+            ):
                 self._pools[client] = pools
         return pools
 
@@ -123,12 +128,12 @@ class BatchSequences:
         """Create the pools from which a client samples its batches; [] if it uses full batches."""
         clients = self.clients
         chunks = clients.chunks[client]
-        size = get_client_size(self.batch_size, client)
-        create = _create_shuffled_pool if self.order == "epoch" else _create_independent_pool
+        size = get_client_batch_size(self.batch_size, client)
+        create = _create_shuffled_pool if self.order == "epoch" else _create_replacement_pool
         if self.smallest_half:
             if clients.sizes[client] < 2 * self.smallest_half:
                 return []
-            return [create(rows, 2 * quota) for rows, quota in plan_pairs(chunks, size)]
+            return [create(rows, 2 * quota) for rows, quota in plan_batch_pairs(chunks, size)]
         if isinstance(clients, LoaderClients):
             epoch = plan_epoch(clients, client, sum(clients.batch_quotas(client, self.batch_size)))
             if epoch.is_weighted:
@@ -141,12 +146,12 @@ class BatchSequences:
 
 def _create_shuffled_pool(rows: IntArray, width: int) -> _Pool:
     """Create a pool that samples `width` of the `rows` per step, reshuffling every epoch."""
-    passes = ceil(_BLOCK / len(rows))
+    passes = ceil(_MIN_BLOCK_DRAWS / len(rows))
     steps = passes * (len(rows) // width)
-    return _Pool(rows, steps, partial(_draw_passes, len(rows), passes, width))
+    return _Pool(rows, steps, partial(_draw_shuffled_epochs, len(rows), passes, width))
 
 
-def _draw_passes(size: int, passes: int, width: int, rng: np.random.Generator) -> IntArray:
+def _draw_shuffled_epochs(size: int, passes: int, width: int, rng: np.random.Generator) -> IntArray:
     """Cut `passes` permutations of 0..size-1 into batches of `width`, dropping incomplete ones.
 
     The result has the smallest possible dtype, to keep the cache small.
@@ -156,28 +161,28 @@ def _draw_passes(size: int, passes: int, width: int, rng: np.random.Generator) -
     return orders[:, : size - size % width].reshape(-1, width)
 
 
-def _create_independent_pool(rows: IntArray, width: int) -> _Pool:
+def _create_replacement_pool(rows: IntArray, width: int) -> _Pool:
     """Create a pool that samples `width` of the `rows` per step, with replacement."""
-    steps = ceil(_BLOCK / width)
-    return _Pool(rows, steps, partial(_draw_independently, len(rows), steps, width))
+    steps = ceil(_MIN_BLOCK_DRAWS / width)
+    return _Pool(rows, steps, partial(_draw_with_replacement, len(rows), steps, width))
 
 
-def _draw_independently(size: int, steps: int, width: int, rng: np.random.Generator) -> IntArray:
+def _draw_with_replacement(size: int, steps: int, width: int, rng: np.random.Generator) -> IntArray:
     """Draw uniform indices in 0..size-1 with replacement, [steps, width]."""
     return rng.integers(size, size=(steps, width)).astype(np.min_scalar_type(size))
 
 
-def _create_weighted_pool(rows: IntArray, epoch: Epoch) -> _Pool:
+def _create_weighted_pool(rows: IntArray, epoch: EpochPlan) -> _Pool:
     """Create a pool that samples the `rows` like the client's `WeightedRandomSampler`."""
     assert epoch.options is not None
     steps = epoch.length // epoch.batch_size
     if epoch.options.replacement:
         # Each block reads all weights, however short the sampler's epoch is.
-        steps = ceil(max(_BLOCK, len(rows)) / epoch.batch_size)
-    block = Epoch(epoch.size, steps * epoch.batch_size, epoch.batch_size, epoch.options)
-    return _Pool(rows, steps, partial(_draw_weighted, block))
+        steps = ceil(max(_MIN_BLOCK_DRAWS, len(rows)) / epoch.batch_size)
+    block = EpochPlan(epoch.size, steps * epoch.batch_size, epoch.batch_size, epoch.options)
+    return _Pool(rows, steps, partial(_draw_weighted_batches, block))
 
 
-def _draw_weighted(block: Epoch, rng: np.random.Generator) -> IntArray:
+def _draw_weighted_batches(block: EpochPlan, rng: np.random.Generator) -> IntArray:
     """Draw one block of mini-batches by the sampler's weights, as indices [steps, b]."""
     return block.draw_order(rng).reshape(-1, block.batch_size)

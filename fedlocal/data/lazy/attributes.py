@@ -16,19 +16,19 @@ from fedlocal.utils.run_warnings import get_logger, log_once
 log = get_logger(__name__)
 
 
-def walk_sets(datasets: Iterable[Any]) -> Iterator[Any]:
+def walk_datasets(datasets: Iterable[Any]) -> Iterator[Any]:
     """Yield each dataset and, recursively, the contents of loaders, subsets and concatenations."""
     for dataset in datasets:
         yield dataset
-        yield from walk_sets(_list_parts(dataset))
+        yield from walk_datasets(_list_wrapped_datasets(dataset))
 
 
-def has_attribute(datasets: Iterable[Any], key: str) -> bool:
+def has_dataset_attribute(datasets: Iterable[Any], key: str) -> bool:
     """Return whether any dataset, or a dataset that it wraps, has the attribute `key`."""
-    return any(_get_attribute(one, key) is not None for one in walk_sets(datasets))
+    return any(_get_attribute(one, key) is not None for one in walk_datasets(datasets))
 
 
-def read_attribute(datasets: Mapping[str, Any], x: Tensor, key: str) -> NDArray[Any]:
+def read_example_attribute(datasets: Mapping[str, Any], x: Tensor, key: str) -> NDArray[Any]:
     """Read a per-example attribute of datasets, such as `client_ids`, as integers or strings [n].
 
     Args:
@@ -39,16 +39,16 @@ def read_attribute(datasets: Mapping[str, Any], x: Tensor, key: str) -> NDArray[
     Raises:
         ValueError: A set does not have one integer or string for each example.
     """
-    reader = _Reader(key)
+    reader = _AttributeReader(key)
     parts = [reader.read(dataset, name) for name, dataset in datasets.items()]
     opened = x.stream.examples.sets if isinstance(x, StreamedInputs) else ()
     for at, one in enumerate(opened):
         if one.options and one.items is not one.options.loader.dataset:
             parts[at] = parts[at][one.items.indices]
-    return _convert_values(np.concatenate(parts), f"{next(iter(datasets))}: {key}")
+    return _to_integers_or_strings(np.concatenate(parts), f"{next(iter(datasets))}: {key}")
 
 
-class _Reader:
+class _AttributeReader:
     """Reads a per-example attribute, and caches it per dataset, which many subsets may share."""
 
     def __init__(self, key: str) -> None:
@@ -77,8 +77,8 @@ class _Reader:
                     f"{type(dataset).__name__} has {self._key} only through __getattr__; they are"
                     " wrong if it reorders its examples, so give it that attribute itself",
                 )
-            return _list_values(listed, f"{name}: {self._key}")
-        parts = [self.read(part, name) for part in _list_parts(dataset)]
+            return _to_object_array(listed, f"{name}: {self._key}")
+        parts = [self.read(part, name) for part in _list_wrapped_datasets(dataset)]
         if not parts:
             raise ValueError(
                 f"{name}: a {type(dataset).__name__} has no {self._key}, but other parts do; give"
@@ -89,7 +89,7 @@ class _Reader:
         return np.concatenate(parts)
 
 
-def _list_parts(dataset: Any) -> Sequence[Any]:
+def _list_wrapped_datasets(dataset: Any) -> Sequence[Any]:
     """Return the datasets directly inside a `Subset`, `DataLoader` or `ConcatDataset`."""
     if isinstance(dataset, Subset | DataLoader):
         return [dataset.dataset]
@@ -99,30 +99,30 @@ def _list_parts(dataset: Any) -> Sequence[Any]:
 def _get_attribute(dataset: Any, key: str) -> Any:
     """Return a dataset's attribute; None if it is missing, or only forwarded by a torch wrapper."""
     # A wrapper's `__getattr__` would give the values of the wrapped set, in that set's order.
-    if _list_parts(dataset) and getattr_static(dataset, key, None) is None:
+    if _list_wrapped_datasets(dataset) and getattr_static(dataset, key, None) is None:
         return None
     # A `__getattr__` that looks names up in a dict raises KeyError.
     with suppress(AttributeError, LookupError, NotImplementedError):
         return getattr(dataset, key)
 
 
-def _list_values(listed: Any, where: str) -> NDArray[np.object_]:
+def _to_object_array(listed: Any, where: str) -> NDArray[np.object_]:
     """Convert a list, array or tensor to an array of Python objects; `where` names it in errors."""
-    values = _convert_array(listed)
+    values = _to_python(listed)
     if isinstance(values, str | bytes | Mapping | Set | Iterator) or not np.iterable(values):
         raise ValueError(
             f"{where} has the type {type(values).__name__}; give a list, an array or a tensor with"
             " one value per example"
         )
-    return np.fromiter(map(_convert_array, values), object)
+    return np.fromiter(map(_to_python, values), object)
 
 
-def _convert_array(value: Any) -> Any:
+def _to_python(value: Any) -> Any:
     """Convert an array or a tensor to a Python list or scalar; return other values unchanged."""
     return value.tolist() if hasattr(value, "tolist") else value
 
 
-def _convert_values(values: NDArray[np.object_], where: str) -> NDArray[Any]:
+def _to_integers_or_strings(values: NDArray[np.object_], where: str) -> NDArray[Any]:
     """Convert objects to int64 or strings; raise ValueError for mixed, empty or other values."""
     are_texts = isinstance(values[0], str)
     for row, value in enumerate(values):

@@ -13,16 +13,16 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from fedlocal.data.lazy.examples import Request
+from fedlocal.data.lazy.examples import BatchRequest
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.inspection import (
-    Example,
-    Survey,
-    select_sample,
+    ExampleMetadata,
+    MetadataRequest,
+    select_spaced_rows,
     stack_labels,
     warn_of_full_pass,
 )
-from fedlocal.data.lazy.listings import join_labels
+from fedlocal.data.lazy.listings import concatenate_listed_labels
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.stream import Stream
 from fedlocal.data.lazy.structures import digest_values, iterate_values, place_batch
@@ -33,10 +33,10 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Number of batches of two examples that are hashed, and examples in a request for labels.
-_HASHED = 8
-_BLOCK = 256
+_NUM_HASHED_BATCHES = 8
+_LABELS_PER_REQUEST = 256
 # The name of the first example in the batch that this thread has read last.
-LAST_READ = ContextVar("last_read", default="an unknown example")
+LAST_READ_EXAMPLE = ContextVar("last_read", default="an unknown example")
 
 
 class CollatedStream(Stream):
@@ -57,13 +57,17 @@ class CollatedStream(Stream):
     stacking_error: ValueError | None = None
 
     def __init__(
-        self, prefetcher: Prefetcher, sample: Sequence[Example], is_single: bool, has_forward: bool
+        self,
+        prefetcher: Prefetcher,
+        sample: Sequence[ExampleMetadata],
+        is_single: bool,
+        has_forward: bool,
     ) -> None:
         """Probe the datasets, and read all examples for their labels unless these are listed.
 
         Args:
             prefetcher: Reads the sets.
-            sample: Metadata of the examples that `select_sample` chooses.
+            sample: Metadata of the examples that `select_spaced_rows` chooses.
             is_single: Whether the run has batches of one example, whose shapes may differ.
             has_forward: Whether a user's `forward` function reads the batches, so the last entry
                 of an example need not be its target.
@@ -75,11 +79,15 @@ class CollatedStream(Stream):
         self._is_single = is_single
         self._has_warned = False
         count = int(self.examples.starts[-1])
-        self._check_shapes(select_sample(count), sample, {})
-        requests = [*map(self._request_with_neighbor, select_sample(count, _HASHED).tolist())]
+        self._check_shapes(select_spaced_rows(count), sample, {})
+        requests = [
+            *map(
+                self._request_with_neighbor, select_spaced_rows(count, _NUM_HASHED_BATCHES).tolist()
+            )
+        ]
         digests = []
         shapes = set[tuple[int, ...]]()
-        reseeded_requests = [Request(rows, seeds=rows) for rows, _ in requests]
+        reseeded_requests = [BatchRequest(rows, seeds=rows) for rows, _ in requests]
         for batch in prefetcher.iterate(requests * 2 + reseeded_requests):
             first = batch[0] if isinstance(batch, tuple | list) and batch else batch
             shapes.add(tuple(first.shape[1:]) if isinstance(first, Tensor) else ())
@@ -99,20 +107,20 @@ class CollatedStream(Stream):
         self.digest = digest_values((hashed, self.targets))
         self.sample_digest = digest
 
-    def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
+    def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
         """Yield the batch of each request."""
         return map(self._check_batch, requests, self.prefetcher.iterate(requests))
 
-    def take_batch(self, request: Request) -> Any:
+    def take_batch(self, request: BatchRequest) -> Any:
         """Return one batch, which the workers may have read ahead."""
         return self._check_batch(request, self.prefetcher.take_batch(*self.find_queue(request)))
 
-    def _request_with_neighbor(self, row: int) -> Request:
+    def _request_with_neighbor(self, row: int) -> BatchRequest:
         """Request an example with its neighbor, since some `collate_fn`s mix examples."""
         dataset_index = int(self.examples.find_dataset_indices(np.array([row]))[0])
         start, end = self.examples.starts[dataset_index : dataset_index + 2]
         size = 1 if self._has_batch_size_one(dataset_index) else min(2, end - start)
-        return Request(min(row, end - size) + np.arange(size))
+        return BatchRequest(min(row, end - size) + np.arange(size))
 
     def _has_batch_size_one(self, dataset_index: int) -> bool:
         """Return whether the dataset at this index is read in batches of one example."""
@@ -120,32 +128,38 @@ class CollatedStream(Stream):
         return options.batch_size == 1 if options else self._is_single
 
     def _find_labels(
-        self, sample: Sequence[Example], count: int, has_forward: bool
+        self, sample: Sequence[ExampleMetadata], count: int, has_forward: bool
     ) -> Tensor | None:
         """Return the scalar label of each example, [count]; None if there are no such labels.
 
         The labels that the datasets list are preferred. All examples are read if the `sample` has
         labels, and the list is missing or, without `has_forward`, contradicts the sample.
         """
-        listed = join_labels([one.items for one in self.examples.sets], {})
+        listed = concatenate_listed_labels([one.items for one in self.examples.sets], {})
         sample_labels = stack_labels([one.label for one in sample])
         if sample_labels is None or (has_forward and listed is not None):
             return listed
-        if listed is not None and listed[select_sample(count)].tolist() == sample_labels.tolist():
+        if (
+            listed is not None
+            and listed[select_spaced_rows(count)].tolist() == sample_labels.tolist()
+        ):
             return listed.to(sample_labels.dtype)
         warn_of_full_pass(self.name, count)
-        blocks = np.split(np.arange(count), range(_BLOCK, count, _BLOCK))
+        blocks = np.split(np.arange(count), range(_LABELS_PER_REQUEST, count, _LABELS_PER_REQUEST))
         labels = list[float | None]()
-        first_examples = dict[int, Example]()
+        first_examples = dict[int, ExampleMetadata]()
         for rows, metadata in zip(
-            blocks, self.prefetcher.iterate([*map(Survey, blocks)]), strict=True
+            blocks, self.prefetcher.iterate([*map(MetadataRequest, blocks)]), strict=True
         ):
             self._check_shapes(rows, metadata, first_examples)
             labels += [one.label for one in metadata]
         return stack_labels(labels)
 
     def _check_shapes(
-        self, rows: IntArray, examples: Sequence[Example], first_examples: dict[int, Example]
+        self,
+        rows: IntArray,
+        examples: Sequence[ExampleMetadata],
+        first_examples: dict[int, ExampleMetadata],
     ) -> None:
         """Raise ValueError if default collation cannot stack an example with its dataset's first.
 
@@ -163,13 +177,13 @@ class CollatedStream(Stream):
                     " a DataLoader whose collate_fn joins them"
                 )
 
-    def _check_batch(self, request: Request, batch: Any) -> Any:
-        """Return a batch, after naming it in `LAST_READ`.
+    def _check_batch(self, request: BatchRequest, batch: Any) -> Any:
+        """Return a batch, after naming it in `LAST_READ_EXAMPLE`.
 
         The first evaluation batch with NaN only causes a warning, since a model may handle NaN.
         """
         name = self.examples.describe_item(request.rows[0])
-        LAST_READ.set(name)
+        LAST_READ_EXAMPLE.set(name)
         values = () if self._has_warned or request.seeds is not None else iterate_values(batch)
         dense = (one for one in values if isinstance(one, Tensor) and one.layout == torch.strided)
         if any(one.is_floating_point() and one.isnan().any() for one in dense):
@@ -199,9 +213,9 @@ class CollatedInputs(StreamedInputs):
 
     def collate(self) -> Any:
         """Read these examples as one batch."""
-        return place_batch(self.stream.take_batch(Request(self.rows, self.seeds)), self)
+        return place_batch(self.stream.take_batch(BatchRequest(self.rows, self.seeds)), self)
 
-    def iterate_batches(self, requests: Sequence[Request]) -> Iterator[Any]:
+    def iterate_batches(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
         """Yield the batch of each request."""
         batches = self.stream.iterate([*map(self.to_stream_request, requests)])
         return (place_batch(batch, self) for batch in batches)

@@ -9,12 +9,12 @@ from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
 from fedlocal.data.arrays import as_inputs, as_targets
-from fedlocal.data.examples import pair, read_example
+from fedlocal.data.examples import extract_inputs_and_targets, read_example
 from fedlocal.data.hf_columns import is_hugging_face
-from fedlocal.data.lazy.examples import LazyExamples, LazySet, Request
+from fedlocal.data.lazy.examples import BatchRequest, LazyDataset, LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.listings import join_labels
-from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
+from fedlocal.data.lazy.listings import concatenate_listed_labels
+from fedlocal.data.lazy.stream import ExampleStream, PairBatch, stack_pairs
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import set_global_seeds
@@ -36,20 +36,20 @@ def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> Stre
     Raises:
         ValueError: An example that is read is invalid.
     """
-    collate = partial(_collate, allows_nan=allows_nan)
-    sets = [_PairSet(s.name, s.items, collate, s.options, s.generators) for s in examples.sets]
-    labels = join_labels([one.items for one in sets], {})
-    kind = _StreamWithNan if allows_nan else ExampleStream
+    collate = partial(_collate_pairs, allows_nan=allows_nan)
+    sets = [_PairDataset(s.name, s.items, collate, s.options, s.generators) for s in examples.sets]
+    labels = concatenate_listed_labels([one.items for one in sets], {})
+    kind = _NanTolerantStream if allows_nan else ExampleStream
     stream = kind(LazyExamples(sets), workers, labels, examples.digest_files_and_options())
     return StreamedInputs.from_stream(stream)
 
 
-class _StreamWithNan(ExampleStream):
+class _NanTolerantStream(ExampleStream):
     """A stream that warns once about NaN or inf inputs, since a model may handle them."""
 
     _has_warned = False
 
-    def _check_batch(self, request: Request, batch: Pairs) -> Pairs:
+    def _check_batch(self, request: BatchRequest, batch: PairBatch) -> PairBatch:
         # A sum is quicker than a test of each value, but it may overflow.
         if not (self._has_warned or batch.x.sum().isfinite() or batch.x.isfinite().all()):
             self._has_warned = True
@@ -59,7 +59,7 @@ class _StreamWithNan(ExampleStream):
         return super()._check_batch(request, batch)
 
 
-class _Item(NamedTuple):
+class _DatasetItem(NamedTuple):
     """An item of a user's dataset, with its origin for error messages.
 
     Attributes:
@@ -75,19 +75,19 @@ class _Item(NamedTuple):
     name: str
 
 
-class _PairSet(LazySet):
+class _PairDataset(LazyDataset):
     """A user's dataset of (x, y) pairs, whose items carry their origin for error messages."""
 
-    def read_item(self, index: int, seed: int) -> _Item:
+    def read_item(self, index: int, seed: int) -> _DatasetItem:
         name = self.describe_item(index)
         if not is_hugging_face(self.items):
-            return _Item(super().read_item(index, seed), self.name, index, name)
+            return _DatasetItem(super().read_item(index, seed), self.name, index, name)
         set_global_seeds(seed)
-        x, y = pair(self.items.select([index]), name)
-        return _Item((x[0], y[0]), self.name, index, name)
+        x, y = extract_inputs_and_targets(self.items.select([index]), name)
+        return _DatasetItem((x[0], y[0]), self.name, index, name)
 
 
-def _collate(items: Sequence[_Item], allows_nan: bool) -> Pairs:
+def _collate_pairs(items: Sequence[_DatasetItem], allows_nan: bool) -> PairBatch:
     """Validate items like in-memory examples and stack them; name the first invalid item."""
     try:
         examples = [read_example(item.value, item.dataset_name, item.row) for item in items]
@@ -95,19 +95,19 @@ def _collate(items: Sequence[_Item], allows_nan: bool) -> Pairs:
             with suppress(ValueError):
                 # In a worker, this stacks directly into shared memory.
                 inputs, targets = default_collate(examples)
-                return _convert(inputs, targets, items[0].name, allows_nan)
+                return _convert_batch(inputs, targets, items[0].name, allows_nan)
         each = zip(examples, items, strict=True)
         return stack_pairs(
-            [_convert(x[None], y[None], item.name, allows_nan) for (x, y), item in each]
+            [_convert_batch(x[None], y[None], item.name, allows_nan) for (x, y), item in each]
         )
     except ValueError as error:
         raise FileRefused(str(error)) from None
 
 
-def _convert(x: Tensor, y: Tensor, name: str, allows_nan: bool) -> Pairs:
+def _convert_batch(x: Tensor, y: Tensor, name: str, allows_nan: bool) -> PairBatch:
     """Validate a batch's inputs and targets, and convert them to plain CPU tensors."""
     # A subclass, such as MONAI's, may lack operations of a tensor.
     x = x.as_subclass(Tensor)
     y = y.as_subclass(Tensor)
     inputs = as_inputs(x, f"{name}: x", allows_nan)
-    return Pairs(inputs.cpu(), as_targets(y, f"{name}: y").cpu(), name)
+    return PairBatch(inputs.cpu(), as_targets(y, f"{name}: y").cpu(), name)

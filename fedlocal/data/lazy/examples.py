@@ -10,21 +10,25 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
-from fedlocal.data.lazy.listings import digest_files, find_file
-from fedlocal.data.lazy.loader_options import LoaderOptions, read_loader
-from fedlocal.data.lazy.own_generators import OwnGenerators, find_generators, find_used_generators
+from fedlocal.data.lazy.listings import digest_files, find_example_file
+from fedlocal.data.lazy.loader_options import LoaderOptions, unpack_loader
+from fedlocal.data.lazy.own_generators import (
+    DatasetGenerators,
+    find_generators,
+    find_used_generators,
+)
 from fedlocal.data.lazy.structures import digest_values, is_array, map_arrays
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.global_rng import seed_globals, set_global_seeds
-from fedlocal.vectors.rng import Purpose, derive_client_keys, generator
+from fedlocal.vectors.rng import Purpose, create_generator, derive_client_keys
 
 # Beginnings of the notes on errors of the user's code.
-_READING = "while reading"
-_COLLATING = "while collating"
+_READING_NOTE = "while reading"
+_COLLATING_NOTE = "while collating"
 
 
-class Request(NamedTuple):
+class BatchRequest(NamedTuple):
     """A request to read one batch.
 
     Attributes:
@@ -52,7 +56,7 @@ def draw_transform_seeds(
 
     `skip` advances the generator by that many blocks of random numbers.
     """
-    rng = generator(seed, Purpose.TRANSFORMS, client, round_index, skip)
+    rng = create_generator(seed, Purpose.TRANSFORMS, client, round_index, skip)
     return _as_seeds(rng.bit_generator.random_raw(batches.shape))
 
 
@@ -62,7 +66,7 @@ def _as_seeds(keys: Any) -> IntArray:
 
 
 @dataclass(eq=False)
-class LazySet:
+class LazyDataset:
     """A dataset whose examples are read on demand, with its collation and random generators.
 
     Attributes:
@@ -77,12 +81,12 @@ class LazySet:
     items: Any
     collate: Callable[[list[Any]], Any] = default_collate
     options: LoaderOptions | None = None
-    generators: OwnGenerators = field(default_factory=lambda: OwnGenerators([]))
-    _collate_generators: OwnGenerators | None = None
+    generators: DatasetGenerators = field(default_factory=lambda: DatasetGenerators([]))
+    _collate_generators: DatasetGenerators | None = None
 
     def describe_item(self, index: int) -> str:
         """Return the name of an example in messages."""
-        return find_file(self.items, index) or f"example {index} of {self.name}"
+        return find_example_file(self.items, index) or f"example {index} of {self.name}"
 
     def read_item(self, index: int, seed: int) -> Any:
         """Seed the global generators and those of the set, and return an example."""
@@ -94,7 +98,7 @@ class LazySet:
             raise FileRefused(f"cannot read {self.describe_item(index)}: {error}") from error
         except Exception as error:
             if not isinstance(error, FileRefused):
-                error.add_note(f"{_READING} {self.describe_item(index)}")
+                error.add_note(f"{_READING_NOTE} {self.describe_item(index)}")
             raise
 
     def read_and_collate(self, read: Callable[[], list[Any]], first: int) -> Any:
@@ -112,10 +116,10 @@ class LazySet:
             self._collate_generators.seed(torch.initial_seed() | 1 << 64)
             return self._collate(items, first)
 
-    def find_collate_generators(self) -> OwnGenerators:
+    def find_collate_generators(self) -> DatasetGenerators:
         """Return the generators that only the `collate_fn` uses."""
         found = find_used_generators(self.collate) if self.options else ()
-        return OwnGenerators([one for one in found if one not in self.generators.generators])
+        return DatasetGenerators([one for one in found if one not in self.generators.generators])
 
     def _collate(self, items: list[Any], first: int) -> Any:
         """Collate examples into a batch; errors name the example at the index `first`."""
@@ -126,7 +130,7 @@ class LazySet:
         except Exception as error:
             batch = f"the batch that begins with {self.describe_item(first)}"
             if self.collate is not default_collate:
-                error.add_note(f"{_COLLATING} {batch}")
+                error.add_note(f"{_COLLATING_NOTE} {batch}")
                 raise
             raise FileRefused(
                 f"{batch} cannot be stacked: {error!r}; pass a DataLoader whose collate_fn joins"
@@ -138,7 +142,7 @@ class LazySet:
 class LazyExamples:
     """A concatenation of lazily read datasets, whose examples are indexed consecutively."""
 
-    sets: Sequence[LazySet]
+    sets: Sequence[LazyDataset]
 
     @property
     def name(self) -> str:
@@ -165,7 +169,9 @@ class LazyExamples:
         return self.sets[dataset_index].describe_item(int(row - self.starts[dataset_index]))
 
     @contextmanager
-    def locate_examples(self, request: Request) -> Iterator[list[tuple[LazySet, int, int]]]:
+    def locate_examples(
+        self, request: BatchRequest
+    ) -> Iterator[list[tuple[LazyDataset, int, int]]]:
         """Provide (dataset, index in the dataset, transform seed) for each requested example.
 
         The global and the datasets' random generators are restored when the context exits.
@@ -189,8 +195,8 @@ class LazyExamples:
 
     def digest_files_and_options(self) -> bytes:
         """Hash the names and sizes of the datasets' files, and the options of their loaders."""
-        listing = (one.items for one in self.sets if find_file(one.items, 0))
-        files = (find_file(items, row) for items in listing for row in range(len(items)))
+        listing = (one.items for one in self.sets if find_example_file(one.items, 0))
+        files = (find_example_file(items, row) for items in listing for row in range(len(items)))
         return digest_files(filter(None, files)) + self.digest_options()
 
     def digest_options(self) -> bytes:
@@ -199,7 +205,7 @@ class LazyExamples:
         return digest_values(options).encode() * bool(options)
 
 
-def open_set(dataset: Any, name: str) -> LazySet:
+def open_lazy_dataset(dataset: Any, name: str) -> LazyDataset:
     """Wrap a `DataLoader`, map-style `Dataset`, list of examples or arrays for lazy reading.
 
     Raises:
@@ -208,32 +214,32 @@ def open_set(dataset: Any, name: str) -> LazySet:
     collate = default_collate
     options = None
     if isinstance(dataset, DataLoader):
-        _check_indexed(dataset.dataset, name)
+        _check_map_style(dataset.dataset, name)
         collate = dataset.collate_fn
-        items, options = read_loader(dataset, name)
+        items, options = unpack_loader(dataset, name)
     else:
-        items = _Rows(dataset, name) if is_arrays(dataset) else dataset
-        _check_indexed(items, name)
+        items = _NestedArrayDataset(dataset, name) if is_array_dataset(dataset) else dataset
+        _check_map_style(items, name)
     if len(items) == 0:
         raise ValueError(f"{name} has no examples; at least 1 is needed")
-    return LazySet(name, items, collate, options, OwnGenerators(find_generators(items)))
+    return LazyDataset(name, items, collate, options, DatasetGenerators(find_generators(items)))
 
 
 def is_read_error(error: Exception) -> bool:
     """Return whether an error arose in reading or collating examples."""
     has_note = any(
-        one.startswith((_READING, _COLLATING)) for one in getattr(error, "__notes__", ())
+        one.startswith((_READING_NOTE, _COLLATING_NOTE)) for one in getattr(error, "__notes__", ())
     )
     return has_note or isinstance(error, FileRefused)
 
 
-def is_arrays(dataset: Any) -> bool:
+def is_array_dataset(dataset: Any) -> bool:
     """Return whether a dataset is given as whole arrays [n, ...] rather than example by example."""
     is_pair = isinstance(dataset, list) and len(dataset) == 2 and is_array(dataset[0])
     return is_pair or isinstance(dataset, tuple)
 
 
-def _check_indexed(items: Any, name: str) -> None:
+def _check_map_style(items: Any, name: str) -> None:
     """Raise ValueError unless a dataset has a length and can be read by index."""
     is_indexed = hasattr(items, "__len__") and hasattr(items, "__getitem__")
     if not is_indexed or isinstance(items, IterableDataset | Mapping | str):
@@ -243,7 +249,7 @@ def _check_indexed(items: Any, name: str) -> None:
         )
 
 
-class _Rows:
+class _NestedArrayDataset:
     """A map-style dataset over nested arrays [n, ...]; item i holds row i of every array."""
 
     def __init__(self, arrays: Any, name: str) -> None:

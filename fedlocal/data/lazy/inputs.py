@@ -23,21 +23,21 @@ import torch
 from torch import Tensor
 from torch.fx.node import map_aggregate
 
-from fedlocal.data.lazy.examples import Request
+from fedlocal.data.lazy.examples import BatchRequest
 from fedlocal.data.lazy.stream import ExampleStream
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.memory import free_memory
+from fedlocal.utils.memory import read_available_memory
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.torch_private import (
     TO_COPY,
     TensorWithoutMemory,
-    in_simpler_operations,
-    writes,
+    is_mutating_operation,
+    run_decomposition,
 )
 
 aten = torch.ops.aten
 # Bytes from which a read is compared with the free memory.
-_LARGE_READ = 1 << 28
+_LARGE_READ_BYTES = 1 << 28
 
 
 class StreamedInputs(TensorWithoutMemory):
@@ -72,13 +72,13 @@ class StreamedInputs(TensorWithoutMemory):
         return self.create(self.stream, self.rows[rows], self)
 
     def iterate_batches(
-        self, requests: Sequence[Request]
+        self, requests: Sequence[BatchRequest]
     ) -> Iterator[tuple[Tensor, Tensor | None]]:
         """Yield (inputs, targets) of each request; targets are None if the stream `has_labels`."""
         for batch in self.stream.iterate([*map(self.to_stream_request, requests)]):
             yield batch.x.to(self.device, self.dtype), None if self.stream.has_labels else batch.y
 
-    def prefetch_batches(self, clients: Sequence[Sequence[Request]]) -> None:
+    def prefetch_batches(self, clients: Sequence[Sequence[BatchRequest]]) -> None:
         """Queue each client's upcoming batches for prefetching, replacing the earlier queues."""
         self.stream.prefetch_batches(
             [[*map(self.to_stream_request, requests)] for requests in clients]
@@ -125,11 +125,11 @@ class StreamedInputs(TensorWithoutMemory):
     @cached_property
     def _handle(self) -> int:
         """The integer by which a traced `READ_EXAMPLES` call looks up this tensor."""
-        number = next(_NUMBERS)
-        _INPUTS[number] = self
+        number = next(_HANDLE_COUNTER)
+        _INPUTS_BY_HANDLE[number] = self
         return number
 
-    def to_stream_request(self, request: Request) -> Request:
+    def to_stream_request(self, request: BatchRequest) -> BatchRequest:
         """Map a request's rows from this tensor's indices to the stream's indices."""
         return request._replace(rows=self.rows[request.rows])
 
@@ -143,7 +143,7 @@ class StreamedInputs(TensorWithoutMemory):
         counts = np.count_nonzero(draws, axis=1)
         active_clients = np.flatnonzero(counts).tolist()
         requests = [
-            Request(self.rows[rows[g, : counts[g]]], draws[g, : counts[g]] - 1)
+            BatchRequest(self.rows[rows[g, : counts[g]]], draws[g, : counts[g]] - 1)
             for g in active_clients
         ]
         batches = dict(
@@ -162,7 +162,11 @@ class StreamedInputs(TensorWithoutMemory):
     ) -> Tensor:
         """Allocate [count, *shape]; refuse a large CPU tensor above half of the free memory."""
         needed = count * prod(shape) * dtype.itemsize
-        if device.type == "cpu" and needed > _LARGE_READ and needed > (free := free_memory()) / 2:
+        if (
+            device.type == "cpu"
+            and needed > _LARGE_READ_BYTES
+            and needed > (free := read_available_memory()) / 2
+        ):
             raise FileRefused(
                 f"{self.stream.name}: {count:,} streamed examples are needed at once and take"
                 f" {needed / 1e9:.3g} GB, more than half of the {free / 1e9:.3g} GB that are free;"
@@ -180,11 +184,11 @@ class StreamedInputs(TensorWithoutMemory):
         cls, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         kwargs = kwargs or {}
-        if (result := in_simpler_operations(func, args, kwargs)) is not NotImplemented:
+        if (result := run_decomposition(func, args, kwargs)) is not NotImplemented:
             return result
         if (result := _dispatch_lazily(func, args, kwargs)) is not NotImplemented:
             return result
-        if writes(func) and isinstance(args[0], cls):
+        if is_mutating_operation(func) and isinstance(args[0], cls):
             raise ValueError("streamed inputs cannot be changed in place; change a .clone()")
         args, kwargs = map_aggregate((args, kwargs), load_inputs)
         return func(*args, **kwargs)
@@ -227,8 +231,8 @@ def _dispatch_lazily(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -
     return NotImplemented
 
 
-_NUMBERS = count()
-_INPUTS: WeakValueDictionary[int, StreamedInputs] = WeakValueDictionary()
+_HANDLE_COUNTER = count()
+_INPUTS_BY_HANDLE: WeakValueDictionary[int, StreamedInputs] = WeakValueDictionary()
 
 
 def _read_examples(
@@ -238,27 +242,27 @@ def _read_examples(
 
     `handle` identifies the `StreamedInputs`, whose `read_batch` describes `rows` and `draws`.
     """
-    inputs = _INPUTS[handle]
+    inputs = _INPUTS_BY_HANDLE[handle]
     ids = rows.numpy(force=True)
     if draws is None:
         return inputs.read(ids, rows.device)
     ids, seeds = (one.reshape(-1, ids.shape[-1]) for one in (ids, draws.numpy(force=True)))
     if len(ids) == 1 and not targets and seeds.all():
-        taken = inputs.stream.take_inputs(Request(inputs.rows[ids[0]], seeds[0] - 1))
+        taken = inputs.stream.take_inputs(BatchRequest(inputs.rows[ids[0]], seeds[0] - 1))
         return taken.to(rows.device, dtype).contiguous().view(*rows.shape, *shape)
     values = inputs._allocate_examples(ids.size, shape, dtype, rows.device)
     inputs._read_step_into(ids, seeds, targets, values.view(*ids.shape, *shape))
     return values.view(*rows.shape, *shape)
 
 
-def _shape_examples(
+def _read_examples_fake(
     handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
 ) -> Tensor:
     """Return an empty output; this is the fake kernel of `READ_EXAMPLES`."""
     return rows.new_empty((*rows.shape, *shape), dtype=dtype)
 
 
-def _read_for_many(
+def _read_examples_vmap(
     info: Any,
     dims: Sequence[Any],
     handle: int,
@@ -286,5 +290,5 @@ _LIBRARY.define(
 )
 _LIBRARY.impl("read_examples", _read_examples, "CompositeExplicitAutograd")
 READ_EXAMPLES = torch.ops.fedlocal.read_examples.default
-torch.library.register_fake(READ_EXAMPLES, _shape_examples, lib=_LIBRARY)
-torch.library.register_vmap(READ_EXAMPLES, _read_for_many, lib=_LIBRARY)
+torch.library.register_fake(READ_EXAMPLES, _read_examples_fake, lib=_LIBRARY)
+torch.library.register_vmap(READ_EXAMPLES, _read_examples_vmap, lib=_LIBRARY)

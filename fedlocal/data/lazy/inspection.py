@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.examples import LazyExamples, LazySet, Request
+from fedlocal.data.lazy.examples import BatchRequest, LazyDataset, LazyExamples
 from fedlocal.data.lazy.structures import digest_values, is_array, is_plain_pair, iterate_values
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
@@ -15,28 +15,28 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Number of evenly spaced examples that are checked and hashed when sets are opened.
-_SAMPLE = 16
+_SAMPLE_SIZE = 16
 # Number of examples from which a pass that only collects targets is reported.
-_LONG_PASS = 10_000
+_LONG_PASS_EXAMPLES = 10_000
 # Types of inputs and targets that streamed pairs keep.
-_KEPT = ("float32", "float64", "int64", "int")
-UNREPEATABLE = (
+_PRESERVED_DTYPES = ("float32", "float64", "int64", "int")
+UNREPEATABLE_MESSAGE = (
     "{} differs between two reads with the same seed, so the run cannot be repeated; do not change"
     " stored rows, and draw from the global generator of Python, NumPy or PyTorch, or from a"
     " generator that is an attribute of the Dataset or the collate_fn"
 )
-OVERWRITTEN = (
+OVERWRITTEN_MESSAGE = (
     "reading {} changes its stored values in place, so each further read gives other data; let"
     " __getitem__ and the transforms work on a copy"
 )
-ACCUMULATING = (
+ACCUMULATING_MESSAGE = (
     "{} depends on how it was read before, as when a random transform changes stored values in"
     " place. Such changes accumulate over the whole run, also in workers; let __getitem__, the"
     " transforms and the collate_fn work on a copy"
 )
 
 
-class Example(NamedTuple):
+class ExampleMetadata(NamedTuple):
     """The shapes, label and reproducibility of one example.
 
     Attributes:
@@ -45,8 +45,8 @@ class Example(NamedTuple):
         label: The last entry of a tuple, if that is one number; otherwise None.
         is_pair: Whether the example is a plain pair (x, y).
         is_converted: Whether stacking such pairs gives other dtypes or shapes than a loader does.
-        is_random: Whether another seed changes it. Only an `Inspection` sets this and `fault`.
-        fault: Message template of a defect: `UNREPEATABLE`, `OVERWRITTEN`, `ACCUMULATING` or "".
+        is_random: Whether another seed changes it. Only an `ReproducibilityProbe` sets this and `fault`.
+        fault: Message template of a defect: `UNREPEATABLE_MESSAGE`, `OVERWRITTEN_MESSAGE`, `ACCUMULATING_MESSAGE` or "".
     """
 
     name: str
@@ -58,35 +58,35 @@ class Example(NamedTuple):
     fault: str = ""
 
 
-class Survey(Request):
+class MetadataRequest(BatchRequest):
     """A request that returns each example's metadata instead of a collated batch."""
 
-    def read_from(self, examples: LazyExamples) -> list[Example]:
+    def read_from(self, examples: LazyExamples) -> list[ExampleMetadata]:
         with examples.locate_examples(self) as places:
             return [self._read_metadata(*place) for place in places]
 
-    def _read_metadata(self, source: LazySet, row: int, seed: int) -> Example:
-        return _describe(source.read_item(row, seed), source.describe_item(row))
+    def _read_metadata(self, source: LazyDataset, row: int, seed: int) -> ExampleMetadata:
+        return _extract_metadata(source.read_item(row, seed), source.describe_item(row))
 
 
-class Inspection(Survey):
+class ReproducibilityProbe(MetadataRequest):
     """A metadata request that tests reproducibility by reading examples with seeds A, A, B, A."""
 
-    def _read_metadata(self, source: LazySet, row: int, seed: int) -> Example:
+    def _read_metadata(self, source: LazyDataset, row: int, seed: int) -> ExampleMetadata:
         item = source.read_item(row, seed)
-        example = _describe(item, source.describe_item(row))
+        example = _extract_metadata(item, source.describe_item(row))
         first = digest_values(item)
         if digest_values(source.read_item(row, seed)) != first:
-            fault = UNREPEATABLE if digest_values(item) == first else OVERWRITTEN
+            fault = UNREPEATABLE_MESSAGE if digest_values(item) == first else OVERWRITTEN_MESSAGE
             return example._replace(fault=fault)
         if digest_values(source.read_item(row, seed ^ 1)) == first:
             return example
         # An in-place cutout is idempotent under one seed, but another seed's erasure persists.
         is_restored = digest_values(source.read_item(row, seed)) == first
-        return example._replace(is_random=True, fault="" if is_restored else ACCUMULATING)
+        return example._replace(is_random=True, fault="" if is_restored else ACCUMULATING_MESSAGE)
 
 
-def select_sample(count: int, size: int = _SAMPLE) -> IntArray:
+def select_spaced_rows(count: int, size: int = _SAMPLE_SIZE) -> IntArray:
     """Return up to `size` evenly spaced indices into a dataset of `count` examples."""
     return np.unique(np.linspace(0, count - 1, size).astype(np.int64))
 
@@ -100,7 +100,7 @@ def stack_labels(labels: Sequence[float | None]) -> Tensor | None:
 
 def warn_of_full_pass(name: str, count: int) -> None:
     """Warn before all examples of a large set are read for their targets."""
-    if count >= _LONG_PASS:
+    if count >= _LONG_PASS_EXAMPLES:
         log.warning(
             "%s: reading all %d examples once for their targets; a Dataset that lists its class"
             " labels in an attribute `targets` starts at once",
@@ -109,7 +109,7 @@ def warn_of_full_pass(name: str, count: int) -> None:
         )
 
 
-def _describe(item: Any, name: str) -> Example:
+def _extract_metadata(item: Any, name: str) -> ExampleMetadata:
     """Return the shapes, scalar label and structure of a dataset item."""
     shapes = tuple([*one.shape] for one in iterate_values(item) if is_array(one) and one.ndim)
     last = item[-1] if isinstance(item, tuple | list) and len(item) > 1 else None
@@ -119,5 +119,5 @@ def _describe(item: Any, name: str) -> Example:
     is_label = label.ndim == 0 and label.dtype.kind in "biuf"
     is_pair = is_plain_pair(item) and not any(isinstance(part, str) for part in item)
     kinds = {str(getattr(part, "dtype", type(part).__name__)) for part in item} if is_pair else ()
-    is_converted = any(kind.removeprefix("torch.") not in _KEPT for kind in kinds)
-    return Example(name, shapes, label.item() if is_label else None, is_pair, is_converted)
+    is_converted = any(kind.removeprefix("torch.") not in _PRESERVED_DTYPES for kind in kinds)
+    return ExampleMetadata(name, shapes, label.item() if is_label else None, is_pair, is_converted)

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.examples import Request
+from fedlocal.data.lazy.examples import BatchRequest
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.structures import place_batch
 from fedlocal.data.pixels import Scale
@@ -21,7 +21,7 @@ class ItemReader(ABC):
     """Reads individual examples on the CPU; it can be forked, having no GPU memory or workers."""
 
     @abstractmethod
-    def read(self, request: Request) -> list[Any]:
+    def read(self, request: BatchRequest) -> list[Any]:
         """Return the examples at the requested positions."""
 
     def collate(self, items: list[Any], seed: int) -> Any:
@@ -29,20 +29,20 @@ class ItemReader(ABC):
         return default_collate(items)
 
 
-def create_reader(x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> ItemReader:
+def create_item_reader(x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> ItemReader:
     """Create a reader for `rows` of loaded or lazy examples; `scale` normalizes uint8 images."""
     scale = scale and Scale(scale.mean.cpu(), scale.std.cpu())
     if not isinstance(x, StreamedInputs):
-        return _LoadedPairs(x, y, scale, rows)
+        return _LoadedPairReader(x, y, scale, rows)
     if (was_taken := x.stream.prefetcher.was_taken) is not None:
         # Other processes may read any of them.
         was_taken[x.rows[rows]] = True
     if isinstance(x, CollatedInputs):
-        return _UserItems(x, rows)
-    return _StreamedPairs(x, y, scale, rows)
+        return _RawItemReader(x, rows)
+    return _StreamedPairReader(x, y, scale, rows)
 
 
-class _LoadedPairs(ItemReader):
+class _LoadedPairReader(ItemReader):
     """Reads (x, y) examples from tensors in memory."""
 
     def __init__(self, x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> None:
@@ -56,12 +56,12 @@ class _LoadedPairs(ItemReader):
         self._y = y
         self._scale = scale
 
-    def read(self, request: Request) -> list[Any]:
+    def read(self, request: BatchRequest) -> list[Any]:
         ids = self._ids[request.rows]
-        return _split_pairs(self._x[ids], self._y[ids], self._scale)
+        return _unbatch_pairs(self._x[ids], self._y[ids], self._scale)
 
 
-class _StreamedPairs(ItemReader):
+class _StreamedPairReader(ItemReader):
     """Reads (x, y) examples on demand from a streamed dataset."""
 
     def __init__(self, x: StreamedInputs, y: Tensor, scale: Scale | None, rows: IntArray) -> None:
@@ -72,15 +72,15 @@ class _StreamedPairs(ItemReader):
         self._y = y[torch.tensor(rows, device=y.device)].cpu()
         self._scale = scale
 
-    def read(self, request: Request) -> list[Any]:
+    def read(self, request: BatchRequest) -> list[Any]:
         batch = request._replace(rows=self._rows[request.rows]).read_from(self._examples)
         y = self._y[request.rows]
         if not self._has_labels:
             y = batch.y.to(y).view(y.shape)
-        return _split_pairs(batch.x.to(self._dtype), y, self._scale)
+        return _unbatch_pairs(batch.x.to(self._dtype), y, self._scale)
 
 
-class _UserItems(ItemReader):
+class _RawItemReader(ItemReader):
     """Reads examples of any structure, exactly as the user's `Dataset` returns them."""
 
     def __init__(self, x: CollatedInputs, rows: IntArray) -> None:
@@ -88,7 +88,7 @@ class _UserItems(ItemReader):
         self._rows = x.rows[rows]
         self._like = torch.empty(0, dtype=x.dtype, device="cpu")
 
-    def read(self, request: Request) -> list[Any]:
+    def read(self, request: BatchRequest) -> list[Any]:
         with self._examples.locate_examples(
             request._replace(rows=self._rows[request.rows])
         ) as locations:
@@ -96,7 +96,7 @@ class _UserItems(ItemReader):
 
     def collate(self, items: list[Any], seed: int) -> Any:
         with (
-            self._examples.locate_examples(Request(self._rows[:1])) as locations,
+            self._examples.locate_examples(BatchRequest(self._rows[:1])) as locations,
             seed_globals(seed),
         ):
             dataset, row, _ = locations[0]
@@ -105,6 +105,6 @@ class _UserItems(ItemReader):
         return place_batch(batch, self._like)
 
 
-def _split_pairs(x: Tensor, y: Tensor, scale: Scale | None) -> list[Any]:
+def _unbatch_pairs(x: Tensor, y: Tensor, scale: Scale | None) -> list[Any]:
     """Split a batch into (x, y) examples; `scale`, if given, normalizes uint8 images."""
     return [*zip(x if scale is None else scale.normalize(x), y, strict=True)]

@@ -13,10 +13,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
-from fedlocal.data.hf_columns import column_of, find_target, is_hugging_face
+from fedlocal.data.hf_columns import find_target_column, is_hugging_face, read_column_array
 
 
-def join_labels(datasets: Sequence[Any], label_cache: dict[int, Tensor | None]) -> Tensor | None:
+def concatenate_listed_labels(
+    datasets: Sequence[Any], label_cache: dict[int, Tensor | None]
+) -> Tensor | None:
     """Concatenate the class labels that datasets list, as in `targets`; None unless all do.
 
     Args:
@@ -25,24 +27,24 @@ def join_labels(datasets: Sequence[Any], label_cache: dict[int, Tensor | None]) 
     """
     for dataset in datasets:
         if id(dataset) not in label_cache:
-            label_cache[id(dataset)] = _find_labels(dataset, label_cache)
+            label_cache[id(dataset)] = _find_listed_labels(dataset, label_cache)
     found = [labels for dataset in datasets if (labels := label_cache[id(dataset)]) is not None]
     return torch.cat(found) if len(found) == len(datasets) else None
 
 
-def _find_labels(dataset: Any, label_cache: dict[int, Tensor | None]) -> Tensor | None:
+def _find_listed_labels(dataset: Any, label_cache: dict[int, Tensor | None]) -> Tensor | None:
     """Return a dataset's class labels [n] from its `targets`, `labels` or target column; or None.
 
     `label_cache` caches the labels of wrapped datasets by `id`.
     """
     if isinstance(dataset, ConcatDataset):
-        return join_labels(dataset.datasets, label_cache)
+        return concatenate_listed_labels(dataset.datasets, label_cache)
     if isinstance(dataset, Subset):
-        whole = join_labels([dataset.dataset], label_cache)
+        whole = concatenate_listed_labels([dataset.dataset], label_cache)
         return None if whole is None else whole[torch.as_tensor(dataset.indices, dtype=torch.int64)]
     if is_hugging_face(dataset):
         try:
-            listed = column_of(dataset, find_target(dataset) or "", "dataset")
+            listed = read_column_array(dataset, find_target_column(dataset) or "", "dataset")
         except ValueError:
             return None
     else:
@@ -57,13 +59,15 @@ def _find_labels(dataset: Any, label_cache: dict[int, Tensor | None]) -> Tensor 
     return torch.from_numpy(labels.astype(np.int64))
 
 
-def find_file(dataset: Any, index: int) -> str | None:
+def find_example_file(dataset: Any, index: int) -> str | None:
     """Return the path of an example if its set lists `samples`, as an `ImageFolder` does."""
     if isinstance(dataset, Subset):
-        return find_file(dataset.dataset, dataset.indices[index])
+        return find_example_file(dataset.dataset, dataset.indices[index])
     if isinstance(dataset, ConcatDataset):
         part = bisect_right(dataset.cumulative_sizes, index)
-        return find_file(dataset.datasets[part], index - [0, *dataset.cumulative_sizes][part])
+        return find_example_file(
+            dataset.datasets[part], index - [0, *dataset.cumulative_sizes][part]
+        )
     samples = getattr(dataset, "samples", None)
     if not isinstance(samples, list) or len(samples) != len(dataset):
         return None

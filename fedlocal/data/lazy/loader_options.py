@@ -24,7 +24,7 @@ from fedlocal.vectors.global_rng import seed_globals
 log = get_logger(__name__)
 
 # Indices per example from which a sampler counts as endless.
-_ENDLESS = 100
+_ENDLESS_DRAWS_PER_EXAMPLE = 100
 # Samplers whose examples and probabilities a run reproduces.
 _KNOWN_SAMPLERS = (
     DistributedSampler,
@@ -56,7 +56,7 @@ class LoaderOptions:
     replacement: bool = False
 
 
-def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]:
+def unpack_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]:
     """Return the dataset restricted to what a loader's sampler selects, and the loader's options.
 
     Raises:
@@ -71,20 +71,20 @@ def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]
         )
     count = len(items)  # type: ignore[arg-type]
     if type(batches) is not BatchSampler:
-        rows, size, share = _survey_sampler(lambda: batches, count)
+        rows, size, share = _probe_sampler(lambda: batches, count)
         options = LoaderOptions(loader, size, drop_last=False, epoch_share=share)
-        return _select(items, rows, name), options
+        return _create_subset(items, rows, name), options
     sampler: Any = batches.sampler
     options = LoaderOptions(loader, batches.batch_size, batches.drop_last)
     if type(sampler) is SubsetRandomSampler:
-        return _select(items, [*map(int, sampler.indices)], name), options
+        return _create_subset(items, [*map(int, sampler.indices)], name), options
     if type(sampler) is WeightedRandomSampler:
-        weights = _check_weights(sampler, count, name)
+        weights = _read_sampler_weights(sampler, count, name)
     elif type(sampler) in (RandomSampler, SequentialSampler) and len(sampler.data_source) == count:
         weights = np.ones(count) if getattr(sampler, "replacement", False) else None
     else:
-        rows, _, share = _survey_sampler(lambda: zip(sampler), count)
-        return _select(items, rows, name), replace(options, epoch_share=share)
+        rows, _, share = _probe_sampler(lambda: zip(sampler), count)
+        return _create_subset(items, rows, name), replace(options, epoch_share=share)
     return items, replace(
         options,
         weights=weights,
@@ -102,13 +102,13 @@ def warn_of_unused_options(loaders: Mapping[str, LoaderOptions], is_evaluated: b
     """
     dataset_by_option = dict[str, str]()
     for name, options in loaders.items():
-        for unused in _list_unused(options, is_evaluated):
+        for unused in _describe_unused_options(options, is_evaluated):
             dataset_by_option.setdefault(unused, name)
     for unused, name in dataset_by_option.items():
         log.warning("%s: the run does not use the DataLoader's %s", name, unused)
 
 
-def _list_unused(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
+def _describe_unused_options(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
     """Yield each `DataLoader` option that the run ignores, with the reason or a remedy."""
     loader: Any = options.loader
     batches = loader.batch_sampler
@@ -135,7 +135,7 @@ def _list_unused(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
         )
 
 
-def _select(items: Any, rows: list[int], name: str) -> Subset[Any]:
+def _create_subset(items: Any, rows: list[int], name: str) -> Subset[Any]:
     """Return the `Subset` that a sampler selects; warn if it repeats examples."""
     if len({*rows}) < len(rows):
         log.warning(
@@ -146,7 +146,7 @@ def _select(items: Any, rows: list[int], name: str) -> Subset[Any]:
     return Subset(items, rows)
 
 
-def _check_weights(sampler: WeightedRandomSampler, count: int, name: str) -> FloatArray:
+def _read_sampler_weights(sampler: WeightedRandomSampler, count: int, name: str) -> FloatArray:
     """Return a sampler's weights; raise ValueError unless they are valid for `count` examples."""
     weights = sampler.weights.numpy(force=True)
     needed = 1 if sampler.replacement else len(sampler)
@@ -159,7 +159,7 @@ def _check_weights(sampler: WeightedRandomSampler, count: int, name: str) -> Flo
     return weights
 
 
-def _survey_sampler(
+def _probe_sampler(
     start_epoch: Callable[[], Iterable[Any]], count: int
 ) -> tuple[list[int], int, float]:
     """Run a custom sampler; return its example indices, median batch size and `epoch_share`.
@@ -170,7 +170,7 @@ def _survey_sampler(
         start_epoch: Returns the batches of indices of a new epoch.
         count: The number of examples in the loader's dataset.
     """
-    limit = _ENDLESS * count
+    limit = _ENDLESS_DRAWS_PER_EXAMPLE * count
     sizes = list[int]()
 
     def list_epoch() -> list[int]:
@@ -189,7 +189,7 @@ def _survey_sampler(
         if length > limit or rows != list_epoch():
             seen = {*rows}
             drawn = len(rows)
-            while rows and len(seen) < count and drawn < _ENDLESS * len(seen):
+            while rows and len(seen) < count and drawn < _ENDLESS_DRAWS_PER_EXAMPLE * len(seen):
                 rows = list_epoch()
                 seen.update(rows)
                 drawn += len(rows)

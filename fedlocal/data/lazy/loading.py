@@ -8,12 +8,12 @@ from zlib import crc32
 import torch
 from torch.utils.data import Dataset, IterableDataset
 
-from fedlocal.data.examples import pair
+from fedlocal.data.examples import extract_inputs_and_targets
 from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.datasets import can_stream
-from fedlocal.data.lazy.examples import LazyExamples, is_arrays, open_set
-from fedlocal.data.lazy.inspection import Inspection, select_sample
-from fedlocal.data.lazy.own_generators import OwnGenerators, find_generators, read_global_states
+from fedlocal.data.lazy.examples import LazyExamples, is_array_dataset, open_lazy_dataset
+from fedlocal.data.lazy.inspection import ReproducibilityProbe, select_spaced_rows
+from fedlocal.data.lazy.own_generators import DatasetGenerators, find_generators, read_global_states
 from fedlocal.data.lazy.structures import is_plain_pair
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import seed_globals
@@ -21,7 +21,7 @@ from fedlocal.vectors.global_rng import seed_globals
 log = get_logger(__name__)
 
 # Number of loaded examples that are read again.
-_REREAD = 2
+_NUM_REREAD_EXAMPLES = 2
 
 
 def load_pairs(
@@ -46,21 +46,25 @@ def load_pairs(
         ValueError: The pairs of a set cannot be stacked.
     """
     datasets = {
-        name: one for name, one in datasets_by_name.items() if can_stream(one) and _has_items(one)
+        name: one
+        for name, one in datasets_by_name.items()
+        if can_stream(one) and _is_nonempty_map_style(one)
     }
     lists = (
         one
         for one in datasets_by_name.values()
-        if isinstance(one, list) and one and not is_arrays(one)
+        if isinstance(one, list) and one and not is_array_dataset(one)
     )
     if not all(is_plain_pair(one[0]) for one in lists):
         return [], False
     if not datasets:
-        return [pair(dataset, name) for name, dataset in datasets_by_name.items()], False
+        return [
+            extract_inputs_and_targets(dataset, name) for name, dataset in datasets_by_name.items()
+        ], False
     generators_by_id = {
         id(one): one for dataset in datasets.values() for one in find_generators(dataset)
     }
-    generators = OwnGenerators([*generators_by_id.values()])
+    generators = DatasetGenerators([*generators_by_id.values()])
     cleanup.enter_context(generators.preserve_states())
     with nullcontext() if seed is None else seed_globals(seed % (1 << 32)):
         if generators.is_unseeded:
@@ -71,7 +75,7 @@ def load_pairs(
         pairs = []
         unseen = {name: one for name, one in datasets.items() if not is_hugging_face(one)}
         for name, dataset in datasets_by_name.items():
-            peeked = _Started(unseen.pop(name)) if name in unseen else None
+            peeked = _PeekedDataset(unseen.pop(name)) if name in unseen else None
             if peeked and not is_plain_pair(peeked.first):
                 return [], False
             if peeked and read_global_states() != global_states:
@@ -80,31 +84,33 @@ def load_pairs(
                     # Read each remaining set's first item, to match the draws of stored runs.
                     _ = [unseen.pop(later)[0] for later in [*unseen]]
                     peeked = None
-            pairs.append(pair(peeked or dataset, name))
+            pairs.append(extract_inputs_and_targets(peeked or dataset, name))
         if read_global_states() != global_states:
             note_draw()
         elif generators.read_states() == dataset_states:
             # A further read could take the numbers of a generator that later sets use too.
-            cleanup.callback(_inspect, datasets, has_drawn=False)
+            cleanup.callback(_probe_randomness, datasets, has_drawn=False)
             return pairs, False
-    return pairs, _inspect(datasets, has_drawn=True)
+    return pairs, _probe_randomness(datasets, has_drawn=True)
 
 
-def _inspect(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
+def _probe_randomness(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
     """Warn of examples that are not reproducible; return whether any has a random transform.
 
     More examples are probed if loading drew random numbers (`has_drawn`).
     """
-    lazy = LazyExamples([open_set(one, name) for name, one in datasets.items()])
+    lazy = LazyExamples([open_lazy_dataset(one, name) for name, one in datasets.items()])
     count = lazy.starts[-1]
-    rows = select_sample(count) if has_drawn else select_sample(count, _REREAD)
-    sample = Inspection(rows).read_from(lazy)
+    rows = (
+        select_spaced_rows(count) if has_drawn else select_spaced_rows(count, _NUM_REREAD_EXAMPLES)
+    )
+    sample = ReproducibilityProbe(rows).read_from(lazy)
     for example in [one for one in sample if one.fault][:1]:
         log.warning("%s", example.fault.format(example.name))
     return any(one.is_random for one in sample)
 
 
-def _has_items(dataset: Any) -> bool:
+def _is_nonempty_map_style(dataset: Any) -> bool:
     return (
         hasattr(dataset, "__len__")
         and not isinstance(dataset, IterableDataset)
@@ -112,7 +118,7 @@ def _has_items(dataset: Any) -> bool:
     )
 
 
-class _Started(Dataset[Any]):
+class _PeekedDataset(Dataset[Any]):
     """A dataset wrapper that caches the first example, since a second read might differ."""
 
     def __init__(self, items: Any) -> None:

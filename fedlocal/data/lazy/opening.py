@@ -18,17 +18,27 @@ from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from fedlocal.data.arrays import is_missing_value_error
-from fedlocal.data.examples import UnequalShapes, check_alike, examples, report_columns
+from fedlocal.data.examples import (
+    UnequalShapes,
+    check_compatible_examples,
+    convert_examples,
+    log_column_choice,
+)
 from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.collated import CollatedInputs, CollatedStream
 from fedlocal.data.lazy.datasets import can_stream, stream_pairs
-from fedlocal.data.lazy.examples import LazyExamples, LazySet, is_arrays, open_set
+from fedlocal.data.lazy.examples import (
+    LazyDataset,
+    LazyExamples,
+    is_array_dataset,
+    open_lazy_dataset,
+)
 from fedlocal.data.lazy.inspection import (
-    ACCUMULATING,
-    OVERWRITTEN,
-    UNREPEATABLE,
-    Inspection,
-    select_sample,
+    ACCUMULATING_MESSAGE,
+    OVERWRITTEN_MESSAGE,
+    UNREPEATABLE_MESSAGE,
+    ReproducibilityProbe,
+    select_spaced_rows,
 )
 from fedlocal.data.lazy.loader_options import warn_of_unused_options
 from fedlocal.data.lazy.loading import load_pairs
@@ -41,7 +51,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-class JoinedSets(NamedTuple):
+class JoinedDatasets(NamedTuple):
     """The concatenated examples of several datasets.
 
     Attributes:
@@ -60,7 +70,7 @@ class JoinedSets(NamedTuple):
 
 
 @dataclass
-class SetOpener:
+class DatasetOpener:
     """Turns the user's datasets into a run's tensors, by loading, streaming or collating them.
 
     Attributes:
@@ -88,7 +98,9 @@ class SetOpener:
     cleanup: ExitStack = field(default_factory=ExitStack)
     has_drawn: bool = False
 
-    def open_datasets(self, datasets: Mapping[str, Any], is_evaluated: bool = False) -> JoinedSets:
+    def open_datasets(
+        self, datasets: Mapping[str, Any], is_evaluated: bool = False
+    ) -> JoinedDatasets:
         """Open and concatenate datasets, which `datasets` holds by their names in messages.
 
         `is_evaluated` marks test or validation data.
@@ -97,7 +109,7 @@ class SetOpener:
             ValueError: A set cannot be read by index, or an example that is read is invalid.
         """
         user_datasets = datasets.values()
-        wants_stream = self.stream and not all(map(is_arrays, user_datasets))
+        wants_stream = self.stream and not all(map(is_array_dataset, user_datasets))
         is_collated = (wants_stream and self.has_hooks) or any(
             map(self._needs_collation, user_datasets)
         )
@@ -113,12 +125,12 @@ class SetOpener:
             )
         if wants_stream and joined.lazy is None:
             joined = joined._replace(lazy=self._concatenate_lazily(datasets))
-        _report(datasets, joined, is_evaluated)
+        _warn_of_loading_differences(datasets, joined, is_evaluated)
         return joined
 
     def _needs_collation(self, dataset: Any) -> bool:
         """Return whether a dataset's batches must reach the model as `collate_fn` returns them."""
-        if is_arrays(dataset):
+        if is_array_dataset(dataset):
             return not is_plain_pair(dataset)
         if isinstance(dataset, DataLoader):
             is_plain = dataset.collate_fn is default_collate and not is_hugging_face(
@@ -131,7 +143,7 @@ class SetOpener:
 
     def _load_into_memory(
         self, datasets: Mapping[str, Any], seed: int | None, may_collate: bool
-    ) -> JoinedSets:
+    ) -> JoinedDatasets:
         """Load datasets of (x, y) pairs into memory, or else open them lazily.
 
         With `may_collate`, pairs that fail validation are collated and reach the model unchanged.
@@ -154,7 +166,7 @@ class SetOpener:
                 raise
             return self._open_lazily(datasets, refusal=error)
         try:
-            check_alike(pairs, [*datasets])
+            check_compatible_examples(pairs, [*datasets])
         except ValueError as error:
             if len({(x.shape[1:], y.shape[1:]) for x, y in pairs}) == 1 and not may_collate:
                 raise
@@ -163,7 +175,7 @@ class SetOpener:
         if len(pairs) > 1:
             check_data_fit("clients", sum(sizes), sum(part[0].nbytes for part in pairs[0]))
         x, y = pairs[0] if len(pairs) == 1 else map(torch.cat, zip(*pairs, strict=True))
-        return JoinedSets(x, y, sizes, is_random)
+        return JoinedDatasets(x, y, sizes, is_random)
 
     def record_random_draw(self) -> None:
         """Record that loading draws random numbers which only the seed makes repeatable."""
@@ -171,14 +183,14 @@ class SetOpener:
 
     def convert_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
         """Convert a dataset's loaded (inputs, targets) to validated tensors."""
-        return examples(given, name, self.pixels)
+        return convert_examples(given, name, self.pixels)
 
     def _open_lazily(
         self,
         datasets: Mapping[str, Any],
         may_stack: bool = False,
         refusal: ValueError | None = None,
-    ) -> JoinedSets:
+    ) -> JoinedDatasets:
         """Open datasets for reading on demand: as (x, y) pairs if possible, and else collated.
 
         Args:
@@ -193,9 +205,14 @@ class SetOpener:
         workers = max([self.workers, *(one.num_workers for one in lazy.loaders)])
         prefetcher = Prefetcher(lazy, workers)
         x = None
-        sample = next(prefetcher.iterate([Inspection(select_sample(lazy.starts[-1]))]))
-        faulty = next((one for one in sample if one.fault in (OVERWRITTEN, UNREPEATABLE)), None)
-        accumulating = [one.name for one in sample if one.fault == ACCUMULATING]
+        sample = next(
+            prefetcher.iterate([ReproducibilityProbe(select_spaced_rows(lazy.starts[-1]))])
+        )
+        faulty = next(
+            (one for one in sample if one.fault in (OVERWRITTEN_MESSAGE, UNREPEATABLE_MESSAGE)),
+            None,
+        )
+        accumulating = [one.name for one in sample if one.fault == ACCUMULATING_MESSAGE]
         if faulty is not None:
             self._report_irreproducibility(faulty.fault, faulty.name)
         has_pairs = all(one.is_pair for one in sample) or any(
@@ -217,34 +234,34 @@ class SetOpener:
             except ValueError as error:
                 raise refusal or error from error.__cause__
             if not stream.is_repeatable and faulty is None:
-                self._report_irreproducibility(UNREPEATABLE, f"a batch of {lazy.name}")
+                self._report_irreproducibility(UNREPEATABLE_MESSAGE, f"a batch of {lazy.name}")
             elif stream.is_accumulating:
                 accumulating.append(f"a batch of {lazy.name}")
             x = CollatedInputs.from_stream(stream)
             stream.stacking_error = refusal
             is_random = is_random or stream.is_random
         if accumulating and faulty is None:
-            log.warning("%s", ACCUMULATING.format(accumulating[0]))
+            log.warning("%s", ACCUMULATING_MESSAGE.format(accumulating[0]))
         sizes = [len(one.items) for one in lazy.sets]
-        return JoinedSets(x, x.stream.targets, sizes, is_random, lazy)
+        return JoinedDatasets(x, x.stream.targets, sizes, is_random, lazy)
 
     def _concatenate_lazily(self, datasets: Mapping[str, Any]) -> LazyExamples:
         return LazyExamples(
             [self._wrap_dataset(dataset, name) for name, dataset in datasets.items()]
         )
 
-    def _wrap_dataset(self, dataset: Any, name: str) -> LazySet:
+    def _wrap_dataset(self, dataset: Any, name: str) -> LazyDataset:
         """Wrap one dataset for lazy reading; a user's `forward` gets Hugging Face tensors."""
         if self.has_forward and is_hugging_face(dataset) and dataset.format["type"] is None:
             dataset = dataset.with_format("torch", columns=dataset.format["columns"])
-        return open_set(dataset, name)
+        return open_lazy_dataset(dataset, name)
 
     def _report_irreproducibility(self, fault: str, name: str) -> None:
         """Raise ValueError with the message template `fault`, filled with an example's name.
 
         An eager run only warns, unless reading overwrites the stored values.
         """
-        if not self.is_eager or fault == OVERWRITTEN:
+        if not self.is_eager or fault == OVERWRITTEN_MESSAGE:
             raise ValueError(fault.format(name))
         log.warning("%s", fault.format(name))
 
@@ -258,7 +275,9 @@ def warn_of_random_evaluation(name: str) -> None:
     )
 
 
-def _report(datasets: Mapping[str, Any], joined: JoinedSets, is_evaluated: bool) -> None:
+def _warn_of_loading_differences(
+    datasets: Mapping[str, Any], joined: JoinedDatasets, is_evaluated: bool
+) -> None:
     """Warn where the run reads the examples differently from a plain `DataLoader` loop."""
     name, first = next(iter(datasets.items()))
     if joined.lazy is not None:
@@ -272,4 +291,4 @@ def _report(datasets: Mapping[str, Any], joined: JoinedSets, is_evaluated: bool)
             " stream=True, or dataset.stream=true, draws them anew in every step"
         )
     if not is_evaluated and not isinstance(joined.x, CollatedInputs):
-        report_columns(first, name)
+        log_column_choice(first, name)

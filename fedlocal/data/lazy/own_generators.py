@@ -11,16 +11,16 @@ from typing import Any
 import numpy as np
 import torch
 
-_OF_NUMPY = (np.random.Generator, np.random.RandomState)
-_GENERATORS = (*_OF_NUMPY, random.Random, torch.Generator)
+_NUMPY_GENERATOR_TYPES = (np.random.Generator, np.random.RandomState)
+_GENERATOR_TYPES = (*_NUMPY_GENERATOR_TYPES, random.Random, torch.Generator)
 # Levels of attributes that are searched, and the most entries of a container that is searched.
-_DEPTH = 8
-_ENTRIES = 100
+_MAX_SEARCH_DEPTH = 8
+_MAX_CONTAINER_ENTRIES = 100
 # A larger seed comes from the operating system.
 _LARGEST_SEED = 1 << 64
 
 
-class OwnGenerators:
+class DatasetGenerators:
     """A dataset's random generators. Generators with equal initial states get equal seeds."""
 
     def __init__(self, generators: Sequence[Any]) -> None:
@@ -39,22 +39,26 @@ class OwnGenerators:
     def is_unseeded(self) -> bool:
         """True if a NumPy generator was created without a seed; other kinds do not record it."""
         # Both kinds pickle as a call on their bit generator.
-        sources = (one.__reduce__()[1][0] for one in self.generators if isinstance(one, _OF_NUMPY))
+        sources = (
+            one.__reduce__()[1][0]
+            for one in self.generators
+            if isinstance(one, _NUMPY_GENERATOR_TYPES)
+        )
         seeds = (getattr(getattr(one, "seed_seq", None), "entropy", None) for one in sources)
         return any(isinstance(seed, int) and seed > _LARGEST_SEED for seed in seeds)
 
     def read_states(self) -> list[bytes]:
         """Return each generator's pickled state, for comparisons."""
-        return [pickle.dumps(_get_state(one)) for one in self.generators]
+        return [pickle.dumps(_get_generator_state(one)) for one in self.generators]
 
     def seed(self, seed: int) -> None:
         """Reseed each generator with a seed derived from `seed`."""
         for number, generator in zip(self._seed_indices, self.generators, strict=True):
             derived_seed = int(np.random.SeedSequence([seed, number]).generate_state(1)[0])
             if isinstance(generator, np.random.Generator):
-                _set_state(generator, type(generator.bit_generator)(derived_seed).state)
+                _set_generator_state(generator, type(generator.bit_generator)(derived_seed).state)
             elif isinstance(generator, np.random.RandomState):
-                _set_state(generator, np.random.RandomState(derived_seed).get_state())
+                _set_generator_state(generator, np.random.RandomState(derived_seed).get_state())
             elif isinstance(generator, torch.Generator):
                 generator.manual_seed(derived_seed)
             else:
@@ -63,28 +67,32 @@ class OwnGenerators:
     @contextmanager
     def preserve_states(self) -> Iterator[None]:
         """Restore the generators' states on exit, so that the next run finds them unchanged."""
-        states = [*map(_get_state, self.generators)]
+        states = [*map(_get_generator_state, self.generators)]
         try:
             yield
         finally:
             for generator, state in zip(self.generators, states, strict=True):
-                _set_state(generator, state)
+                _set_generator_state(generator, state)
 
 
 def find_generators(dataset: Any) -> list[Any]:
     """Search an object's attributes recursively for random generators."""
-    return _search_generators(dataset, _list_parts)
+    return _search_generators(dataset, _list_child_objects)
 
 
 def find_used_generators(function: Any) -> list[Any]:
     """Find the random generators in a callable's attributes, closure, globals and arguments."""
     global_rng = getattr(random.random, "__self__", None)
-    return [one for one in _search_generators(function, _list_used) if one is not global_rng]
+    return [
+        one
+        for one in _search_generators(function, _list_referenced_objects)
+        if one is not global_rng
+    ]
 
 
 def read_global_states() -> list[bytes]:
     """Return the states of the global generators of Python, NumPy and PyTorch."""
-    states = random.getstate(), np.random.get_state(), _get_state(torch.default_generator)
+    states = random.getstate(), np.random.get_state(), _get_generator_state(torch.default_generator)
     return [*map(pickle.dumps, states)]
 
 
@@ -92,23 +100,23 @@ def _search_generators(root: Any, list_parts: Callable[[Any], Sequence[Any]]) ->
     """Search breadth-first for random generators; `list_parts` returns an object's children."""
     seen = {id(root): root}
     level = [root]
-    for _ in range(_DEPTH):
+    for _ in range(_MAX_SEARCH_DEPTH):
         new = {id(part): part for one in level for part in list_parts(one) if id(part) not in seen}
         seen = seen | new
         level = [*new.values()]
-    found = (one for one in seen.values() if isinstance(one, _GENERATORS))
+    found = (one for one in seen.values() if isinstance(one, _GENERATOR_TYPES))
     return [one for one in found if not isinstance(one, random.SystemRandom)]
 
 
-def _list_parts(value: Any) -> Sequence[Any]:
+def _list_child_objects(value: Any) -> Sequence[Any]:
     """Return a small container's items or an instance's attribute values."""
     if isinstance(value, dict | list | tuple):
         parts = value.values() if isinstance(value, dict) else value
-        return [*parts] if len(parts) <= _ENTRIES else ()
+        return [*parts] if len(parts) <= _MAX_CONTAINER_ENTRIES else ()
     return () if ismodule(value) or isclass(value) else [*getattr(value, "__dict__", {}).values()]
 
 
-def _list_used(value: Any) -> Sequence[Any]:
+def _list_referenced_objects(value: Any) -> Sequence[Any]:
     """Return an object's children, including a callable's closure, globals and bound arguments."""
     if isinstance(value, partial):
         return [value.func, value.args, value.keywords]
@@ -120,10 +128,10 @@ def _list_used(value: Any) -> Sequence[Any]:
             used = getclosurevars(value)
             named = sorted({**used.globals, **used.nonlocals}.items())
             return [*(part for _, part in named), value.__defaults__]
-    return _list_parts(value)
+    return _list_child_objects(value)
 
 
-def _get_state(generator: Any) -> Any:
+def _get_generator_state(generator: Any) -> Any:
     if isinstance(generator, np.random.Generator):
         return generator.bit_generator.state
     if isinstance(generator, torch.Generator):
@@ -131,7 +139,7 @@ def _get_state(generator: Any) -> Any:
     return generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
 
 
-def _set_state(generator: Any, state: Any) -> None:
+def _set_generator_state(generator: Any, state: Any) -> None:
     if isinstance(generator, np.random.Generator):
         generator.bit_generator.state = state
     elif isinstance(generator, torch.Generator):

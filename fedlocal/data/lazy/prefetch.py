@@ -19,15 +19,21 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import DataLoader
 
-from fedlocal.data.lazy.examples import LazyExamples, Request
-from fedlocal.data.lazy.worker import Failure, Read, Reader, keep_result, set_up_worker
+from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
+from fedlocal.data.lazy.worker import (
+    ReadTask,
+    WorkerDataset,
+    WorkerFailure,
+    collate_identity,
+    set_up_worker,
+)
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # Batches that each worker reads ahead.
-_AHEAD = 2
+_DEFAULT_PREFETCH_FACTOR = 2
 # Transforms draw from the global generators, which all threads share.
 _LOCK = threading.RLock()
 _PREFETCHERS: "WeakSet[Prefetcher]" = WeakSet()
@@ -42,10 +48,10 @@ class BatchQueue:
         is_started: Whether the consumer has begun to take batches, which gives the queue priority.
         num_taken: Number of requests whose batches are no longer needed.
         num_submitted: Number of requests that were consumed or sent to the workers.
-        batches: The results that have arrived, by index; a `Failure` where a worker has failed.
+        batches: The results that have arrived, by index; a `WorkerFailure` where a worker has failed.
     """
 
-    requests: Sequence[Request]
+    requests: Sequence[BatchRequest]
     is_started: bool = False
     num_taken: int = 0
     num_submitted: int = 0
@@ -81,7 +87,7 @@ class Prefetcher:
         finalize(self, self._running.clear)
         _PREFETCHERS.add(self)
 
-    def open_queue(self, requests: Sequence[Request]) -> BatchQueue:
+    def open_queue(self, requests: Sequence[BatchRequest]) -> BatchQueue:
         """Return a queue that the workers read ahead for as long as the caller holds it."""
         queue = BatchQueue(requests)
         if self.workers:
@@ -89,7 +95,7 @@ class Prefetcher:
                 self._queues[next(self._queue_ids)] = queue
         return queue
 
-    def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
+    def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
         """Yield the batch of each request."""
         queue = self.open_queue(requests)
         return (self.take_batch(queue, index) for index in range(len(requests)))
@@ -117,7 +123,11 @@ class Prefetcher:
             batch = queue.batches[index]
             queue.num_taken = index + 1
             queue.batches = {at: one for at, one in queue.batches.items() if at > index}
-            return self._retry_failed_read(request, batch) if isinstance(batch, Failure) else batch
+            return (
+                self._retry_failed_read(request, batch)
+                if isinstance(batch, WorkerFailure)
+                else batch
+            )
 
     def stop(self) -> None:
         """End the workers; the next read starts new ones."""
@@ -127,7 +137,7 @@ class Prefetcher:
                 queue.num_submitted = queue.num_taken
                 queue.batches = {}
 
-    def _retry_failed_read(self, request: Request, failure: Failure) -> Any:
+    def _retry_failed_read(self, request: BatchRequest, failure: WorkerFailure) -> Any:
         """Retry a failed read in this process, so that a user's error has its full traceback."""
         try:
             batch = self._read_in_process(request)
@@ -146,7 +156,7 @@ class Prefetcher:
             )
         return batch
 
-    def _read_in_process(self, request: Request) -> Any:
+    def _read_in_process(self, request: BatchRequest) -> Any:
         """Read a batch in this process, on one thread so that sums round as in a worker."""
         threads = torch.get_num_threads()
         if threads == 1:
@@ -178,17 +188,20 @@ class Prefetcher:
     def _start_workers(self) -> Iterator[Any]:
         """Start a `DataLoader` with the user's worker settings, and return its result iterator."""
         user_loaders = [one for one in self.examples.loaders if one.num_workers]
-        ahead = max((one.prefetch_factor or _AHEAD for one in user_loaders), default=_AHEAD)
+        ahead = max(
+            (one.prefetch_factor or _DEFAULT_PREFETCH_FACTOR for one in user_loaders),
+            default=_DEFAULT_PREFETCH_FACTOR,
+        )
         contexts = filter(None, (one.multiprocessing_context for one in user_loaders))
         loader = DataLoader(
-            Reader(self.examples),
+            WorkerDataset(self.examples),
             batch_size=None,
             sampler=_schedule_tasks(self._queues, ahead * self.workers),
             num_workers=self.workers,
             prefetch_factor=ahead,
             timeout=max((one.timeout for one in user_loaders), default=0),
             multiprocessing_context=next(contexts, None) or _choose_start_method(),
-            collate_fn=keep_result,
+            collate_fn=collate_identity,
             worker_init_fn=set_up_worker,
             # Otherwise the loader draws from the global generator.
             generator=torch.Generator(),
@@ -197,7 +210,7 @@ class Prefetcher:
 
 
 @contextmanager
-def stop_workers_after() -> Iterator[None]:
+def stop_workers_on_exit() -> Iterator[None]:
     """Stop all prefetching workers on exit; a run's result would otherwise keep them alive."""
     try:
         yield
@@ -206,13 +219,13 @@ def stop_workers_after() -> Iterator[None]:
             prefetcher.stop()
 
 
-def _schedule_tasks(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Iterator[Read]:
+def _schedule_tasks(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Iterator[ReadTask]:
     """Yield read tasks for the workers forever, up to `ahead` batches in advance per queue."""
     while True:
         yield _choose_task(queues, ahead)
 
 
-def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Read:
+def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> ReadTask:
     """Return the next (queue id, request index, request) to prefetch; None if there is none.
 
     The started queue with the fewest prefetched batches comes first, then the queue that starts

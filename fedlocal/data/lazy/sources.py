@@ -11,9 +11,9 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.examples import LazyExamples, Request
+from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.items import ItemReader, create_reader
+from fedlocal.data.lazy.items import ItemReader, create_item_reader
 from fedlocal.data.pixels import Scale
 from fedlocal.utils.arrays import IntArray
 
@@ -49,7 +49,7 @@ class Source:
     y: Tensor
     scale: Scale | None = None
 
-    def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
+    def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
         """Yield the batch of each request, which is (x, y) unless the examples are collated."""
         if isinstance(self.x, CollatedInputs):
             yield from self.x.iterate_batches(requests)
@@ -64,7 +64,7 @@ class Source:
 
     def read(self, rows: IntArray) -> Any:
         """Read the examples at `rows` as one batch, with fixed seeds for random transforms."""
-        return next(self.iterate([Request(rows)]))
+        return next(self.iterate([BatchRequest(rows)]))
 
 
 @dataclass(frozen=True, eq=False)
@@ -104,11 +104,11 @@ class ExampleDataset(Dataset[Any]):
         """Return the reader; the first call copies examples from a GPU, which a fork cannot do."""
         if self._reader is None:
             source = self._examples.source
-            self._reader = create_reader(source.x, source.y, source.scale, self._examples.rows)
+            self._reader = create_item_reader(source.x, source.y, source.scale, self._examples.rows)
         return self._reader
 
     def _read_items(self, positions: IntArray) -> list[Any]:
-        return self.open_reader().read(Request(positions))
+        return self.open_reader().read(BatchRequest(positions))
 
 
 class OrderedBatches:
@@ -121,7 +121,7 @@ class OrderedBatches:
 
     def __init__(self, examples: ExampleSet, size: int, is_rowwise: bool = True) -> None:
         self._source = examples.source
-        self._rows = split_rows(examples.source.x, examples.rows, size, is_rowwise)
+        self._rows = split_evaluation_rows(examples.source.x, examples.rows, size, is_rowwise)
         self.sizes = [*map(len, self._rows)]
         self.dataset = ExampleDataset(examples)
 
@@ -129,10 +129,12 @@ class OrderedBatches:
         return len(self._rows)
 
     def __iter__(self) -> Iterator[Any]:
-        return self._source.iterate([*map(Request, self._rows)])
+        return self._source.iterate([*map(BatchRequest, self._rows)])
 
 
-def split_rows(x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True) -> list[IntArray]:
+def split_evaluation_rows(
+    x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True
+) -> list[IntArray]:
     """Split the example indices `rows` of the inputs `x` into evaluation batches.
 
     A `DataLoader` keeps its batch size. Other examples have batches of `size`, or form one batch if
@@ -140,8 +142,8 @@ def split_rows(x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True) ->
     datasets that are collated separately.
     """
     size = size if is_rowwise else max(1, len(rows))
-    if not isinstance(x, StreamedInputs) or not len(rows) or not has_own_batches(x):
-        return _cut(rows, size)
+    if not isinstance(x, StreamedInputs) or not len(rows) or not is_batched_per_dataset(x):
+        return _split_into_batches(rows, size)
     examples = x.stream.examples
     dataset_indices = examples.find_dataset_indices(x.rows[rows])
     starts = [0, *np.flatnonzero(np.diff(dataset_indices)) + 1]
@@ -149,17 +151,17 @@ def split_rows(x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True) ->
     return [
         batch
         for options, part in zip(loaders, np.split(rows, starts[1:]), strict=True)
-        for batch in _cut(part, options.batch_size if options else size)
+        for batch in _split_into_batches(part, options.batch_size if options else size)
     ]
 
 
-def has_own_batches(x: Tensor) -> bool:
+def is_batched_per_dataset(x: Tensor) -> bool:
     """Return whether each underlying dataset is batched separately, by a loader or collation."""
     if isinstance(x, CollatedInputs):
         return True
     return isinstance(x, StreamedInputs) and bool(x.stream.examples.loaders)
 
 
-def _cut(rows: IntArray, size: int) -> list[IntArray]:
+def _split_into_batches(rows: IntArray, size: int) -> list[IntArray]:
     """Split rows into consecutive batches of at most `size`."""
     return [rows[start : start + size] for start in range(0, len(rows), size)]

@@ -9,19 +9,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.arrays import short
-from fedlocal.data.lazy.examples import LazyExamples, Request
-from fedlocal.data.lazy.inspection import select_sample, warn_of_full_pass
+from fedlocal.data.arrays import format_dtype
+from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
+from fedlocal.data.lazy.inspection import select_spaced_rows, warn_of_full_pass
 from fedlocal.data.lazy.prefetch import BatchQueue, Prefetcher
 from fedlocal.data.lazy.structures import digest_values
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
 
 # Most examples of a request that is part of a larger read.
-_BLOCK = 32
+_MAX_BLOCK_EXAMPLES = 32
 
 
-class Pairs(NamedTuple):
+class PairBatch(NamedTuple):
     """A batch of (x, y) examples.
 
     Attributes:
@@ -35,7 +35,7 @@ class Pairs(NamedTuple):
     name: str
 
 
-class _LastStep(threading.local):
+class _StepCache(threading.local):
     """A per-thread cache of the batches of the most recent training step.
 
     Attributes:
@@ -44,7 +44,7 @@ class _LastStep(threading.local):
     """
 
     def __init__(self) -> None:
-        self.batches: dict[bytes, Pairs] = {}
+        self.batches: dict[bytes, PairBatch] = {}
         self.is_repeat = False
 
 
@@ -74,7 +74,7 @@ class Stream:
         self.name = self.examples.name
         self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
 
-    def prefetch_batches(self, clients: Sequence[Sequence[Request]]) -> None:
+    def prefetch_batches(self, clients: Sequence[Sequence[BatchRequest]]) -> None:
         """Queue each client's batches for prefetching, replacing the earlier queues."""
         queues = map(self.prefetcher.open_queue, clients if self.prefetcher.workers else ())
         self._expected = {
@@ -83,7 +83,7 @@ class Stream:
             for index, request in enumerate(queue.requests)
         }
 
-    def find_queue(self, request: Request) -> tuple[BatchQueue, int]:
+    def find_queue(self, request: BatchRequest) -> tuple[BatchQueue, int]:
         """Return a request's prefetch queue, opening one if needed, and its index in that queue."""
         expected = None if request.seeds is None else self._expected.get(_make_request_key(request))
         return expected or (self.prefetcher.open_queue([request]), 0)
@@ -107,11 +107,11 @@ class ExampleStream(Stream):
             ValueError: An example that is read is invalid.
         """
         super().__init__(Prefetcher(examples, workers))
-        self._step = _LastStep()
+        self._step = _StepCache()
         count = int(examples.starts[-1])
-        rows = select_sample(count)
-        inputs, targets, name = next(self.prefetcher.iterate([Request(rows)]))
-        self.first_example = Pairs(inputs[:1].clone(), targets[:1].clone(), name)
+        rows = select_spaced_rows(count)
+        inputs, targets, name = next(self.prefetcher.iterate([BatchRequest(rows)]))
+        self.first_example = PairBatch(inputs[:1].clone(), targets[:1].clone(), name)
         self.has_labels = labels is not None and _are_equal(labels[rows], targets)
         if labels is not None and self.has_labels:
             self.targets = labels
@@ -123,19 +123,19 @@ class ExampleStream(Stream):
         self.digest = digest.hexdigest()
         self.sample_digest = digest_values(inputs)
 
-    def iterate(self, requests: Sequence[Request]) -> Iterator[Pairs]:
+    def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[PairBatch]:
         """Yield the checked batch of each request."""
         return map(self._check_batch, requests, self.prefetcher.iterate(requests))
 
-    def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
+    def iterate_blocks(self, rows: IntArray) -> Iterator[tuple[slice, PairBatch]]:
         """Read examples in blocks with fixed transform seeds; yield (slice of `rows`, batch)."""
         blocks = self._read_unchecked_blocks(rows)
         return (
-            (block_slice, self._check_batch(Request(rows[block_slice]), batch))
+            (block_slice, self._check_batch(BatchRequest(rows[block_slice]), batch))
             for block_slice, batch in blocks
         )
 
-    def take_inputs(self, request: Request) -> Tensor:
+    def take_inputs(self, request: BatchRequest) -> Tensor:
         """Return the inputs of one client's step, which the caller may overwrite.
 
         They are copied only while steps read their batches more than once.
@@ -151,7 +151,9 @@ class ExampleStream(Stream):
         step.batches[key] = batch._replace(x=self.first_example.x[:0])
         return batch.x
 
-    def read_step(self, requests: Sequence[Request], needs_inputs: bool = True) -> list[Pairs]:
+    def read_step(
+        self, requests: Sequence[BatchRequest], needs_inputs: bool = True
+    ) -> list[PairBatch]:
         """Return the batches of several clients' step, for reading only.
 
         They are kept until this thread's next step, since a step may compute several gradients.
@@ -173,11 +175,13 @@ class ExampleStream(Stream):
             )
         return [recent[key] for key in keys]
 
-    def _read_unchecked_blocks(self, rows: IntArray) -> Iterator[tuple[slice, Pairs]]:
+    def _read_unchecked_blocks(self, rows: IntArray) -> Iterator[tuple[slice, PairBatch]]:
         """Read examples in blocks without validating them; yield (slice of `rows`, batch)."""
-        size = min(_BLOCK, max(1, -(-len(rows) // max(1, self.prefetcher.workers))))
+        size = min(_MAX_BLOCK_EXAMPLES, max(1, -(-len(rows) // max(1, self.prefetcher.workers))))
         places = [slice(start, start + size) for start in range(0, len(rows), size)]
-        batches = self.prefetcher.iterate([Request(rows[block_slice]) for block_slice in places])
+        batches = self.prefetcher.iterate(
+            [BatchRequest(rows[block_slice]) for block_slice in places]
+        )
         return zip(places, batches, strict=True)
 
     def _read_targets(self, count: int) -> Tensor:
@@ -185,13 +189,13 @@ class ExampleStream(Stream):
         warn_of_full_pass(self.name, count)
         targets = self.first_example.y.new_empty(count, *self.first_example.y.shape[1:])
         for block_slice, batch in self._read_unchecked_blocks(np.arange(count)):
-            _check_same_form(self.first_example, batch)
+            _check_same_shape_and_dtype(self.first_example, batch)
             targets[block_slice] = batch.y
         return targets
 
-    def _check_batch(self, request: Request, batch: Pairs) -> Pairs:
+    def _check_batch(self, request: BatchRequest, batch: PairBatch) -> PairBatch:
         """Validate and return a batch; fixed targets must equal the cached targets."""
-        _check_same_form(self.first_example, batch)
+        _check_same_shape_and_dtype(self.first_example, batch)
         is_fixed = request.seeds is None or self.has_labels
         if is_fixed and not batch.y.equal(self.targets[torch.tensor(request.rows)]):
             known = "the dataset's list of labels" if self.has_labels else "when it was first read"
@@ -202,21 +206,21 @@ class ExampleStream(Stream):
         return batch
 
 
-def stack_pairs(examples: Sequence[Pairs]) -> Pairs:
+def stack_pairs(examples: Sequence[PairBatch]) -> PairBatch:
     """Join batches; raise FileRefused unless their examples have one shape and dtype."""
     for example in examples:
-        _check_same_form(examples[0], example)
+        _check_same_shape_and_dtype(examples[0], example)
     x, y, names = zip(*examples, strict=True)
-    return Pairs(torch.cat(x), torch.cat(y), names[0])
+    return PairBatch(torch.cat(x), torch.cat(y), names[0])
 
 
-def _check_same_form(one: Pairs, other: Pairs) -> None:
+def _check_same_shape_and_dtype(one: PairBatch, other: PairBatch) -> None:
     """Raise FileRefused if the examples of two batches differ in shape or dtype."""
     for part, a, b in (("x", one.x, other.x), ("y", one.y, other.y)):
         if (a.dtype, a.shape[1:]) != (b.dtype, b.shape[1:]):
             raise FileRefused(
-                f"{part} of {other.name} is {short(b.dtype)} {list(b.shape[1:])}, and of {one.name}"
-                f" {short(a.dtype)} {list(a.shape[1:])}; all examples must have one shape and dtype"
+                f"{part} of {other.name} is {format_dtype(b.dtype)} {list(b.shape[1:])}, and of {one.name}"
+                f" {format_dtype(a.dtype)} {list(a.shape[1:])}; all examples must have one shape and dtype"
                 + ", so let the transform resize images and convert them to RGB" * (a.dim() == 4)
                 + ", or come from a DataLoader whose collate_fn joins them"
             )
@@ -226,7 +230,7 @@ def _are_equal(one: Tensor, other: Tensor) -> bool:
     return one.dtype == other.dtype and one.equal(other)
 
 
-def _make_request_key(request: Request) -> bytes:
+def _make_request_key(request: BatchRequest) -> bytes:
     """Return a hashable key made of a request's example indices and seeds."""
     assert request.seeds is not None
     return np.stack([request.rows, request.seeds], dtype=np.int64).tobytes()

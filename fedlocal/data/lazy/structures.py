@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 # Levels of containers and attributes that are searched.
-_DEPTH = 8
+_MAX_SEARCH_DEPTH = 8
 
 
 def is_array(value: Any) -> bool:
@@ -27,7 +27,9 @@ def is_array(value: Any) -> bool:
 def is_plain_pair(value: Any) -> bool:
     """Return whether a set or an example is (x, y), where neither holds several arrays."""
     return (
-        isinstance(value, tuple | list) and len(value) == 2 and not any(map(_is_structure, value))
+        isinstance(value, tuple | list)
+        and len(value) == 2
+        and not any(map(_is_array_container, value))
     )
 
 
@@ -68,21 +70,21 @@ def place_batch(batch: Any, like: Tensor) -> Any:
     def place(value: Any) -> Any:
         if isinstance(value, Tensor) and value.is_floating_point():
             return value.to(like.device, like.dtype)
-        return _move_value(value, like.device)
+        return _move_to_device(value, like.device)
 
     return map_arrays(place, batch)
 
 
-def _move_value(value: Any, device: torch.device) -> Any:
+def _move_to_device(value: Any, device: torch.device) -> Any:
     # Batches of other libraries, such as graphs, move themselves.
     if hasattr(value, "to"):
         return value.to(device)
     if device.type == "cpu" or not is_dataclass(value) or isinstance(value, type):
         return value
-    return map_fields(partial(map_arrays, partial(_move_value, device=device)), value)
+    return map_fields(partial(map_arrays, partial(_move_to_device, device=device)), value)
 
 
-def iterate_values(value: Any, depth: int = _DEPTH) -> Iterator[Any]:
+def iterate_values(value: Any, depth: int = _MAX_SEARCH_DEPTH) -> Iterator[Any]:
     """Yield the arrays, numbers and strings in a value's containers and attributes."""
     if isinstance(value, Tensor | int | float | str | bytes):
         yield value
@@ -101,7 +103,7 @@ def digest_values(value: Any) -> str:
     digest = hashlib.sha256()
     for one in iterate_values(value):
         if isinstance(one, Tensor):
-            one = _read_bytes(one)
+            one = _tensor_to_bytes(one)
         if isinstance(one, np.ndarray):
             digest.update(repr(one.shape).encode() + one.tobytes())
         elif not (isinstance(one, str) and isabs(one)):
@@ -109,7 +111,7 @@ def digest_values(value: Any) -> str:
     return digest.hexdigest()
 
 
-def _read_bytes(tensor: Tensor) -> Any:
+def _tensor_to_bytes(tensor: Tensor) -> Any:
     """Return the raw bytes of a dense, sparse or nested tensor's values as a uint8 array."""
     tensor = tensor.detach().cpu()
     if tensor.is_nested or tensor.layout != torch.strided:
@@ -118,7 +120,7 @@ def _read_bytes(tensor: Tensor) -> Any:
     return flat.view(torch.uint8).numpy()
 
 
-def _is_structure(value: Any) -> bool:
+def _is_array_container(value: Any) -> bool:
     """Return whether a value is a mapping, or a list or tuple that holds an array."""
     is_sequence = isinstance(value, tuple | list)
     return isinstance(value, Mapping) or (is_sequence and any(map(is_array, value)))

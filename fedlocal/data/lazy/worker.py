@@ -10,24 +10,24 @@ from typing import Any
 
 from torch.utils.data import Dataset, get_worker_info
 
-from fedlocal.data.lazy.examples import LazyExamples, Request
-from fedlocal.utils.interrupt import ANNOUNCED
+from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
+from fedlocal.utils.interrupt import SCHEDULER_SIGNALS
 
 # The number of a queue, the index of a request in it, and the request; None lets a worker idle.
-Read = tuple[int, int, Request] | None
+ReadTask = tuple[int, int, BatchRequest] | None
 
 
-class Failure(str):
+class WorkerFailure(str):
     """The `repr` of an exception in a worker, which is sent back in place of a batch."""
 
 
-class Reader(Dataset[Any]):
+class WorkerDataset(Dataset[Any]):
     """The dataset that a worker reads; each index is a read task."""
 
     def __init__(self, examples: LazyExamples) -> None:
         self.examples = examples
 
-    def __getitem__(self, index: Read) -> bytes:
+    def __getitem__(self, index: ReadTask) -> bytes:
         """Run a read task, and return the pickled (queue id, request index, batch or failure).
 
         The loader's queue would drop a result that it fails to pickle when shared memory is full.
@@ -40,10 +40,10 @@ class Reader(Dataset[Any]):
                 ForkingPickler.dumps((queue_id, position, request.read_from(self.examples)))
             )
         except Exception as error:
-            return bytes(ForkingPickler.dumps((queue_id, position, Failure(repr(error)))))
+            return bytes(ForkingPickler.dumps((queue_id, position, WorkerFailure(repr(error)))))
 
 
-def keep_result(result: Any) -> Any:
+def collate_identity(result: Any) -> Any:
     """Return a worker's result unchanged; the default `collate_fn` would convert it."""
     return result
 
@@ -53,7 +53,7 @@ def set_up_worker(worker: int) -> None:
     # The parent's garbage may include loaders, whose finalizers must not run here.
     gc.freeze()
     # The run finishes its round if a terminal or a scheduler signals all of its processes.
-    for number in (signal.SIGINT, *ANNOUNCED):
+    for number in (signal.SIGINT, *SCHEDULER_SIGNALS):
         signal.signal(number, signal.SIG_IGN)
     if hasattr(signal, "sigtimedwait"):
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})

@@ -9,21 +9,25 @@ from typing import Any
 
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
-from fedlocal.data.hf_columns import find_target, is_hugging_face
-from fedlocal.data.tables.machines.class_numbering import Numbering, find_difference, number_names
+from fedlocal.data.hf_columns import find_target_column, is_hugging_face
+from fedlocal.data.tables.machines.class_numbering import (
+    ClassNumbering,
+    find_difference,
+    index_class_names,
+)
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-ONE_LIST = "give all of them one list of classes"
+SHARED_CLASSES_ADVICE = "give all of them one list of classes"
 
 
-def compare_dataset_classes(sets: Mapping[str, Any]) -> None:
+def warn_of_dataset_class_conflicts(sets: Mapping[str, Any]) -> None:
     """Warn if Hugging Face or torch datasets, keyed by display name, number classes differently."""
-    _warn_of_difference(list_numberings(sets), ONE_LIST)
+    _warn_of_numbering_conflict(list_numberings(sets), SHARED_CLASSES_ADVICE)
 
 
-def list_numberings(sets: Mapping[str, Any]) -> list[Numbering]:
+def list_numberings(sets: Mapping[str, Any]) -> list[ClassNumbering]:
     """Return the distinct class numberings (class name to index) of several datasets.
 
     `sets` maps a display name to a dataset, `DataLoader`, `Subset` or `ConcatDataset`.
@@ -31,19 +35,21 @@ def list_numberings(sets: Mapping[str, Any]) -> list[Numbering]:
     return _collect_numberings(sets, {})
 
 
-def _collect_numberings(sets: Mapping[str, Any], cache: dict[int, Numbering]) -> list[Numbering]:
+def _collect_numberings(
+    sets: Mapping[str, Any], cache: dict[int, ClassNumbering]
+) -> list[ClassNumbering]:
     """Return the distinct class numberings of datasets that are keyed by display name.
 
     `cache` caches each dataset's numbering by `id`, since many subsets may share one dataset.
     """
-    distinct = dict[object, Numbering]()
+    distinct = dict[object, ClassNumbering]()
     for name, dataset in sets.items():
         for numbering in _find_numberings(name, dataset, cache):
             distinct.setdefault((numbering.is_strict, *numbering.numbers.items()), numbering)
     return [*distinct.values()]
 
 
-def compare_parquet_classes(files: Sequence[Path]) -> None:
+def warn_of_parquet_class_conflicts(files: Sequence[Path]) -> None:
     """Warn if the Hugging Face metadata of Parquet files number the classes differently."""
     files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]
     classes_by_file = (
@@ -51,15 +57,17 @@ def compare_parquet_classes(files: Sequence[Path]) -> None:
     )
     for column in dict.fromkeys(column for names in classes_by_file.values() for column in names):
         numberings = (
-            Numbering(f"{file}, column {column}", number_names(names.get(column, ())))
+            ClassNumbering(f"{file}, column {column}", index_class_names(names.get(column, ())))
             for file, names in classes_by_file.items()
         )
-        _warn_of_difference(numberings, "store the names themselves, or use dataset=huggingface")
+        _warn_of_numbering_conflict(
+            numberings, "store the names themselves, or use dataset=huggingface"
+        )
 
 
-def _warn_of_difference(numberings: Iterable[Numbering], advice: str) -> None:
+def _warn_of_numbering_conflict(numberings: Iterable[ClassNumbering], advice: str) -> None:
     """Log the first disagreement between two class numberings, followed by `advice`."""
-    earlier = list[Numbering]()
+    earlier = list[ClassNumbering]()
     names = set[str]()
     for numbering in numberings:
         for other in earlier:
@@ -72,7 +80,9 @@ def _warn_of_difference(numberings: Iterable[Numbering], advice: str) -> None:
             names.update(numbering.numbers)
 
 
-def _find_numberings(name: str, dataset: Any, cache: dict[int, Numbering]) -> list[Numbering]:
+def _find_numberings(
+    name: str, dataset: Any, cache: dict[int, ClassNumbering]
+) -> list[ClassNumbering]:
     """Return the class numberings of the datasets that `dataset` wraps, or else its numbering.
 
     The result is empty if a `target_transform` may renumber the labels. `name` is the dataset's
@@ -95,37 +105,41 @@ def _find_numberings(name: str, dataset: Any, cache: dict[int, Numbering]) -> li
     return (keeps_labels and _collect_numberings(parts, cache)) or [numbering]
 
 
-def _read_numbering(name: str, dataset: Any) -> Numbering:
+def _read_numbering(name: str, dataset: Any) -> ClassNumbering:
     """Read a dataset's class numbering from its `ClassLabel`, `class_to_idx` or `classes`.
 
     For compatibility, `is_strict` is set only for the forms that fedlocal 0.7 checked.
     """
     if is_hugging_face(dataset):
         is_transformed = dataset.format["type"] == "custom"
-        target = None if is_transformed else dataset.features.get(find_target(dataset))
-        return Numbering(name, number_names(getattr(target, "names", None) or ()), is_strict=True)
-    class_to_idx = _read_attribute(dataset, "class_to_idx")
-    if isinstance(class_to_idx, Mapping) and all(map(_is_whole, class_to_idx.values())):
+        target = None if is_transformed else dataset.features.get(find_target_column(dataset))
+        return ClassNumbering(
+            name, index_class_names(getattr(target, "names", None) or ()), is_strict=True
+        )
+    class_to_idx = _get_attribute_or_none(dataset, "class_to_idx")
+    if isinstance(class_to_idx, Mapping) and all(map(_is_whole_number, class_to_idx.values())):
         numbers = {str(key): int(number) for key, number in class_to_idx.items() if number >= 0}
         is_wrapper = isinstance(dataset, Subset | DataLoader | ConcatDataset)
         is_ordered = [*class_to_idx.values()] == [*range(len(class_to_idx))]
-        return Numbering(name, numbers, is_strict=is_ordered and not is_wrapper)
-    names = _read_attribute(dataset, "classes")
+        return ClassNumbering(name, numbers, is_strict=is_ordered and not is_wrapper)
+    names = _get_attribute_or_none(dataset, "classes")
     names = names.tolist() if hasattr(names, "tolist") else names
     # The attribute may also be a count, the labels that occur, or the label of each example.
     are_names = isinstance(names, list | tuple) and all(isinstance(one, str) for one in names)
-    return Numbering(name, number_names(names) if are_names and len({*names}) == len(names) else {})
+    return ClassNumbering(
+        name, index_class_names(names) if are_names and len({*names}) == len(names) else {}
+    )
 
 
 def _has_target_transform(dataset: Any) -> bool:
-    return _read_attribute(dataset, "target_transform") is not None
+    return _get_attribute_or_none(dataset, "target_transform") is not None
 
 
-def _is_whole(number: object) -> bool:
+def _is_whole_number(number: object) -> bool:
     return isinstance(number, Integral) or (isinstance(number, float) and number.is_integer())
 
 
-def _read_attribute(dataset: Any, key: str) -> Any:
+def _get_attribute_or_none(dataset: Any, key: str) -> Any:
     # Training does not need the attribute, so a property that fails must not end the run.
     with suppress(Exception):
         return getattr(dataset, key)

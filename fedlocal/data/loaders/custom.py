@@ -13,23 +13,27 @@ from fedlocal.data.arrays import as_tensor
 from fedlocal.data.dataset import (
     CategorizedDataset,
     Dataset,
-    are_masks,
+    are_segmentation_masks,
     are_token_targets,
     dataset_from_fields,
 )
 from fedlocal.data.hf_columns import is_hugging_face
-from fedlocal.data.lazy.attributes import has_attribute, read_attribute, walk_sets
+from fedlocal.data.lazy.attributes import (
+    has_dataset_attribute,
+    read_example_attribute,
+    walk_datasets,
+)
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.opening import JoinedSets, SetOpener
+from fedlocal.data.lazy.opening import DatasetOpener, JoinedDatasets
 from fedlocal.data.lazy.sources import DataOrigin
-from fedlocal.data.loaders.class_lists import compare_dataset_classes
-from fedlocal.data.loaders.custom_arrays import PARTS, convert_arrays
+from fedlocal.data.loaders.class_lists import warn_of_dataset_class_conflicts
+from fedlocal.data.loaders.custom_arrays import ARRAY_FIELDS, build_dataset_from_arrays
 from fedlocal.data.loaders.custom_clients import (
-    Part,
-    find_clients,
+    CustomSplit,
+    assign_display_names,
     has_client_list,
+    infer_client_fields,
     is_dataset,
-    name_sets,
 )
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
 from fedlocal.data.target_check import count_classes
@@ -73,7 +77,7 @@ class UnseededDraw(Exception):
 
 
 @dataclass
-class _Opener(SetOpener):
+class _CustomSetOpener(DatasetOpener):
     """Reads the datasets of a user's data function, and leaves (x, y) validation to `Dataset`.
 
     Attributes:
@@ -110,7 +114,7 @@ class _Opener(SetOpener):
 
         Examples are scalar inputs, and negative or multidimensional integer targets.
         """
-        is_known = y.is_floating_point() or are_token_targets(x, y) or are_masks(x, y)
+        is_known = y.is_floating_point() or are_token_targets(x, y) or are_segmentation_masks(x, y)
         if is_known or not self.takes_any_targets:
             return x.dim() == 1
         return x.dim() == 1 or y.dim() > 1 or bool((y.long() < 0).any())
@@ -152,8 +156,8 @@ def as_dataset(
             regression targets. Whole numbers [n, length] as both inputs and targets are tokens of
             one vocabulary, and targets [n, H, W] of images are segmentation masks.
         name: The loader's dotted path; its last part names the dataset.
-        needs_ids: See `find_clients`; None for the data of one site, which has no further clients.
-        options: Attributes of `SetOpener`.
+        needs_ids: See `infer_client_fields`; None for the data of one site, which has no further clients.
+        options: Attributes of `DatasetOpener`.
 
     Raises:
         ValueError: Another kind of value, or data that `Dataset` rejects.
@@ -162,13 +166,15 @@ def as_dataset(
     Dataset('make_data', 4 train, 0 test, input [3], 3 outputs)
     """
     short_name = name.rpartition(".")[2]
-    opener = _Opener(**options)
+    opener = _CustomSetOpener(**options)
     if has_client_list(made):
         _check_client_lists(made, short_name, is_site=needs_ids is None)
-    if sets := _list_sets(made, opener.has_forward or _are_unusual_arrays(made, opener)):
-        dataset = _open_sets(sets, short_name, opener, needs_ids)
+    if sets := _extract_train_test_sets(
+        made, opener.has_forward or _has_arrays_to_collate(made, opener)
+    ):
+        dataset = _build_dataset_from_sets(sets, short_name, opener, needs_ids)
     elif isinstance(made, tuple | list):
-        dataset = convert_arrays(
+        dataset = build_dataset_from_arrays(
             made, short_name, opener.least_classes, opener.expects_float_labels
         )
     else:
@@ -188,7 +194,7 @@ def _check_client_lists(result: Any, name: str, is_site: bool) -> None:
             " return one training set or a tuple (training set, test set)"
         )
     clients, *tests = result if isinstance(result, tuple) else (result,)
-    are_tests = all(isinstance(one, list) or _is_set(one) for one in tests)
+    are_tests = all(isinstance(one, list) or _is_dataset_or_array_pair(one) for one in tests)
     if not isinstance(clients, list) or len(tests) > 1 or not are_tests:
         raise ValueError(
             f"dataset {name}: return a list with each client's training set, or a tuple of that"
@@ -201,9 +207,13 @@ def _check_client_lists(result: Any, name: str, is_site: bool) -> None:
         )
 
 
-def _are_unusual_arrays(result: Any, opener: _Opener) -> bool:
+def _has_arrays_to_collate(result: Any, opener: _CustomSetOpener) -> bool:
     """Return whether a data function has returned (x, y) arrays that need collation."""
-    is_pair = opener.takes_any_targets and isinstance(result, tuple) and _is_set(result[:2])
+    is_pair = (
+        opener.takes_any_targets
+        and isinstance(result, tuple)
+        and _is_dataset_or_array_pair(result[:2])
+    )
     return is_pair and opener.needs_collation(*opener.convert_pair(result[:2], "dataset"))
 
 
@@ -226,16 +236,20 @@ def _warn_of_unseen_classes(dataset: Dataset) -> None:
         )
 
 
-def _list_sets(result: Any, has_forward: bool) -> Sequence[Any]:
+def _extract_train_test_sets(result: Any, has_forward: bool) -> Sequence[Any]:
     """Return the training set and the optional test set in a data function's result.
 
     Each may be a list with one dataset per client. Any other result gives (). `has_forward` means
     that the examples will be collated, so (x, y) arrays become `TensorDataset`s.
     """
-    sets = result if isinstance(result, tuple) and not _is_set(result) else (result,)
-    if has_forward and len(sets) == len(PARTS):
+    sets = (
+        result if isinstance(result, tuple) and not _is_dataset_or_array_pair(result) else (result,)
+    )
+    if has_forward and len(sets) == len(ARRAY_FIELDS):
         sets = tuple(sets[:2]), tuple(sets[2:])
-    if len(sets) not in (1, 2) or not (has_client_list(result) or all(map(_is_set, sets))):
+    if len(sets) not in (1, 2) or not (
+        has_client_list(result) or all(map(_is_dataset_or_array_pair, sets))
+    ):
         return ()
     if not has_forward:
         return () if sets[0] is result and isinstance(result, tuple) else sets
@@ -247,8 +261,8 @@ def _wrap_arrays(value: Any) -> Any:
     return TensorDataset(*map(torch.as_tensor, value)) if isinstance(value, tuple) else value
 
 
-def _open_sets(
-    sets: Sequence[Any], name: str, opener: _Opener, needs_ids: Callable[[], bool] | None
+def _build_dataset_from_sets(
+    sets: Sequence[Any], name: str, opener: _CustomSetOpener, needs_ids: Callable[[], bool] | None
 ) -> Dataset:
     """Read a user's training set and optional test set into one `Dataset`.
 
@@ -259,9 +273,10 @@ def _open_sets(
         needs_ids: Returns whether the run asks for client ids; None for the data of one site.
     """
     named_sets = [
-        name_sets(one, role, name) for one, role in zip(sets, ("train", "test"), strict=False)
+        assign_display_names(one, role, name)
+        for one, role in zip(sets, ("train", "test"), strict=False)
     ]
-    compare_dataset_classes(named_sets[0] | named_sets[-1])
+    warn_of_dataset_class_conflicts(named_sets[0] | named_sets[-1])
     with opener.cleanup:
         opened = [opener.open_datasets(one, bool(index)) for index, one in enumerate(named_sets)]
     roles = zip(("clients", "test"), opened, strict=False)
@@ -270,27 +285,31 @@ def _open_sets(
     are_plain = not any(isinstance(one.x, CollatedInputs) for one in opened)
     are_plain = are_plain and not opener.needs_collation(*opened[0][:2])
     if not are_plain:
-        opened = [_collate_sets(*each, opener) for each in zip(named_sets, opened, strict=True)]
+        opened = [
+            _reopen_as_collated(*each, opener) for each in zip(named_sets, opened, strict=True)
+        ]
     parts = [
-        Part(named_sets[index], opened[index], isinstance(one, list))
+        CustomSplit(named_sets[index], opened[index], isinstance(one, list))
         for index, one in enumerate(sets)
     ]
-    client_fields = {} if needs_ids is None else find_clients(parts, name, needs_ids)
+    client_fields = {} if needs_ids is None else infer_client_fields(parts, name, needs_ids)
     if not are_plain:
-        dataset = _join_collated(opened, name, origin)
+        dataset = _build_collated_dataset(opened, name, origin)
         return replace(
             dataset, categories=_find_categories(named_sets[0], dataset), **client_fields
         )
     warn_of_identifiers(*([*one.values()] for one in named_sets))
     arrays = [part for one in opened for part in one[:2]]
-    plain = convert_arrays(arrays, name, opener.least_classes, opener.expects_float_labels)
+    plain = build_dataset_from_arrays(
+        arrays, name, opener.least_classes, opener.expects_float_labels
+    )
     field_values = {one.name: getattr(plain, one.name) for one in fields(plain)}
     return OpenedDataset(**field_values | client_fields, origin=origin)
 
 
-def _collate_sets(
-    sets_by_name: Mapping[str, Any], opened: JoinedSets, opener: _Opener
-) -> JoinedSets:
+def _reopen_as_collated(
+    sets_by_name: Mapping[str, Any], opened: JoinedDatasets, opener: _CustomSetOpener
+) -> JoinedDatasets:
     """Reopen the datasets with collated inputs, unless `opened` is already collated."""
     if isinstance(opened.x, CollatedInputs):
         return opened
@@ -306,10 +325,12 @@ def _find_categories(sets_by_name: Mapping[str, Any], dataset: Dataset) -> IntAr
     of commands that ran in earlier releases.
     """
     sets = sets_by_name.values()
-    if not any(map(is_hugging_face, walk_sets(sets))) or not has_attribute(sets, "targets"):
+    if not any(map(is_hugging_face, walk_datasets(sets))) or not has_dataset_attribute(
+        sets, "targets"
+    ):
         return None
     try:
-        targets = read_attribute(sets_by_name, dataset.x_train, "targets")
+        targets = read_example_attribute(sets_by_name, dataset.x_train, "targets")
     except ValueError as error:
         log.warning("partitions ignore the attribute `targets` of %s", error)
         return None
@@ -324,7 +345,9 @@ def _find_categories(sets_by_name: Mapping[str, Any], dataset: Dataset) -> IntAr
     return None
 
 
-def _join_collated(opened: Sequence[JoinedSets], name: str, origin: DataOrigin) -> Dataset:
+def _build_collated_dataset(
+    opened: Sequence[JoinedDatasets], name: str, origin: DataOrigin
+) -> Dataset:
     """Build a dataset from a collated training set and an optional collated test set.
 
     The labels count as classes if the training labels are indices of at least two classes.
@@ -340,7 +363,7 @@ def _join_collated(opened: Sequence[JoinedSets], name: str, origin: DataOrigin) 
     return _CollatedDataset(name, opened[0].x, targets[0], x_test, y_test, classes, origin=origin)
 
 
-def _is_set(value: Any) -> bool:
+def _is_dataset_or_array_pair(value: Any) -> bool:
     """Return whether a value is a dataset, a `DataLoader` or an (x, y) tuple of arrays."""
     if isinstance(value, tuple):
         arrays = (hasattr(part, "shape") and not is_hugging_face(part) for part in value)

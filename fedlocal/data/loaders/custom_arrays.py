@@ -6,18 +6,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedlocal.data.arrays import as_tensor, short
-from fedlocal.data.dataset import NO_TOKEN, Dataset, are_masks, are_token_targets
+from fedlocal.data.arrays import as_tensor, format_dtype
+from fedlocal.data.dataset import NO_TOKEN, Dataset, are_segmentation_masks, are_token_targets
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # Fields that a loader returns, in order.
-PARTS = ("x_train", "y_train", "x_test", "y_test")
+ARRAY_FIELDS = ("x_train", "y_train", "x_test", "y_test")
 
 
-def convert_arrays(
+def build_dataset_from_arrays(
     arrays: Sequence[Any], name: str, min_classes: int, expects_floats: Callable[[Tensor], bool]
 ) -> Dataset:
     """Build a `Dataset` from arrays, inferring the task as `as_dataset` describes.
@@ -36,21 +36,24 @@ def convert_arrays(
             " return a list of torch Datasets"
         )
     x_train, y_train, *test_arrays = (
-        as_tensor(part, f"dataset {name}: {key}") for key, part in zip(PARTS, arrays, strict=False)
+        as_tensor(part, f"dataset {name}: {key}")
+        for key, part in zip(ARRAY_FIELDS, arrays, strict=False)
     )
     x_test, y_test = test_arrays or (None, None)
     if are_token_targets(x_train, y_train):
-        vocabulary_size = _count_tokens(x_train, y_train, *test_arrays)
+        vocabulary_size = _infer_vocabulary_size(x_train, y_train, *test_arrays)
         return Dataset(
             name, x_train, y_train, x_test, y_test, vocabulary_size, num_tokens=vocabulary_size
         )
-    if are_masks(x_train, y_train):
+    if are_segmentation_masks(x_train, y_train):
         mask_values = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
         count = count_classes(
             mask_values[mask_values != NO_TOKEN].numpy(force=True), f"dataset {name}"
         )
         return Dataset(name, x_train, y_train, x_test, y_test, max(count, min_classes))
-    targets = [_targets(name, y, expects_floats) for y in (y_train, y_test) if y is not None]
+    targets = [
+        _convert_targets(name, y, expects_floats) for y in (y_train, y_test) if y is not None
+    ]
     if len({y.is_floating_point() for y in targets}) > 1:
         dtypes = " and y_test ".join(str(y.dtype) for y in targets)
         raise ValueError(
@@ -60,19 +63,19 @@ def convert_arrays(
     num_classes = None if targets[0].is_floating_point() else _infer_num_classes(name, targets)
     num_classes = num_classes and max(num_classes, min_classes)
     are_tokens = x_train.dtype in (torch.int16, torch.int32, torch.int64)
-    vocabulary_size = _count_tokens(x_train, *test_arrays[:1]) if are_tokens else None
+    vocabulary_size = _infer_vocabulary_size(x_train, *test_arrays[:1]) if are_tokens else None
     test_targets = targets[1] if len(targets) > 1 else None
     return Dataset(
         name, x_train, targets[0], x_test, test_targets, num_classes, num_tokens=vocabulary_size
     )
 
 
-def _count_tokens(*parts: Tensor) -> int:
+def _infer_vocabulary_size(*parts: Tensor) -> int:
     """Return the largest token id in the tensors plus one."""
     return 1 + max((int(part.long().amax()) for part in parts if part.numel()), default=0)
 
 
-def _targets(name: str, y: Tensor, expects_floats: Callable[[Tensor], bool]) -> Tensor:
+def _convert_targets(name: str, y: Tensor, expects_floats: Callable[[Tensor], bool]) -> Tensor:
     """Return class indices as int64, and regression targets [n] as a column [n, 1]."""
     if y.is_floating_point():
         # A stated loss, such as BCELoss, may need its labels as floats.
@@ -81,12 +84,12 @@ def _targets(name: str, y: Tensor, expects_floats: Callable[[Tensor], bool]) -> 
                 "dataset %s: the targets are %s and are read for regression, though all are whole"
                 " numbers; class indices are integers: y.long(), or for one-hot rows y.argmax(1)",
                 name,
-                short(y.dtype),
+                format_dtype(y.dtype),
             )
         return y.unsqueeze(1) if y.dim() == 1 else y
     if y.dim() != 1:
         raise ValueError(
-            f"dataset {name}: y is {short(y.dtype)} {list(y.shape)}; classes are indices [n] (for"
+            f"dataset {name}: y is {format_dtype(y.dtype)} {list(y.shape)}; classes are indices [n] (for"
             " one-hot rows use y.argmax(1)), and regression targets are floats"
         )
     return y.to(torch.int64)

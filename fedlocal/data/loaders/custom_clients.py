@@ -8,19 +8,19 @@ import numpy as np
 from torch.utils.data import DataLoader, Dataset
 
 from fedlocal.data.hf_columns import is_hugging_face
-from fedlocal.data.lazy.attributes import has_attribute, read_attribute
-from fedlocal.data.lazy.opening import JoinedSets
+from fedlocal.data.lazy.attributes import has_dataset_attribute, read_example_attribute
+from fedlocal.data.lazy.opening import JoinedDatasets
 from fedlocal.data.loaders.names import factorize_names
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_IDS = "client_ids"
+_CLIENT_IDS_ATTRIBUTE = "client_ids"
 
 
 @dataclass(frozen=True)
-class Part:
+class CustomSplit:
     """The training split or the test split that a user's data function has returned.
 
     Attributes:
@@ -30,13 +30,13 @@ class Part:
     """
 
     sets_by_name: Mapping[str, Any]
-    examples: JoinedSets
+    examples: JoinedDatasets
     is_per_client: bool
 
     @property
     def has_client_ids(self) -> bool:
         """True if any set has `client_ids`."""
-        return has_attribute(self.sets_by_name.values(), _IDS)
+        return has_dataset_attribute(self.sets_by_name.values(), _CLIENT_IDS_ATTRIBUTE)
 
     @property
     def set_indices(self) -> IntArray:
@@ -55,7 +55,7 @@ def has_client_list(result: Any) -> bool:
     return any(isinstance(part, list) and any(map(is_dataset, part[:1])) for part in parts)
 
 
-def name_sets(sets: Any, role: str, name: str) -> dict[str, Any]:
+def assign_display_names(sets: Any, role: str, name: str) -> dict[str, Any]:
     """Return a dataset, or a list of per-client datasets, as a dict keyed by display name.
 
     Args:
@@ -79,8 +79,8 @@ def name_sets(sets: Any, role: str, name: str) -> dict[str, Any]:
     return sets_by_name
 
 
-def find_clients(
-    splits: Sequence[Part], name: str, needs_ids: Callable[[], bool]
+def infer_client_fields(
+    splits: Sequence[CustomSplit], name: str, needs_ids: Callable[[], bool]
 ) -> dict[str, Any]:
     """Return the fields of an `OpenedDataset` that describe its clients.
 
@@ -101,7 +101,7 @@ def find_clients(
                 " for a training set and a test set, return a tuple",
                 name,
             )
-        return _describe_listed_clients(splits, name)
+        return _build_client_fields_from_list(splits, name)
     if not train.has_client_ids:
         return {}
     if not needs_ids():
@@ -111,13 +111,17 @@ def find_clients(
             name,
         )
         return {}
-    return _describe_clients(*_number_ids(splits, name), name) | {"has_optional_ids": True}
+    return _build_client_fields(*_factorize_client_ids(splits, name), name) | {
+        "has_optional_ids": True
+    }
 
 
-def _number_ids(splits: Sequence[Part], name: str) -> tuple[list[str], list[IntArray]]:
+def _factorize_client_ids(
+    splits: Sequence[CustomSplit], name: str
+) -> tuple[list[str], list[IntArray]]:
     """Return the sorted client names, and the examples' client indices for each split with ids."""
     ids = [
-        read_attribute(split.sets_by_name, split.examples.x, _IDS)
+        read_example_attribute(split.sets_by_name, split.examples.x, _CLIENT_IDS_ATTRIBUTE)
         for split in splits
         if split.has_client_ids
     ]
@@ -126,11 +130,13 @@ def _number_ids(splits: Sequence[Part], name: str) -> tuple[list[str], list[IntA
             f"dataset {name}: the training set has client_ids such as {ids[0][0].item()!r}, and the"
             f" test set such as {ids[1][0].item()!r}; give both as integers or both as strings"
         )
-    names, numbers = factorize_names(np.concatenate(ids), f"dataset {name}: {_IDS}")
+    names, numbers = factorize_names(
+        np.concatenate(ids), f"dataset {name}: {_CLIENT_IDS_ATTRIBUTE}"
+    )
     return names, np.split(numbers, [len(ids[0])])[: len(ids)]
 
 
-def _describe_listed_clients(splits: Sequence[Part], name: str) -> dict[str, Any]:
+def _build_client_fields_from_list(splits: Sequence[CustomSplit], name: str) -> dict[str, Any]:
     """Return the client fields of `Dataset` for a list with one dataset per client.
 
     Clients are numbered by list position. If each training set has a single, distinct value of
@@ -138,23 +144,23 @@ def _describe_listed_clients(splits: Sequence[Part], name: str) -> dict[str, Any
     """
     positions = [split.set_indices for split in splits if split.is_per_client]
     if splits[0].has_client_ids:
-        names, ids = _number_ids(splits, name)
+        names, ids = _factorize_client_ids(splits, name)
         first_ids = ids[0][np.cumsum([0, *splits[0].examples.sizes[:-1]])]
         position_of = np.full(len(names), -1)
         position_of[first_ids] = np.arange(len(first_ids))
         if np.array_equal(position_of[ids[0]], positions[0]):
             client_ids = [*(position_of[one] for one in ids), *positions[len(ids) :]]
-            return _describe_clients([names[first] for first in first_ids], client_ids, name)
+            return _build_client_fields([names[first] for first in first_ids], client_ids, name)
     if any(split.has_client_ids for split in splits):
         log.warning(
             "the run ignores the client_ids of dataset %s, because its list defines the clients;"
             " the ids count only if each training set in the list has one id of its own",
             name,
         )
-    return _describe_clients(None, positions, name)
+    return _build_client_fields(None, positions, name)
 
 
-def _describe_clients(
+def _build_client_fields(
     names: Sequence[str] | None, ids: Sequence[IntArray], name: str
 ) -> dict[str, Any]:
     """Return the `Dataset` fields `client_names`, `client_ids` and perhaps `test_client_ids`.

@@ -33,7 +33,7 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
 
     Source: Alpaydin and Kaynak. 1998. https://doi.org/10.24432/C50P49
     """
-    table = _table()
+    table = _read_digits_table()
     values = table[:, :-1].astype(np.float32)
     labels = table[:, -1].astype(np.int64)
     x = (torch.from_numpy(values) / 16.0 - _MEAN) / _STD
@@ -55,7 +55,7 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
 
 
 @cache
-def _table() -> np.ndarray:
+def _read_digits_table() -> np.ndarray:
     """Return the 64 pixels and the label of each image, [1797, 65].
 
     scikit-learn's data file is read directly, as importing scikit-learn is as slow as importing

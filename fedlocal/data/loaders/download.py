@@ -11,7 +11,11 @@ from numpy.typing import NDArray
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes
 
 # First bytes of files, by the program that unpacks them.
-_PACKED = {"bunzip2": rb"BZh[1-9]1AY&SY", "unxz": rb"\xfd7zXZ\x00", "unzstd": rb"\(\xb5/\xfd"}
+_COMPRESSION_SIGNATURES = {
+    "bunzip2": rb"BZh[1-9]1AY&SY",
+    "unxz": rb"\xfd7zXZ\x00",
+    "unzstd": rb"\(\xb5/\xfd",
+}
 
 
 def require_file(path: str | Path, name: str, content: str) -> Path:
@@ -24,20 +28,20 @@ def require_file(path: str | Path, name: str, content: str) -> Path:
 
     Raises:
         FileNotFoundError: No file is there.
-        FileRefused: As `check_unpacked`.
+        FileRefused: As `reject_unsupported_compression`.
     """
     path = Path(path).expanduser()
     if not path.is_file():
         raise FileNotFoundError(f"dataset {name}: no file {path}; {content} should be there")
-    check_unpacked(path)
+    reject_unsupported_compression(path)
     return path
 
 
-def check_unpacked(path: Path) -> None:
+def reject_unsupported_compression(path: Path) -> None:
     """Raise FileRefused if a regular file's first bytes show bzip2, xz or zstd compression."""
     with path.open("rb") as file:
         start = file.read(10)
-    for program, magic in _PACKED.items():
+    for program, magic in _COMPRESSION_SIGNATURES.items():
         if re.match(magic, start):
             raise FileRefused(
                 f"{path} is compressed, but not with gzip; unpack it: {program} {path}"

@@ -16,17 +16,17 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS, LEVELS, read_hospital
+from fedlocal.data.loaders.heart_disease import CATEGORY_LEVELS, COLUMNS, HOSPITALS, read_hospital
 from fedlocal.utils.arrays import FloatArray, IntArray
 
-_PLAIN = ("age", "sex", "trestbps", "chol", "fbs", "thalach", "exang", "oldpeak")
-_ONE_HOT = ("cp", "restecg")
+_NUMERIC_COLUMNS = ("age", "sex", "trestbps", "chol", "fbs", "thalach", "exang", "oldpeak")
+_ONE_HOT_COLUMNS = ("cp", "restecg")
 _TRAIN_FRACTION = 0.66
-_SEED = 43
+_SPLIT_SEED = 43
 # Added to each standard deviation.
 _EPSILON = 1e-9
 # Taken from training examples; see `Dataset.learnt`.
-LEARNT = "each hospital's means and deviations"
+FITTED_STATISTICS = "each hospital's means and deviations"
 
 
 class _Patients(NamedTuple):
@@ -71,7 +71,7 @@ def flamby_heart(path: str | Path) -> Dataset:
         client_ids=_build_client_ids(train),
         test_client_ids=_build_client_ids(test),
         client_names=HOSPITALS,
-        learnt=(LEARNT,),
+        learnt=(FITTED_STATISTICS,),
         set_aside=("test",),
     )
 
@@ -92,9 +92,13 @@ def _preprocess_hospital(folder: Path, hospital: str) -> tuple[_Patients, _Patie
 def _encode_complete_rows(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
     """Return the 13 inputs and the labels of the patients who have a value in each kept column."""
     columns = dict(zip(COLUMNS, table.T, strict=True))
-    is_complete = ~np.isnan([columns[name] for name in (*_PLAIN, *_ONE_HOT)]).any(0)
-    levels = [columns[name] == level for name in _ONE_HOT for level in LEVELS[name][1:]]
-    x = np.column_stack([*(columns[name] for name in _PLAIN), *levels])
+    is_complete = ~np.isnan([columns[name] for name in (*_NUMERIC_COLUMNS, *_ONE_HOT_COLUMNS)]).any(
+        0
+    )
+    levels = [
+        columns[name] == level for name in _ONE_HOT_COLUMNS for level in CATEGORY_LEVELS[name][1:]
+    ]
+    x = np.column_stack([*(columns[name] for name in _NUMERIC_COLUMNS), *levels])
     return _Patients(x[is_complete], y[is_complete])
 
 
@@ -106,7 +110,7 @@ def _choose_test_rows(y: NDArray[np.int64]) -> IntArray:
         np.arange(len(y)),
         train_size=_TRAIN_FRACTION,
         test_size=1 - _TRAIN_FRACTION,
-        random_state=_SEED,
+        random_state=_SPLIT_SEED,
         stratify=y if np.bincount(y, minlength=2).min() > 2 else None,
     )
     return np.asarray(rows)

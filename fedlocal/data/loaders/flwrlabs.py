@@ -8,7 +8,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.loaders.huggingface_folders import as_dataset, folder_splits, require_datasets
+from fedlocal.data.loaders.huggingface_folders import (
+    load_folder_splits,
+    require_datasets_package,
+    to_huggingface_dataset,
+)
 from fedlocal.data.loaders.huggingface_repos import load_hub_splits
 from fedlocal.data.loaders.names import factorize_names
 from fedlocal.utils.reading import explain_parse_errors, require_regular_file
@@ -47,14 +51,14 @@ def load_single_split(
         OSError: The data are not there.
         ValueError: Several splits, missing columns or values, or a revision of a local copy.
     """
-    require_datasets(name)
+    require_datasets_package(name)
     if path is None:
         source = f"flwrlabs/{name}"
-        read = partial(_snapshot_splits, name, columns)
+        read = partial(_read_snapshot_splits, name, columns)
         table = _get_only_split(source, load_hub_splits(source, None, revision, download, read))
     elif revision is None:
         source = str(path)
-        table = _local(name, Path(path).expanduser(), columns)
+        table = _read_local_table(name, Path(path).expanduser(), columns)
     else:
         raise ValueError("dataset.revision selects a version on the Hub; leave out dataset.path")
     if missing := [column for column in columns if column not in table.column_names]:
@@ -70,18 +74,18 @@ def load_single_split(
     return SingleSplit(source, table.select([*columns]))
 
 
-def _snapshot_splits(name: str, columns: Sequence[str], folder: Path) -> dict[str, Any]:
+def _read_snapshot_splits(name: str, columns: Sequence[str], folder: Path) -> dict[str, Any]:
     """Read a cached Hub snapshot as a single train split."""
-    return {"train": as_dataset(_local(name, folder, columns))}
+    return {"train": to_huggingface_dataset(_read_local_table(name, folder, columns))}
 
 
-def _local(name: str, path: Path, columns: Sequence[str]) -> Any:
+def _read_local_table(name: str, path: Path, columns: Sequence[str]) -> Any:
     """Read a local copy of flwrlabs/NAME, a dataset folder or a CSV file, as a `pyarrow.Table`."""
     from pyarrow import csv
 
     file = path if path.is_file() else path / f"{name}.csv"
     if not file.is_file():
-        return _get_only_split(str(path), folder_splits(name, path))
+        return _get_only_split(str(path), load_folder_splits(name, path))
     with explain_parse_errors(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
         return csv.read_csv(
             require_regular_file(file),

@@ -43,7 +43,7 @@ COLUMNS = (
     "thalach", "exang", "oldpeak", "slope", "ca", "thal",
 )  # fmt: skip
 # Levels of the categorical columns, from UCI's description.
-LEVELS = {
+CATEGORY_LEVELS = {
     "sex": (0, 1),
     "cp": (1, 2, 3, 4),
     "fbs": (0, 1),
@@ -52,10 +52,10 @@ LEVELS = {
     "slope": (1, 2, 3),
     "thal": (3, 6, 7),
 }
-NEVER_ZERO = ("trestbps", "chol")
-ALWAYS_THERE = ("age", "sex", "cp")
+ZERO_IS_MISSING_COLUMNS = ("trestbps", "chol")
+REQUIRED_COLUMNS = ("age", "sex", "cp")
 # Taken from training examples; see `Dataset.learnt`.
-LEARNT = ("means, deviations and medians of numbers", "the most frequent levels")
+FITTED_STATISTICS = ("means, deviations and medians of numbers", "the most frequent levels")
 
 
 def heart_disease(
@@ -96,7 +96,9 @@ def heart_disease(
         FileNotFoundError: A file is missing.
         ValueError: A malformed line, named by its number, or test_fraction out of range.
     """
-    tables, labels = zip(*(_read(Path(path), name) for name in HOSPITALS), strict=True)
+    tables, labels = zip(
+        *(_read_cleaned_hospital(Path(path), name) for name in HOSPITALS), strict=True
+    )
     splits = [stratified_split(y, test_fraction, seed) for y in labels]
     if test_rows is not None:
         ends = np.cumsum([len(y) for y in labels])
@@ -119,13 +121,14 @@ def heart_disease(
             _encode_hospitals(part, statistics, indicators) for part in (train, test)
         )
     else:
-        preprocessing = _known(Path(path), preparation, per_hospital)
+        preprocessing = _load_public_preprocessing(Path(path), preparation, per_hospital)
         terms = preprocessing.terms
         x_train, x_test = (
-            _encode_with_public(part, preprocessing, indicators) for part in (train, test)
+            _encode_with_public_preprocessing(part, preprocessing, indicators)
+            for part in (train, test)
         )
     if terms and indicators:
-        terms += [Term(f"{name} missing") for name in COLUMNS if name not in ALWAYS_THERE]
+        terms += [Term(f"{name} missing") for name in COLUMNS if name not in REQUIRED_COLUMNS]
     y_train = np.concatenate([y[rows] for y, (rows, _) in zip(labels, splits, strict=True)])
     y_test = np.concatenate([y[rows] for y, (_, rows) in zip(labels, splits, strict=True)])
     return Dataset(
@@ -138,13 +141,13 @@ def heart_disease(
         client_ids=_build_client_ids(train),
         test_client_ids=_build_client_ids(test),
         client_names=HOSPITALS,
-        learnt=LEARNT if preparation is None else (),
+        learnt=FITTED_STATISTICS if preparation is None else (),
         set_aside=("test",),
         terms=terms,
     )
 
 
-def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
+def _load_public_preprocessing(path: Path, preparation: str, per_hospital: bool) -> Preparation:
     """Load the preprocessing from the file `preparation`, of public ranges and categories."""
     if per_hospital:
         raise ValueError(
@@ -158,7 +161,7 @@ def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
     return preprocessing
 
 
-def _encode_with_public(
+def _encode_with_public_preprocessing(
     tables: list[FloatArray], preprocessing: Preparation, indicators: bool
 ) -> torch.Tensor:
     """Encode all hospitals' tables with publicly known ranges and categories, float32 [n, d].
@@ -173,7 +176,7 @@ def _encode_with_public(
         log.warning("heart_disease: %s", line)
     parts = [preprocessing.encode_rows(frame)]
     if indicators:
-        parts.append(_mark_missing_values(table))
+        parts.append(_build_missing_indicators(table))
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))
 
 
@@ -182,7 +185,7 @@ def _build_client_ids(tables: list[FloatArray]) -> NDArray[np.int64]:
     return np.repeat(np.arange(len(tables)), [len(table) for table in tables])
 
 
-class _Fit(NamedTuple):
+class _ColumnStatistics(NamedTuple):
     """Statistics for imputing and standardizing the 13 columns.
 
     Attributes:
@@ -196,10 +199,10 @@ class _Fit(NamedTuple):
     std: FloatArray
 
 
-def _read(folder: Path, hospital: str) -> tuple[FloatArray, NDArray[np.int64]]:
+def _read_cleaned_hospital(folder: Path, hospital: str) -> tuple[FloatArray, NDArray[np.int64]]:
     """Read a hospital's columns and labels; a cholesterol or blood pressure of 0 becomes NaN."""
     table, labels = read_hospital(folder, hospital, "heart_disease")
-    return np.where((table == 0) & np.isin(COLUMNS, NEVER_ZERO), np.nan, table), labels
+    return np.where((table == 0) & np.isin(COLUMNS, ZERO_IS_MISSING_COLUMNS), np.nan, table), labels
 
 
 def read_hospital(folder: Path, hospital: str, loader: str) -> tuple[FloatArray, NDArray[np.int64]]:
@@ -239,64 +242,64 @@ def _parse_row(cells: list[str]) -> list[float]:
         raise ValueError(f"{len(cells)} columns; {len(COLUMNS) + 1} needed")
     values = [float("nan" if cell.strip() == "?" else cell) for cell in cells]
     for name, value in zip(COLUMNS, values[:-1], strict=True):
-        if name in LEVELS and not np.isnan(value) and value not in LEVELS[name]:
-            raise ValueError(f"{name} is {value:g}; it must be one of {LEVELS[name]} or ?")
-        if name in ALWAYS_THERE and np.isnan(value):
+        if name in CATEGORY_LEVELS and not np.isnan(value) and value not in CATEGORY_LEVELS[name]:
+            raise ValueError(f"{name} is {value:g}; it must be one of {CATEGORY_LEVELS[name]} or ?")
+        if name in REQUIRED_COLUMNS and np.isnan(value):
             raise ValueError(f"{name} is missing")
     if values[-1] not in (0, 1, 2, 3, 4):
         raise ValueError(f"the target is {cells[-1]}; it must be 0 to 4")
     return values
 
 
-def _fit_statistics(table: FloatArray) -> _Fit:
+def _fit_statistics(table: FloatArray) -> _ColumnStatistics:
     pairs = zip(COLUMNS, table.T, strict=True)
     fill = np.array([_choose_fill_value(name, column[~np.isnan(column)]) for name, column in pairs])
     filled = np.where(np.isnan(table), fill, table)
     std = filled.std(axis=0)
-    return _Fit(fill, filled.mean(axis=0), np.where(std > 0, std, 1.0))
+    return _ColumnStatistics(fill, filled.mean(axis=0), np.where(std > 0, std, 1.0))
 
 
 def _choose_fill_value(name: str, measured: FloatArray) -> float:
     """Return a column's imputation value: the most frequent category, or the median of numbers."""
-    if name in LEVELS:
+    if name in CATEGORY_LEVELS:
         # The lowest level wins a tie, and is also used if none was measured.
-        return max(LEVELS[name], key=lambda level: np.count_nonzero(measured == level))
+        return max(CATEGORY_LEVELS[name], key=lambda level: np.count_nonzero(measured == level))
     return float(np.median(measured)) if len(measured) else 0.0
 
 
-def _describe_features(statistics: _Fit, missing: list[int]) -> list[Term]:
+def _describe_features(statistics: _ColumnStatistics, missing: list[int]) -> list[Term]:
     """Describe each feature of `_encode_table`; `missing` has each column's missing-value count."""
     terms = list[Term]()
     for name, mean, std in zip(
         COLUMNS, statistics.mean.tolist(), statistics.std.tolist(), strict=True
     ):
-        levels = LEVELS.get(name, ())
+        levels = CATEGORY_LEVELS.get(name, ())
         number = Term(name) if levels else Term(name, None, mean, std)
         terms += [Term(name, str(level)) for level in levels] if len(levels) > 2 else [number]
     return [term._replace(filled=missing[COLUMNS.index(term.column)]) for term in terms]
 
 
 def _encode_hospitals(
-    tables: list[FloatArray], statistics: list[_Fit], indicators: bool
+    tables: list[FloatArray], statistics: list[_ColumnStatistics], indicators: bool
 ) -> torch.Tensor:
     """Encode each hospital's table with its statistics, and concatenate the tables as float32."""
     encoded = [_encode_table(t, fit, indicators) for t, fit in zip(tables, statistics, strict=True)]
     return torch.from_numpy(np.concatenate(encoded).astype(np.float32))
 
 
-def _mark_missing_values(table: FloatArray) -> FloatArray:
+def _build_missing_indicators(table: FloatArray) -> FloatArray:
     """Return missing-value indicators (1 = missing) for the columns that may have gaps."""
-    return np.isnan(table[:, [name not in ALWAYS_THERE for name in COLUMNS]]) * 1.0
+    return np.isnan(table[:, [name not in REQUIRED_COLUMNS for name in COLUMNS]]) * 1.0
 
 
-def _encode_table(table: FloatArray, statistics: _Fit, indicators: bool) -> FloatArray:
+def _encode_table(table: FloatArray, statistics: _ColumnStatistics, indicators: bool) -> FloatArray:
     """Impute, standardize and one-hot encode a table; `indicators` appends missing-value flags."""
     missing = np.isnan(table)
     filled = np.where(missing, statistics.fill, table)
     scaled = (filled - statistics.mean) / statistics.std
     features = []
     for index, name in enumerate(COLUMNS):
-        levels = LEVELS.get(name)
+        levels = CATEGORY_LEVELS.get(name)
         if levels is None:
             features.append(scaled[:, index, None])
         elif len(levels) == 2:
@@ -304,5 +307,5 @@ def _encode_table(table: FloatArray, statistics: _Fit, indicators: bool) -> Floa
         else:
             features.append((filled[:, index, None] == levels).astype(np.float64))
     if indicators:
-        features.append(_mark_missing_values(table))
+        features.append(_build_missing_indicators(table))
     return np.concatenate(features, axis=1)

@@ -13,22 +13,31 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.hf_columns import Columns, column_of, columns_of, read_input_columns
+from fedlocal.data.hf_columns import (
+    ColumnSelection,
+    infer_column_selection,
+    read_column_array,
+    read_input_columns,
+)
 from fedlocal.data.hf_images import order_channels
 from fedlocal.data.loaders.huggingface_classes import unify_class_lists, unify_column_types
-from fedlocal.data.loaders.huggingface_folders import folder_splits, require_datasets
-from fedlocal.data.loaders.huggingface_identifiers import choose_identifiers
+from fedlocal.data.loaders.huggingface_folders import load_folder_splits, require_datasets_package
+from fedlocal.data.loaders.huggingface_identifiers import choose_identifier_columns
 from fedlocal.data.loaders.huggingface_repos import find_snapshot, load_hub_splits
-from fedlocal.data.loaders.huggingface_splits import USES, chosen, find_candidate_splits
+from fedlocal.data.loaders.huggingface_splits import (
+    SPLIT_NAMES_BY_ROLE,
+    choose_splits,
+    find_candidate_splits,
+)
 from fedlocal.data.loaders.names import factorize_names, unify_names
 from fedlocal.data.loaders.text.public_vocabulary import read_public_words
-from fedlocal.data.loaders.text.scripts import needs_splitting
+from fedlocal.data.loaders.text.scripts import needs_character_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.vocabulary import (
-    LEARNT,
-    OTHER_VOCABULARY,
-    UNKNOWN,
-    Texts,
+    FITTED_STATISTICS,
+    UNKNOWN_TOKEN,
+    VOCABULARY_ADVICE,
+    TokenizedTexts,
     warn_of_unknown_words,
 )
 from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
@@ -40,7 +49,9 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_HOW = "set dataset.target=NAME, and dataset.drop=[...] to the columns that are not inputs"
+_COLUMN_ADVICE = (
+    "set dataset.target=NAME, and dataset.drop=[...] to the columns that are not inputs"
+)
 
 
 def huggingface(
@@ -113,10 +124,12 @@ def huggingface(
     unify = reading > 3
     splits_scripts = reading > 4
     finds_ids = reading > 5
-    path, splits = _load(path, reading, repo, subset, revision, download, client)
+    path, splits = _load_splits(path, reading, repo, subset, revision, download, client)
     # Later loader versions choose splits and words as version 3 does.
     reading = min(max(reading, 2), 3)
-    split_settings = zip(USES, (train_split, test_split, validation_split), strict=True)
+    split_settings = zip(
+        SPLIT_NAMES_BY_ROLE, (train_split, test_split, validation_split), strict=True
+    )
     requested_splits = {use: str(name) for use, name in split_settings if name is not None}
     train_name = next(
         name
@@ -129,16 +142,18 @@ def huggingface(
         part for name, part in splits.items() if name != train_name and not name.startswith("./")
     ]
     id_columns = (
-        choose_identifiers(table, other_splits, target, keep, str(path)) if finds_ids else None
+        choose_identifier_columns(table, other_splits, target, keep, str(path))
+        if finds_ids
+        else None
     )
-    columns = columns_of(table, str(path), target, _HOW, id_columns)
+    columns = infer_column_selection(table, str(path), target, _COLUMN_ADVICE, id_columns)
     if unused := [key for key in keep if key not in columns.inputs]:
         log.warning("%s: dataset.keep has no effect on %s", path, ", ".join(unused))
-    selected_splits = _used(path, splits, columns, requested_splits, reading)
+    selected_splits = _select_splits(path, splits, columns, requested_splits, reading)
     all_examples = _concat_splits(
         path, selected_splits, {*columns.inputs, columns.target, client} - {None}
     )
-    y, classes = _targets(all_examples, columns.target, str(path), unify)
+    y, classes = _read_targets(all_examples, columns.target, str(path), unify)
     num_classes = len(classes) or None
     words = list[str]()
     client_names = None
@@ -155,22 +170,24 @@ def huggingface(
             *stratified_split(strata if client_ids is None else client_ids, test_fraction, seed)
         ]
     if columns.kind == "text":
-        contents = column_of(all_examples, columns.inputs[0], str(path))
+        contents = read_column_array(all_examples, columns.inputs[0], str(path))
         public_words = None
         if preparation is not None:
             public_words = read_public_words(
                 preparation, "huggingface", max_words, reading, splits_scripts
             )
-        texts = Texts(
-            contents, reading, split=splits_scripts and needs_splitting(contents, public_words)
+        texts = TokenizedTexts(
+            contents,
+            reading,
+            split=splits_scripts and needs_character_splitting(contents, public_words),
         )
         words = public_words or texts.build_vocabulary(rows[0], min_count, max_words, path)
         x = texts.encode(np.arange(len(all_examples)), words, length)
         warn_of_unknown_words(
-            path, x[rows[0]], x[rows[1]], OTHER_VOCABULARY if public_words else ""
+            path, x[rows[0]], x[rows[1]], VOCABULARY_ADVICE if public_words else ""
         )
         texts.warn_of_truncation(path, length)
-        num_tokens = UNKNOWN + 1 + len(words)
+        num_tokens = UNKNOWN_TOKEN + 1 + len(words)
     else:
         x = read_input_columns(all_examples, columns, str(path), size)
         num_tokens = None if x.is_floating_point() else int(x.max()) + 1
@@ -192,14 +209,14 @@ def huggingface(
         y_val=y[validation_rows[0]] if validation_rows else None,
         test_client_ids=None if client_ids is None else client_ids[test],
         client_names=client_names,
-        learnt=LEARNT if columns.kind == "text" and preparation is None else (),
+        learnt=FITTED_STATISTICS if columns.kind == "text" and preparation is None else (),
         set_aside=() if len(selected_splits) > 1 else ("test",),
         vocabulary=Vocabulary(words=words or (), classes=classes or ()),
     )
     return normalize_images(data, normalize)
 
 
-def _load(
+def _load_splits(
     path: str | Path | None,
     reading: int,
     repo: str | None,
@@ -213,8 +230,8 @@ def _load(
     Returns:
         The folder or the repository's name, for messages, and the splits by name.
     """
-    require_datasets("huggingface")
-    read = partial(folder_splits, "huggingface", reading=reading, subset=subset, client=client)
+    require_datasets_package("huggingface")
+    read = partial(load_folder_splits, "huggingface", reading=reading, subset=subset, client=client)
     if path is None and repo is not None:
         return Path(repo), load_hub_splits(
             repo, subset, revision, download, read, by_name=reading > 4
@@ -243,10 +260,10 @@ def _drop_columns(path: Path, split: Any, drop: Sequence[Any], required: Sequenc
     return split.remove_columns([column for column in drop if column is not None])
 
 
-def _used(
+def _select_splits(
     path: Path,
     splits: Mapping[str, Any],
-    columns: Columns,
+    columns: ColumnSelection,
     requested: Mapping[str, str],
     reading: int,
 ) -> list[Any]:
@@ -256,7 +273,7 @@ def _used(
     `reading` is the loader version.
     """
     labeled = [name for name, part in splits.items() if _has_targets(part, columns.target)]
-    names = chosen(path, splits, labeled, requested, reading)
+    names = choose_splits(path, splits, labeled, requested, reading)
     uses = [
         f"{name} to {use}" for name, use in zip(names, ("train", "test", "validate"), strict=False)
     ]
@@ -287,12 +304,12 @@ def _concat_splits(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
         return concatenate_datasets(unify_column_types(unify_class_lists(selected, source), source))
 
 
-def _targets(dataset: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:
+def _read_targets(dataset: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:
     """Read the target column, and return the targets and the class names ([] for regression).
 
     `unify` merges spelling variants of a class name.
     """
-    values = column_of(dataset, target, name)
+    values = read_column_array(dataset, target, name)
     if values.dtype.kind == "f":
         if (values == np.round(values)).all():
             log.warning(
@@ -316,7 +333,7 @@ def _read_client_ids(
 
     `unify` merges spelling variants of a name, and uses the names of a `ClassLabel` column.
     """
-    values = column_of(dataset, client, name)
+    values = read_column_array(dataset, client, name)
     merged = _merge_label_spellings(dataset, client, values, name) if unify else None
     labels, values = merged or (getattr(dataset.features[client], "names", None), values)
     names, client_ids = factorize_names(values, f"{name}: {client}", unify)

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -23,7 +23,9 @@ def read_features(file: Path) -> Any:
 def find_class_conflicts(features: Sequence[Any]) -> list[str]:
     """Return the `ClassLabel` columns whose class names differ between `datasets.Features`."""
     columns = dict.fromkeys(column for each in features for column in each)
-    return [one for one in columns if len({_names(each, one) for each in features} - {()}) > 1]
+    return [
+        one for one in columns if len({_get_class_names(each, one) for each in features} - {()}) > 1
+    ]
 
 
 def unify_class_lists(parts: Sequence[Any], source: str) -> list[Any]:
@@ -34,13 +36,17 @@ def unify_class_lists(parts: Sequence[Any], source: str) -> list[Any]:
     """
     parts = [*parts]
     for column in find_class_conflicts([part.features for part in parts]):
-        names = [*dict.fromkeys(name for part in parts for name in _names(part.features, column))]
+        names = [
+            *dict.fromkeys(
+                name for part in parts for name in _get_class_names(part.features, column)
+            )
+        ]
         parts = [_renumber_classes(part, column, names, source) for part in parts]
         log.warning(
             "%s have different class lists for %s, and are joined by class name: %s",
             source,
             column,
-            listed(names),
+            format_name_list(names),
         )
     return parts
 
@@ -52,8 +58,8 @@ def unify_column_types(parts: Sequence[Any], source: str) -> list[Any]:
 
     types = [part.features for part in parts]
     for column in [key for key in types[0] if any(each[key] != types[0][key] for each in types)]:
-        if shared := next((each for each in types if _names(each, column)), None):
-            names = listed(_names(shared, column))
+        if shared := next((each for each in types if _get_class_names(each, column)), None):
+            names = format_name_list(_get_class_names(shared, column))
             log.warning(
                 "%s without class names for %s take those of the others: %s", source, column, names
             )
@@ -67,7 +73,7 @@ def unify_column_types(parts: Sequence[Any], source: str) -> list[Any]:
     return [*parts]
 
 
-def _names(features: Any, column: str) -> tuple[str, ...]:
+def _get_class_names(features: Any, column: str) -> tuple[str, ...]:
     """Return the class names of a column; () if it is not a `ClassLabel`."""
     return tuple(getattr(features.get(column), "names", None) or ())
 
@@ -80,7 +86,7 @@ def _renumber_classes(part: Any, column: str, names: list[str], source: str) -> 
     if column not in part.features:
         return part
     table = part.with_format("arrow")[:]
-    old_names = _names(part.features, column)
+    old_names = _get_class_names(part.features, column)
     # A missing label and -1 both mark an example without a class.
     old_labels = table[column].cast(pa.int64()).fill_null(-1).to_numpy()
     if old_labels.max(initial=-1) >= len(old_names):

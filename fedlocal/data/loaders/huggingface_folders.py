@@ -13,9 +13,9 @@ from fedlocal.data.loaders.huggingface_classes import (
     unify_class_lists,
 )
 from fedlocal.data.loaders.huggingface_splits import assign_files_to_splits
-from fedlocal.data.loaders.huggingface_tables import CSV_ENDINGS, read_tables
-from fedlocal.data.loaders.text.json_records import JSON_ENDINGS
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.loaders.huggingface_tables import CSV_SUFFIXES, read_tables
+from fedlocal.data.loaders.text.json_records import JSON_SUFFIXES
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.utils.reading import (
     FileRefused,
     explain_parse_errors,
@@ -27,19 +27,28 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # `save_to_disk` writes one of these files.
-_SAVED = ("state.json", "dataset_dict.json")
+_SAVE_TO_DISK_MARKERS = ("state.json", "dataset_dict.json")
 # Files that describe a dataset or its images, by their names up to the first dot.
-_METADATA = ("state", "dataset_dict", "dataset_info", "dataset_infos", "config", "metadata")
-_INSTALL = "uv pip install 'datasets>=4.8.4'"
-_FORMATS = "give Parquet, JSON Lines or CSV files, or write it with .save_to_disk(...) of datasets"
+_METADATA_FILE_STEMS = (
+    "state",
+    "dataset_dict",
+    "dataset_info",
+    "dataset_infos",
+    "config",
+    "metadata",
+)
+_INSTALL_COMMAND = "uv pip install 'datasets>=4.8.4'"
+_FORMAT_ADVICE = (
+    "give Parquet, JSON Lines or CSV files, or write it with .save_to_disk(...) of datasets"
+)
 
 
-def require_datasets(name: str) -> None:
+def require_datasets_package(name: str) -> None:
     """Raise ValueError unless the package `datasets` is usable; `name` is the calling loader."""
     try:
         import_module("datasets")
     except ImportError as error:
-        raise ValueError(f"dataset={name} needs the package: {_INSTALL}") from error
+        raise ValueError(f"dataset={name} needs the package: {_INSTALL_COMMAND}") from error
     check_datasets_version(f"dataset={name}")
 
 
@@ -47,10 +56,12 @@ def check_datasets_version(setting: str) -> None:
     """Raise ValueError if the installed `datasets` cannot create a dataset on this Python."""
     version = import_module("datasets").__version__
     if sys.version_info >= (3, 14) and [*map(int, version.split(".")[:2])] < [4, 4]:
-        raise ValueError(f"{setting}: datasets {version} does not work on Python 3.14; {_INSTALL}")
+        raise ValueError(
+            f"{setting}: datasets {version} does not work on Python 3.14; {_INSTALL_COMMAND}"
+        )
 
 
-def folder_splits(
+def load_folder_splits(
     name: str, path: Path, reading: int = 3, subset: str | None = None, client: str | None = None
 ) -> dict[str, Any]:
     """Load a folder's splits by name, each a `datasets.Dataset`; an unnamed split is `all`.
@@ -72,15 +83,19 @@ def folder_splits(
         raise FileNotFoundError(f"dataset {name}: no folder {path}; save_to_disk writes one")
     if files := list_parquet_files(path):
         parts = assign_files_to_splits(path, files, reading, subset)
-        return {split: _read_parquet(path, some, reading > 4) for split, some in parts.items()}
-    is_saved = any((path / marker).is_file() for marker in _SAVED)
+        return {
+            split: _read_parquet_shards(path, some, reading > 4) for split, some in parts.items()
+        }
+    is_saved = any((path / marker).is_file() for marker in _SAVE_TO_DISK_MARKERS)
     if reading > 4 and not is_saved and (formats := list_text_files(path)):
         # A repository may have its data in two formats, or small files next to the data.
         files = max(formats, key=lambda some: sum(file.stat().st_size for file in some))
         if others := [file.name for file in chain(*formats) if file not in files]:
-            log.warning("%s: not used, as they have another format: %s", path, listed(others))
+            log.warning(
+                "%s: not used, as they have another format: %s", path, format_name_list(others)
+            )
         return _read_text_files(path, assign_files_to_splits(path, files, reading, subset), client)
-    with explain_parse_errors(path, "a dataset", _FORMATS):
+    with explain_parse_errors(path, "a dataset", _FORMAT_ADVICE):
         saved = load_from_disk(str(path))
     if not isinstance(saved, Mapping):
         return {"all": saved}
@@ -98,16 +113,16 @@ def list_text_files(folder: Path) -> list[list[Path]]:
         file
         for file in sorted(folder.rglob("*"))
         if not any(part.startswith((".", "__")) for part in file.relative_to(folder).parts)
-        and file.name.partition(".")[0] not in _METADATA
+        and file.name.partition(".")[0] not in _METADATA_FILE_STEMS
     ]
     formats = (
         [file for file in files if file.name.lower().endswith(endings) and file.is_file()]
-        for endings in (JSON_ENDINGS, CSV_ENDINGS)
+        for endings in (JSON_SUFFIXES, CSV_SUFFIXES)
     )
     return [some for some in formats if some]
 
 
-def _read_parquet(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
+def _read_parquet_shards(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
     """Join the shards of a split; `by_name` matches their classes by name instead of by number."""
     from datasets import concatenate_datasets
     from pyarrow.parquet import read_table
@@ -119,19 +134,19 @@ def _read_parquet(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
             if not file.is_dir():
                 features.append(read_features(require_regular_file(file)))
     conflicts = find_class_conflicts(features)
-    shards = listed([file.name for file in files])
+    shards = format_name_list([file.name for file in files])
     if conflicts and not by_name:
         log.warning(
             "%s: %s have different class lists for %s, but are joined by class number; their"
             " labels are probably wrong",
             folder,
             shards,
-            listed(conflicts),
+            format_name_list(conflicts),
         )
     with explain_parse_errors(folder, "Parquet files with the same columns"):
         if not (conflicts and by_name):
-            return as_dataset(read_table([*files]))
-        parts = [as_dataset(read_table([file])) for file in files]
+            return to_huggingface_dataset(read_table([*files]))
+        parts = [to_huggingface_dataset(read_table([file])) for file in files]
         return concatenate_datasets(unify_class_lists(parts, f"{folder}: the shards {shards}"))
 
 
@@ -143,11 +158,11 @@ def _read_text_files(
 
     def read_splits(names: Sequence[str]) -> dict[str, Any]:
         files = [file for name in names for file in splits[name]]
-        with explain_parse_errors(folder, "a dataset", _FORMATS):
+        with explain_parse_errors(folder, "a dataset", _FORMAT_ADVICE):
             tables = dict(zip(files, read_tables(files, client), strict=True))
             parts = {name: [tables[file] for file in splits[name]] for name in names}
             return {
-                name: as_dataset(concat_tables(split_tables, promote_options="default"))
+                name: to_huggingface_dataset(concat_tables(split_tables, promote_options="default"))
                 for name, split_tables in parts.items()
             }
 
@@ -161,7 +176,7 @@ def _read_text_files(
     return datasets
 
 
-def as_dataset(table: Any) -> Any:
+def to_huggingface_dataset(table: Any) -> Any:
     """Return a `pyarrow.Table` as a `datasets.Dataset`."""
     from datasets import Dataset
     from datasets.table import InMemoryTable

@@ -8,25 +8,25 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from fedlocal.data.hf_columns import (
-    ID_NAME,
-    columns_of,
-    find_target,
+    ID_COLUMN_PATTERN,
+    find_target_column,
+    infer_column_selection,
     is_hugging_face,
     list_scalar_columns,
 )
 from fedlocal.data.tables.columns import filter_by_dtype
-from fedlocal.data.tables.identifiers import MANY, record_names
+from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS, find_identifier_columns
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# Names that `ID_NAME` matches, but that measurements have too: body_mass_index.
-_INDEX = re.compile(r"(?i).+_(idx|index)")
-_LIKE_INDEX = "is named like a row index"
-_UNUSED = "%s %s and is not used; %s makes it an input"
+# Names that `ID_COLUMN_PATTERN` matches, but that measurements have too: body_mass_index.
+_INDEX_NAME_PATTERN = re.compile(r"(?i).+_(idx|index)")
+_INDEX_NAME_REASON = "is named like a row index"
+_UNUSED_COLUMN_WARNING = "%s %s and is not used; %s makes it an input"
 
 
-def choose_identifiers(
+def choose_identifier_columns(
     train: Any, others: Sequence[Any], target: str | None, keep: Collection[str], name: str
 ) -> set[str]:
     """Return the identifier columns to exclude from the inputs, and log the reasons.
@@ -38,19 +38,21 @@ def choose_identifiers(
         keep: Columns that stay inputs in any case.
         name: The dataset's name in messages.
     """
-    target = target or find_target(train)
-    reason_by_column, index_like_columns = _inspect_columns([train], others, target)
-    ids = {*reason_by_column, *filter(ID_NAME.fullmatch, train.column_names)} - {*keep}
+    target = target or find_target_column(train)
+    reason_by_column, index_like_columns = _find_ambiguous_id_columns([train], others, target)
+    ids = {*reason_by_column, *filter(ID_COLUMN_PATTERN.fullmatch, train.column_names)} - {*keep}
     candidates = {*train.column_names} - {target}
     ids -= {
         key for key, is_measured in index_like_columns.items() if is_measured or ids >= candidates
     }
     if ids >= candidates:
         # Something must be the input.
-        return {*filter(ID_NAME.fullmatch, ids)}
-    for key, reason in (reason_by_column | dict.fromkeys(index_like_columns, _LIKE_INDEX)).items():
+        return {*filter(ID_COLUMN_PATTERN.fullmatch, ids)}
+    for key, reason in (
+        reason_by_column | dict.fromkeys(index_like_columns, _INDEX_NAME_REASON)
+    ).items():
         if key in ids:
-            log.warning(_UNUSED, f"{name}: {key}", reason, f"'dataset.keep=[{key}]'")
+            log.warning(_UNUSED_COLUMN_WARNING, f"{name}: {key}", reason, f"'dataset.keep=[{key}]'")
     return ids
 
 
@@ -65,26 +67,28 @@ def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> N
     """
     clients, others = ([*filter(is_hugging_face, sets)] for sets in (clients, others))
     try:
-        columns = columns_of(clients[0], "client 0")
+        columns = infer_column_selection(clients[0], "client 0")
     except (IndexError, ValueError):
         # There is no table, or its ambiguous columns are reported when they are read.
         return
-    reason_by_column, index_like_columns = _inspect_columns(clients, others, columns.target)
+    reason_by_column, index_like_columns = _find_ambiguous_id_columns(
+        clients, others, columns.target
+    )
     if len(reason_by_column) < len(columns.inputs):
         for key, reason in reason_by_column.items():
             log.warning("the input %s %s; call .remove_columns(%r) on every set", key, reason, key)
     for key in [key for key in index_like_columns if key not in columns.inputs]:
         fix = f".rename_column({key!r}, {key + '_value'!r}) on every set"
-        log.warning(_UNUSED, key, _LIKE_INDEX, fix)
+        log.warning(_UNUSED_COLUMN_WARNING, key, _INDEX_NAME_REASON, fix)
 
 
-def _inspect_columns(
+def _find_ambiguous_id_columns(
     clients: Sequence[Any], others: Sequence[Any], target: str | None
 ) -> tuple[dict[str, str], dict[str, bool]]:
-    """Find the columns on which the name pattern `ID_NAME` and `dataset=csv`'s ID rule disagree.
+    """Find the columns on which the name pattern `ID_COLUMN_PATTERN` and `dataset=csv`'s ID rule disagree.
 
     Returns:
-        Two dicts keyed by column. The first has the identifiers that `ID_NAME` misses, each with
+        Two dicts keyed by column. The first has the identifiers that `ID_COLUMN_PATTERN` misses, each with
         the reason. The second has the numeric columns that are only named like an index, each with
         whether it is certainly a usable measurement: fractional, and never missing.
     """
@@ -99,19 +103,27 @@ def _inspect_columns(
         each.with_format("arrow")[:].to_pandas(ignore_metadata=True).reindex(columns=names)
         for each in tables
     ]
-    reason_by_column = record_names(frames, names)
+    reason_by_column = find_identifier_columns(frames, names)
     all_rows = pd.concat(frames)
     # The counter of a shuffled split or of a shard is consecutive only together with the others.
     for joined in (pd.concat(frames[: len(clients)]), all_rows):
-        if len(joined) >= MANY:
-            reason_by_column |= record_names([joined], names)
+        if len(joined) >= MIN_IDENTIFIER_ROWS:
+            reason_by_column |= find_identifier_columns([joined], names)
     index_like_columns = filter_by_dtype(
         all_rows,
-        [key for key in filter(_INDEX.fullmatch, names) if key not in reason_by_column],
+        [
+            key
+            for key in filter(_INDEX_NAME_PATTERN.fullmatch, names)
+            if key not in reason_by_column
+        ],
         "iuf",
     )
     return (
-        {key: reason for key, reason in reason_by_column.items() if not ID_NAME.fullmatch(key)},
+        {
+            key: reason
+            for key, reason in reason_by_column.items()
+            if not ID_COLUMN_PATTERN.fullmatch(key)
+        },
         {
             key: bool((all_rows[key] % 1).any() and all_rows[key].notna().all())
             for key in index_like_columns

@@ -14,10 +14,12 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_REPO = re.compile(r"\w[\w.-]*/\w[\w.-]*")
+_REPO_NAME_PATTERN = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 # The Hub's client raises these for a failed connection, in whichever HTTP library it uses.
-_UNREACHABLE = re.compile(r"LocalEntryNotFound|OfflineMode|Connect\w*Error|Timeout|ProxyError")
-_LOCAL = "give a local copy as dataset.path"
+_CONNECTION_ERROR_PATTERN = re.compile(
+    r"LocalEntryNotFound|OfflineMode|Connect\w*Error|Timeout|ProxyError"
+)
+_LOCAL_COPY_ADVICE = "give a local copy as dataset.path"
 
 
 def load_hub_splits(
@@ -44,9 +46,9 @@ def load_hub_splits(
         OSError: The data are not cached, and they may not or cannot be downloaded.
         ValueError: No such repository, subset or revision, or files that cannot be read.
     """
-    _check_name(repo)
+    _check_repo_name(repo)
     try:
-        splits, commit = _load(repo, subset, revision, download)
+        splits, commit = _load_splits_and_commit(repo, subset, revision, download)
     except (OSError, ValueError) as error:
         # With a connection to the Hub, an error is no reason to read an older copy.
         may_use_cache = not download or isinstance(error, ConnectionError)
@@ -96,7 +98,7 @@ def _has_class_conflicts(snapshot: Path) -> bool:
     return any(map(find_class_conflicts, features.values()))
 
 
-def _load(
+def _load_splits_and_commit(
     repo: str, subset: str | None, revision: str | None, download: bool
 ) -> tuple[dict[str, Any], str | None]:
     """Return the splits that `load_dataset` gives, and their commit if it is known."""
@@ -117,14 +119,14 @@ def _load(
     return splits, commit
 
 
-def _check_name(repo: str) -> None:
+def _check_repo_name(repo: str) -> None:
     """Raise ValueError unless `repo` is ORG/NAME and no local path shadows it in `load_dataset`."""
     if Path(repo).expanduser().exists():
         raise ValueError(
             f"{repo} is a local path, which hides the repository of that name; set"
             f" dataset.path={repo} to read it, or run the command in another folder"
         )
-    if not _REPO.fullmatch(repo):
+    if not _REPO_NAME_PATTERN.fullmatch(repo):
         raise ValueError(f"dataset.repo must be ORG/NAME, such as ylecun/mnist, got {repo!r}")
 
 
@@ -159,21 +161,21 @@ def _explain_load_error(error: Exception, repo: str, download: bool) -> Exceptio
             " private or gated data"
         )
     # `datasets` wraps some failed connections in a FileNotFoundError that names them.
-    if _UNREACHABLE.search(f"{type(error).__name__} {error}"):
+    if _CONNECTION_ERROR_PATTERN.search(f"{type(error).__name__} {error}"):
         if download:
             return ConnectionError(
                 f"{repo} cannot be downloaded, because the Hugging Face Hub cannot be reached;"
-                f" check the network and HF_HUB_OFFLINE, or {_LOCAL}"
+                f" check the network and HF_HUB_OFFLINE, or {_LOCAL_COPY_ADVICE}"
             )
         return FileNotFoundError(
-            f"{repo} is not in the Hugging Face cache; add dataset.download=true, or {_LOCAL}"
+            f"{repo} is not in the Hugging Face cache; add dataset.download=true, or {_LOCAL_COPY_ADVICE}"
         )
     fixes = list[str]()
     if "config" in reason.lower():
         fixes.append("set dataset.subset=NAME")
     if not download:
         fixes.append("add dataset.download=true")
-    return ValueError(f"cannot load {repo} ({reason}); {', or '.join(fixes) or _LOCAL}")
+    return ValueError(f"cannot load {repo} ({reason}); {', or '.join(fixes) or _LOCAL_COPY_ADVICE}")
 
 
 @contextmanager

@@ -17,14 +17,14 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Names of splits by their role, in the order of preference.
-USES = {
+SPLIT_NAMES_BY_ROLE = {
     "train": ("train", "training"),
     "test": ("test", "testing", "eval", "evaluation"),
     "validation": ("validation", "val", "valid", "dev"),
 }
 # The split names that reading=2 recognizes.
-_FORMER = USES | {"test": ("test", "testing")}
-_SHARD = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*")
+_LEGACY_SPLIT_NAMES_BY_ROLE = SPLIT_NAMES_BY_ROLE | {"test": ("test", "testing")}
+_SHARD_NAME_PATTERN = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*")
 
 
 def assign_files_to_splits(
@@ -60,7 +60,10 @@ def _infer_splits(path: Path, names: Sequence[Path], reading: int) -> dict[str, 
     """Group a folder's files into splits by their names; `reading` is the loader version."""
     if reading < 3:
         splits = _group_by_split(
-            {name: _find_split_word(str(name), _FORMER) or "all" for name in names}
+            {
+                name: _find_split_word(str(name), _LEGACY_SPLIT_NAMES_BY_ROLE) or "all"
+                for name in names
+            }
         )
     else:
         splits = _group_by_shard_name(names) or _group_by_split_word(path, names)
@@ -175,7 +178,9 @@ def _group_by_shard_name(names: Sequence[Path]) -> dict[str, list[Path]]:
     The folder of a single Hub configuration is treated like `data`, since the dataset card that
     declares its splits is one level up.
     """
-    shards = {name: found[1] for name in names if (found := _SHARD.fullmatch(name.name))}
+    shards = {
+        name: found[1] for name in names if (found := _SHARD_NAME_PATTERN.fullmatch(name.name))
+    }
     if len(shards) == len(names) and len({name.parent for name in names}) == 1:
         return _group_by_split(shards)
     return _group_by_split(
@@ -185,8 +190,8 @@ def _group_by_shard_name(names: Sequence[Path]) -> dict[str, list[Path]]:
 
 def _group_by_split_word(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
     """Infer the splits from words in folder names, or in file names if these are more specific."""
-    by_folder = {name: _match_split_words(name.parent.as_posix()) for name in names}
-    by_file = {name: _match_split_words(name.name) for name in names}
+    by_folder = {name: _find_split_roles(name.parent.as_posix()) for name in names}
+    by_file = {name: _find_split_roles(name.name) for name in names}
     roles_by_file = max(by_folder, by_file, key=lambda each: len({*each.values()} - {()}))
     for name, roles in roles_by_file.items():
         if len(roles) > 1:
@@ -198,10 +203,10 @@ def _group_by_split_word(path: Path, names: Sequence[Path]) -> dict[str, list[Pa
     return splits or {"train": [*names]}
 
 
-def _match_split_words(name: str) -> tuple[str, ...]:
+def _find_split_roles(name: str) -> tuple[str, ...]:
     """Return the roles ("train", "test", "validation") that the words of a path indicate."""
     words = {*re.split(r"[-._ 0-9/]", name.lower())}
-    return tuple(role for role, aliases in USES.items() if words & {*aliases})
+    return tuple(role for role, aliases in SPLIT_NAMES_BY_ROLE.items() if words & {*aliases})
 
 
 def find_candidate_splits(splits: Collection[str], role: str) -> list[str]:
@@ -215,14 +220,16 @@ def find_candidate_splits(splits: Collection[str], role: str) -> list[str]:
     >>> find_candidate_splits(["test_a", "eval_b"], "test")
     ['test_a', 'eval_b']
     """
-    standard_names = [name for name in USES[role] if name in splits]
+    standard_names = [name for name in SPLIT_NAMES_BY_ROLE[role] if name in splits]
     named_splits = [name for name in splits if not name.startswith("./")]
     return standard_names[:1] or [
-        name for name in named_splits if _find_split_word(name, USES) in USES[role]
+        name
+        for name in named_splits
+        if _find_split_word(name, SPLIT_NAMES_BY_ROLE) in SPLIT_NAMES_BY_ROLE[role]
     ]
 
 
-def chosen(
+def choose_splits(
     path: Path,
     splits: Collection[str],
     labeled: Collection[str],
@@ -252,15 +259,19 @@ def chosen(
     unassigned = [name for name in labeled if name not in requested.values()]
     if reading < 3:
         candidates = {
-            role: [name for name in _FORMER[role] if name in unassigned][:1] for role in USES
+            role: [name for name in _LEGACY_SPLIT_NAMES_BY_ROLE[role] if name in unassigned][:1]
+            for role in SPLIT_NAMES_BY_ROLE
         }
     else:
-        candidates = {role: find_candidate_splits(unassigned, role) for role in USES}
+        candidates = {role: find_candidate_splits(unassigned, role) for role in SPLIT_NAMES_BY_ROLE}
     candidates |= {role: [name] for role, name in requested.items()}
     if "validation" not in requested:
         if not candidates["test"]:
             candidates |= {"test": candidates["validation"], "validation": []}
-        elif _find_split_word(candidates["test"][0], USES) in USES["validation"]:
+        elif (
+            _find_split_word(candidates["test"][0], SPLIT_NAMES_BY_ROLE)
+            in SPLIT_NAMES_BY_ROLE["validation"]
+        ):
             # validation_mismatched is a second test set in addition to validation_matched.
             candidates["validation"] = []
     needed = ("train", "test") if candidates["validation"] else ("train",)

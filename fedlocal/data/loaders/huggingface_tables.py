@@ -6,15 +6,15 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.loaders.text.json_records import JSON_ENDINGS, read_records
+from fedlocal.data.loaders.text.json_records import JSON_SUFFIXES, read_records
 from fedlocal.data.tables.files.frames import read_sheet, warn_of_non_numeric
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-CSV_ENDINGS = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
-_Columns = dict[str, list[Any]]
+CSV_SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
+_ValuesByColumn = dict[str, list[Any]]
 
 
 def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
@@ -29,8 +29,8 @@ def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
     """
     import pyarrow as pa
 
-    is_json = files[0].name.lower().endswith(JSON_ENDINGS)
-    parts = [*map(_read_json, files)] if is_json else _read_csv(files, client)
+    is_json = files[0].name.lower().endswith(JSON_SUFFIXES)
+    parts = [*map(_read_json_columns, files)] if is_json else _read_csv_columns(files, client)
     sizes = [len(next(iter(part.values()), ())) for part in parts]
     if 0 in sizes:
         raise FileRefused(f"{files[sizes.index(0)]} has no rows")
@@ -39,7 +39,7 @@ def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
         values_by_file = (
             part.get(name, [None] * size) for part, size in zip(parts, sizes, strict=True)
         )
-        columns[name] = _as_array(
+        columns[name] = _to_arrow_array(
             [value for values in values_by_file for value in values], name, files[0].parent
         )
     table = pa.table(columns)
@@ -50,7 +50,7 @@ def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
     ]
 
 
-def _read_json(file: Path) -> _Columns:
+def _read_json_columns(file: Path) -> _ValuesByColumn:
     records = list[dict[str, Any]]()
     for location, record in read_records(file):
         if not isinstance(record, dict):
@@ -62,7 +62,7 @@ def _read_json(file: Path) -> _Columns:
     return {name: [record.get(name) for record in records] for name in names}
 
 
-def _read_csv(files: Sequence[Path], client: str | None) -> list[_Columns]:
+def _read_csv_columns(files: Sequence[Path], client: str | None) -> list[_ValuesByColumn]:
     """Read each CSV file's values by column; `client` is the column that names clients."""
 
     def read_sheets(texts: set[str]) -> list[Any]:
@@ -84,7 +84,7 @@ def _read_csv(files: Sequence[Path], client: str | None) -> list[_Columns]:
     return [frame.to_dict("list") for frame in frames]
 
 
-def _as_array(values: list[Any], name: str, folder: Path) -> Any:
+def _to_arrow_array(values: list[Any], name: str, folder: Path) -> Any:
     """Convert a column to an Arrow array; mixed types become text, with a warning."""
     import pyarrow as pa
 

@@ -19,13 +19,18 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unify_names
 from fedlocal.data.loaders.text.public_vocabulary import read_public_characters, read_public_words
-from fedlocal.data.loaders.text.scripts import needs_splitting
+from fedlocal.data.loaders.text.scripts import needs_character_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts, warn_of_unknown_words
+from fedlocal.data.loaders.text.vocabulary import (
+    FITTED_STATISTICS,
+    UNKNOWN_TOKEN,
+    TokenizedTexts,
+    warn_of_unknown_words,
+)
 from fedlocal.data.loaders.vision.image_cache import read_images, stretch
 from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
 from fedlocal.data.pixels import IMAGENET
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.reading import explain_parse_errors, is_macos_metadata, read_json
 from fedlocal.utils.run_warnings import get_logger
@@ -33,17 +38,19 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # The 80 characters of LEAF's Shakespeare, by code point: a subset of users keeps all classes.
-CHARACTERS = "".join(sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters))
+SHAKESPEARE_ALPHABET = "".join(
+    sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters)
+)
 # CelebA's image folder within the dataset's folder `data`, and the image size that LEAF trains on.
-_IMAGES = "raw/img_align_celeba"
-_SIZE = 84
+_CELEBA_IMAGE_FOLDER = "raw/img_align_celeba"
+_CELEBA_IMAGE_SIZE = 84
 # Place of the text among the fields of a tweet, and the number of words that LEAF takes.
-_TWEET = 4
-_WORDS = 25
-_MOST_WORDS = 20_000
+_TWEET_TEXT_INDEX = 4
+_WORDS_PER_TWEET = 25
+_MAX_VOCABULARY_WORDS = 20_000
 # Windows of Shakespeare that share characters with the training examples. LEAF's split by sample
 # leaves them out of a user's test examples, and counts them in num_samples.
-_OVERLAP = 79
+_OVERLAPPING_WINDOWS = 79
 
 
 class _User(NamedTuple):
@@ -127,7 +134,7 @@ def leaf(
     inputs, words = _encode_inputs(
         path, [x] if x_test is None else [x, x_test], preparation, reading > 2
     )
-    num_tokens = UNKNOWN + 1 + len(words) if words else None
+    num_tokens = UNKNOWN_TOKEN + 1 + len(words) if words else None
     fitted_statistics = ()
     if preparation is None:
         fitted_statistics = _list_fitted_statistics(train[0].x.dtype.kind, alphabet)
@@ -167,26 +174,31 @@ def _read_users(folder: Path) -> Iterator[_User]:
         content = read_json(file)
         with explain_parse_errors(file, "a file of LEAF"):
             if unlisted := sorted({*content["user_data"]} - {*content["users"]}):
-                log.warning('%s: not in "users", and not read: %s', file, listed(unlisted))
+                log.warning(
+                    '%s: not in "users", and not read: %s', file, format_name_list(unlisted)
+                )
             for name, count in zip(content["users"], content["num_samples"], strict=True):
                 x, y = (content["user_data"][name][key] for key in "xy")
                 has_text_windows = bool(y) and isinstance(y[0], str)
-                if len(x) != len(y) or count - len(y) not in (0, _OVERLAP * has_text_windows):
+                if len(x) != len(y) or count - len(y) not in (
+                    0,
+                    _OVERLAPPING_WINDOWS * has_text_windows,
+                ):
                     raise ValueError(
                         f"user {name} has {len(x)} x and {len(y)} y, and num_samples is {count}"
                     )
                 if count:
-                    yield _User(name, *_examples(x, y))
+                    yield _User(name, *_convert_user_examples(x, y))
 
 
-def _examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
+def _convert_user_examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
     """Convert one user's JSON inputs and targets to arrays; see `_User`."""
     if isinstance(x[0], str) and isinstance(y[0], str):
         return _to_code_points(x), _to_code_points(y)[:, 0]
     if isinstance(x[0], str):
         return np.array(x), np.array(y, dtype=np.int64)
     if isinstance(x[0][-1], str):
-        return np.array([tweet[_TWEET] for tweet in x], object), np.array([*map(int, y)])
+        return np.array([tweet[_TWEET_TEXT_INDEX] for tweet in x], object), np.array([*map(int, y)])
     inputs = np.asarray(x)
     labels = np.asarray(y)
     if inputs.dtype.kind not in "fi" or inputs.ndim < 2 or labels.dtype.kind != "i":
@@ -219,7 +231,9 @@ def _choose_alphabet(path: Path, users: list[_User], preparation: str | None) ->
         *(np.unique(part).tolist() for user in users for part in user[1:])
     )
     characters = {*map(chr, code_points)}
-    alphabet = CHARACTERS if preparation is None else read_public_characters(preparation, "leaf")
+    alphabet = (
+        SHAKESPEARE_ALPHABET if preparation is None else read_public_characters(preparation, "leaf")
+    )
     if unknown := sorted(characters - {*alphabet}):
         if preparation is None:
             return "".join(sorted(characters))
@@ -235,9 +249,9 @@ def _list_fitted_statistics(kind: str, alphabet: str | None) -> tuple[str, ...]:
 
     `kind` is the `dtype.kind` of the inputs, which is "O" for tweets.
     """
-    if alphabet not in (None, CHARACTERS):
+    if alphabet not in (None, SHAKESPEARE_ALPHABET):
         return ("the characters of the texts",)
-    return LEARNT if kind == "O" else ()
+    return FITTED_STATISTICS if kind == "O" else ()
 
 
 def _concat_users(
@@ -271,20 +285,24 @@ def _encode_inputs(
     """
     kind = parts[0].dtype.kind
     if kind == "U":
-        files = [[path / _IMAGES / name for name in part.tolist()] for part in parts]
-        return [read_images("leaf", each, _SIZE, stretch) for each in files], []
+        files = [[path / _CELEBA_IMAGE_FOLDER / name for name in part.tolist()] for part in parts]
+        return [read_images("leaf", each, _CELEBA_IMAGE_SIZE, stretch) for each in files], []
     if kind != "O":
         return [torch.from_numpy(part) for part in parts], []
     tweets = np.concatenate(parts).tolist()
     public_words = None
     if preparation is not None:
-        public_words = read_public_words(preparation, "leaf", _MOST_WORDS, 2, splits_scripts)
+        public_words = read_public_words(
+            preparation, "leaf", _MAX_VOCABULARY_WORDS, 2, splits_scripts
+        )
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.
-    texts = Texts(tweets, reading=2, split=splits_scripts and needs_splitting(tweets, public_words))
+    texts = TokenizedTexts(
+        tweets, reading=2, split=splits_scripts and needs_character_splitting(tweets, public_words)
+    )
     train, test = np.split(np.arange(len(tweets)), [len(parts[0])])
     words = public_words or texts.build_vocabulary(
-        train, min_count=2, max_words=_MOST_WORDS, path=path
+        train, min_count=2, max_words=_MAX_VOCABULARY_WORDS, path=path
     )
-    x, x_test = (texts.encode(rows, words, _WORDS) for rows in (train, test))
+    x, x_test = (texts.encode(rows, words, _WORDS_PER_TWEET) for rows in (train, test))
     warn_of_unknown_words(path, x, x_test, "dataset.preparation gives another vocabulary")
     return [x, x_test][: len(parts)], words

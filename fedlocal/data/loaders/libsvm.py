@@ -18,15 +18,15 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.stratified_split import stratified_split
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.utils.reading import check_unpacked_size, explain_memory_errors, read_text
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_CONTENT = "LIBSVM text, plain or .gz,"
+_EXPECTED_CONTENT = "LIBSVM text, plain or .gz,"
 # Limit on the ratio of the dense matrix's size to the sparse file's size; rcv1 has a ratio of 280.
-_MAX_TIMES = 1000
+_MAX_EXPANSION_RATIO = 1000
 
 
 def libsvm(
@@ -58,7 +58,7 @@ def libsvm(
         ValueError: A malformed line (named by its number), an index above num_features, labels
             of classes that are not integers, only one class.
     """
-    files = _files(path, test)
+    files = _resolve_data_files(path, test)
     path = files[0]
     if task not in (None, "classification", "regression"):
         raise ValueError(
@@ -66,7 +66,7 @@ def libsvm(
         )
     is_regression = task == "regression"
     with explain_memory_errors(path):
-        parsed = [_read(file, num_features, is_regression) for file in files]
+        parsed = [_parse_file(file, num_features, is_regression) for file in files]
         x = _build_dense_matrix(files, parsed, num_features)
     targets = np.concatenate([each.labels for each in parsed])
     num_train = len(parsed[0].labels)
@@ -83,7 +83,7 @@ def libsvm(
             "%s has labels that %s lacks, and each becomes a separate class: %s",
             files[1],
             path,
-            listed([f"{label:g}" for label in unseen]),
+            format_name_list([f"{label:g}" for label in unseen]),
         )
     if test is None:
         train_rows, test_rows = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
@@ -106,7 +106,7 @@ def libsvm(
     )
 
 
-class _Entries(NamedTuple):
+class _SparseExamples(NamedTuple):
     """The labels of a LIBSVM file, and its features in coordinate (COO) format.
 
     Attributes:
@@ -122,11 +122,11 @@ class _Entries(NamedTuple):
     values: list[float]
 
 
-def _files(path: str | Path, test: str | Path | None) -> list[Path]:
+def _resolve_data_files(path: str | Path, test: str | Path | None) -> list[Path]:
     """Return the file to train on, and the file to test on if one is given."""
-    file = require_file(path, "libsvm", _CONTENT)
+    file = require_file(path, "libsvm", _EXPECTED_CONTENT)
     if test is not None:
-        test_file = require_file(test, "libsvm", _CONTENT)
+        test_file = require_file(test, "libsvm", _EXPECTED_CONTENT)
         if test_file.samefile(file):
             raise ValueError(f"dataset.test={test} is also the training file; give another one")
         return [file, test_file]
@@ -137,7 +137,7 @@ def _files(path: str | Path, test: str | Path | None) -> list[Path]:
     return [file]
 
 
-def _read(path: Path, num_features: int | None, fractions: bool) -> _Entries:
+def _parse_file(path: Path, num_features: int | None, fractions: bool) -> _SparseExamples:
     """Parse a file into its labels and sparse entries; `fractions` allows non-integer labels."""
     labels: list[float] = []
     rows: list[int] = []
@@ -159,11 +159,11 @@ def _read(path: Path, num_features: int | None, fractions: bool) -> _Entries:
         values.extend(numbers)
     if not columns:
         raise ValueError(f"{path}: no example with a feature in the file")
-    return _Entries(labels, rows, columns, values)
+    return _SparseExamples(labels, rows, columns, values)
 
 
 def _build_dense_matrix(
-    files: list[Path], parsed: list[_Entries], num_features: int | None
+    files: list[Path], parsed: list[_SparseExamples], num_features: int | None
 ) -> np.ndarray:
     """Stack the parsed examples of all files into one dense float32 matrix, [n, features]."""
     first_index = min(1, *(min(examples.columns) for examples in parsed))
@@ -180,7 +180,9 @@ def _build_dense_matrix(
     if num_features is None:
         advice = f"if the largest index is right, set dataset.num_features={width}"
         for file, examples in zip(files, parsed, strict=True):
-            check_unpacked_size(file, 4 * len(examples.labels) * width, advice, times=_MAX_TIMES)
+            check_unpacked_size(
+                file, 4 * len(examples.labels) * width, advice, times=_MAX_EXPANSION_RATIO
+            )
     x = _allocate_matrix(path, count, width)
     start = 0
     for examples in parsed:

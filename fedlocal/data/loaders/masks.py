@@ -13,7 +13,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Pascal VOC and Cityscapes mark unlabeled pixels so; in binary masks it is the foreground.
-_WHITE = 255
+_WHITE_PIXEL = 255
 
 
 def squeeze_mask_channel(x: NDArray[Any], y: NDArray[Any]) -> NDArray[Any]:
@@ -36,14 +36,18 @@ def encode_masks(
     raw_values = np.unique(np.concatenate([np.unique(y) for y in masks.values()])).astype(np.int64)
     labels = np.where(raw_values == -1, NO_TOKEN, raw_values)
     if (
-        _WHITE in raw_values
-        and (num_classes or raw_values[raw_values != _WHITE].max(initial=0) + 2) <= _WHITE
+        _WHITE_PIXEL in raw_values
+        and (num_classes or raw_values[raw_values != _WHITE_PIXEL].max(initial=0) + 2)
+        <= _WHITE_PIXEL
     ):
-        is_binary = {*raw_values[raw_values >= 0].tolist()} == {0, _WHITE} and num_classes in (
+        is_binary = {*raw_values[raw_values >= 0].tolist()} == {
+            0,
+            _WHITE_PIXEL,
+        } and num_classes in (
             None,
             2,
         )
-        labels[raw_values == _WHITE] = 1 if is_binary else NO_TOKEN
+        labels[raw_values == _WHITE_PIXEL] = 1 if is_binary else NO_TOKEN
     for value, label in zip(
         raw_values[labels != raw_values], labels[labels != raw_values], strict=True
     ):

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.files.cells import clean_text, merge_width_variants
 from fedlocal.utils.run_warnings import get_logger
 
@@ -31,14 +31,16 @@ def unify_names(spellings: Iterable[str], where: str) -> dict[str, str]:
     names = dict(zip(distinct, merge_width_variants([*map(clean_text, distinct)]), strict=True))
     counts = Counter(names.values())
     if merged := [name for name, count in counts.items() if count > 1]:
-        log.warning("%s: several spellings are read as one name: %s", where, listed(merged))
+        log.warning(
+            "%s: several spellings are read as one name: %s", where, format_name_list(merged)
+        )
     folded = Counter(name.casefold() for name in counts)
     if case_variants := [name for name in counts if folded[name.casefold()] > 1]:
         log.warning(
             "%s: these names differ only in letter case and are kept apart; use one spelling"
             " if they mean the same: %s",
             where,
-            listed(case_variants),
+            format_name_list(case_variants),
         )
     return names
 

@@ -14,27 +14,27 @@ from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.masks import encode_masks, squeeze_mask_channel
 from fedlocal.data.loaders.merging import merge_test_set
 from fedlocal.data.loaders.names import factorize_names
-from fedlocal.data.loaders.numpy_files import read_archive, read_array
+from fedlocal.data.loaders.numpy_files import read_npy_array, read_npz_arrays
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
-from fedlocal.data.tables.columns import listed
-from fedlocal.data.target_check import count_classes, detect_label_offset, single
+from fedlocal.data.tables.columns import format_name_list
+from fedlocal.data.target_check import count_classes, detect_label_offset, squeeze_targets
 from fedlocal.utils.reading import is_macos_metadata
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_OWNERS = ("client_ids", "test_client_ids")
-_INPUTS = ("x_train", "x_test", "x_val")
-_Y = ("y_train", "y_test", "y_val")
-_KNOWN = (
+_CLIENT_ID_KEYS = ("client_ids", "test_client_ids")
+_INPUT_KEYS = ("x_train", "x_test", "x_val")
+_TARGET_KEYS = ("y_train", "y_test", "y_val")
+_KNOWN_KEYS = (
     "x_train", "y_train", "x_test", "y_test", "x_val", "y_val", "client_ids", "test_client_ids",
 )  # fmt: skip
-_KINDS = {
+_XY_ALIASES = {
     "x": ("x", "data", "features", "images", "inputs"),
     "y": ("y", "label", "labels", "target", "targets"),
 }
-_PARTS = {
+_SPLIT_ALIASES = {
     "train": ("train", "training"),
     "test": ("test", "testing"),
     "val": ("val", "valid", "validation"),
@@ -86,20 +86,22 @@ def npz(
         raise ValueError(f"{path} is one array; give the folder, with x_train.npy and y_train.npy")
     if not path.is_dir():
         path = require_file(path, "npz", "a numpy .npz with x_train and y_train")
-    arrays, client_names, class_names = _read(path, unify=reading > 2)
+    arrays, client_names, class_names = _read_numeric_arrays(path, unify=reading > 2)
     if reading == 1:
         has_float_targets = arrays["y_train"].dtype.kind == "f"
         task = task or ("regression" if has_float_targets else "classification")
     else:
-        images = {key: arrays[key] for key in _INPUTS if key in arrays}
+        images = {key: arrays[key] for key in _INPUT_KEYS if key in arrays}
         arrays |= {key: to_channels_first(x, f"{path}: {key}") for key, x in images.items()}
     _check_matching_dtypes(path, arrays)
     raw_targets = {
-        key: squeeze_mask_channel(arrays["x_train"], arrays[key]) for key in _Y if key in arrays
+        key: squeeze_mask_channel(arrays["x_train"], arrays[key])
+        for key in _TARGET_KEYS
+        if key in arrays
     }
     is_classification = _is_classification(path, [*raw_targets.values()], num_classes, task)
     if is_classification and raw_targets["y_train"].ndim != 1:
-        _check_masks(path, arrays["x_train"], raw_targets["y_train"])
+        _check_mask_shape(path, arrays["x_train"], raw_targets["y_train"])
         masks, num_classes = encode_masks(raw_targets, num_classes, str(path))
         arrays |= masks
     elif is_classification:
@@ -109,13 +111,17 @@ def npz(
             log.warning(
                 "%s: labels count from 1; they become 0 to %d", path, labels.max() - label_offset
             )
-            arrays |= {key: arrays[key] - label_offset for key in _Y if key in arrays}
+            arrays |= {key: arrays[key] - label_offset for key in _TARGET_KEYS if key in arrays}
         num_classes = num_classes or count_classes(labels - label_offset, str(path))
         class_names = class_names or [str(label_offset + label) for label in range(num_classes)]
     tensors = {
-        key: as_float_tensor(arrays[key], f"{path}: {key}") for key in _INPUTS if key in arrays
+        key: as_float_tensor(arrays[key], f"{path}: {key}") for key in _INPUT_KEYS if key in arrays
     }
-    targets = {key: _targets(path, key, arrays[key], num_classes) for key in _Y if key in arrays}
+    targets = {
+        key: _convert_targets(path, key, arrays[key], num_classes)
+        for key in _TARGET_KEYS
+        if key in arrays
+    }
     data = DatasetWithVocabulary(
         "npz",
         tensors["x_train"],
@@ -135,7 +141,7 @@ def npz(
     return normalize_images(merge_test_set(data) if merge_test else data, normalize)
 
 
-def _read(
+def _read_numeric_arrays(
     path: Path, unify: bool
 ) -> tuple[dict[str, np.ndarray], list[str] | None, list[str] | None]:
     """Read and validate the arrays, and replace string labels and client names by indices.
@@ -146,10 +152,10 @@ def _read(
         The arrays by key, the client names and the class names. Names are None for numeric arrays.
     """
     arrays = read_arrays(path)
-    missing = [key for key in _KNOWN[:2] if key not in arrays]
-    unknown = [key for key in arrays if key not in _KNOWN]
+    missing = [key for key in _KNOWN_KEYS[:2] if key not in arrays]
+    unknown = [key for key in arrays if key not in _KNOWN_KEYS]
     has_incomplete_pair = any(
-        (x in arrays) != (y in arrays) for x, y in zip(_INPUTS, _Y, strict=True)
+        (x in arrays) != (y in arrays) for x, y in zip(_INPUT_KEYS, _TARGET_KEYS, strict=True)
     )
     if missing or unknown or has_incomplete_pair:
         raise ValueError(
@@ -157,17 +163,17 @@ def _read(
             " optional are x_test with y_test, x_val with y_val, client_ids, and test_client_ids"
         )
     class_names, labels = _encode_names(
-        path, {key: arrays[key] for key in _Y if key in arrays}, unify
+        path, {key: arrays[key] for key in _TARGET_KEYS if key in arrays}, unify
     )
     client_names, client_ids = _encode_names(
-        path, {key: arrays[key] for key in _OWNERS if key in arrays}, unify
+        path, {key: arrays[key] for key in _CLIENT_ID_KEYS if key in arrays}, unify
     )
     arrays |= labels | client_ids
     for key, array in arrays.items():
         if array.dtype.kind not in "fiub" or array.ndim == 0:
             raise ValueError(f"{path}: {key} must be an array of numbers, got {array.dtype}")
     return (
-        arrays | {key: single(arrays[key]) for key in _Y if key in arrays},
+        arrays | {key: squeeze_targets(arrays[key]) for key in _TARGET_KEYS if key in arrays},
         client_names,
         class_names,
     )
@@ -183,7 +189,7 @@ def _encode_names(
     sorted_names, indices = factorize_names(
         np.concatenate([*arrays.values()], axis=None), where, unify
     )
-    log.warning("%s are numbered by name: %s", where, listed(sorted_names))
+    log.warning("%s are numbered by name: %s", where, format_name_list(sorted_names))
     parts = np.split(indices, np.cumsum([names.size for names in arrays.values()])[:-1])
     return sorted_names, {
         key: ids.reshape(arrays[key].shape) for key, ids in zip(arrays, parts, strict=True)
@@ -192,7 +198,7 @@ def _encode_names(
 
 def _check_matching_dtypes(path: Path, arrays: dict[str, np.ndarray]) -> None:
     """Reject training and test arrays whose dtypes would be interpreted differently."""
-    pairs = [(names[0], other) for names in (_INPUTS, _Y) for other in names[1:]]
+    pairs = [(names[0], other) for names in (_INPUT_KEYS, _TARGET_KEYS) for other in names[1:]]
     for train, test in pairs:
         if test not in arrays:
             continue
@@ -205,9 +211,9 @@ def _check_matching_dtypes(path: Path, arrays: dict[str, np.ndarray]) -> None:
 
 def _interpret_dtype(key: str, array: np.ndarray) -> str:
     """Return how the array `key` is read: as "pixels", "fractions" (float targets) or "numbers"."""
-    if key in _INPUTS and array.dtype == np.uint8:
+    if key in _INPUT_KEYS and array.dtype == np.uint8:
         return "pixels"
-    return "fractions" if key in _Y and array.dtype.kind == "f" else "numbers"
+    return "fractions" if key in _TARGET_KEYS and array.dtype.kind == "f" else "numbers"
 
 
 def _is_classification(
@@ -235,7 +241,7 @@ def _is_classification(
     return task == "classification" or (task is None and not are_floats)
 
 
-def _check_masks(path: Path, x: np.ndarray, y: np.ndarray) -> None:
+def _check_mask_shape(path: Path, x: np.ndarray, y: np.ndarray) -> None:
     """Raise ValueError unless `y` holds segmentation masks of the size of the images `x`."""
     if x.ndim < 3 or y.shape[1:] != x.shape[-2:]:
         masks = f"; segmentation masks are {[len(x), *x.shape[-2:]]}" if x.ndim > 2 else ""
@@ -245,7 +251,7 @@ def _check_masks(path: Path, x: np.ndarray, y: np.ndarray) -> None:
         )
 
 
-def _targets(path: Path, key: str, y: np.ndarray, num_classes: int | None) -> Tensor:
+def _convert_targets(path: Path, key: str, y: np.ndarray, num_classes: int | None) -> Tensor:
     """Convert targets to int64 classes, or to floats [n, ...] if `num_classes` is None."""
     if num_classes is not None:
         return as_targets(y, f"{path}: {key}").long()
@@ -264,9 +270,9 @@ def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
     """
     if path.is_dir():
         files = (file for file in sorted(path.glob("*.npy")) if not is_macos_metadata(file))
-        arrays = {file.stem: read_array(file) for file in files}
+        arrays = {file.stem: read_npy_array(file) for file in files}
     else:
-        arrays = read_archive(path)
+        arrays = read_npz_arrays(path)
     names = {name: normalize_array_name(name) for name in arrays}
     for canonical in names.values():
         duplicates = [other for other in names if names[other] == canonical]
@@ -284,8 +290,8 @@ def normalize_array_name(name: str) -> str:
     ['x_train', 'x_train', 'y_val', 'client_ids']
     """
     words = re.split(r"[^a-z]+", name.lower())
-    kinds = [kind for kind, aliases in _KINDS.items() if {*aliases} & {*words}]
-    parts = [part for part, aliases in _PARTS.items() if {*aliases} & {*words}]
+    kinds = [kind for kind, aliases in _XY_ALIASES.items() if {*aliases} & {*words}]
+    parts = [part for part, aliases in _SPLIT_ALIASES.items() if {*aliases} & {*words}]
     if len(kinds) != 1 or len(parts) != len(words) - 1:
         return name
     split = parts[0] if parts else "train"

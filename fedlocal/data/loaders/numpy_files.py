@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_npz, require_regular_file
 
 
-def read_array(path: Path) -> NDArray[Any]:
+def read_npy_array(path: Path) -> NDArray[Any]:
     """Read a .npy file.
 
     Raises:
@@ -28,7 +28,7 @@ def read_array(path: Path) -> NDArray[Any]:
         return _decode_byte_strings(array)
 
 
-def read_archive(path: Path, *names: str) -> dict[str, NDArray[Any]]:
+def read_npz_arrays(path: Path, *names: str) -> dict[str, NDArray[Any]]:
     """Read the named arrays of a .npz file; all arrays if no names are given.
 
     Raises:

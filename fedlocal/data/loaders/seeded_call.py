@@ -21,7 +21,7 @@ from fedlocal.vectors.global_rng import (
 )
 
 # Each global generator with the module and the name of a function that seeds it.
-_SEEDERS = (
+_SEED_FUNCTIONS = (
     ("python", random, "seed"),
     ("numpy", np.random, "seed"),
     ("torch", torch, "manual_seed"),
@@ -29,7 +29,9 @@ _SEEDERS = (
 )
 
 
-def call_once(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) -> Dataset:
+def call_data_function_once(
+    call: Callable[[], Any], read: Callable[..., Dataset], seed: int
+) -> Dataset:
     """Call a data function once under the current global RNG states, and read its examples.
 
     Args:
@@ -78,7 +80,7 @@ def _call_as_in_0_7(call: Callable[[], Any], read: Callable[..., Dataset], seed:
 
 
 # The call of the data function in each release. Releases before 0.6 did as 0.6.
-CALLS = {"0.6": _call_as_in_0_6, "0.7": _call_as_in_0_7}
+LEGACY_CALLS_BY_RELEASE = {"0.6": _call_as_in_0_6, "0.7": _call_as_in_0_7}
 
 
 @contextmanager
@@ -102,7 +104,7 @@ def record_seeding() -> Iterator[dict[str, Any]]:
         return record
 
     with ExitStack() as stack:
-        for generator, module, name in _SEEDERS:
+        for generator, module, name in _SEED_FUNCTIONS:
             stack.callback(setattr, module, name, getattr(module, name))
             setattr(module, name, wrap(generator, getattr(module, name)))
         yield seeded

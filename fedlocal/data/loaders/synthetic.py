@@ -60,13 +60,13 @@ def synthetic(
             f"num_clients={num_clients}, alpha={alpha}, beta={beta}"
         )
     check_test_fraction(test_fraction)
-    shared_model = _model(np.random.default_rng([seed, 0]), mean=0.0) if iid else None
+    shared_model = _draw_softmax_model(np.random.default_rng([seed, 0]), mean=0.0) if iid else None
     train = []
     test = []
     for client in range(num_clients):
         # Stream 0 is the shared model's.
         rng = np.random.default_rng([seed, 1 + client])
-        x, y = _client(rng, alpha, beta, shared_model)
+        x, y = _generate_client_data(rng, alpha, beta, shared_model)
         cut = int((1 - test_fraction) * len(y))
         train.append((x[:cut], y[:cut]))
         test.append((x[cut:], y[cut:]))
@@ -75,8 +75,8 @@ def synthetic(
     ]
     return Dataset(
         "synthetic",
-        *_stack(train),
-        *_stack(test),
+        *_concat_clients(train),
+        *_concat_clients(test),
         NUM_CLASSES,
         client_ids=client_ids[0],
         test_client_ids=client_ids[1],
@@ -85,13 +85,13 @@ def synthetic(
     )
 
 
-def _model(rng: np.random.Generator, mean: float) -> tuple[FloatArray, FloatArray]:
+def _draw_softmax_model(rng: np.random.Generator, mean: float) -> tuple[FloatArray, FloatArray]:
     """Draw the weight and bias of a softmax model from N(mean, 1)."""
     weight = rng.normal(mean, 1.0, (NUM_FEATURES, NUM_CLASSES))
     return weight, rng.normal(mean, 1.0, NUM_CLASSES)
 
 
-def _client(
+def _generate_client_data(
     rng: np.random.Generator,
     alpha: float,
     beta: float,
@@ -100,7 +100,7 @@ def _client(
     """Generate one client's inputs and labels; `shared` is the common model of IID data."""
     size = int(rng.lognormal(4.0, 2.0)) + 50
     if shared is None:
-        weight, bias = _model(rng, mean=rng.normal(0.0, alpha))
+        weight, bias = _draw_softmax_model(rng, mean=rng.normal(0.0, alpha))
         input_mean_mean = rng.normal(0.0, beta)
         input_mean = rng.normal(input_mean_mean, 1.0, NUM_FEATURES)
     else:
@@ -110,7 +110,7 @@ def _client(
     return x, np.argmax(x @ weight + bias, axis=1)
 
 
-def _stack(
+def _concat_clients(
     parts: list[tuple[FloatArray, NDArray[np.int64]]],
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Concatenate the clients' (x, y) arrays into float32 inputs and int64 labels."""

@@ -15,11 +15,11 @@ from fedlocal.utils.checks import did_you_mean
 Frame = Any
 Column = Any
 # Maximum number of names in a message.
-SHOWN = 8
+MAX_LISTED_NAMES = 8
 # A Boolean column with missing values is read as text; these are its cells' values.
-TRUTH = {"true": 1, "false": 0}
+BOOLEAN_VALUES = {"true": 1, "false": 0}
 # Number of cells to process at once, so that they fit into the CPU cache.
-BLOCK = 1 << 17
+BLOCK_CELLS = 1 << 17
 
 
 class BadCell(ValueError):
@@ -36,7 +36,7 @@ class BadCell(ValueError):
         self.column = cells.name
 
 
-def listed(names: Collection[str], limit: int = SHOWN) -> str:
+def format_name_list(names: Collection[str], limit: int = MAX_LISTED_NAMES) -> str:
     """Join up to `limit` names with commas for a message, followed by "and N more" if needed."""
     shown = ", ".join([*names][:limit])
     return shown + (f" and {len(names) - limit} more" if len(names) > limit else "")
@@ -59,7 +59,7 @@ def find_column(columns: Sequence[str], column: str | int, setting: str) -> str:
         return next(iter(matches))
     suggestion = did_you_mean(str(column), columns)
     raise ValueError(
-        f"{setting}={column}: no such column{suggestion}; there are {listed(columns, 30)}"
+        f"{setting}={column}: no such column{suggestion}; there are {format_name_list(columns, 30)}"
     )
 
 
@@ -77,7 +77,7 @@ def find_columns(
     return [*dict.fromkeys(names)]
 
 
-def meant(columns: Collection[str], pattern: str) -> list[str]:
+def match_columns(columns: Collection[str], pattern: str) -> list[str]:
     """Return the columns that match exactly, else as a glob pattern, else ignoring case; or []."""
     if pattern in columns:
         return [pattern]
@@ -115,19 +115,21 @@ def filter_by_dtype(frame: Frame, names: Collection[str], kinds: str) -> list[st
     return [name for name in names if name in found]
 
 
-def blocks(frame: Frame, names: Sequence[str]) -> Iterator[tuple[Sequence[str], FloatArray]]:
+def iterate_numeric_blocks(
+    frame: Frame, names: Sequence[str]
+) -> Iterator[tuple[Sequence[str], FloatArray]]:
     """Yield numeric columns in blocks: their names, and read-only values [columns, n].
 
     One pandas operation per column would take minutes for a wide table.
     """
     chosen = frame[names]
-    step = max(1, 8 * BLOCK // max(len(frame), 1))
+    step = max(1, 8 * BLOCK_CELLS // max(len(frame), 1))
     for start in range(0, len(names), step):
         values = chosen.iloc[:, start : start + step].to_numpy(np.float64, na_value=np.nan)
         yield names[start : start + step], np.ascontiguousarray(values.T)
 
 
-def numbers_of(column: Column) -> FloatArray:
+def column_to_floats(column: Column) -> FloatArray:
     """Return a column as float64, NaN where a value is missing; Booleans are 0 and 1.
 
     Raises:
@@ -136,7 +138,7 @@ def numbers_of(column: Column) -> FloatArray:
     import pandas as pd
 
     if not pd.api.types.is_numeric_dtype(column):
-        cells = column.map(lambda cell: TRUTH.get(str(cell).lower(), cell))
+        cells = column.map(lambda cell: BOOLEAN_VALUES.get(str(cell).lower(), cell))
         values: Column = pd.to_numeric(cells, errors="coerce")
         is_unparsed = values.isna() & column.notna()
         if is_unparsed.any():
@@ -151,7 +153,7 @@ def numbers_of(column: Column) -> FloatArray:
     return values
 
 
-def texts_of(column: Column) -> Column:
+def column_to_strings(column: Column) -> Column:
     """Convert a column to strings, keeping missing values; both 1 and 1.0 become "1"."""
     import pandas as pd
 
@@ -164,7 +166,7 @@ def texts_of(column: Column) -> Column:
 
 def fold_case(column: Column) -> Column:
     """Uppercase a text column for case-insensitive comparison; leave other columns unchanged."""
-    return column if column.dtype.kind in "bif" else texts_of(column).str.upper()
+    return column if column.dtype.kind in "bif" else column_to_strings(column).str.upper()
 
 
 def encode_categories(column: Column, values: Sequence[str]) -> NDArray[np.int64]:
@@ -175,7 +177,7 @@ def encode_categories(column: Column, values: Sequence[str]) -> NDArray[np.int64
     import pandas as pd
 
     codes, distinct = pd.factorize(column)
-    texts = texts_of(pd.Series(distinct)).astype(object)
+    texts = column_to_strings(pd.Series(distinct)).astype(object)
     indices = pd.Index(values, dtype=object).get_indexer(texts)
     if (indices < 0).any():
         parsed_values = [*map(parse_cell, values)]

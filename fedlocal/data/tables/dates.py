@@ -7,16 +7,16 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import BadCell, Column, numbers_of, texts_of
+from fedlocal.data.tables.columns import BadCell, Column, column_to_floats, column_to_strings
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.sheets import locate_cell_errors
 from fedlocal.utils.arrays import FloatArray
 
-_ISO = "write dates as 2024-01-31"
+_ISO_DATE_ADVICE = "write dates as 2024-01-31"
 # Date formats that pandas does not guess.
-_SHORT = ("%d.%m.%y", "%d/%m/%y", "%m/%d/%y", "%y/%m/%d", "%m/%Y", "%b %Y", "%B %Y")
+_SHORT_DATE_FORMATS = ("%d.%m.%y", "%d/%m/%y", "%m/%d/%y", "%y/%m/%d", "%m/%Y", "%b %Y", "%B %Y")
 # Range of plausible years; a date outside it is a placeholder for a missing date.
-YEARS = 1700, 2200
+PLAUSIBLE_YEARS = 1700, 2200
 
 
 def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
@@ -37,13 +37,15 @@ def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, b
         if len(cells := column.dropna()):
             with locate_cell_errors([sheet]):
                 dates = _as_date_strings(cells)
-                values[cells.index] = numbers_of(cells) if dates is None else _seconds(dates)
+                values[cells.index] = (
+                    column_to_floats(cells) if dates is None else _parse_timestamps(dates)
+                )
             file_by_is_date[dates is not None] = str(sheet.path)
         times.append(values)
     if len(file_by_is_date) > 1:
         raise ValueError(
             f"{name} has numbers in {file_by_is_date[False]}, and dates in {file_by_is_date[True]};"
-            f" {_ISO}"
+            f" {_ISO_DATE_ADVICE}"
         )
     return np.concatenate(times), True in file_by_is_date
 
@@ -52,19 +54,19 @@ def _as_date_strings(cells: Column) -> Column | None:
     """Return date cells as text; None for numbers that are already in chronological order."""
     if cells.dtype.kind not in "bif":
         return cells
-    texts = texts_of(cells.drop_duplicates())
+    texts = column_to_strings(cells.drop_duplicates())
     if texts.str.fullmatch(r"(19|20)\d\d(0[1-9]|1[0-2])([0-2]\d|3[01])").all():
-        return texts_of(cells)
+        return column_to_strings(cells)
     if texts.str.fullmatch(r"\d{3,4}(19|20)\d\d|\d\d?\.(19|20)\d?\d?").all():
-        raise BadCell(cells, f"which looks like a date that ends in the year; {_ISO}")
+        raise BadCell(cells, f"which looks like a date that ends in the year; {_ISO_DATE_ADVICE}")
     return None
 
 
-def _seconds(cells: Column) -> FloatArray:
+def _parse_timestamps(cells: Column) -> FloatArray:
     """Parse date strings that share one format into seconds since 1970.
 
     >>> import pandas as pd
-    >>> _seconds(pd.Series(["02/01/1970", "13/01/1970"])) / 86400
+    >>> _parse_timestamps(pd.Series(["02/01/1970", "13/01/1970"])) / 86400
     array([ 1., 12.])
     """
     import pandas as pd
@@ -76,13 +78,15 @@ def _seconds(cells: Column) -> FloatArray:
     ]
     times = max(attempts, key=lambda each: each.count())
     advice = f"if it means a missing value, set 'dataset.missing=[{cells.name}:VALUE]'"
-    if (is_invalid := ~times.dt.year.between(*YEARS)).any():
+    if (is_invalid := ~times.dt.year.between(*PLAUSIBLE_YEARS)).any():
         raise BadCell(
-            distinct[is_invalid], f"which is not a date; {advice if times.count() else _ISO}"
+            distinct[is_invalid],
+            f"which is not a date; {advice if times.count() else _ISO_DATE_ADVICE}",
         )
     for other in [each for each in attempts if not each.hasnans and (each != times).any()]:
         raise BadCell(
-            distinct[times != other], f"in which the order of day and month is ambiguous; {_ISO}"
+            distinct[times != other],
+            f"in which the order of day and month is ambiguous; {_ISO_DATE_ADVICE}",
         )
     seconds = times.dt.tz_localize(None).to_numpy("datetime64[ms]").astype(np.int64) / 1000
     return seconds[pd.factorize(cells)[0]]
@@ -102,7 +106,7 @@ def _guess_date_formats(cells: list[str]) -> list[str]:
         formats = {
             guess_datetime_format(cell, dayfirst=day) for cell in cells for day in day_first_options
         }
-    return [*sorted(filter(None, formats)), *_SHORT]
+    return [*sorted(filter(None, formats)), *_SHORT_DATE_FORMATS]
 
 
 def parse_split_time(test_from: str | float, are_dates: bool) -> float:
@@ -118,7 +122,7 @@ def parse_split_time(test_from: str | float, are_dates: bool) -> float:
             return float(test_from)
         return pd.to_datetime(str(test_from), format="ISO8601", utc=True).timestamp()
     except ValueError:
-        fix = _ISO if are_dates else "the column has numbers"
+        fix = _ISO_DATE_ADVICE if are_dates else "the column has numbers"
         raise ValueError(
             f"test_from={test_from} cannot be compared with the column; {fix}"
         ) from None

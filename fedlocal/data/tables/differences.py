@@ -11,56 +11,63 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import Column, Frame, blocks, filter_by_dtype, listed, texts_of
+from fedlocal.data.tables.columns import (
+    Column,
+    Frame,
+    column_to_strings,
+    filter_by_dtype,
+    format_name_list,
+    iterate_numeric_blocks,
+)
 from fedlocal.utils.arrays import FloatArray, IntArray
 
 # Minimum and sufficient sample sizes for estimating a range.
 FEW = 5
-ENOUGH = 10_000
+SAMPLE_SIZE = 10_000
 # Maximum numbers of clients (the largest) and of columns (the first) to compare.
-CLIENTS = 20
-COLUMNS = 1000
+MAX_COMPARED_CLIENTS = 20
+MAX_COMPARED_COLUMNS = 1000
 # Maximum number of distinct values in a categorical column: for text, and for numbers.
-TEXTS = 100
-NUMBERS = 5
+MAX_TEXT_CATEGORIES = 100
+MAX_NUMERIC_CATEGORIES = 5
 # Probability below which a client's lack of a category is not attributed to chance.
-CHANCE = 1e-3
+SIGNIFICANCE_LEVEL = 1e-3
 # A category is rare below this share of its clients' rows, in a column with more than `FEW`.
-_RARE = 0.05
+_RARE_SHARE = 0.05
 # With this many values, the median's position in the typical range has a noise of about 0.02.
-_FOR_SKEWNESS = 1000
+_MIN_SKEWNESS_SAMPLES = 1000
 # Distributions have different shapes if these positions differ by more than this.
-_OTHER_SKEWNESS = 0.15
+_SKEWNESS_TOLERANCE = 0.15
 
 # A range of values: (low, high).
-Span = Sequence[float]
+ValueRange = Sequence[float]
 
 
 def sample_evenly(values: NDArray[Any]) -> NDArray[Any]:
-    """Subsample the last axis with a constant stride, to roughly `ENOUGH` values."""
-    return values[..., :: max(1, values.shape[-1] // ENOUGH)]
+    """Subsample the last axis with a constant stride, to roughly `SAMPLE_SIZE` values."""
+    return values[..., :: max(1, values.shape[-1] // SAMPLE_SIZE)]
 
 
-def usual(sorted_values: FloatArray) -> FloatArray:
+def get_interdecile_range(sorted_values: FloatArray) -> FloatArray:
     """Return the 10th and 90th percentiles, [..., 2], of sorted values, [..., n].
 
-    >>> usual(np.arange(20.0))
+    >>> get_interdecile_range(np.arange(20.0))
     array([ 2., 17.])
     """
     end = sorted_values.shape[-1] // 10
     return sorted_values[..., [end, -1 - end]]
 
 
-def compute_typical_range(values: FloatArray) -> Span | None:
+def compute_typical_range(values: FloatArray) -> ValueRange | None:
     """Estimate the 10th and 90th percentiles, ignoring NaN; None if there are too few values."""
     known = sample_evenly(values[~np.isnan(values)])
-    return usual(np.sort(known)).tolist() if len(known) >= FEW else None
+    return get_interdecile_range(np.sort(known)).tolist() if len(known) >= FEW else None
 
 
-def apart(ranges: Mapping[str, Span | None]) -> str:
+def describe_range_gap(ranges: Mapping[str, ValueRange | None]) -> str:
     """Describe two ranges that do not overlap, with their names; "" if there are none.
 
-    >>> apart({"a": (36, 39), "b": (97, 102), "c": (35, 38), "d": None})
+    >>> describe_range_gap({"a": (36, 39), "b": (97, 102), "c": (35, 38), "d": None})
     '36 to 39 in a, 97 to 102 in b'
     """
     ordered = sorted((tuple(span), name) for name, span in ranges.items() if span is not None)
@@ -71,7 +78,7 @@ def apart(ranges: Mapping[str, Span | None]) -> str:
     return ""
 
 
-def between(
+def describe_client_differences(
     frame: Frame, columns: Sequence[str], client_ids: IntArray, client_names: Sequence[str]
 ) -> list[str]:
     """Return warnings about columns whose ranges or categories differ between clients.
@@ -82,26 +89,28 @@ def between(
         client_ids: Client index of each row, [n].
         client_names: Name of each client.
     """
-    largest: list[int] = np.argsort(-np.bincount(client_ids), kind="stable")[:CLIENTS].tolist()
+    largest: list[int] = np.argsort(-np.bincount(client_ids), kind="stable")[
+        :MAX_COMPARED_CLIENTS
+    ].tolist()
     rows = {
         client_names[k]: sample_evenly(np.flatnonzero(client_ids == k)) for k in sorted(largest)
     }
     ranges = dict[str, str]()
     unshared = dict[str, list[str]]()
-    numeric_columns = filter_by_dtype(frame, columns[:COLUMNS], "if")
+    numeric_columns = filter_by_dtype(frame, columns[:MAX_COMPARED_COLUMNS], "if")
     continuous = set[str]()
-    for block_names, block in blocks(frame, numeric_columns):
+    for block_names, block in iterate_numeric_blocks(frame, numeric_columns):
         for name, values in zip(block_names, block, strict=True):
-            ranges[name] = apart(
+            ranges[name] = describe_range_gap(
                 {client: compute_typical_range(values[indices]) for client, indices in rows.items()}
             )
-            if ranges[name] or len(np.unique(sample_evenly(values))) > NUMBERS:
+            if ranges[name] or len(np.unique(sample_evenly(values))) > MAX_NUMERIC_CATEGORIES:
                 continuous.add(name)
             if ranges[name] and _has_different_shapes(
                 [values[indices] for indices in rows.values()]
             ):
                 ranges[name] = ""
-    for name in [name for name in columns[:COLUMNS] if name not in continuous]:
+    for name in [name for name in columns[:MAX_COMPARED_COLUMNS] if name not in continuous]:
         unshared |= _find_unshared_categories(frame[name], client_ids, client_names)
     return describe_mismatches(ranges, unshared)
 
@@ -112,13 +121,13 @@ def _has_different_shapes(client_values: Sequence[FloatArray]) -> bool:
     Scaling by a factor preserves signs, and an offset, as between temperatures, preserves skewness.
     """
     known = [values[np.isfinite(values)] for values in client_values]
-    if min(map(len, known)) < _FOR_SKEWNESS:
+    if min(map(len, known)) < _MIN_SKEWNESS_SAMPLES:
         return False
     quantiles = [np.quantile(values, (0, 0.1, 0.5, 0.9, 1)) for values in known]
     minimum, low, median, high, maximum = np.transpose(quantiles)
     if minimum.max() > maximum.min() or not low.min() < 0 < low.max() or (low == high).any():
         return False
-    return bool(np.ptp((median - low) / (high - low)) > _OTHER_SKEWNESS)
+    return bool(np.ptp((median - low) / (high - low)) > _SKEWNESS_TOLERANCE)
 
 
 def describe_mismatches(
@@ -135,10 +144,14 @@ def describe_mismatches(
             f"{name} ({spans})" for name, spans in ranges.items() if spans
         ],
         "values that only some clients have; are they spelled the same way?": [
-            f"{value} ({listed(holders)})" for value, holders in unshared.items()
+            f"{value} ({format_name_list(holders)})" for value, holders in unshared.items()
         ],
     }
-    return [f"{heading} {listed(cases)}" for heading, cases in cases_by_heading.items() if cases]
+    return [
+        f"{heading} {format_name_list(cases)}"
+        for heading, cases in cases_by_heading.items()
+        if cases
+    ]
 
 
 def _find_unshared_categories(
@@ -152,7 +165,7 @@ def _find_unshared_categories(
     import pandas as pd
 
     codes, values = pd.factorize(column, sort=True)
-    if not 1 < len(values) <= TEXTS:
+    if not 1 < len(values) <= MAX_TEXT_CATEGORIES:
         return {}
     cells = (client_ids * len(values) + codes)[codes >= 0]
     counts = np.bincount(cells, minlength=len(client_names) * len(values)).reshape(
@@ -161,17 +174,17 @@ def _find_unshared_categories(
     sizes = counts.sum(axis=1, keepdims=True)
     is_present = counts > 0
     share = counts.sum(axis=0) / (sizes * is_present).sum(axis=0)
-    rare = (share < _RARE) & (len(values) > FEW)
+    rare = (share < _RARE_SHARE) & (len(values) > FEW)
     # Among many rare categories, some are absent from some client by chance.
-    chance = np.where(rare, CHANCE / counts.size, CHANCE)
+    chance = np.where(rare, SIGNIFICANCE_LEVEL / counts.size, SIGNIFICANCE_LEVEL)
     unlikely = ((1 - share) ** (sizes * ~is_present) < chance).any(axis=0) & (
-        len(client_names) <= CLIENTS
+        len(client_names) <= MAX_COMPARED_CLIENTS
     )
     # A rare number is not a spelling variant.
     is_exclusive = (
         (is_present.sum(axis=0) == 1) & ((sizes > 0).sum() > 1) & (column.dtype.kind not in "bif")
     )
-    texts = texts_of(pd.Series(values))
+    texts = column_to_strings(pd.Series(values))
     for k in np.flatnonzero(is_exclusive & rare):
         is_exclusive[k] = any(
             are_similar_spellings(texts[k], other) for other in texts if other != texts[k]

@@ -6,17 +6,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import (
-    TRUTH,
+    BOOLEAN_VALUES,
     Column,
     Frame,
-    blocks,
+    column_to_floats,
+    column_to_strings,
     filter_by_dtype,
-    listed,
-    numbers_of,
-    texts_of,
+    format_name_list,
+    iterate_numeric_blocks,
 )
-from fedlocal.data.tables.differences import sample_evenly, usual
-from fedlocal.data.tables.identifiers import MANY
+from fedlocal.data.tables.differences import get_interdecile_range, sample_evenly
+from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS
 from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.target import check_spelling_variants
 from fedlocal.utils.arrays import FloatArray
@@ -25,12 +25,14 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # A text column with more distinct values holds names or sentences, not categories.
-MOST_CATEGORIES = 100
+MAX_CATEGORIES = 100
 # A column's preprocessing rule, or the reason why the column is not an input.
-Fitted = Number | Category | str
+RuleOrReason = Number | Category | str
 
 
-def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dict[str, Fitted]:
+def fit_column_rules(
+    frame: Frame, columns: Sequence[str], kept: Collection[str] = ()
+) -> dict[str, RuleOrReason]:
     """Fit each column's preprocessing rule; an unusable column maps to the reason, a string.
 
     Args:
@@ -41,12 +43,14 @@ def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dic
     Raises:
         BadCell: An infinite number.
     """
-    fitted: dict[str, Fitted] = {}
-    integer_columns = {*filter_by_dtype(frame, columns, "i")} if len(frame) >= MANY else ()
-    for names, values in blocks(frame, filter_by_dtype(frame, columns, "if")):
+    fitted: dict[str, RuleOrReason] = {}
+    integer_columns = (
+        {*filter_by_dtype(frame, columns, "i")} if len(frame) >= MIN_IDENTIFIER_ROWS else ()
+    )
+    for names, values in iterate_numeric_blocks(frame, filter_by_dtype(frame, columns, "if")):
         complete = np.isfinite(values).all(axis=1)
         complete_names = [names[index] for index in np.flatnonzero(complete).tolist()]
-        fitted |= _numbers(
+        fitted |= _fit_numeric_columns(
             complete_names, values if complete.all() else values[complete], 0, integer_columns, kept
         )
         for index in np.flatnonzero(~complete).tolist():
@@ -54,15 +58,15 @@ def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dic
             known = values[index][~np.isnan(values[index])]
             if np.isinf(known).any():
                 # Raises the error for the infinite cell.
-                numbers_of(frame[name])
-            fitted |= _numbers([name], known[None], len(frame) - len(known), (), kept)
+                column_to_floats(frame[name])
+            fitted |= _fit_numeric_columns([name], known[None], len(frame) - len(known), (), kept)
     return {
         name: fitted.get(name) or _fit_text_column(frame[name], name in kept) for name in columns
     }
 
 
 def select_fitted_inputs(
-    fitted: dict[str, Fitted], target: str, left_out: dict[str, str]
+    fitted: dict[str, RuleOrReason], target: str, left_out: dict[str, str]
 ) -> tuple[tuple[Number | Category, ...], dict[str, str]]:
     """Return the input columns, and the excluded columns with their reasons.
 
@@ -72,18 +76,18 @@ def select_fitted_inputs(
     left_out = left_out | {name: why for name, why in fitted.items() if isinstance(why, str)}
     inputs = tuple(column for column in fitted.values() if not isinstance(column, str))
     if not inputs:
-        reasons = listed([f"{name} ({reason})" for name, reason in left_out.items()])
+        reasons = format_name_list([f"{name} ({reason})" for name, reason in left_out.items()])
         raise ValueError(f"no column is left as an input apart from {target}: {reasons}")
     return inputs, left_out
 
 
-def _numbers(
+def _fit_numeric_columns(
     names: Sequence[str],
     values: FloatArray,
     num_missing: int,
     integer_columns: Collection[str],
     keep: Collection[str],
-) -> Iterator[tuple[str, Fitted]]:
+) -> Iterator[tuple[str, RuleOrReason]]:
     """Yield each numeric column's name with its fitted rule, or with the reason to exclude it.
 
     Args:
@@ -106,7 +110,7 @@ def _numbers(
     # Allow 1%, since even random float64 values collide occasionally in float32.
     merged = _count_distinct(rounded) < 0.99 * num_distinct
     statistics = np.column_stack(
-        [_compute_medians(values, sample), mean, scale, usual(sample)]
+        [_compute_medians(values, sample), mean, scale, get_interdecile_range(sample)]
     ).tolist()
     for k, (name, (fill, center, spread, *typical_range)) in enumerate(
         zip(names, statistics, strict=True)
@@ -148,14 +152,14 @@ def _compute_medians(values: FloatArray, sorted_sample: FloatArray) -> FloatArra
     return np.array(medians)
 
 
-def _fit_text_column(column: Column, keep: bool) -> Fitted:
+def _fit_text_column(column: Column, keep: bool) -> RuleOrReason:
     """Fit the rule of a text or Boolean column, or return the reason to exclude the column.
 
     With `keep`, the column stays an input even if it is constant or has many values.
     """
     name = str(column.name)
     missing = int(column.isna().sum())
-    values = sorted(texts_of(column.drop_duplicates().dropna()).unique())
+    values = sorted(column_to_strings(column.drop_duplicates().dropna()).unique())
     if not values:
         return "empty"
     if len(values) == 1 and not missing and not keep:
@@ -166,10 +170,12 @@ def _fit_text_column(column: Column, keep: bool) -> Fitted:
         check_spelling_variants(name, values)
     except ValueError as error:
         log.warning("%s", error)
-    if {value.lower() for value in values} <= TRUTH.keys():
-        return Number(name, fill=float(numbers_of(column.dropna()).mean() >= 0.5), missing=missing)
+    if {value.lower() for value in values} <= BOOLEAN_VALUES.keys():
+        return Number(
+            name, fill=float(column_to_floats(column.dropna()).mean() >= 0.5), missing=missing
+        )
     if len(values) == len(column) > 2 and not keep:
         return "has a different text in each row"
-    if len(values) > min(MOST_CATEGORIES, max(MANY, len(column) // 2)) and not keep:
+    if len(values) > min(MAX_CATEGORIES, max(MIN_IDENTIFIER_ROWS, len(column) // 2)) and not keep:
         return f"{len(values)} different texts"
     return Category(name, (*values, *([None] if missing else [])))

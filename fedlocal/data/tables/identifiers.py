@@ -5,33 +5,33 @@ from collections.abc import Collection, Sequence
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Column, Frame, filter_by_dtype, texts_of
+from fedlocal.data.tables.columns import Column, Frame, column_to_strings, filter_by_dtype
 from fedlocal.utils.arrays import IntArray
 
 # Column names of identifiers if no value repeats: id, PassengerId, customerID, Patient No.
-ID = re.compile(
+UNIQUE_ID_NAME = re.compile(
     r"(.*[\W_])?(?i:id|uuid|guid|index|nr\.?|no\.?|number)|.*[a-z](Id|ID)|(?i:unnamed: ?\d+)"
 )
 # Column names of identifiers if there are many values, which may repeat; few values mean sites.
-RECORD = re.compile(r"(.*[\W_])?(?i:id|uuid|guid)|.*[a-z](Id|ID)|(?i:.*nummer|name)")
-_WHO = r"pat|patient(en)?|subj(ect)?|participant|proband(en)?|person"
+RECORD_ID_NAME = re.compile(r"(.*[\W_])?(?i:id|uuid|guid)|.*[a-z](Id|ID)|(?i:.*nummer|name)")
+_PERSON_WORDS = r"pat|patient(en)?|subj(ect)?|participant|proband(en)?|person"
 # Column names that identify persons or their cases, however few values there are.
-PERSON = re.compile(
-    rf"(?i)({_WHO}|case|fall|encounter|record|chart|nhs|versicherten)[\W_]?"
+PERSON_ID_NAME = re.compile(
+    rf"(?i)({_PERSON_WORDS}|case|fall|encounter|record|chart|nhs|versicherten)[\W_]?"
     r"(id|nr|no|nbr|num|number|nummer|name)\.?"
     r"|(.*[\W_])?(mrn|ssn)|medical.?record.*|usubjid|row.?names?"
     r"|(sur|last|first|family|given|full|nach|vor|familien)[\W_]?name"
 )
 # Column names that identify persons if values are numbered or many; "subject" may mean a topic.
-WHO = re.compile(rf"(?i){_WHO}")
-NAMELESS = "has no name, like an index that pandas wrote"
+PERSON_NOUN = re.compile(rf"(?i){_PERSON_WORDS}")
+UNNAMED_COLUMN_REASON = "has no name, like an index that pandas wrote"
 # Minimum number of rows for which consecutive integers in any order are a row counter.
-MANY = 10
+MIN_IDENTIFIER_ROWS = 10
 # Maximum number of distinct values in a column of sites.
-PLACES = 20
+MAX_SITES = 20
 
 
-def record_names(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, str]:
+def find_identifier_columns(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, str]:
     """Return the columns that are record identifiers, each with the reason.
 
     Args:
@@ -48,9 +48,11 @@ def record_names(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, s
         parts = (frame[name] for frame in frames)
         if name in counters:
             reasons[name] = "is a row counter"
-        elif ID.fullmatch(name) and all(_is_unique(frame[name]) for frame in frames):
+        elif UNIQUE_ID_NAME.fullmatch(name) and all(_is_unique(frame[name]) for frame in frames):
             reasons[name] = "has a different value in each row"
-        elif _is_identifier_name(name) and (count := max(map(_records, parts), default=0)):
+        elif _is_identifier_name(name) and (
+            count := max(map(_count_identifiers, parts), default=0)
+        ):
             reasons[name] = f"names {count} records"
     return reasons
 
@@ -61,7 +63,9 @@ def suggest_group_column(
     """Return a warning about a column that seems to identify persons with several rows, if any."""
     import pandas as pd
 
-    candidates = [name for name in columns if _is_identifier_name(name) and _records(frame[name])]
+    candidates = [
+        name for name in columns if _is_identifier_name(name) and _count_identifiers(frame[name])
+    ]
     for name in sorted(candidates, key=lambda name: "name" in name.lower()):
         # Clients may number their persons alike.
         pairs = pd.DataFrame(
@@ -78,7 +82,7 @@ def suggest_group_column(
 
 
 def _is_identifier_name(name: str) -> bool:
-    return any(pattern.fullmatch(name) for pattern in (RECORD, PERSON, WHO))
+    return any(pattern.fullmatch(name) for pattern in (RECORD_ID_NAME, PERSON_ID_NAME, PERSON_NOUN))
 
 
 def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
@@ -89,7 +93,7 @@ def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
         if name == f"column {place}" or re.fullmatch(r"(?i)unnamed: ?\d+", name)
     ]
     # If no column has a name, the file simply has no header.
-    return {} if len(unnamed) == len(names) else dict.fromkeys(unnamed, NAMELESS)
+    return {} if len(unnamed) == len(names) else dict.fromkeys(unnamed, UNNAMED_COLUMN_REASON)
 
 
 def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
@@ -99,20 +103,21 @@ def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
     return [
         name
         for name in spans.index[spans == len(frame) - 1]
-        if (np.diff(frame[name]) == 1).all() or (len(frame) >= MANY and frame[name].is_unique)
+        if (np.diff(frame[name]) == 1).all()
+        or (len(frame) >= MIN_IDENTIFIER_ROWS and frame[name].is_unique)
     ]
 
 
-def _records(column: Column) -> int:
+def _count_identifiers(column: Column) -> int:
     """Return the number of distinct identifiers; 0 for fractions, or for too few values."""
     values = column.dropna().drop_duplicates()
     name = str(column.name)
     if column.dtype.kind == "f" and (values % 1).any():
         return 0
-    if len(values) > PLACES or len(values) <= 2:
+    if len(values) > MAX_SITES or len(values) <= 2:
         return len(values) * (len(values) > 2)
-    numbered = WHO.fullmatch(name) and texts_of(values).str.contains(r"\d").all()
-    return len(values) if numbered or PERSON.fullmatch(name) else 0
+    numbered = PERSON_NOUN.fullmatch(name) and column_to_strings(values).str.contains(r"\d").all()
+    return len(values) if numbered or PERSON_ID_NAME.fullmatch(name) else 0
 
 
 def _is_unique(column: Column) -> bool:

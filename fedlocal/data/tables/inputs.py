@@ -8,13 +8,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import (
-    BLOCK,
+    BLOCK_CELLS,
     Column,
     Frame,
+    column_to_floats,
+    column_to_strings,
     encode_categories,
     filter_by_dtype,
-    numbers_of,
-    texts_of,
     with_columns,
 )
 from fedlocal.data.terms import MISSING, Term
@@ -85,13 +85,13 @@ class Range:
 
     def encode(self, column: Column) -> FloatArray:
         """Impute missing values, clip to the bounds and scale to -1..1, [n, 1]."""
-        values = numbers_of(column)
+        values = column_to_floats(column)
         clipped = np.clip(np.where(np.isnan(values), self.fill, values), self.low, self.high)
         return ((2 * clipped - self.low - self.high) / (self.high - self.low))[:, None]
 
     def count_out_of_bounds(self, column: Column) -> int:
         """Count the values beyond the bounds."""
-        values = numbers_of(column)
+        values = column_to_floats(column)
         return int(((values < self.low) | (values > self.high)).sum())
 
 
@@ -129,7 +129,7 @@ class Category:
     def find_unknown_values(self, column: Column) -> list[str]:
         """Return the non-missing cells of unknown categories, as sorted text."""
         present = column.dropna()
-        return sorted(texts_of(present[encode_categories(present, self.named_values) < 0]))
+        return sorted(column_to_strings(present[encode_categories(present, self.named_values) < 0]))
 
     def encode(self, column: Column) -> NDArray[np.bool_]:
         """Return the one-hot encoding of a column, [n, values]."""
@@ -140,18 +140,18 @@ class Category:
 
 
 # A preprocessing rule, which converts one column to input features.
-Kind = Number | Range | Category
+ColumnRule = Number | Range | Category
 
 
-def parse_column_rule(stored: Mapping[str, Any]) -> Kind:
+def parse_column_rule(stored: Mapping[str, Any]) -> ColumnRule:
     """Build a column's preprocessing rule from its JSON fields."""
     if "values" in stored:
         return Category(stored["name"], tuple(stored["values"]))
     return Range(**stored) if "low" in stored else Number(**stored)
 
 
-def encoded(
-    frame: Frame, columns: Sequence[Kind], indicator_columns: Sequence[str]
+def encode_columns(
+    frame: Frame, columns: Sequence[ColumnRule], indicator_columns: Sequence[str]
 ) -> NDArray[np.float32]:
     """Apply the columns' preprocessing rules to a frame, and return the model inputs, [n, d].
 
@@ -180,10 +180,10 @@ def _write_numbers(x: NDArray[np.float32], frame: Frame, rules: Mapping[int, Num
     `rules` maps a feature's index in `x` to its rule, in the order of the frame's columns.
     """
     texts = {*frame.columns} - {*filter_by_dtype(frame, [*frame.columns], "bif")}
-    frame = with_columns(frame, {name: numbers_of(frame[name]) for name in sorted(texts)})
+    frame = with_columns(frame, {name: column_to_floats(frame[name]) for name in sorted(texts)})
     fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in rules.values()]).T
     first = min(rules)
-    step = max(BLOCK // len(rules), 256)
+    step = max(BLOCK_CELLS // len(rules), 256)
     is_contiguous = max(rules) - first < len(rules)
     feature_indices = slice(first, first + len(rules)) if is_contiguous else [*rules]
     for start in range(0, len(frame), step):
@@ -191,7 +191,7 @@ def _write_numbers(x: NDArray[np.float32], frame: Frame, rules: Mapping[int, Num
         if not np.isfinite(values).all():
             for place in np.flatnonzero(np.isinf(values).any(axis=0)):
                 # Raises the error for the infinite cell.
-                numbers_of(frame.iloc[:, place])
+                column_to_floats(frame.iloc[:, place])
             np.copyto(values, fill, where=np.isnan(values))
         # Scaled in float64: large numbers with small differences stay apart.
         values -= mean

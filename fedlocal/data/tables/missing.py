@@ -8,10 +8,10 @@ import numpy as np
 from fedlocal.data.tables.columns import (
     Column,
     Frame,
-    blocks,
     filter_by_dtype,
-    listed,
-    meant,
+    format_name_list,
+    iterate_numeric_blocks,
+    match_columns,
     with_columns,
 )
 from fedlocal.data.tables.differences import sample_evenly
@@ -20,13 +20,30 @@ from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.utils.arrays import FloatArray
 
 # Numbers that forms and programs write for "unknown", "refused" and "not asked".
-_LONG = [n for k in range(3, 10) for n in (10**k - 1, 10**k - 2, 10**k - 3, 10**k // 9 * 8)]
-_ANY_SIGN = (9, 99, 98, 97, 88, 77, 99.9, 999.9, 9999.9, 99.99, 999.99, 777, 7777, *_LONG)
-CODES = np.array([-1, -7, -8, *_ANY_SIGN, *(-code for code in _ANY_SIGN)], dtype=np.float64)
+_LONG_CODES = [n for k in range(3, 10) for n in (10**k - 1, 10**k - 2, 10**k - 3, 10**k // 9 * 8)]
+_UNSIGNED_CODES = (
+    9,
+    99,
+    98,
+    97,
+    88,
+    77,
+    99.9,
+    999.9,
+    9999.9,
+    99.99,
+    999.99,
+    777,
+    7777,
+    *_LONG_CODES,
+)
+COMMON_CODES = np.array(
+    [-1, -7, -8, *_UNSIGNED_CODES, *(-code for code in _UNSIGNED_CODES)], dtype=np.float64
+)
 # Minimum number of distinct values for detecting outliers by a column's spread.
-SPREAD = 8
+MIN_DISTINCT_VALUES = 8
 # Share of zeros from which a column is a sparse amount, such as a capital loss.
-_SPARSE = 0.8
+_SPARSE_ZERO_SHARE = 0.8
 
 
 def parse_missing_codes(codes: Any) -> tuple[str, ...]:
@@ -63,7 +80,7 @@ def mask_missing_codes(
     changed = {}
     units = {**sheet.units}
     for pattern, value in (code.split(":", 1) for code in codes):
-        for name in meant(columns, pattern):
+        for name in match_columns(columns, pattern):
             codes_by_column.setdefault(name, set()).add(parse_cell(value))
     for name, values in codes_by_column.items():
         column = sheet.frame[name]
@@ -100,7 +117,9 @@ def _match_codes(column: Column, values: Collection[Any]) -> Column:
 def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
     """Return a warning about outliers that may be missing-value codes, if there are any."""
     suspects = []
-    for names, block in blocks(frame, filter_by_dtype(frame, columns, "if")) if len(frame) else ():
+    for names, block in (
+        iterate_numeric_blocks(frame, filter_by_dtype(frame, columns, "if")) if len(frame) else ()
+    ):
         extremes = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
         for place in np.flatnonzero(_screen_for_codes(block, extremes)).tolist():
             suspects += [
@@ -108,7 +127,9 @@ def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
             ]
     if not suspects:
         return []
-    cases = listed([f"{name} has {value:.10g} in {count} rows" for name, value, count in suspects])
+    cases = format_name_list(
+        [f"{name} has {value:.10g} in {count} rows" for name, value, count in suspects]
+    )
     name, value, _ = suspects[0]
     return [
         f"far from all other values: {cases}; if it means a missing value, set"
@@ -130,18 +151,24 @@ def _screen_for_codes(block: FloatArray, extremes: FloatArray) -> FloatArray:
     inner_max = np.fmax.reduce(inner, axis=1)
     gaps = np.maximum(inner_min - extremes[:, 0], extremes[:, 1] - inner_max)
     repeated = ((sample == low).sum(axis=1) > 1) | ((sample == high).sum(axis=1) > 1)
-    return np.isin(extremes, CODES).any(axis=1) | (repeated & (gaps > (inner_max - inner_min) / 20))
+    return np.isin(extremes, COMMON_CODES).any(axis=1) | (
+        repeated & (gaps > (inner_max - inner_min) / 20)
+    )
 
 
 def _find_suspect_codes(values: FloatArray, extremes: FloatArray) -> Iterator[tuple[float, int]]:
     """Yield (value, count) for a column's minimum or maximum if it may be a missing-value code."""
-    suspects = np.union1d(extremes, CODES[(extremes[0] <= CODES) & (extremes[1] >= CODES)])
+    suspects = np.union1d(
+        extremes, COMMON_CODES[(extremes[0] <= COMMON_CODES) & (extremes[1] >= COMMON_CODES)]
+    )
     sample = sample_evenly(values)
     for extreme in extremes:
-        is_common_code = extreme in CODES
+        is_common_code = extreme in COMMON_CODES
         # Codes come in families: -9, -8, -7.
         family = (
-            suspects[np.isin(suspects, CODES) & (abs(suspects) > 8.5)] if is_common_code else []
+            suspects[np.isin(suspects, COMMON_CODES) & (abs(suspects) > 8.5)]
+            if is_common_code
+            else []
         )
         rest = np.sort(sample[~np.isin(sample, [extreme, *family]) & ~np.isnan(sample)])
         num_distinct = len(np.unique(rest))
@@ -154,13 +181,13 @@ def _find_suspect_codes(values: FloatArray, extremes: FloatArray) -> Iterator[tu
         if is_common_code:
             negative = extreme < 0 <= rest[0] and rest[-1] > 1
             is_outlier = (gap > width or negative) and (count > 1 or abs(extreme) > 100)
-        elif extreme == 0 and count >= _SPARSE * np.count_nonzero(~np.isnan(values)):
+        elif extreme == 0 and count >= _SPARSE_ZERO_SHARE * np.count_nonzero(~np.isnan(values)):
             is_outlier = False
         else:
             # Zero is no measurement where all others lie together far from it.
             is_outlier = (
                 count > 1
-                and num_distinct >= SPREAD
+                and num_distinct >= MIN_DISTINCT_VALUES
                 and gap > (iqr or width if extreme == 0 else width)
             )
         if is_outlier:

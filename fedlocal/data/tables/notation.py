@@ -4,10 +4,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from fedlocal.data.tables.columns import find_columns, listed, match_ignoring_case
+from fedlocal.data.tables.columns import find_columns, format_name_list, match_ignoring_case
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.missing import mask_missing_codes, parse_missing_codes
-from fedlocal.data.tables.units import converted, has_unit, parse_conversion, same
+from fedlocal.data.tables.units import convert_units, has_unit, is_same_unit, parse_conversion
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -88,7 +88,7 @@ class Notation:
             )
         if self.conversions:
             numbers = [name for name in present if name not in texts]
-            sheet = converted(sheet, self.conversions, numbers)
+            sheet = convert_units(sheet, self.conversions, numbers)
         return sheet
 
     def describe_unused_settings(
@@ -103,7 +103,7 @@ class Notation:
             setting
             for setting, part in parts.items()
             if not any(
-                same(parse_conversion(text).source, u)
+                is_same_unit(parse_conversion(text).source, u)
                 for text in part.conversions
                 for u in target_units
             )
@@ -111,7 +111,9 @@ class Notation:
         ]
         if not unmatched:
             return []
-        return [f"these settings match no cell, so they have no effect: {listed(unmatched)}"]
+        return [
+            f"these settings match no cell, so they have no effect: {format_name_list(unmatched)}"
+        ]
 
     def _has_matching_cell(self, sheet: Sheet, columns: Collection[str]) -> bool:
         """Return whether this notation's single code or conversion matches any cell."""
@@ -130,7 +132,7 @@ def match_column_case(sheet: Sheet, wanted: Collection[str]) -> Sheet:
     names = match_ignoring_case([*sheet.frame.columns], wanted)
     if not names:
         return sheet
-    renamed = listed([f"{name} for {other}" for name, other in names.items()])
+    renamed = format_name_list([f"{name} for {other}" for name, other in names.items()])
     log.warning(
         "%s: columns with the expected names in another letter case are used: %s",
         sheet.path,

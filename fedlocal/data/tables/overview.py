@@ -9,21 +9,21 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import Frame, encode_categories, fold_case, numbers_of
+from fedlocal.data.tables.columns import Frame, column_to_floats, encode_categories, fold_case
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.escaping import csv_cell
+from fedlocal.utils.escaping import escape_csv_cell
 
 # Maximum numbers of individually printed clients, and of printed lines per kind.
-EACH = 10
-LINES = 12
+MAX_PRINTED_CLIENTS = 10
+MAX_PRINTED_LINES = 12
 # Kinds of statistics: a count of rows or groups, a class count, a sum, a count of missing cells.
 COUNT = "count"
 CLASS = "class"
 SUM = "sum"
 MISSING = "missing"
 ROWS = (COUNT, "rows")
-GROUPS = "groups by "
+GROUPS_PREFIX = "groups by "
 # Maps a statistic's (kind, label) to its value over all rows and for each client, [1 + K].
 Counts = dict[tuple[str, str], NDArray[Any]]
 
@@ -52,7 +52,9 @@ class Overview(NamedTuple):
         """Return the statistics in display order; sums become means, and missing counts shares."""
         rows = self._row_counts
         order = (COUNT, CLASS, SUM, MISSING)
-        keys = sorted(self.counts, key=lambda key: (order.index(key[0]), key[1].startswith(GROUPS)))
+        keys = sorted(
+            self.counts, key=lambda key: (order.index(key[0]), key[1].startswith(GROUPS_PREFIX))
+        )
         return {key: self.counts[key] / (rows if key[0] in (SUM, MISSING) else 1) for key in keys}
 
     def to_csv(self) -> str:
@@ -61,9 +63,9 @@ class Overview(NamedTuple):
         text = io.StringIO()
         lines = zip(["all", *self.names], np.transpose([*values.values()]).tolist(), strict=True)
         writer = csv.writer(text, lineterminator="\n")
-        writer.writerow(["client", *(csv_cell(name) for _, name in values)])
+        writer.writerow(["client", *(escape_csv_cell(name) for _, name in values)])
         writer.writerows(
-            [csv_cell(name), *("" if isnan(x) else f"{x:.10g}" for x in line)]
+            [escape_csv_cell(name), *("" if isnan(x) else f"{x:.10g}" for x in line)]
             for name, line in lines
         )
         return text.getvalue()
@@ -76,17 +78,18 @@ class Overview(NamedTuple):
         """
         values = self._compute_display_values()
         names = self.names if each else ()
-        heads = ["all", *names] if len(names) <= EACH else ["all", "least", "most"]
-        table = [[f"{len(names)} clients" if len(names) > EACH else "", *heads]]
+        heads = ["all", *names] if len(names) <= MAX_PRINTED_CLIENTS else ["all", "least", "most"]
+        table = [[f"{len(names)} clients" if len(names) > MAX_PRINTED_CLIENTS else "", *heads]]
         for kind in (COUNT, CLASS, SUM, MISSING):
             keys = [key for key in values if key[0] == kind]
-            if kind == MISSING and len(keys) > LINES:
+            if kind == MISSING and len(keys) > MAX_PRINTED_LINES:
                 keys.sort(key=lambda key: -values[key][0])
             table += [
-                [key[1], *self._format_cells(kind, values[key], len(names))] for key in keys[:LINES]
+                [key[1], *self._format_cells(kind, values[key], len(names))]
+                for key in keys[:MAX_PRINTED_LINES]
             ]
-            if len(keys) > LINES:
-                table.append([f"and {len(keys) - LINES} more", *[""] * len(heads)])
+            if len(keys) > MAX_PRINTED_LINES:
+                table.append([f"and {len(keys) - MAX_PRINTED_LINES} more", *[""] * len(heads)])
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
         shown = [
             "  ".join([first.ljust(widths[0]), *map(str.rjust, cells, widths[1:])]).rstrip()
@@ -103,7 +106,7 @@ class Overview(NamedTuple):
         """Format a statistic for all rows, and for each client or the two extreme clients."""
         shares = values / self._row_counts if kind == CLASS else values
         indices: Iterable[int] = range(1 + num_clients)
-        if num_clients > EACH:
+        if num_clients > MAX_PRINTED_CLIENTS:
             indices = [0, 1 + int(np.argsort(shares[1:])[0]), 1 + int(np.argsort(-shares[1:])[0])]
         formats = {COUNT: "{0:,.0f}", CLASS: "{0:,.0f} ({1})", SUM: "{0:.4g}", MISSING: "{1}"}
         return [
@@ -125,7 +128,7 @@ def _format_percent(share: float) -> str:
     return f"{share:.0%}"
 
 
-def counted(
+def count_subset_statistics(
     frame: Frame,
     target: Target,
     inputs: Sequence[str],
@@ -154,9 +157,11 @@ def counted(
         codes = pd.factorize(fold_case(frame[group]))[0]
         codes = np.where(codes < 0, len(frame) + np.arange(len(frame)), codes)
         pairs = np.unique(codes[rows] * len(subsets) + ids)
-        counts[COUNT, f"{GROUPS}{group}"] = np.bincount(pairs % len(subsets), None, len(subsets))
+        counts[COUNT, f"{GROUPS_PREFIX}{group}"] = np.bincount(
+            pairs % len(subsets), None, len(subsets)
+        )
     if target.classes is None:
-        counts[SUM, f"mean of {target.name}"] = sum_per_subset(numbers_of(frame[target.name]))
+        counts[SUM, f"mean of {target.name}"] = sum_per_subset(column_to_floats(frame[target.name]))
     else:
         codes = encode_categories(frame[target.name], target.classes)
         for place, name in label_class_rows(target).items():
@@ -172,7 +177,9 @@ def build_local_overview(
     frame: Frame, target: Target, inputs: Sequence[str], group: object
 ) -> Overview:
     """Return the overview of the rows of one machine."""
-    return Overview((), counted(frame, target, inputs, group, [np.arange(len(frame))]), target)
+    return Overview(
+        (), count_subset_statistics(frame, target, inputs, group, [np.arange(len(frame))]), target
+    )
 
 
 def label_class_rows(target: Target) -> Mapping[int, str]:

@@ -16,9 +16,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.tables.class_answers import tabulate_classes
-from fedlocal.data.tables.columns import Frame, listed
+from fedlocal.data.tables.columns import Frame, format_name_list
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.inputs import Category, Kind, Number, Range, encoded, parse_column_rule
+from fedlocal.data.tables.inputs import (
+    Category,
+    ColumnRule,
+    Number,
+    Range,
+    encode_columns,
+    parse_column_rule,
+)
 from fedlocal.data.tables.notation import Notation, match_column_case
 from fedlocal.data.tables.sheets import check_columns, frame_to_sheet
 from fedlocal.data.tables.target import Target
@@ -29,10 +36,10 @@ from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
 
 # Name of the shared preprocessing file, which lies next to each machine's data.
-COLUMNS = "columns.json"
+COLUMNS_FILE = "columns.json"
 # Maximum number of excluded columns that the log lists by name.
-REASONS = 40
-TRAINED = "the training examples"
+MAX_LISTED_REASONS = 40
+TRAINING_DATA_NAME = "the training examples"
 
 
 @dataclass(frozen=True)
@@ -52,7 +59,7 @@ class Preparation:
     """
 
     target: Target
-    columns: tuple[Kind, ...]
+    columns: tuple[ColumnRule, ...]
     left_out: Mapping[str, str]
     source: str = ""
     learnt: tuple[str, ...] = ()
@@ -108,16 +115,18 @@ class Preparation:
         """
         names = [*(column.name for column in self.columns), *extra_columns]
         sheet = match_column_case(sheet, names)
-        check_columns([sheet], names, f"{TRAINED} have")
+        check_columns([sheet], names, f"{TRAINING_DATA_NAME} have")
         sheet = self.notation.apply_to_sheet(sheet, names, self.text_columns, [self.group])
         units = {name: sheet.units[name] for name in names if name in sheet.units}
         for name, unit in units.items():
-            resolve_unit(name, {TRAINED: self.notation.units.get(name, ""), str(sheet.path): unit})
+            resolve_unit(
+                name, {TRAINING_DATA_NAME: self.notation.units.get(name, ""), str(sheet.path): unit}
+            )
         return sheet._replace(units=units)
 
     def encode_rows(self, frame: Frame) -> NDArray[np.float32]:
         """Encode rows as model inputs, [n, d]; `adapt_sheet` must have been applied to them."""
-        return encoded(frame, self.columns, self.marked)
+        return encode_columns(frame, self.columns, self.marked)
 
     def answers(self, outputs: FloatArray, index: Any = None) -> Frame:
         """Convert model outputs to a frame of predicted class names or unscaled target values.
@@ -170,7 +179,7 @@ class Preparation:
         target = self.target
         numbers = [c for c in self.columns if isinstance(c, Number)]
         if target.classes is not None:
-            kind = f"one of {len(target.classes)} classes ({listed(target.classes)})"
+            kind = f"one of {len(target.classes)} classes ({format_name_list(target.classes)})"
         elif target.scale == 1:
             kind = "a number"
         else:
@@ -206,7 +215,7 @@ class Preparation:
         return [
             f"{self.source}: the target {target.name} is {kind}; {inputs}",
             *describe_left_out(self.left_out),
-            *(f"{what}: {listed(names)}" for what, names in parts.items() if names),
+            *(f"{what}: {format_name_list(names)}" for what, names in parts.items() if names),
         ]
 
 
@@ -219,10 +228,10 @@ def _parse_legacy_units(stored: Mapping[str, Any]) -> dict[str, str]:
 def describe_left_out(reasons: Mapping[str, str]) -> list[str]:
     """Return a log line that lists the excluded columns and rows with reasons; [] for none."""
     named = [f"{name} ({reason})" for name, reason in reasons.items()]
-    return [f"left out: {listed(named, REASONS)}"] if named else []
+    return [f"left out: {format_name_list(named, MAX_LISTED_REASONS)}"] if named else []
 
 
-def list_fitted_statistics(target: Target, columns: Collection[Kind]) -> tuple[str, ...]:
+def list_fitted_statistics(target: Target, columns: Collection[ColumnRule]) -> tuple[str, ...]:
     """List the statistics that the preprocessing takes from the rows; see `Dataset.learnt`."""
     scaled = any(isinstance(each, Number) and each.scale != 1 for each in columns)
     usage = {
@@ -252,6 +261,6 @@ def parse_preparation(path: Path, stored: Mapping[str, Any]) -> Preparation:
         if "rows" in stored:
             raise FileRefused(
                 f"{path} describes one table; join those of all machines with `fedlocal-deploy"
-                f" describe {path.name} OTHER.json > {COLUMNS}`"
+                f" describe {path.name} OTHER.json > {COLUMNS_FILE}`"
             )
         return Preparation.from_json(stored)

@@ -6,11 +6,11 @@ from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from fedlocal.data.tables.columns import listed
-from fedlocal.data.tables.inputs import Category, Kind, Range
+from fedlocal.data.tables.columns import format_name_list
+from fedlocal.data.tables.inputs import Category, ColumnRule, Range
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.tables.rows import Rows
+from fedlocal.data.tables.rows import TableRows
 from fedlocal.data.tables.schema_check import find_schema_warnings
 from fedlocal.data.tables.sheets import locate_cell_errors
 from fedlocal.data.tables.target import Target
@@ -19,12 +19,12 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_PATTERN = re.compile(r"[*?[]")
-_NO_TARGET = 'there is no "target"; add "target": {"outcome": ["no", "yes"]}'
+_GLOB_CHARACTER = re.compile(r"[*?[]")
+_NO_TARGET_MESSAGE = 'there is no "target"; add "target": {"outcome": ["no", "yes"]}'
 
 
 @dataclass(frozen=True)
-class Public:
+class PublicKnowledge:
     """Publicly known ranges, categories and classes, which replace statistics of private rows.
 
     Attributes:
@@ -40,7 +40,7 @@ class Public:
     """
 
     name: str
-    columns: tuple[Kind, ...]
+    columns: tuple[ColumnRule, ...]
     target: Target | None = None
     empty: tuple[str, ...] = ()
     learnt: tuple[str, ...] = ()
@@ -61,7 +61,7 @@ class Public:
             ValueError: The file has no target, or the user has set a different target.
         """
         if self.target is None:
-            raise ValueError(f"{self.name}: {_NO_TARGET}")
+            raise ValueError(f"{self.name}: {_NO_TARGET_MESSAGE}")
         name = self.target.name
         if isinstance(requested, str) and requested.casefold() != name.casefold():
             raise ValueError(f"{self.name}: the target is {name}, but you set target={requested}")
@@ -86,7 +86,7 @@ class Public:
         Raises:
             ValueError: The file names a column that the table lacks, or none that is an input.
         """
-        rules: dict[str, Kind] = {}
+        rules: dict[str, ColumnRule] = {}
         present = dict.fromkeys(names)
         may_be_input = {*candidates}
         named = {column.name for column in self.columns}
@@ -103,7 +103,7 @@ class Public:
         left_out = {name: f"not in {self.name}" for name in candidates if name not in inputs}
         left_out |= {name: f"empty in {self.name}" for name in self.empty if name in left_out}
         indicator_names = {"*"} if indicators else {*self.marked}
-        patterns = [each for each in indicator_names if _PATTERN.search(each)]
+        patterns = [each for each in indicator_names if _GLOB_CHARACTER.search(each)]
         numeric_columns = [
             name for name, column in inputs.items() if not isinstance(column, Category)
         ]
@@ -123,7 +123,7 @@ class Public:
             self.group,
         )
 
-    def check_rows(self, path: Path, rows: Rows, made: Preparation) -> None:
+    def check_rows(self, path: Path, rows: TableRows, made: Preparation) -> None:
         """Validate rows against the preprocessing; warn of clipped, unknown or imputed values.
 
         Raises:
@@ -150,7 +150,7 @@ class Public:
             log.warning(
                 '%s: missing values filled: %s; "fill" in %s sets the fill value',
                 path,
-                listed(entry),
+                format_name_list(entry),
                 self.name,
             )
 

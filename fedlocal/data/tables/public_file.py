@@ -13,24 +13,24 @@ from pathlib import Path
 from typing import Any
 from unicodedata import normalize
 
-from fedlocal.data.tables.columns import listed
-from fedlocal.data.tables.inputs import Category, Kind, Number, Range
+from fedlocal.data.tables.columns import format_name_list
+from fedlocal.data.tables.inputs import Category, ColumnRule, Number, Range
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import parse_preparation
-from fedlocal.data.tables.public import Public
+from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.reading import explain_parse_errors, read_text
 
 KEYS = ("columns", "target", "about")
-_COLUMN = (
+_COLUMN_ADVICE = (
     'give the smallest and the largest value, [0, 100], or categories, ["f", "m"], or'
     ' {"mean": 50, "scale": 10}'
 )
-_TARGET = 'give its classes, ["no", "yes"], or for numbers {"low": 0, "high": 100}'
+_TARGET_ADVICE = 'give its classes, ["no", "yes"], or for numbers {"low": 0, "high": 100}'
 
 
-def read_public_file(source: str | Path | Mapping[str, Any], task: str = "auto") -> Public:
+def read_public_file(source: str | Path | Mapping[str, Any], task: str = "auto") -> PublicKnowledge:
     """Read a table's publicly known column ranges, categories and classes from JSON.
 
     Args:
@@ -51,7 +51,7 @@ def read_public_file(source: str | Path | Mapping[str, Any], task: str = "auto")
         name = str(path)
         text = read_text(path)
         with explain_parse_errors(path, "JSON"):
-            content = json.loads(text, object_pairs_hook=_of_different_keys)
+            content = json.loads(text, object_pairs_hook=_build_unique_key_dict)
     if not isinstance(content, Mapping) or not content.get("columns"):
         raise ValueError(f'{name}: needs "columns": {{"age": [0, 100], "sex": ["f", "m"]}}')
     if "format" in content:
@@ -61,22 +61,22 @@ def read_public_file(source: str | Path | Mapping[str, Any], task: str = "auto")
             raise ValueError(
                 f"{name}: there is no key {key}{did_you_mean(key, KEYS)}; give columns and target"
             )
-    entries = _named(name, "columns", content["columns"])
+    entries = _parse_section(name, "columns", content["columns"])
     columns = {
         key: _parse_column(f"{name}, columns.{key}", key, spec) for key, spec in entries.items()
     }
     specs = {key: spec for key, spec in entries.items() if isinstance(spec, Mapping)}
     units = {key: str(spec["unit"]) for key, spec in specs.items() if "unit" in spec}
-    return Public(
+    return PublicKnowledge(
         name,
         tuple(column for column in columns.values() if column is not None),
-        _target(name, content["target"], task) if "target" in content else None,
+        _parse_target(name, content["target"], task) if "target" in content else None,
         tuple(key for key, column in columns.items() if column is None),
         notation=Notation(units=units),
     )
 
 
-def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _build_unique_key_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build a dict from JSON pairs; raise ValueError for a duplicate key."""
     result: dict[str, Any] = {}
     for name, value in pairs:
@@ -86,7 +86,7 @@ def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
-def _parse_stored_preparation(file_name: str, content: Mapping[str, Any]) -> Public:
+def _parse_stored_preparation(file_name: str, content: Mapping[str, Any]) -> PublicKnowledge:
     """Return the preprocessing that a run or a deployment has stored, as public knowledge."""
     preparation = parse_preparation(Path(file_name), content)
     # Reset the diagnostics, which describe the other table's rows.
@@ -94,7 +94,7 @@ def _parse_stored_preparation(file_name: str, content: Mapping[str, Any]) -> Pub
         replace(each, missing=0, merged=False, unique=False) if isinstance(each, Number) else each
         for each in preparation.columns
     )
-    return Public(
+    return PublicKnowledge(
         file_name,
         columns,
         preparation.target,
@@ -106,7 +106,7 @@ def _parse_stored_preparation(file_name: str, content: Mapping[str, Any]) -> Pub
     )
 
 
-def _named(file_name: str, key: str, section: Any) -> dict[str, Any]:
+def _parse_section(file_name: str, key: str, section: Any) -> dict[str, Any]:
     """Return the file's section `key` as a dict by column, with normalized column names."""
     if not isinstance(section, Mapping):
         raise ValueError(
@@ -115,7 +115,7 @@ def _named(file_name: str, key: str, section: Any) -> dict[str, Any]:
     return {" ".join(normalize("NFC", str(each)).split()): spec for each, spec in section.items()}
 
 
-def _parse_column(location: str, name: str, spec: Any) -> Kind | None:
+def _parse_column(location: str, name: str, spec: Any) -> ColumnRule | None:
     """Parse a column's JSON entry into a preprocessing rule; None for an empty entry.
 
     `location` names the file and the key in error messages.
@@ -124,45 +124,51 @@ def _parse_column(location: str, name: str, spec: Any) -> Kind | None:
         return None
     if isinstance(spec, Mapping):
         if "values" not in spec:
-            return _parse_numeric_rule(location, name, spec, _COLUMN)
+            return _parse_numeric_rule(location, name, spec, _COLUMN_ADVICE)
         spec = spec["values"]
     elif _are_numbers(spec) and len(spec) == 2:
-        return _parse_numeric_rule(location, name, {"low": spec[0], "high": spec[1]}, _COLUMN)
+        return _parse_numeric_rule(
+            location, name, {"low": spec[0], "high": spec[1]}, _COLUMN_ADVICE
+        )
     elif _is_quoted_range(spec):
         raise ValueError(
             f"{location}: {json.dumps(spec)} are two texts; a range has no quotes, and two"
             f' categories are {{"values": {json.dumps(spec)}}}'
         )
-    values = _parse_categories(location, spec, _COLUMN)
+    values = _parse_categories(location, spec, _COLUMN_ADVICE)
     known = [value for value in values if value is not None]
     if not known or (_are_numbers(spec) and len(spec) == 1):
-        raise ValueError(f"{location}: {json.dumps(spec)} is incomplete; {_COLUMN}")
+        raise ValueError(f"{location}: {json.dumps(spec)} is incomplete; {_COLUMN_ADVICE}")
     # A missing value is the last one.
     return Category(name, (*known, *([None] if None in values else [])))
 
 
-def _target(file_name: str, section: Any, task: str) -> Target:
+def _parse_target(file_name: str, section: Any, task: str) -> Target:
     """Parse the file's `target` entry into classes or a regression scale."""
-    entries = _named(file_name, "target", section)
+    entries = _parse_section(file_name, "target", section)
     if len(entries) != 1:
         raise ValueError(
-            f"{file_name}: target must name one column, got {listed(entries) or 'none'}"
+            f"{file_name}: target must name one column, got {format_name_list(entries) or 'none'}"
         )
     ((column, spec),) = entries.items()
     location = f"{file_name}, target.{column}"
     if task == "numbers" and _are_numbers(spec) and len(spec) == 2:
         spec = {"low": spec[0], "high": spec[1]}
     if isinstance(spec, Mapping) != (task == "numbers") and task != "auto":
-        raise ValueError(f"{location}: {json.dumps(spec)}, but you set task={task}; {_TARGET}")
+        raise ValueError(
+            f"{location}: {json.dumps(spec)}, but you set task={task}; {_TARGET_ADVICE}"
+        )
     if isinstance(spec, Mapping):
-        rule = _parse_numeric_rule(location, column, spec, _TARGET)
+        rule = _parse_numeric_rule(location, column, spec, _TARGET_ADVICE)
         if isinstance(rule, Number):
             return Target(column, None, rule.mean, rule.scale)
         return Target(column, None, (rule.low + rule.high) / 2, (rule.high - rule.low) / 2)
-    classes = _parse_categories(location, spec, _TARGET)
+    classes = _parse_categories(location, spec, _TARGET_ADVICE)
     known = tuple(each for each in classes if each is not None)
     if len(known) < 2 or len(known) < len(classes):
-        raise ValueError(f"{location}: {json.dumps(spec)} has fewer than two classes; {_TARGET}")
+        raise ValueError(
+            f"{location}: {json.dumps(spec)} has fewer than two classes; {_TARGET_ADVICE}"
+        )
     return Target(column, known)
 
 
@@ -217,13 +223,13 @@ def _parse_categories(location: str, values: Any, advice: str) -> list[str | Non
     )
     if not is_flat_list:
         raise ValueError(f"{location}: cannot read {json.dumps(values)[:80]}; {advice}")
-    texts = [_text(each) for each in values]
+    texts = [_normalize_category(each) for each in values]
     if len({*texts}) < len(texts):
         raise ValueError(f"{location}: names a value twice, got {json.dumps(values)[:80]}")
     return texts
 
 
-def _text(value: str | float | None) -> str | None:
+def _normalize_category(value: str | float | None) -> str | None:
     """Convert a category to text as a table's cells are converted; 1.0 becomes "1"."""
     if isinstance(value, float) and value.is_integer():
         value = int(value)

@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.heart_disease import COLUMNS, LEVELS
-from fedlocal.data.tables.unprepared import Unprepared
+from fedlocal.data.loaders.heart_disease import CATEGORY_LEVELS, COLUMNS
+from fedlocal.data.tables.unprepared import RawTableDataset
 
-ABOUT = (
+TEMPLATE_INSTRUCTIONS = (
     "Fill in what is publicly known, without looking at the rows: the smallest and the largest"
     " value of a numeric column, and all categories of any other column. Columns that stay empty"
     " are left out."
@@ -22,7 +22,7 @@ def build_public_template(dataset: Dataset) -> str:
     "" for data without columns.
     """
     table = dataset.unprepared
-    if isinstance(table, Unprepared):
+    if isinstance(table, RawTableDataset):
         rows = table.draft.rows
         non_inputs = (rows.target, rows.roles.client, rows.roles.group, rows.roles.split_by)
         return _format_template(
@@ -35,14 +35,18 @@ def build_public_template(dataset: Dataset) -> str:
             {column.name: [] for column in preparation.columns}, preparation.target.name
         )
     if dataset.name == "heart_disease":
-        return _format_template({name: LEVELS.get(name, []) for name in COLUMNS})
+        return _format_template({name: CATEGORY_LEVELS.get(name, []) for name in COLUMNS})
     return ""
 
 
 def _format_template(columns: Mapping[str, Sequence[Any]], target: str | None = None) -> str:
     """Format the template as JSON, with one column per line."""
     lines = [f"  {_dump_json(name)}: {_dump_json(values)}" for name, values in columns.items()]
-    content = f'{{\n "about": {_dump_json(ABOUT)},\n "columns": {{\n' + ",\n".join(lines) + "\n }"
+    content = (
+        f'{{\n "about": {_dump_json(TEMPLATE_INSTRUCTIONS)},\n "columns": {{\n'
+        + ",\n".join(lines)
+        + "\n }"
+    )
     if target is not None:
         content += f',\n "target": {{{_dump_json(target)}: []}}'
     return content + "\n}\n"

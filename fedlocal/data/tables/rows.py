@@ -12,21 +12,21 @@ from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import (
     Frame,
+    column_to_strings,
     filter_by_dtype,
     find_column,
     find_columns,
-    listed,
-    texts_of,
+    format_name_list,
 )
-from fedlocal.data.tables.differences import between
+from fedlocal.data.tables.differences import describe_client_differences
 from fedlocal.data.tables.files.frames import Sheet, warn_of_non_numeric
-from fedlocal.data.tables.identifiers import record_names, suggest_group_column
+from fedlocal.data.tables.identifiers import find_identifier_columns, suggest_group_column
 from fedlocal.data.tables.missing import suggest_missing_codes
 from fedlocal.data.tables.notation import Notation, match_column_case
 from fedlocal.data.tables.sheets import (
     check_columns,
+    concatenate_sheets,
     describe_duplicate_files,
-    joined,
     list_file_clients,
     resolve_column_units,
 )
@@ -37,15 +37,15 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_CLIENT = re.compile(r"client([ _-]?(id|name))?", re.IGNORECASE)
-_SPLITS = {"train", "training", "test", "testing", "val", "valid", "validation", "dev"}
+_CLIENT_COLUMN_NAME = re.compile(r"client([ _-]?(id|name))?", re.IGNORECASE)
+_SPLIT_NAMES = {"train", "training", "test", "testing", "val", "valid", "validation", "dev"}
 
 # Name of the client that gets the rows whose client cell is empty.
-UNNAMED = "without a name"
+UNNAMED_CLIENT = "without a name"
 
 
 @dataclass(frozen=True)
-class Roles:
+class ColumnRoles:
     """The user's settings for what each column is used for; see `fedlocal.data.csv`.
 
     A column is given by its name or its 1-based number.
@@ -80,7 +80,7 @@ class Roles:
 
 
 @dataclass(frozen=True)
-class Rows:
+class TableRows:
     """The rows of a table that have a target value, with their clients and the column roles.
 
     Attributes:
@@ -96,7 +96,7 @@ class Rows:
 
     sheets: Sequence[Sheet]
     frame: Frame
-    roles: Roles
+    roles: ColumnRoles
     inputs: list[str]
     left_out: dict[str, str]
     client_ids: IntArray | None
@@ -108,7 +108,7 @@ class Rows:
         """Name of the column to predict."""
         return str(self.roles.target)
 
-    def filter_rows(self, kept: NDArray[np.bool_], why: str) -> "Rows":
+    def filter_rows(self, kept: NDArray[np.bool_], why: str) -> "TableRows":
         """Return a copy with the rows in a mask, and record why the other rows were dropped."""
         if kept.all():
             return self
@@ -122,7 +122,9 @@ class Rows:
         )
 
 
-def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) -> Rows:
+def read_rows(
+    path: Path, roles: ColumnRoles, read: Callable[[ColumnRoles], list[Sheet]]
+) -> TableRows:
     """Return the rows that have a target, and warn about anything misleading in them.
 
     Args:
@@ -141,7 +143,7 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
         present |= dict.fromkeys(sheets[-1].frame.columns.tolist())
     if roles.inputs is not None:
         check_columns(sheets[:1], [next(iter(roles.inputs))], f"is the target in {roles.chosen_by}")
-    resolved = _named(path, sheets, [*present], roles)
+    resolved = _resolve_roles(path, sheets, [*present], roles)
     target_columns = [sheet.frame[resolved.target] for sheet in sheets]
     if roles.target is None and any(
         column.dtype.kind == "O" and column.hasnans for column in target_columns
@@ -172,11 +174,11 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
     ]
     if roles.inputs is None:
         candidates = [name for name in inputs if name not in kept]
-        left_out |= record_names([sheet.frame for sheet in sheets], candidates)
+        left_out |= find_identifier_columns([sheet.frame for sheet in sheets], candidates)
         inputs = [name for name in inputs if name not in left_out]
-    frame = joined(sheets)
+    frame = concatenate_sheets(sheets)
     client_ids, client_names = _assign_clients(path, sheets, frame, resolved.client)
-    rows = Rows(
+    rows = TableRows(
         sheets, frame, replace(resolved, keep=[*kept]), inputs, left_out, client_ids, client_names
     )
     for name in filter(None, (resolved.target, resolved.split_by)):
@@ -184,7 +186,9 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
     return rows
 
 
-def _named(path: Path, sheets: Sequence[Sheet], columns: list[str], roles: Roles) -> Roles:
+def _resolve_roles(
+    path: Path, sheets: Sequence[Sheet], columns: list[str], roles: ColumnRoles
+) -> ColumnRoles:
     """Resolve the roles to the table's column names, and infer the target if none is given."""
     requested = {key: getattr(roles, key) for key in ("target", "client", "group", "split_by")}
     resolved: dict[str, Any] = {
@@ -203,7 +207,7 @@ def _named(path: Path, sheets: Sequence[Sheet], columns: list[str], roles: Roles
     if len(available) < 2 - bool(roles.keep):
         raise ValueError(
             f"{path}: a target and an input are needed, but the usable columns are only:"
-            f" {listed(available)}"
+            f" {format_name_list(available)}"
         )
     if roles.target is None:
         targets = {
@@ -211,7 +215,7 @@ def _named(path: Path, sheets: Sequence[Sheet], columns: list[str], roles: Roles
         }
         if len(targets) > 1:
             raise ValueError(
-                f"{path}: the files end in different columns, {listed(sorted(targets))}; target="
+                f"{path}: the files end in different columns, {format_name_list(sorted(targets))}; target="
                 "COLUMN says which one to predict"
             )
         resolved["target"] = targets.pop()
@@ -229,26 +233,26 @@ def _assign_clients(
         ids = np.repeat(file_clients, [len(sheet.frame) for sheet in sheets])
         return (ids, clients) if path.is_dir() else (None, ("",))
     ids, values = pd.factorize(frame[client], sort=True)
-    names = [*texts_of(pd.Series(values))]
+    names = [*column_to_strings(pd.Series(values))]
     if (ids < 0).any():
         ids[ids < 0] = len(names)
-        names.append(UNNAMED)
+        names.append(UNNAMED_CLIENT)
     return ids.astype(np.int64), tuple(names)
 
 
-def _describe_unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
+def _describe_unused_roles(rows: TableRows, inputs: Sequence[str]) -> list[str]:
     """Return warnings about columns that seem to name the clients or the splits."""
     lines = [
         f"the column {name} seems to name the clients, but is not used to assign rows to clients;"
         f" give dataset.client={name}"
         for name in (rows.frame if rows.client_ids is None else ())
-        if _CLIENT.fullmatch(name) and name not in (rows.target, rows.roles.group)
+        if _CLIENT_COLUMN_NAME.fullmatch(name) and name not in (rows.target, rows.roles.group)
     ]
     for name in filter_by_dtype(rows.frame, inputs, "O"):
         cells = rows.frame[name]
-        if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in _SPLITS:
+        if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in _SPLIT_NAMES:
             values = {str(value).lower() for value in cells.dropna().unique()}
-            if values & {"train", "training"} and len(values) > 1 and values <= _SPLITS:
+            if values & {"train", "training"} and len(values) > 1 and values <= _SPLIT_NAMES:
                 lines.append(
                     f"the column {name} seems to name the splits, but it is an input, and its test"
                     " rows are trained on; drop it, and give these rows as dataset.test"
@@ -256,7 +260,7 @@ def _describe_unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
     return lines
 
 
-def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
+def check_units_and_values(path: Path, rows: TableRows, inputs: Sequence[str]) -> Notation:
     """Check the units of the target and inputs, and warn about suspicious values and columns.
 
     Returns:
@@ -284,9 +288,11 @@ def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
             name for name in rows.client_names if name_counts[name.casefold()] > 1
         ]:
             lines.append(
-                f"different clients, whose names seem to be the same: {listed(similar_names)}"
+                f"different clients, whose names seem to be the same: {format_name_list(similar_names)}"
             )
-        lines += between(rows.frame, [rows.target, *inputs], rows.client_ids, rows.client_names)
+        lines += describe_client_differences(
+            rows.frame, [rows.target, *inputs], rows.client_ids, rows.client_names
+        )
     lines += _describe_unused_roles(rows, inputs)
     if roles.group is None:
         others = [name for name in rows.frame if name not in (rows.target, roles.client)]

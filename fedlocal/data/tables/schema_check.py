@@ -2,17 +2,17 @@
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Frame, listed, numbers_of
+from fedlocal.data.tables.columns import Frame, column_to_floats, format_name_list
 from fedlocal.data.tables.differences import (
-    COLUMNS,
-    apart,
+    MAX_COMPARED_COLUMNS,
     compute_typical_range,
     describe_mismatches,
+    describe_range_gap,
 )
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Number, Range
-from fedlocal.data.tables.missing import CODES, suggest_missing_codes
-from fedlocal.data.tables.preparation import TRAINED, Preparation
+from fedlocal.data.tables.missing import COMMON_CODES, suggest_missing_codes
+from fedlocal.data.tables.preparation import TRAINING_DATA_NAME, Preparation
 from fedlocal.data.tables.sheets import locate_cell_errors
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.run_warnings import get_logger
@@ -20,7 +20,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Distance from the training mean, in standard deviations, beyond which a value is an outlier.
-FAR = 4
+OUTLIER_STDS = 4
 
 
 def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
@@ -36,16 +36,18 @@ def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
     for place, column in enumerate(preparation.columns):
         name = column.name
         if isinstance(column, Category) and (cells := column.find_unknown_values(frame[name])):
-            values = listed(dict.fromkeys(cells))
+            values = format_name_list(dict.fromkeys(cells))
             lines.append(
                 f"the column {name} has the unknown categories {values} in {len(cells)} rows"
             )
         if isinstance(column, Range) and (count := column.count_out_of_bounds(frame[name])):
             bounds = f"{column.low:g} to {column.high:g}"
             lines.append(f"{name} is outside {bounds} in {count} rows, and is clipped")
-        if isinstance(column, Number) and place < COLUMNS:
+        if isinstance(column, Number) and place < MAX_COMPARED_COLUMNS:
             if column.usual and name in sheet.units and name not in preparation.notation.units:
-                lines.append(f"{name} is in {sheet.units[name]}, and has no unit in {TRAINED}")
+                lines.append(
+                    f"{name} is in {sheet.units[name]}, and has no unit in {TRAINING_DATA_NAME}"
+                )
             train_unit = preparation.notation.units.get(name, "")
             ranges[name] = _describe_disjoint_ranges(sheet, column, train_unit)
     return [*lines, *describe_mismatches(ranges, {})]
@@ -53,23 +55,27 @@ def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
 
 def _describe_disjoint_ranges(sheet: Sheet, column: Number, train_unit: str) -> str:
     """Describe a column's ranges in `sheet` and in the training rows if disjoint; else ""."""
-    values = numbers_of(sheet.frame[column.name])
+    values = column_to_floats(sheet.frame[column.name])
     file = str(sheet.path)
-    spans = {TRAINED: column.usual, file: compute_typical_range(values)}
+    spans = {TRAINING_DATA_NAME: column.usual, file: compute_typical_range(values)}
     if spans[file] is not None:
         resolve_unit(
-            column.name, {TRAINED: train_unit, file: sheet.units.get(column.name, "")}, spans.get
+            column.name,
+            {TRAINING_DATA_NAME: train_unit, file: sheet.units.get(column.name, "")},
+            spans.get,
         )
-    elif (outliers := values[abs(values - column.mean) > FAR * column.scale]).size:
+    elif (outliers := values[abs(values - column.mean) > OUTLIER_STDS * column.scale]).size:
         # The rows are too few for a range.
         spans[file] = [outliers.max()] * 2 if outliers.max() > column.mean else [outliers.min()] * 2
-    return apart(spans)
+    return describe_range_gap(spans)
 
 
 def _describe_new_codes(frame: Frame, column: Number, train_frame: Frame | None) -> list[str]:
     """Return warnings about likely missing-value codes that lie far from the training values."""
-    values = numbers_of(frame[column.name])
-    is_code = np.isin(values, CODES) & (abs(values - column.mean) > FAR * column.scale)
+    values = column_to_floats(frame[column.name])
+    is_code = np.isin(values, COMMON_CODES) & (
+        abs(values - column.mean) > OUTLIER_STDS * column.scale
+    )
     if (
         not is_code.any()
         or compute_typical_range(values) is None
@@ -78,13 +84,13 @@ def _describe_new_codes(frame: Frame, column: Number, train_frame: Frame | None)
         return []
     ordinary = values[~is_code]
     if train_frame is not None:
-        ordinary = np.r_[ordinary, numbers_of(train_frame[column.name])]
+        ordinary = np.r_[ordinary, column_to_floats(train_frame[column.name])]
     return [
-        f"far from {TRAINED}: {column.name} has {code:.10g} in {(values == code).sum()} rows; if it"
+        f"far from {TRAINING_DATA_NAME}: {column.name} has {code:.10g} in {(values == code).sum()} rows; if it"
         " means a missing value, leave these cells empty"
         for code in np.unique(values[is_code])
         # The end of a long tail has neighbors.
-        if not (abs(ordinary - code) <= FAR / 2 * column.scale).any()
+        if not (abs(ordinary - code) <= OUTLIER_STDS / 2 * column.scale).any()
     ]
 
 
@@ -100,7 +106,7 @@ def log_schema_warnings(
     """
     with locate_cell_errors([sheet]):
         lines = find_schema_warnings(sheet, preparation)
-    for column in preparation.columns[:COLUMNS]:
+    for column in preparation.columns[:MAX_COMPARED_COLUMNS]:
         if isinstance(column, Number) and column.usual:
             lines += _describe_new_codes(sheet.frame, column, train_frame)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]

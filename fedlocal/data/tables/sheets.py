@@ -9,9 +9,9 @@ from typing import Any
 from fedlocal.data.tables.columns import (
     BadCell,
     Frame,
-    listed,
-    numbers_of,
-    texts_of,
+    column_to_floats,
+    column_to_strings,
+    format_name_list,
     with_columns,
 )
 from fedlocal.data.tables.differences import compute_typical_range
@@ -25,29 +25,31 @@ log = get_logger(__name__)
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".data", ".arff", ".gz", ".xlsx", ".parquet")
 # File names that denote splits of one table rather than clients.
-PARTS = ("train", "test", "training", "testing", "valid", "validation")
+SPLIT_NAMES = ("train", "test", "training", "testing", "valid", "validation")
 
 
-def files_of(path: Path) -> list[Path]:
+def list_table_files(path: Path) -> list[Path]:
     """Return the table files in a folder, sorted by name; or [path] if it is not a folder."""
     if not path.is_dir():
         return [path]
     visible = sorted(each for each in path.iterdir() if not each.name.startswith((".", "~$")))
     files = [each for each in visible if each.suffix.lower() in SUFFIXES]
     if not files:
-        raise ValueError(f"{path}: no tables in the folder; their names end in {listed(SUFFIXES)}")
-    split_files = [each for each in files if name_of(each).lower() in PARTS]
+        raise ValueError(
+            f"{path}: no tables in the folder; their names end in {format_name_list(SUFFIXES)}"
+        )
+    split_files = [each for each in files if strip_table_suffixes(each).lower() in SPLIT_NAMES]
     if split_files:
         raise ValueError(
             f"{path}: each file of a folder is a client, and {split_files[0].name} is not a"
             " client's name; give the files as path=FILE and test=FILE"
         )
     if ignored := [each.name for each in visible if each not in files]:
-        log.warning("%s: not read: %s", path, listed(ignored))
+        log.warning("%s: not read: %s", path, format_name_list(ignored))
     return files
 
 
-def name_of(file: Path) -> str:
+def strip_table_suffixes(file: Path) -> str:
     """Return a file's name without its table suffixes: "bern" for bern.csv.gz."""
     name = file.name
     while Path(name).suffix.lower() in SUFFIXES:
@@ -57,11 +59,13 @@ def name_of(file: Path) -> str:
 
 def group_files_by_client(sheets: Sequence[Sheet]) -> list[Sheet]:
     """Assign files with the same name to one client, recorded in their layouts."""
-    names = merge_width_variants([clean_text(name_of(sheet.path)) for sheet in sheets])
+    names = merge_width_variants([clean_text(strip_table_suffixes(sheet.path)) for sheet in sheets])
     counts = Counter(names)
     if shared := [name for name, count in counts.items() if count > 1]:
         folder = sheets[0].path.parent
-        log.warning("%s: files with the same name are one client: %s", folder, listed(shared))
+        log.warning(
+            "%s: files with the same name are one client: %s", folder, format_name_list(shared)
+        )
     return [
         assign_client(sheet, name if counts[name] > 1 else None)
         for sheet, name in zip(sheets, names, strict=True)
@@ -81,7 +85,7 @@ def list_file_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ..
     """Return the client of each file of a folder, and the names of the clients."""
     keys = [sheet.layout.get("owner", sheet.path) for sheet in sheets]
     index = {key: place for place, key in enumerate(dict.fromkeys(keys))}
-    names = (name_of(key) if isinstance(key, Path) else key for key in index)
+    names = (strip_table_suffixes(key) if isinstance(key, Path) else key for key in index)
     return [index[key] for key in keys], tuple(names)
 
 
@@ -117,12 +121,14 @@ def resolve_column_units(sheets: Sequence[Sheet], columns: Collection[str]) -> d
         }
         unit_by_file = {file: sheet.units.get(name, "") for file, (sheet, _) in cells.items()}
         units[name] = resolve_unit(
-            name, unit_by_file, lambda k, of=cells: compute_typical_range(numbers_of(of[k][1]))
+            name,
+            unit_by_file,
+            lambda k, of=cells: compute_typical_range(column_to_floats(of[k][1])),
         )
         if units[name] and (unitless := [file for file, unit in unit_by_file.items() if not unit]):
             log.warning(
                 "%s: %s has no unit, and is assumed to be in %s",
-                listed(unitless),
+                format_name_list(unitless),
                 name,
                 units[name],
             )
@@ -140,7 +146,7 @@ def describe_duplicate_files(sheets: Sequence[Sheet]) -> list[str]:
     return lines
 
 
-def joined(sheets: Sequence[Sheet]) -> Frame:
+def concatenate_sheets(sheets: Sequence[Sheet]) -> Frame:
     """Return the rows of all files, in the columns that all of them have."""
     import pandas as pd
 
@@ -150,7 +156,7 @@ def joined(sheets: Sequence[Sheet]) -> Frame:
     # Columns whose types differ between files: text if one has text, else numbers.
     kinds = pd.concat([frame.dtypes for frame in frames], axis=1, join="inner")
     converters: dict[str, Any] = {
-        name: numbers_of if all(kind.kind in "bif" for kind in dtypes) else texts_of
+        name: column_to_floats if all(kind.kind in "bif" for kind in dtypes) else column_to_strings
         for name, *dtypes in kinds.itertuples()
         if len({*dtypes}) > 1
     }

@@ -5,38 +5,38 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.loaders.class_lists import compare_parquet_classes
+from fedlocal.data.loaders.class_lists import warn_of_parquet_class_conflicts
 from fedlocal.data.tables.columns import Column
 from fedlocal.data.tables.files.frames import Sheet, read_sheet
 from fedlocal.data.tables.notation import match_column_case
 from fedlocal.data.tables.preparation import Preparation, describe_left_out
-from fedlocal.data.tables.public import Public
-from fedlocal.data.tables.rows import Roles, Rows, checked, read_rows
+from fedlocal.data.tables.public import PublicKnowledge
+from fedlocal.data.tables.rows import ColumnRoles, TableRows, check_units_and_values, read_rows
 from fedlocal.data.tables.sheets import (
     assign_client,
     check_columns,
+    concatenate_sheets,
     describe_duplicate_files,
-    files_of,
     group_files_by_client,
-    joined,
+    list_table_files,
     locate_cell_errors,
     resolve_column_units,
 )
 from fedlocal.data.tables.splits import check_groups_disjoint, find_test_client_ids
 from fedlocal.data.tables.target import Target, fit_target
 from fedlocal.data.tables.units import resolve_unit
-from fedlocal.data.tables.unprepared import Draft
+from fedlocal.data.tables.unprepared import PreparationDraft
 from fedlocal.utils.run_layout import PREPARATION
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # Prefix for the names of test files, which may equal the names of training files.
-TEST = "test/"
+TEST_PREFIX = "test/"
 
 
 @dataclass(frozen=True)
-class Source:
+class TableReader:
     """Reader of a table's training and test files, with the settings of `fedlocal.data.csv`.
 
     Attributes:
@@ -52,16 +52,16 @@ class Source:
     """
 
     path: Path
-    roles: Roles
+    roles: ColumnRoles
     read_options: Mapping[str, Any]
     task: str = "auto"
     positive: object = None
     indicators: bool = False
-    public: Public | None = None
+    public: PublicKnowledge | None = None
     stored: Preparation | None = None
     joins_files: bool = True
 
-    def load_rows(self) -> Rows:
+    def load_rows(self) -> TableRows:
         """Read the rows at `path`; public or stored preprocessing, if any, selects the columns."""
         roles = self.roles
         preprocessing = self.public or self.stored
@@ -86,7 +86,7 @@ class Source:
             )
         return read_rows(self.path, roles, self._read_client_sheets)
 
-    def _read_client_sheets(self, roles: Roles) -> list[Sheet]:
+    def _read_client_sheets(self, roles: ColumnRoles) -> list[Sheet]:
         """Read the training files; a run that resumes keeps the clients that it began with."""
         sheets = self._read_sheets(self.path, roles)
         has_column = roles.client is not None
@@ -95,7 +95,7 @@ class Source:
         layouts = self.stored.layouts
         return [assign_client(one, layouts.get(one.path.name, {}).get("owner")) for one in sheets]
 
-    def _read_sheets(self, path: Path, roles: Roles, key_prefix: str = "") -> list[Sheet]:
+    def _read_sheets(self, path: Path, roles: ColumnRoles, key_prefix: str = "") -> list[Sheet]:
         """Read each file at `path`; `key_prefix` prefixes the keys of their stored layouts."""
         role_options: dict[str, Any] = {
             "target": roles.target,
@@ -103,8 +103,10 @@ class Source:
             "keep": roles.keep,
         }
         layouts = {} if self.stored is None else self.stored.layouts
-        files = files_of(path)
-        compare_parquet_classes([self.path, *sorted(self.path.glob("[!.]*.parquet")), *files])
+        files = list_table_files(path)
+        warn_of_parquet_class_conflicts(
+            [self.path, *sorted(self.path.glob("[!.]*.parquet")), *files]
+        )
         return [
             read_sheet(
                 file,
@@ -116,7 +118,7 @@ class Source:
             for file in files
         ]
 
-    def build_draft(self, rows: Rows) -> Draft:
+    def build_draft(self, rows: TableRows) -> PreparationDraft:
         """Validate the rows, and collect the preprocessing that is known before they are split.
 
         `with_target` completes the draft's target.
@@ -132,7 +134,7 @@ class Source:
             notes = "; ".join(dict.fromkeys(filter(None, (sheet.notes for sheet in rows.sheets))))
             source = f"{self.path.name} ({notes})" if notes else self.path.name
             preparation = self.stored or Preparation(Target(rows.target), (), {}, source)
-        notation = checked(
+        notation = check_units_and_values(
             self.path, rows, [each.name for each in preparation.columns] or rows.inputs
         )
         for name, unit in notation.units.items():
@@ -147,9 +149,9 @@ class Source:
         )
         if self.public is not None:
             self.public.check_rows(self.path, rows, preparation)
-        return Draft(rows, preparation, self.indicators, self.public is not None)
+        return PreparationDraft(rows, preparation, self.indicators, self.public is not None)
 
-    def with_target(self, draft: Draft, column: Column) -> Draft:
+    def with_target(self, draft: PreparationDraft, column: Column) -> PreparationDraft:
         """Return a draft with the classes of this target column, or marked as a regression."""
         known = draft.preparation
         with locate_cell_errors(draft.rows.sheets):
@@ -158,7 +160,9 @@ class Source:
             draft, preparation=replace(known, target=target.with_positive(self.positive))
         )
 
-    def load_test_rows(self, path: Path, draft: Draft) -> tuple[Draft, Rows]:
+    def load_test_rows(
+        self, path: Path, draft: PreparationDraft
+    ) -> tuple[PreparationDraft, TableRows]:
         """Read separate test files, which must have the training table's columns.
 
         Returns:
@@ -171,7 +175,7 @@ class Source:
         needed = [*needed, rows.target]
         name_columns = [str(name) for name in (roles.client, roles.group) if name is not None]
         sheets = self._read_sheets(
-            path, replace(roles, texts=[*roles.texts, *name_columns[:1]]), TEST
+            path, replace(roles, texts=[*roles.texts, *name_columns[:1]]), TEST_PREFIX
         )
         sheets = [match_column_case(sheet, [*needed, *name_columns]) for sheet in sheets]
         check_columns(sheets, needed, "the training examples have")
@@ -182,7 +186,9 @@ class Source:
         num_already_logged = len(describe_duplicate_files(rows.sheets))
         for line in duplicates[num_already_logged:]:
             log.warning("%s", line)
-        test_rows = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.client_names)
+        test_rows = TableRows(
+            sheets, concatenate_sheets(sheets), roles, rows.inputs, {}, None, rows.client_names
+        )
         test_rows = test_rows.filter_rows(
             test_rows.frame[rows.target].notna().to_numpy(), f"no {rows.target}"
         )
@@ -200,14 +206,14 @@ class Source:
         dropped = {f"{count} of {path.name}": why for count, why in test_rows.dropped_rows.items()}
         layouts = {
             **preparation.layouts,
-            **{TEST + sheet.path.name: sheet.layout for sheet in sheets},
+            **{TEST_PREFIX + sheet.path.name: sheet.layout for sheet in sheets},
         }
         rows = replace(rows, dropped_rows={**rows.dropped_rows, **dropped})
         return replace(
             draft, rows=rows, preparation=replace(preparation, layouts=layouts)
         ), test_rows
 
-    def log_dropped_rows(self, rows: Rows) -> None:
+    def log_dropped_rows(self, rows: TableRows) -> None:
         """With public preprocessing, which does not record dropped rows, log their number."""
         if self.public is None:
             return

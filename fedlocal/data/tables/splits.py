@@ -10,15 +10,15 @@ from fedlocal.data.stratified_split import check_test_fraction, split_by_positio
 from fedlocal.data.tables.columns import (
     Column,
     Frame,
+    column_to_strings,
     encode_categories,
     fold_case,
-    listed,
-    texts_of,
+    format_name_list,
 )
 from fedlocal.data.tables.dates import parse_split_time, parse_time_column
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.rows import Rows
-from fedlocal.data.tables.sheets import name_of
+from fedlocal.data.tables.rows import TableRows
+from fedlocal.data.tables.sheets import strip_table_suffixes
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -43,7 +43,7 @@ def encode_group_column(column: Column) -> IntArray:
     return pd.factorize(groups)[0].astype(np.int64)
 
 
-def build_split_constraints(rows: Rows) -> Ties | None:
+def build_split_constraints(rows: TableRows) -> Ties | None:
     """Return the group and the time of each example; None if the user has named neither."""
     group = rows.roles.group
     date = rows.roles.split_by
@@ -93,7 +93,7 @@ def split_at_random(
 
 
 def split_by_date(
-    rows: Rows, ties: Ties, fraction: float, start: str | float | None
+    rows: TableRows, ties: Ties, fraction: float, start: str | float | None
 ) -> tuple[IntArray, IntArray]:
     """Split at a cutoff time: train on earlier rows, and test on groups that begin from it on.
 
@@ -121,7 +121,7 @@ def split_by_date(
     def describe_period(indices: IntArray) -> str:
         assert ties.times is not None
         ends = indices[[ties.times[indices].argmin(), ties.times[indices].argmax()]]
-        return " to ".join(texts_of(column.iloc[ends]))
+        return " to ".join(column_to_strings(column.iloc[ends]))
 
     if not len(train) or (not len(test) and (fraction or start is not None)):
         subject = "rows" if rows.roles.group is None else f"values of {rows.roles.group} that begin"
@@ -140,7 +140,7 @@ def split_by_date(
 
 
 def find_test_client_ids(
-    path: Path, sheets: Sequence[Sheet], frame: Frame, rows: Rows
+    path: Path, sheets: Sequence[Sheet], frame: Frame, rows: TableRows
 ) -> IntArray | None:
     """Return the client index of each test row; None if no row belongs to a known client.
 
@@ -152,19 +152,21 @@ def find_test_client_ids(
     if rows.roles.client in frame:
         column = frame[rows.roles.client]
     elif path.is_dir() and rows.roles.client is None and rows.client_ids is not None:
-        names = np.repeat([name_of(each.path) for each in sheets], [len(s.frame) for s in sheets])
+        names = np.repeat(
+            [strip_table_suffixes(each.path) for each in sheets], [len(s.frame) for s in sheets]
+        )
         column = pd.Series(names[frame.index])
     else:
         return None
     codes = encode_categories(column, rows.client_names)
     unknown: Column = column[codes < 0]
-    if len(unknown_names := texts_of(unknown.drop_duplicates().dropna())):
+    if len(unknown_names := column_to_strings(unknown.drop_duplicates().dropna())):
         log.warning(
             "%s: %d rows belong to clients without training examples, and are used to test the"
             " global model: %s",
             path,
             (codes < 0).sum(),
-            listed(unknown_names),
+            format_name_list(unknown_names),
         )
     return np.where(codes < 0, len(rows.client_names), codes) if (codes >= 0).any() else None
 
@@ -172,11 +174,12 @@ def find_test_client_ids(
 def check_groups_disjoint(path: Path, test_groups: Column, train_groups: Column) -> None:
     """Raise ValueError if a group has rows in a test file and among the training examples."""
     values, known = (
-        texts_of(fold_case(c.dropna().drop_duplicates())) for c in (test_groups, train_groups)
+        column_to_strings(fold_case(c.dropna().drop_duplicates()))
+        for c in (test_groups, train_groups)
     )
     overlap = values[encode_categories(values, [*known.unique()]) >= 0]
     if len(overlap):
         raise ValueError(
             f"{path}: {len(overlap)} values of {test_groups.name} are in the training examples, too"
-            f" ({listed(overlap)}); take their rows out of one table"
+            f" ({format_name_list(overlap)}); take their rows out of one table"
         )

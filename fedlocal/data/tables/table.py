@@ -12,17 +12,17 @@ from numpy.typing import NDArray
 from fedlocal.data.clients import PreparedClients
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.split_constraints import Ties
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation, read_preparation
 from fedlocal.data.tables.public_file import read_public_file
-from fedlocal.data.tables.rows import Roles, Rows
+from fedlocal.data.tables.rows import ColumnRoles, TableRows
 from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import locate_cell_errors
-from fedlocal.data.tables.source import Source
+from fedlocal.data.tables.source import TableReader
 from fedlocal.data.tables.splits import build_split_constraints, split_at_random, split_by_date
 from fedlocal.data.tables.target import Target
-from fedlocal.data.tables.unprepared import Unprepared, encode_row_numbers
+from fedlocal.data.tables.unprepared import RawTableDataset, encode_row_numbers
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -113,8 +113,12 @@ def read_table(
         ValueError: See `csv`.
     """
     public = None if preparation is None else read_public_file(preparation, task)
-    roles = Roles(target, client, drop, keep, group, None, Notation.from_settings(missing, units))
-    source = Source(Path(path).expanduser(), roles, reading, task, positive, indicators, public)
+    roles = ColumnRoles(
+        target, client, drop, keep, group, None, Notation.from_settings(missing, units)
+    )
+    source = TableReader(
+        Path(path).expanduser(), roles, reading, task, positive, indicators, public
+    )
     rows = source.load_rows()
     draft = source.with_target(source.build_draft(rows), rows.frame[rows.target])
     source.log_dropped_rows(rows)
@@ -205,9 +209,11 @@ def csv(
     import pandas as pd
 
     _check_split(test, split_by, test_from, preparation)
-    source = Source(
+    source = TableReader(
         Path(path).expanduser(),
-        Roles(target, client, drop, keep, group, split_by, Notation.from_settings(missing, units)),
+        ColumnRoles(
+            target, client, drop, keep, group, split_by, Notation.from_settings(missing, units)
+        ),
         {"header": header, "encoding": encoding, "decimal": decimal},
         task,
         positive,
@@ -224,7 +230,7 @@ def csv(
     columns = [each.frame[rows.target] for each in (rows, tests) if each is not None]
     draft = source.with_target(draft, pd.concat(columns))
     fitted_target = draft.preparation.target
-    y = _targets(fitted_target, rows)
+    y = _encode_targets(fitted_target, rows)
     ties = build_split_constraints(rows)
     if tests is not None:
         train = np.arange(len(y))
@@ -255,12 +261,12 @@ def csv(
     test_table = tests or rows
     if rows.client_ids is not None:
         _warn_of_untrained("clients", rows.client_names, rows.client_ids[train])
-    data = Unprepared(
+    data = RawTableDataset(
         "csv",
         encode_row_numbers(train),
         torch.from_numpy(y[train]),
         encode_row_numbers(test_indices),
-        torch.from_numpy(_targets(fitted_target, test_table)[test_indices]),
+        torch.from_numpy(_encode_targets(fitted_target, test_table)[test_indices]),
         num_classes=None if fitted_target.classes is None else len(fitted_target.classes),
         client_ids=None if rows.client_ids is None else rows.client_ids[train],
         test_client_ids=None
@@ -293,7 +299,7 @@ def _check_split(test: Any, split_by: Any, test_from: Any, preparation: Any) -> 
         )
 
 
-def _targets(target: Target, rows: Rows) -> NDArray[Any]:
+def _encode_targets(target: Target, rows: TableRows) -> NDArray[Any]:
     """Return class indices, [n], or numbers as they are in the file, [n, 1]."""
     with locate_cell_errors(rows.sheets):
         y = Target(target.name, target.classes).encode(rows.frame[target.name])
@@ -304,4 +310,4 @@ def _warn_of_untrained(noun: str, names: Sequence[str], train_ids: IntArray) -> 
     """Warn about the classes or clients in `names` whose index is not in `train_ids`."""
     present = {*np.unique(train_ids).tolist()} if names else ()
     if lacking := [name for place, name in enumerate(names) if place not in present]:
-        log.warning("%s without a training example: %s", noun, listed(lacking))
+        log.warning("%s without a training example: %s", noun, format_name_list(lacking))

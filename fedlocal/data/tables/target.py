@@ -9,17 +9,17 @@ from numpy.typing import NDArray
 from fedlocal.data.tables.columns import (
     BadCell,
     Column,
+    column_to_floats,
+    column_to_strings,
     encode_categories,
-    listed,
-    numbers_of,
-    texts_of,
+    format_name_list,
 )
 
 # Names of a target column, in order of preference.
-TARGETS = ("target", "label", "class", "y")
+TARGET_NAMES = ("target", "label", "class", "y")
 TASKS = ("auto", "classes", "numbers")
 # An integer target with more distinct values is treated as regression.
-MOST_CLASSES = 20
+MAX_INFERRED_CLASSES = 20
 
 
 @dataclass(frozen=True)
@@ -46,11 +46,12 @@ class Target:
             BadCell: A value that is no known class, or missing.
         """
         if self.classes is None:
-            return (numbers_of(column) - self.mean) / self.scale
+            return (column_to_floats(column) - self.mean) / self.scale
         codes = encode_categories(column, self.classes)
         if (codes < 0).any():
             raise BadCell(
-                column[codes < 0].rename(self.name), f"and the classes are {listed(self.classes)}"
+                column[codes < 0].rename(self.name),
+                f"and the classes are {format_name_list(self.classes)}",
             )
         return codes
 
@@ -58,7 +59,7 @@ class Target:
         """Return a regression target with the mean and std of `column`; classes are unchanged."""
         if self.classes is not None:
             return self
-        values = numbers_of(column)
+        values = column_to_floats(column)
         # Rounding errors can give a constant column a nonzero standard deviation.
         if (values == values[0]).all():
             return Target(self.name, None, float(values[0]))
@@ -80,7 +81,7 @@ class Target:
         classes = self.classes or ()
         index = encode_categories(pd.Series([positive]), classes)[0] if len(classes) == 2 else -1
         if index < 0:
-            content = f"the classes {listed(classes)}" if classes else "numbers"
+            content = f"the classes {format_name_list(classes)}" if classes else "numbers"
             raise ValueError(
                 f"positive={positive} must be one of two classes; {self.name} has {content}"
             )
@@ -96,7 +97,7 @@ def find_target(columns: Sequence[str]) -> str:
     ('label', 'area')
     """
     lower = [name.lower() for name in columns]
-    for name in TARGETS:
+    for name in TARGET_NAMES:
         if lower.count(name) == 1 and not (name == "y" and "x" in lower):
             return columns[lower.index(name)]
     return columns[-1]
@@ -129,15 +130,15 @@ def fit_target(column: Column, task: str) -> Target:
             f"each example has a different value in the column {name}: is it the target?"
             " target=COLUMN selects another column, and task=classes treats the values as classes"
         )
-    classes = tuple(texts_of(distinct.sort_values()))
+    classes = tuple(column_to_strings(distinct.sort_values()))
     check_spelling_variants(name, classes)
     return Target(name, classes)
 
 
 def _are_classes(distinct: Column, num_rows: int) -> bool:
     """Return whether a numeric target's distinct values are few integers, and so class labels."""
-    values = numbers_of(distinct)
-    few = len(values) <= max(2, min(MOST_CLASSES, num_rows // 2))
+    values = column_to_floats(distinct)
+    few = len(values) <= max(2, min(MAX_INFERRED_CLASSES, num_rows // 2))
     return few and bool((values == values.round()).all())
 
 

@@ -6,13 +6,22 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Column, listed, meant, numbers_of, texts_of, with_columns
-from fedlocal.data.tables.differences import Span, apart
+from fedlocal.data.tables.columns import (
+    Column,
+    column_to_floats,
+    column_to_strings,
+    format_name_list,
+    match_columns,
+    with_columns,
+)
+from fedlocal.data.tables.differences import ValueRange, describe_range_gap
 from fedlocal.data.tables.files.cells import parse_text_column
 from fedlocal.data.tables.files.frames import Sheet
 
 # A number as a table writes it, with a currency sign before it or a unit after it.
-_CELL = re.compile(r"(?P<before>[$\u20ac\xa3\xa5]?)\s*(?P<number>[-+]?[\d.,']*\d)\s*(?P<after>.*)")
+_NUMBER_WITH_UNIT = re.compile(
+    r"(?P<before>[$\u20ac\xa3\xa5]?)\s*(?P<number>[-+]?[\d.,']*\d)\s*(?P<after>.*)"
+)
 _SIDE = r"\s*([-+]?[\d.]+(?:e[-+]?\d+)?)\s*([^=,;]*?)\s*"
 _EQUATION = re.compile(f"{_SIDE}={_SIDE}")
 
@@ -55,7 +64,7 @@ def parse_conversion(text: str) -> Conversion:
         # The factor 0 fails the check below.
         source = unit = ""
         factor = a = b = 0
-    if not (columns and all(matches) and factor > 0) or same(source, unit):
+    if not (columns and all(matches) and factor > 0) or is_same_unit(source, unit):
         raise ValueError(
             f"units: cannot read {text!r}; write 'weight: 1 lb = 0.4536 kg', or with two points"
             " 'fever: 32 F = 0 C, 212 F = 100 C'"
@@ -63,10 +72,10 @@ def parse_conversion(text: str) -> Conversion:
     return Conversion(columns.strip(), source, unit, factor, b - factor * a)
 
 
-def same(one: str, other: str) -> bool:
+def is_same_unit(one: str, other: str) -> bool:
     """Return whether two spellings are one unit.
 
-    >>> same("mg/dL", "mg/dl"), same("°C", "C"), same("lbs", "lb"), same("ms", "m")
+    >>> is_same_unit("mg/dL", "mg/dl"), is_same_unit("°C", "C"), is_same_unit("lbs", "lb"), is_same_unit("ms", "m")
     (True, True, True, False)
     """
     # Capitals count in mega units and giga per liter.
@@ -75,7 +84,7 @@ def same(one: str, other: str) -> bool:
     return one == other
 
 
-def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]) -> Sheet:
+def convert_units(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]) -> Sheet:
     """Apply conversions such as `weight: 1 lb = 0.4536 kg` to these columns of a table.
 
     Cells of one column may have different units. The column stays text unless all of its cells
@@ -85,7 +94,7 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
     changed = {}
     units = {**sheet.units}
     for rule in map(parse_conversion, conversions):
-        for name in meant(columns, rule.columns):
+        for name in match_columns(columns, rule.columns):
             rules.setdefault(name, []).append(rule)
     for name, column_rules in rules.items():
         column = sheet.frame[name]
@@ -94,13 +103,15 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
         final_units = list[str]()
         for unit, (rows, numbers) in parts.items():
             remaining = [*column_rules]
-            while rule := next((rule for rule in remaining if same(rule.source, unit)), None):
+            while rule := next(
+                (rule for rule in remaining if is_same_unit(rule.source, unit)), None
+            ):
                 remaining.remove(rule)
                 numbers = rule.factor * numbers + rule.shift
                 unit = rule.unit
             values[rows] = numbers
             final_units.append(unit)
-        if final_units and all(same(unit, final_units[0]) for unit in final_units):
+        if final_units and all(is_same_unit(unit, final_units[0]) for unit in final_units):
             changed[name] = values
             units[name] = final_units[0]
     non_numeric = {name: cells for name, cells in sheet.non_numeric.items() if name not in changed}
@@ -112,12 +123,12 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
 
 def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
     """Return whether any of these columns has numbers in the conversion's source unit."""
-    names = [name for name in meant(columns, rule.columns) if name in sheet.frame]
+    names = [name for name in match_columns(columns, rule.columns) if name in sheet.frame]
     decimal = sheet.layout.get("decimal")
     units = (
         _group_by_unit(sheet.frame[name], sheet.units.get(name, ""), decimal) for name in names
     )
-    return any(same(rule.source, unit) for column_units in units for unit in column_units)
+    return any(is_same_unit(rule.source, unit) for column_units in units for unit in column_units)
 
 
 def _group_by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
@@ -126,11 +137,11 @@ def _group_by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, 
     `unit` is used for a column that is already numeric.
     """
     if column.dtype.kind in "bif":
-        return {unit: (slice(None), numbers_of(column))}
+        return {unit: (slice(None), column_to_floats(column))}
     cells = (
-        texts_of(column.reset_index(drop=True).dropna())
+        column_to_strings(column.reset_index(drop=True).dropna())
         .astype(object)
-        .str.extract(f"^{_CELL.pattern}$")
+        .str.extract(f"^{_NUMBER_WITH_UNIT.pattern}$")
     )
     if cells.empty or cells["number"].hasnans:
         return {}
@@ -146,7 +157,7 @@ def describe_mixed_units(sheet: Sheet, columns: Collection[str]) -> list[str]:
     lines = []
     for name in columns:
         sample = sheet.frame[name].iloc[:: 1 + len(sheet.frame) // 1000].dropna().unique()
-        cells = [_CELL.fullmatch(str(cell)) for cell in sample]
+        cells = [_NUMBER_WITH_UNIT.fullmatch(str(cell)) for cell in sample]
         units = sorted({cell["before"] + cell["after"] for cell in cells if cell})
         # 1a and 2020Q1 are names.
         are_units = not any(re.search(r"\d[^\W\d](\d|$)", str(cell)) for cell in sample)
@@ -154,15 +165,17 @@ def describe_mixed_units(sheet: Sheet, columns: Collection[str]) -> list[str]:
             re.fullmatch(r"([^\W\d]|[%\xb0$\u20ac\xa3\xa5])\S*|", u) for u in units
         )
         if all(cells) and are_units and 1 < len(units) <= len(cells) / 2:
-            shown = listed([unit or "none" for unit in units])
+            shown = format_name_list([unit or "none" for unit in units])
             lines.append(
-                f"{name} is text, as it has the units {shown}; {_advice(name, *units[:2])}"
+                f"{name} is text, as it has the units {shown}; {_suggest_conversion(name, *units[:2])}"
             )
     return lines
 
 
 def resolve_unit(
-    name: str, units: Mapping[str, str], get_range: Callable[[str], Span | None] = lambda _: None
+    name: str,
+    units: Mapping[str, str],
+    get_range: Callable[[str], ValueRange | None] = lambda _: None,
 ) -> str:
     """Return the unit that all tables must share for a column; "" if no table states one.
 
@@ -180,12 +193,12 @@ def resolve_unit(
         ((table, unit) for table, unit in units.items() if unit), ("", "")
     )
     for table, unit in sorted(units.items(), key=lambda each: not each[1]):
-        if same(unit, first_unit):
+        if is_same_unit(unit, first_unit):
             continue
         value_range = None if unit else get_range(table)
         # One value in all rows is a code, in whatever unit.
         gap = (
-            apart({table: value_range, first_table: get_range(first_table)})
+            describe_range_gap({table: value_range, first_table: get_range(first_table)})
             if value_range and value_range[0] < value_range[1]
             else ""
         )
@@ -193,12 +206,12 @@ def resolve_unit(
             statement = f"is in {unit}" if unit else "has no unit"
             raise ValueError(
                 f"{name} {statement} in {table}, and is in {first_unit} in"
-                f" {first_table}{f' ({gap})' * bool(gap)}; {_advice(name, unit, first_unit)}"
+                f" {first_table}{f' ({gap})' * bool(gap)}; {_suggest_conversion(name, unit, first_unit)}"
             )
     return first_unit
 
 
-def _advice(name: str, source: str, unit: str) -> str:
+def _suggest_conversion(name: str, source: str, unit: str) -> str:
     """Suggest the `dataset.units` setting that converts a column between two units."""
     if not unit:
         source, unit = unit, source

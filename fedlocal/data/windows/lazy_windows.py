@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.fx.node import map_aggregate
 
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.windows.window_copies import WithCopies
+from fedlocal.data.windows.window_copies import WindowSourceWithCopies
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.data.windows.window_table import WindowTable
 from fedlocal.utils.row_indices import Rows
@@ -25,22 +25,22 @@ from fedlocal.utils.torch_private import (
     TO_COPY,
     TensorWithoutMemory,
     change_layout,
-    in_simpler_operations,
+    is_allocating_operation,
+    is_mutating_operation,
     is_view_operation,
-    returns_new,
-    writes,
+    run_decomposition,
 )
 
 aten = torch.ops.aten
 # Operations that return the smallest (0) or the largest (1) value.
-_EXTREMES: dict[Any, int] = {
+_MIN_MAX_OPERATIONS: dict[Any, int] = {
     aten.amin.default: 0,
     aten.min.default: 0,
     aten.amax.default: 1,
     aten.max.default: 1,
 }
 # Bytes of windows up to which `to` copies them to a GPU, where steps can then be CUDA graphs.
-COPIED_TO_DEVICE = 1 << 28
+MAX_DEVICE_COPY_BYTES = 1 << 28
 # Number of rows up to which `repr` reads the values; vmap calls it on what a function holds.
 _SHOWN_ROWS = 16
 
@@ -53,7 +53,9 @@ class LazyWindows(TensorWithoutMemory):
     @staticmethod
     def _from_table(table: WindowTable, layout: Tensor | None = None) -> "LazyWindows":
         """Return a whole table, or its view with the shape, strides and offset of `layout`."""
-        view = LazyWindows.from_layout(_empty(table) if layout is None else layout, table.device)
+        view = LazyWindows.from_layout(
+            _create_meta_tensor(table) if layout is None else layout, table.device
+        )
         view._table = table
         return view
 
@@ -69,7 +71,7 @@ class LazyWindows(TensorWithoutMemory):
     ) -> Any:
         kwargs = kwargs or {}
         first = args[0] if args else None
-        if (result := in_simpler_operations(func, args, kwargs)) is not NotImplemented:
+        if (result := run_decomposition(func, args, kwargs)) is not NotImplemented:
             return result
         if isinstance(first, cls) and torch.Tag.inplace_view in func.tags:
             return change_layout(func, args, kwargs)
@@ -77,7 +79,7 @@ class LazyWindows(TensorWithoutMemory):
             result = first._dispatch_lazily(func, args[1:], kwargs)
             if result is not NotImplemented:
                 return result
-        shares_memory = writes(func) or not returns_new(func)
+        shares_memory = is_mutating_operation(func) or not is_allocating_operation(func)
 
         def materialize(value: Any) -> Any:
             if not isinstance(value, cls):
@@ -92,7 +94,7 @@ class LazyWindows(TensorWithoutMemory):
         table = self._table
         columns = self._find_source_columns()
         if is_view_operation(func) and func is not aten.view.dtype:
-            views = func(self._apply_layout(_empty(table)), *args, **kwargs)
+            views = func(self._apply_layout(_create_meta_tensor(table)), *args, **kwargs)
             if isinstance(views, Tensor):
                 return self._from_table(table, views)
             return [self._from_table(table, view) for view in views]
@@ -102,16 +104,16 @@ class LazyWindows(TensorWithoutMemory):
             return table.gather(args[0][0], columns)
         if func is aten.index_select.default and args[0] == 0 and args[1].dim() == 1:
             return table.gather(args[1], columns)
-        if func in _EXTREMES and columns and not any((*args, *kwargs.values())):
-            return torch.tensor(table.source.find_token_range(columns)[_EXTREMES[func]]).to(
-                self.device
-            )
+        if func in _MIN_MAX_OPERATIONS and columns and not any((*args, *kwargs.values())):
+            return torch.tensor(
+                table.source.find_token_range(columns)[_MIN_MAX_OPERATIONS[func]]
+            ).to(self.device)
         if func is aten.equal.default:
             return self._equals(*args, columns=columns)
         device = kwargs.get("device") or self.device
         if func is TO_COPY and kwargs.get("dtype") in (None, self.dtype) and device != self.device:
             moved = WindowTable(table.source, columns, torch.empty(0, device=device).device)
-            return moved.load() if self.nbytes <= COPIED_TO_DEVICE else self._from_table(moved)
+            return moved.load() if self.nbytes <= MAX_DEVICE_COPY_BYTES else self._from_table(moved)
         return NotImplemented
 
     def _equals(self, other: Tensor, columns: range) -> bool:
@@ -200,12 +202,12 @@ def _is_row_index(index: Any) -> bool:
     return isinstance(index, Tensor) and index.dtype in (torch.int32, torch.int64)
 
 
-def _empty(table: WindowTable) -> Tensor:
+def _create_meta_tensor(table: WindowTable) -> Tensor:
     """Return a meta tensor with the table's shape."""
     return torch.empty((len(table.source), table.width), dtype=torch.int64, device="meta")
 
 
-def lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
+def create_lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
     """Return lazy inputs and next-token targets, int64 [n, context], as views of one table."""
     windows = LazyWindows._from_table(
         WindowTable(source, range(source.context + 1), torch.device("cpu"))
@@ -213,7 +215,7 @@ def lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
     return windows[:, :-1], windows[:, 1:]
 
 
-def subset_of(values: Tensor, rows: Rows) -> Tensor:
+def select_subset(values: Tensor, rows: Rows) -> Tensor:
     """Return `values[rows]` for rows in 0..n-1; it is lazy if `values` is lazy."""
     if isinstance(values, StreamedInputs):
         return values.select_rows(rows)
@@ -240,7 +242,9 @@ def append_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> T
         return torch.cat([values, values[rows] if labels is None else labels[values[rows]]])
     source = values._table.source
     table = None if labels is None else labels.numpy(force=True)
-    both = WithCopies(source.spans, source.context, original=source, copied=rows, labels=table)
+    both = WindowSourceWithCopies(
+        source.spans, source.context, original=source, copied=rows, labels=table
+    )
     return LazyWindows._from_table(WindowTable(both, columns, values.device))
 
 
@@ -261,7 +265,7 @@ def append_changed_rows(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
         return torch.cat([values, changed])
     source = values._table.source
     stored = changed.numpy(force=True)
-    both = WithCopies(
+    both = WindowSourceWithCopies(
         source.spans, source.context, original=source, copied=rows, stored=stored, first=columns[0]
     )
     return LazyWindows._from_table(WindowTable(both, columns, values.device))

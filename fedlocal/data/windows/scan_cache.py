@@ -11,10 +11,10 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.cache_folder import find_cache_folder
 
 # A pass over fewer tokens takes milliseconds, and leaves no file.
-LARGE = 1 << 20
+MIN_CACHED_TOKENS = 1 << 20
 
 
-def cached(key: str, num_tokens: int, compute: Callable[[], Any]) -> Any:
+def load_or_compute_scan(key: str, num_tokens: int, compute: Callable[[], Any]) -> Any:
     """Return the result of a scan over tokens from the disk cache, or compute and cache it.
 
     A damaged entry is computed again. A folder that cannot be written only costs time.
@@ -24,7 +24,7 @@ def cached(key: str, num_tokens: int, compute: Callable[[], Any]) -> Any:
         num_tokens: Number of tokens that the pass reads.
         compute: Makes the pass, and returns a value that JSON preserves.
     """
-    if num_tokens < LARGE:
+    if num_tokens < MIN_CACHED_TOKENS:
         return compute()
     # `Path.home` raises RuntimeError for a user without a home folder, as in some containers.
     with suppress(OSError, RuntimeError, ValueError, TypeError):

@@ -12,16 +12,16 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.windows.scan_cache import cached
+from fedlocal.data.windows.scan_cache import load_or_compute_scan
 from fedlocal.utils.reading import FileRefused
 
 Tokens = NDArray[np.integer[Any]]
 
 # Number of tokens that a pass reads at a time.
-BLOCK = 1 << 18
+BLOCK_TOKENS = 1 << 18
 # Resolution of file times in seconds: usually, and where a file system keeps whole seconds.
-_TICK = 0.02
-_COARSE_TICK = 2.0
+_TICK_SECONDS = 0.02
+_COARSE_TICK_SECONDS = 2.0
 
 
 class Stamp(NamedTuple):
@@ -46,7 +46,7 @@ class Stamp(NamedTuple):
         return cls(stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
 
 
-class Scan(NamedTuple):
+class TokenScan(NamedTuple):
     """The result of one pass over a file's tokens.
 
     Attributes:
@@ -71,32 +71,35 @@ class TokenStream:
         self.tokens = tokens
 
     @cached_property
-    def scan(self) -> Scan:
+    def scan(self) -> TokenScan:
         """The digest of the tokens and each block's token range, computed on first use."""
         return self._scan_tokens()
 
-    def _scan_tokens(self) -> Scan:
+    def _scan_tokens(self) -> TokenScan:
         """Compute the digest and each block's token range in one pass."""
         digest = hashlib.sha256(self.tokens.dtype.str.encode())
         lows = []
         highs = []
-        for start in range(0, len(self.tokens), BLOCK):
-            block = self.tokens[start : start + BLOCK]
+        for start in range(0, len(self.tokens), BLOCK_TOKENS):
+            block = self.tokens[start : start + BLOCK_TOKENS]
             self.check_unchanged()
             digest.update(block.data)
             lows.append(int(block.min()))
             highs.append(int(block.max()))
             self.release_pages()
         self.check_unchanged()
-        return Scan(digest.hexdigest(), lows, highs)
+        return TokenScan(digest.hexdigest(), lows, highs)
 
     def find_token_range(self, start: int, stop: int) -> tuple[int, int]:
         """Return the smallest and the largest of tokens[start:stop], reading two blocks at most."""
-        first = -(-start // BLOCK)
-        last = stop // BLOCK
+        first = -(-start // BLOCK_TOKENS)
+        last = stop // BLOCK_TOKENS
         candidates = [*self.scan.lows[first:last], *self.scan.highs[first:last]]
         self.check_unchanged()
-        for edge in (start, min(first * BLOCK, stop)), (max(last * BLOCK, start), stop):
+        for edge in (
+            (start, min(first * BLOCK_TOKENS, stop)),
+            (max(last * BLOCK_TOKENS, start), stop),
+        ):
             if len(tokens := self.tokens[slice(*edge)]):
                 candidates += int(tokens.min()), int(tokens.max())
         return min(candidates), max(candidates)
@@ -121,10 +124,10 @@ class MappedStream(TokenStream):
         self._stamp = stamp
         self._layout = f"{mapped.dtype.str} from byte {mapped.offset}"
 
-    def _scan_tokens(self) -> Scan:
+    def _scan_tokens(self) -> TokenScan:
         tokens = f"{len(self.tokens)} tokens of {self._layout}"
-        key = f"scan of {tokens} by {BLOCK} in {self._path}, {self._stamp}"
-        return Scan(*cached(key, len(self.tokens), super()._scan_tokens))
+        key = f"scan of {tokens} by {BLOCK_TOKENS} in {self._path}, {self._stamp}"
+        return TokenScan(*load_or_compute_scan(key, len(self.tokens), super()._scan_tokens))
 
     def check_unchanged(self) -> None:
         """Raise FileRefused if the file was written to; a map outlives deletion and renaming."""
@@ -146,7 +149,7 @@ class MappedStream(TokenStream):
 
 
 # A map holds a file descriptor, so the jobs of a sweep share it.
-_MAPPED = WeakValueDictionary[tuple[Path, Stamp, int | None, str], MappedStream]()
+_OPEN_STREAMS = WeakValueDictionary[tuple[Path, Stamp, int | None, str], MappedStream]()
 
 
 def open_mapped_stream(
@@ -158,15 +161,17 @@ def open_mapped_stream(
     """
     path = path.resolve()
     stamp = Stamp.from_path(path)
-    stream = _MAPPED.get((path, stamp, limit, layout))
+    stream = _OPEN_STREAMS.get((path, stamp, limit, layout))
     if stream is None:
         _wait_for_next_tick(stamp)
-        stream = _MAPPED[path, stamp, limit, layout] = MappedStream(map_file(), limit, path, stamp)
+        stream = _OPEN_STREAMS[path, stamp, limit, layout] = MappedStream(
+            map_file(), limit, path, stamp
+        )
     return stream
 
 
 def _wait_for_next_tick(stamp: Stamp) -> None:
     """Wait out the file system's time resolution, so that any later write changes the stamp."""
-    tick = _TICK if stamp.changed % 10**9 else _COARSE_TICK
+    tick = _TICK_SECONDS if stamp.changed % 10**9 else _COARSE_TICK_SECONDS
     if abs(age := (time.time_ns() - stamp.changed) / 1e9) < tick:
         time.sleep(tick - age)

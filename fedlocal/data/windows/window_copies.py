@@ -12,7 +12,7 @@ from fedlocal.utils.row_indices import Rows
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class WithCopies(WindowSource):
+class WindowSourceWithCopies(WindowSource):
     """A source's n token windows followed by m modified copies; `chosen` indexes all n + m.
 
     Attributes:

@@ -9,13 +9,13 @@ from typing import NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from fedlocal.data.windows.scan_cache import cached
-from fedlocal.data.windows.token_stream import BLOCK, Tokens, TokenStream
+from fedlocal.data.windows.scan_cache import load_or_compute_scan
+from fedlocal.data.windows.token_stream import BLOCK_TOKENS, Tokens, TokenStream
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import Rows, blocks
 
 
-class Span(NamedTuple):
+class TokenSpan(NamedTuple):
     """The tokens start..stop-1 of a stream, and their name in messages."""
 
     name: str
@@ -30,8 +30,10 @@ class Span(NamedTuple):
 
     def find(self, token: int) -> int:
         """Return the first position of a token that occurs in the span."""
-        firsts = range(0, len(self.tokens), BLOCK)
-        found = (first + np.flatnonzero(self.tokens[first:][:BLOCK] == token) for first in firsts)
+        firsts = range(0, len(self.tokens), BLOCK_TOKENS)
+        found = (
+            first + np.flatnonzero(self.tokens[first:][:BLOCK_TOKENS] == token) for first in firsts
+        )
         return int(next(filter(len, found))[0])
 
 
@@ -45,7 +47,7 @@ class WindowSource:
         chosen: Index of the window in each row of the table, [n]; None for all.
     """
 
-    spans: tuple[Span, ...]
+    spans: tuple[TokenSpan, ...]
     context: int
     chosen: Rows | None = None
 
@@ -99,7 +101,7 @@ class WindowSource:
             view = self._views[index][:, columns.start : columns.stop]
             result[in_span] = view[windows[in_span] - self._starts[index]]
             stream.check_unchanged()
-            if result.size > BLOCK // 2:
+            if result.size > BLOCK_TOKENS // 2:
                 stream.release_pages()
         return result
 
@@ -114,7 +116,7 @@ class WindowSource:
 
     def iterate_blocks(self, rows: range, columns: range) -> Iterator[tuple[slice, IntArray]]:
         """Read rows in consecutive blocks; yield (slice of `rows`, tokens [m, columns])."""
-        step = max(1, BLOCK // self.context)
+        step = max(1, BLOCK_TOKENS // self.context)
         for first in range(0, len(rows), step):
             part = rows[first : first + step]
             yield slice(first, first + step), self.read(np.arange(part.start, part.stop), columns)
@@ -143,7 +145,7 @@ class WindowSource:
             return [int(np.min(each)), int(np.max(each))]
 
         key = f"extremes of columns {columns} in {self.fingerprint}"
-        low, high = cached(key, len(self) * self.context, compute)
+        low, high = load_or_compute_scan(key, len(self) * self.context, compute)
         return low, high
 
     @cached_property

@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.windows.window_source import WindowSource
-from fedlocal.utils.memory import free_memory
+from fedlocal.utils.memory import read_available_memory
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # Bytes from which a read is reported, and compared with the free memory.
-_LARGE_READ = 1 << 26
+_LARGE_READ_BYTES = 1 << 26
 
 
 class WindowTable:
@@ -37,8 +37,8 @@ class WindowTable:
         self.width = len(columns)
         self.loaded: Tensor | None = None
         self._has_warned = False
-        number = next(_NUMBERS)
-        _TABLES[number] = self
+        number = next(_HANDLE_COUNTER)
+        _TABLES_BY_HANDLE[number] = self
         # Stands for the table in a trace, whose constants are tensors.
         self._handle = torch.tensor([number]).to(device)
 
@@ -89,9 +89,9 @@ class WindowTable:
         """Warn of a large read, and refuse one that takes more than half of the free memory."""
         needed = 8 * rows * self.width
         source = self.source
-        if needed <= _LARGE_READ:
+        if needed <= _LARGE_READ_BYTES:
             return
-        if needed > (free := free_memory()) / 2:
+        if needed > (free := read_available_memory()) / 2:
             fitting = int(free / 3 / needed * len(source) * source.context / len(source.spans))
             raise ValueError(
                 f"{source.spans[0].name}: {rows:,} windows are needed at once and take"
@@ -108,21 +108,21 @@ class WindowTable:
             )
 
 
-_NUMBERS = count()
-_TABLES: WeakValueDictionary[int, WindowTable] = WeakValueDictionary()
+_HANDLE_COUNTER = count()
+_TABLES_BY_HANDLE: WeakValueDictionary[int, WindowTable] = WeakValueDictionary()
 
 
 def _read_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
     """Read columns first..stop-1 of `rows` in the table `handle`, as the op `READ_WINDOWS`."""
-    return _TABLES[int(handle)]._gather_eagerly(rows, range(first, stop))
+    return _TABLES_BY_HANDLE[int(handle)]._gather_eagerly(rows, range(first, stop))
 
 
-def _shape_of_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
+def _read_windows_fake(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
     """Return an empty output; this is the fake kernel of `READ_WINDOWS`."""
     return rows.new_empty((*rows.shape, stop - first))
 
 
-def _windows_of_many(
+def _read_windows_vmap(
     info: Any, dims: Sequence[int | None], handle: Tensor, rows: Tensor, first: int, stop: int
 ) -> tuple[Tensor, int]:
     """Read windows for a batch of index tensors; this is the vmap rule of `READ_WINDOWS`."""
@@ -134,5 +134,5 @@ _LIBRARY = torch.library.Library("fedlocal", "FRAGMENT")
 _LIBRARY.define("read_windows(Tensor handle, Tensor rows, int first, int stop) -> Tensor")
 _LIBRARY.impl("read_windows", _read_windows, "CompositeExplicitAutograd")
 READ_WINDOWS = torch.ops.fedlocal.read_windows.default
-torch.library.register_fake(READ_WINDOWS, _shape_of_windows, lib=_LIBRARY)
-torch.library.register_vmap(READ_WINDOWS, _windows_of_many, lib=_LIBRARY)
+torch.library.register_fake(READ_WINDOWS, _read_windows_fake, lib=_LIBRARY)
+torch.library.register_vmap(READ_WINDOWS, _read_windows_vmap, lib=_LIBRARY)

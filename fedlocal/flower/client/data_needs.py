@@ -8,7 +8,7 @@ from fedlocal.objective.checks.batch_checks import list_running_statistics
 from fedlocal.rounds.simulation import Simulation
 
 
-def check_data_needs(sim: AnySimulation, client: int) -> None:
+def check_server_assumptions(sim: AnySimulation, client: int) -> None:
     """Raise Refused if the site's data contradict what the server assumes without seeing them.
 
     The server assumes which model buffers change in training, and how many steps an epoch has.

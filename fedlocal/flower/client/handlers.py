@@ -12,57 +12,57 @@ from torch import OutOfMemoryError
 from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.flower.client.masked_replies import (
     load_run_masker,
-    new_offer,
+    rotate_key_offer,
 )
 from fedlocal.flower.client.method_node import MethodNode
-from fedlocal.flower.client.node_build import node_of
+from fedlocal.flower.client.node_build import get_or_build_node
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.client.responder import SiteTask
 from fedlocal.flower.client.site_split import SiteSplit
-from fedlocal.flower.client.slot_responder import SlotResponder
+from fedlocal.flower.client.slot_responder import StrategyResponder
 from fedlocal.flower.code_digest import digest_code
 from fedlocal.flower.event_log import (
-    add_time,
+    add_timestamp,
     append_error,
     append_event,
     list_causes,
     record_site_warnings,
 )
 from fedlocal.flower.handshake import (
-    OTHER_CODE,
-    explain_server_version,
+    CODE_MISMATCH_WARNING,
+    encode_handshake_reply,
+    explain_version_mismatch,
     read_code_digest,
-    read_token,
-    write_greeting,
+    read_run_token,
 )
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import LostError, Node, StaleError
-from fedlocal.flower.node_data import DATA, DataHistory, write_expected_data
+from fedlocal.flower.node_data import DATA, DataHistory, encode_expected_data
 from fedlocal.flower.node_file import DamagedState, load_records, save_records
 from fedlocal.flower.node_models import CLOSING
 from fedlocal.flower.records import (
     TrainRequest,
-    read_run_spec,
-    read_train_request,
-    write_answer,
+    decode_run_spec,
+    decode_train_request,
+    encode_reply,
 )
 from fedlocal.flower.refusals import (
-    BROKEN,
-    DIFFERENT,
+    DATA_CHANGED,
     HOOK_FAILED,
-    LOST,
-    OTHER_DATA,
-    STALE,
+    LOST_STATE,
+    REQUEST_FAILED,
+    RUN_MISMATCH,
+    STALE_MODEL,
     HookFailed,
     Refused,
     add_sender,
+    encode_refusal,
     log_and_redact_error,
     mark_data_fault,
     mark_transient,
-    write_refusal,
 )
-from fedlocal.flower.run_parts import explain_mismatch
-from fedlocal.flower.secure.messages import NEW_OFFER, write_masked
+from fedlocal.flower.run_parts import explain_run_mismatch
+from fedlocal.flower.secure.messages import NEW_OFFER, encode_masked_reply
 from fedlocal.flower.split_status import RECORDED, add_split_status
 from fedlocal.flower.transport import Machine
 from fedlocal.flower.used_files import track_files
@@ -72,7 +72,7 @@ from fedlocal.rounds.simulation import Simulation, find_schedule_round
 from fedlocal.utils.determinism import use_cudnn_mode
 from fedlocal.utils.device import describe_device
 
-_TRANSIENT = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError
+_TRANSIENT_ERRORS = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError
 
 
 def answer(
@@ -84,10 +84,10 @@ def answer(
         The content of the reply, and the records that the node stores until the next message.
     """
     with record_site_warnings(site.folder, is_new_run=node_request.kind == "query"):
-        return _build_and_answer(node_request, site, limits)
+        return _build_node_and_handle(node_request, site, limits)
 
 
-def _build_and_answer(
+def _build_node_and_handle(
     node_request: NodeRequest, site: OwnSite, limits: Limits
 ) -> tuple[RecordDict, RecordDict]:
     """Build the run's node and handle the message; return the reply and the records to store."""
@@ -97,20 +97,20 @@ def _build_and_answer(
         state = Path(node_request.state or Path(limits.folder, "state"), "budget")
         node_request = node_request._replace(state=str(state))
     try:
-        node, digest, deterministic, split = node_of(node_request, limits)
+        node, digest, deterministic, split = get_or_build_node(node_request, limits)
     except Refused as error:
         _log_refusal(site, node_request, str(error))
-        refusal = add_sender(write_refusal(DIFFERENT, str(error)), site.name)
+        refusal = add_sender(encode_refusal(RUN_MISMATCH, str(error)), site.name)
         # A refusal by a rule has no cause.
         if node_request.data and error.__cause__ is not None:
             append_error(site.folder, error.__cause__)
             _mark_read_error(refusal, error)
         return refusal, node_request.kept
     with use_cudnn_mode(deterministic):
-        return answer_as(node, digest, node_request, site, limits, split)
+        return handle_with_node(node, digest, node_request, site, limits, split)
 
 
-def answer_as(
+def handle_with_node(
     node: Node | MethodNode,
     digest: str,
     node_request: NodeRequest,
@@ -133,29 +133,31 @@ def answer_as(
     """
     stored_records = RecordDict(dict(node_request.kept))
     try:
-        digests = [digest, read_run_spec(node_request.content).digest]
-        if reason := explain_mismatch(node.sim, digests, node_request.content, stored_records):
-            reply = write_refusal(DIFFERENT, reason)
+        digests = [digest, decode_run_spec(node_request.content).digest]
+        if reason := explain_run_mismatch(node.sim, digests, node_request.content, stored_records):
+            reply = encode_refusal(RUN_MISMATCH, reason)
             # After any other message, the server sends a handshake, which may still succeed.
             if node_request.kind == "query":
                 _log_refusal(site, node_request, reason)
         else:
-            reply = _reply(node, node_request._replace(kept=stored_records), site, limits, split)
+            reply = _dispatch_request(
+                node, node_request._replace(kept=stored_records), site, limits, split
+            )
     except StaleError as error:
-        reply = write_refusal(STALE, str(error))
+        reply = encode_refusal(STALE_MODEL, str(error))
     except (LostError, DamagedState) as error:
-        reply = write_refusal(LOST, str(error))
+        reply = encode_refusal(LOST_STATE, str(error))
     except HookFailed as error:
         append_error(site.folder, error.__cause__ or error)
         # A site that cannot write its model does not make a finished run fail.
-        cause = BROKEN if CLOSING in node_request.content else HOOK_FAILED
-        reply = write_refusal(cause, str(error))
+        cause = REQUEST_FAILED if CLOSING in node_request.content else HOOK_FAILED
+        reply = encode_refusal(cause, str(error))
     except Refused as error:
-        _log(site, f"this site refuses the request: {error}")
-        reply = write_refusal(error.cause, str(error))
+        _log_site_event(site, f"this site refuses the request: {error}")
+        reply = encode_refusal(error.cause, str(error))
     except Exception as error:
         append_error(site.folder, error)
-        reply = write_refusal(BROKEN, _explain_failure(node, error))
+        reply = encode_refusal(REQUEST_FAILED, _explain_failure(node, error))
         if is_read_error(error):
             _mark_read_error(reply, error)
     if node_request.kind == "query":
@@ -165,14 +167,14 @@ def answer_as(
 
 def _log_refusal(site: OwnSite, node_request: NodeRequest, reason: str) -> None:
     """Log why the site refuses a run; a version mismatch takes precedence over `reason`."""
-    reason = explain_server_version(node_request.content) or reason
-    _log(site, f"this site refuses the run: {reason}")
+    reason = explain_version_mismatch(node_request.content) or reason
+    _log_site_event(site, f"this site refuses the run: {reason}")
 
 
 def _mark_read_error(refusal: RecordDict, error: Exception) -> None:
     """Mark a refusal as transient (out of memory, storage outage), or else as a data fault."""
     for cause in list_causes(error):
-        if isinstance(cause, _TRANSIENT) or getattr(cause, "errno", None) == ESTALE:
+        if isinstance(cause, _TRANSIENT_ERRORS) or getattr(cause, "errno", None) == ESTALE:
             mark_transient(refusal)
             return
     mark_data_fault(refusal)
@@ -191,7 +193,7 @@ def _explain_failure(node: Node | MethodNode, error: Exception) -> str:
     return f"the message cannot be read: {error}"
 
 
-def _reply(
+def _dispatch_request(
     node: Node | MethodNode,
     node_request: NodeRequest,
     site: OwnSite,
@@ -206,10 +208,10 @@ def _reply(
     num_rows = 0
     data_version = 0
     outline = node.outline
-    report = partial(_log, site)
+    report = partial(_log_site_event, site)
     if node.data_digest:
-        history = _load_history(node, node_request)
-        num_rows = _held(node.sim, node_request.partition)
+        history = _load_data_history(node, node_request)
+        num_rows = _count_client_examples(node.sim, node_request.partition)
         if split is not None and node_request.kind == "query":
             status = split.handle_handshake(
                 node_request, node.data_digest, not history.is_empty, report
@@ -220,33 +222,33 @@ def _reply(
             data_version = history.register_version(node.data_digest, num_rows, report)
     if node_request.kind == "query":
         if read_code_digest(content) != digest_code():
-            report(f"warning: this site {OTHER_CODE}")
+            report(f"warning: this site {CODE_MISMATCH_WARNING}")
         machine = Machine(0, node_request.partition, node_request.num_partitions, num_rows, outline)
         device = describe_device(get_device(node.sim))
-        return write_greeting(machine, device, data_version, keeps_models=bool(site.folder))
+        return encode_handshake_reply(machine, device, data_version, keeps_models=bool(site.folder))
     if masker is not None and NEW_OFFER in content:
-        return write_masked([], new_offer(masker, stored_records))
+        return encode_masked_reply([], rotate_key_offer(masker, stored_records))
     is_closing = CLOSING in content
     if (
         num_rows
         and not is_closing
-        and content.config_records[DATA] != write_expected_data(num_rows, data_version)
+        and content.config_records[DATA] != encode_expected_data(num_rows, data_version)
     ):
-        return write_refusal(OTHER_DATA, f"its data have changed, and now have {num_rows} rows")
+        return encode_refusal(DATA_CHANGED, f"its data have changed, and now have {num_rows} rows")
     if split is not None and not is_closing:
         if not split.is_usable(node_request, node.data_digest):
-            return write_refusal(OTHER_DATA, "it cannot tell which of its rows are held out")
+            return encode_refusal(DATA_CHANGED, "it cannot tell which of its rows are held out")
         split.save(node_request, report)
         if history is not None and history.is_empty:
             history.register_version(node.data_digest, num_rows, report)
-    request = read_train_request(content)
+    request = decode_train_request(content)
     file = Path(node_request.state) / f"{request.run}.npz" if node_request.state else None
     old_records = load_records(file) if file else stored_records
     task = SiteTask(node_request, request, old_records, masker, site, limits)
-    responder = SlotResponder(node) if isinstance(node, Node) else node
+    responder = StrategyResponder(node) if isinstance(node, Node) else node
     if is_closing and site.folder:
         responder.save_models(task)
-        return write_answer([b"\1"] * len(request.delivery.plan.members))
+        return encode_reply([b"\1"] * len(request.delivery.plan.members))
     reply, new_records, losses, scores = responder.respond(task)
     if history is not None:
         history.record_used_files(data_version)
@@ -255,7 +257,7 @@ def _reply(
     elif new_records is not None:
         stored_records.update(new_records)
     if new_records is not None and len(request.delivery.plan.members) and (site.folder or num_rows):
-        _log(site, _describe_round(request, node.sim, losses))
+        _log_site_event(site, _describe_round(request, node.sim, losses))
     if num_rows:
         for score in scores:
             append_event(site.folder, _describe_score(request, score))
@@ -279,21 +281,21 @@ def _describe_round(request: TrainRequest, sim: AnySimulation, losses: Sequence[
     return f"run {request.run[:8]}  round {index + 1}/{sim.rounds}{loss}"
 
 
-def _log(site: OwnSite, text: str) -> None:
+def _log_site_event(site: OwnSite, text: str) -> None:
     """Write a dated line to the node's output and to the log in its folder."""
-    print(add_time(text), flush=True)
+    print(add_timestamp(text), flush=True)
     append_event(site.folder, text)
 
 
-def _load_history(node: Node | MethodNode, node_request: NodeRequest) -> DataHistory:
+def _load_data_history(node: Node | MethodNode, node_request: NodeRequest) -> DataHistory:
     """Load the history of the versions of local data that the node has used in this run."""
     # Masked and private runs refuse all changed data.
     file_tracker = None if node.is_masked or node.sim.account is not None else track_files(node.sim)
-    run = read_token(node_request.content)
+    run = read_run_token(node_request.content)
     return DataHistory(run, node_request.state, node_request.kept, file_tracker)
 
 
-def _held(sim: AnySimulation, client: int) -> int:
+def _count_client_examples(sim: AnySimulation, client: int) -> int:
     """Count the examples of a client, including its held-out examples."""
     held_out = 0 if sim.client_test is None else len(sim.client_test.rows[client])
     return len(sim.clients.examples(client)) + held_out

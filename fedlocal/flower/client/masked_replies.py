@@ -8,29 +8,29 @@ from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
 from fedlocal.flower.client.method_node import MethodNode
-from fedlocal.flower.client.node_request import NodeRequest, OwnSite, read_continuation
+from fedlocal.flower.client.node_request import NodeRequest, OwnSite, read_lost_sites
 from fedlocal.flower.client.private_site import has_site_noise
-from fedlocal.flower.client.sum_history import check_same_weights, record_round
-from fedlocal.flower.handshake import read_token
+from fedlocal.flower.client.sum_history import check_same_weights, record_masked_round
+from fedlocal.flower.handshake import read_run_token
 from fedlocal.flower.limits.settings import Limits
-from fedlocal.flower.node import FRESH, Node, NodeState, StaleError
+from fedlocal.flower.node import NO_ROUND, Node, NodeState, StaleError
 from fedlocal.flower.records import TrainRequest, read_restart_seed
-from fedlocal.flower.refusals import OUT_OF_RANGE, Declined, Refused, write_refusal
+from fedlocal.flower.refusals import OUT_OF_RANGE, Declined, Refused, encode_refusal
 from fedlocal.flower.secure.lost_sites import (
-    FULL_BATCHES,
+    FULL_BATCH_REASON,
     explain_repeated_batches,
     has_full_batch_client,
     list_remaining_clients,
 )
 from fedlocal.flower.secure.masks import Masker
-from fedlocal.flower.secure.messages import Terms, read_terms, write_masked
+from fedlocal.flower.secure.messages import MaskedSumTerms, encode_masked_reply, read_terms
 from fedlocal.flower.secure.sign_updates import has_sign_updates
 from fedlocal.flower.secure.site_keys import load_masker
 from fedlocal.flower.secure.summands import (
-    OF_METHOD,
-    Summands,
-    build_gradient_summands,
-    build_upload_summands,
+    STRATEGY_WEIGHTS_ROW,
+    MaskedSumLayout,
+    build_gradient_sum_layout,
+    build_upload_sum_layout,
     select_summed_tensors,
 )
 from fedlocal.rounds.reset_buffers import is_optimizer_state_reset
@@ -39,7 +39,7 @@ from fedlocal.utils.arrays import FloatArray
 from fedlocal.vectors.trees import Tree
 
 # Name of the record with the site's one-time private key, which stays in the SuperNode's memory.
-SECRET = "mask-secret"
+MASK_SECRET_RECORD = "mask-secret"
 
 
 def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite) -> Masker | None:
@@ -62,8 +62,8 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
             "the run would send its scores unmasked, which its rule allow.scores forbids; give"
             " evaluate.clients=false, or set scores = true under [allow] in its node.toml"
         )
-    run = read_token(request.content)
-    original_sites, lost = read_continuation(request.content)
+    run = read_run_token(request.content)
+    original_sites, lost = read_lost_sites(request.content)
     remaining = [name for partition, name in enumerate(original_sites) if partition not in lost]
     try:
         return load_masker(site.keys, request.partition, request.num_partitions, run, remaining)
@@ -71,15 +71,15 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
         raise Refused(str(error)) from error
 
 
-def new_offer(masker: Masker, stored_records: RecordDict) -> bytes:
+def rotate_key_offer(masker: Masker, stored_records: RecordDict) -> bytes:
     """Generate a one-time key pair; store the private key and return the signed public key."""
     secret, offer = masker.generate_key_offer()
-    stored_records[SECRET] = ConfigRecord({"secret": secret, "offer": offer})
+    stored_records[MASK_SECRET_RECORD] = ConfigRecord({"secret": secret, "offer": offer})
     return offer
 
 
 @dataclass(frozen=True)
-class AgreedSum:
+class MaskedSumSession:
     """A validated secure aggregation request, with the keys that mask the site's reply.
 
     Attributes:
@@ -93,7 +93,7 @@ class AgreedSum:
     """
 
     masker: Masker
-    terms: Terms
+    terms: MaskedSumTerms
     site_weights: FloatArray
     pair_keys: dict[int, bytes]
     node: Node
@@ -104,28 +104,30 @@ class AgreedSum:
         assert uploads is not None
         sim = self.node.sim
         return self._build_masked_reply(
-            build_upload_summands(sim), select_summed_tensors(sim, uploads), uploads.targets
+            build_upload_sum_layout(sim), select_summed_tensors(sim, uploads), uploads.targets
         )
 
     def mask_gradients(self, gradients: Tensor) -> RecordDict:
         """Return the reply with the masked sum of the clients' gradients [n, P]."""
-        return self._build_masked_reply(build_gradient_summands(self.node.sim), gradients)
+        return self._build_masked_reply(build_gradient_sum_layout(self.node.sim), gradients)
 
-    def _build_masked_reply(self, summands: Summands, rows: Tree, targets: Tree = ()) -> RecordDict:
+    def _build_masked_reply(
+        self, summands: MaskedSumLayout, rows: Tree, targets: Tree = ()
+    ) -> RecordDict:
         """Return a reply with the masked weighted sum of `rows`, or a refusal on overflow."""
         try:
             parts = summands.encode(rows, self.site_weights, targets)
         except OverflowError as error:
-            return write_refusal(OUT_OF_RANGE, str(error))
+            return encode_refusal(OUT_OF_RANGE, str(error))
         self.masker.mask(parts, self.pair_keys)
-        return write_masked(
-            parts, new_offer(self.masker, self.stored_records), self.terms.to_bytes()
+        return encode_masked_reply(
+            parts, rotate_key_offer(self.masker, self.stored_records), self.terms.to_bytes()
         )
 
 
 def accept_sum_request(
     masker: Masker, node: Node, message: NodeRequest, request: TrainRequest
-) -> AgreedSum:
+) -> MaskedSumSession:
     """Validate a request for a masked sum, and derive the site's pairwise mask keys.
 
     Raises:
@@ -136,14 +138,14 @@ def accept_sum_request(
     stored_records = message.kept
     if message.kind != "train" or not np.array_equal(plan.members, node.clients):
         raise Refused("it sends only masked sums of the updates or gradients of all its clients")
-    _, lost = read_continuation(message.content)
+    _, lost = read_lost_sites(message.content)
     clients = list_remaining_clients(len(node.sim.clients), message.num_partitions, lost)
     terms = read_terms(message.content, len(masker.roster.keys), len(clients))
-    secret_record: Any = stored_records.config_records.get(SECRET, {})
+    secret_record: Any = stored_records.config_records.get(MASK_SECRET_RECORD, {})
     if secret_record.get("offer") != terms.offers[masker.partition]:
         raise StaleError("its mask key is used up, or was lost in a restart")
     # Two messages under one mask would reveal their difference.
-    del stored_records[SECRET]
+    del stored_records[MASK_SECRET_RECORD]
     # Masks cancel only between sites that have received the same settings, model and weights.
     settings = *request.run_spec, read_restart_seed(message.content), lost
     round_description = repr(
@@ -152,16 +154,16 @@ def accept_sum_request(
     context = b"".join([round_description, terms.to_bytes(), *request.delivery.payloads])
     pair_keys = masker.derive_pair_keys(secret_record["secret"], terms.offers, context)
     weights = terms.weights[:, clients.searchsorted(node.clients)]
-    return AgreedSum(masker, terms, weights, pair_keys, node, stored_records)
+    return MaskedSumSession(masker, terms, weights, pair_keys, node, stored_records)
 
 
-def check_weights(session: AgreedSum, request: TrainRequest, limits: Limits) -> None:
+def check_sum_weights(session: MaskedSumSession, request: TrainRequest, limits: Limits) -> None:
     """Raise Declined if a masked sum's aggregation weights are known to expose a site's update."""
     sim = session.node.sim
     delivery = request.delivery
     weights = session.terms.weights
-    is_reset = is_optimizer_state_reset(sim.strategy) or (delivery.counted_rounds == FRESH).any()
-    is_unequal = np.ptp(weights[OF_METHOD]) > 0
+    is_reset = is_optimizer_state_reset(sim.strategy) or (delivery.counted_rounds == NO_ROUND).any()
+    is_unequal = np.ptp(weights[STRATEGY_WEIGHTS_ROW]) > 0
     if (
         is_unequal
         and is_reset
@@ -178,7 +180,7 @@ def check_weights(session: AgreedSum, request: TrainRequest, limits: Limits) -> 
 
 
 def begin_masked_round(
-    session: AgreedSum,
+    session: MaskedSumSession,
     state: NodeState,
     request: TrainRequest,
     content: RecordDict,
@@ -191,10 +193,10 @@ def begin_masked_round(
     """
     node = session.node
     roster = session.masker.roster
-    original_sites, lost = read_continuation(content)
+    original_sites, lost = read_lost_sites(content)
     if lost and has_full_batch_client(node.sim, node.clients):
-        raise Declined(FULL_BATCHES)
-    last_round_with_others = record_round(
+        raise Declined(FULL_BATCH_REASON)
+    last_round_with_others = record_masked_round(
         node_folder, node, request, roster, original_sites or roster.keys, int(state.rounds.max())
     )
     # Control variates that were computed with other sites do not add up to the server's.

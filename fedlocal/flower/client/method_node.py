@@ -22,15 +22,15 @@ from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.client.responder import Responder, Response, SiteTask
 from fedlocal.flower.limits.required_settings import check_requested_values
 from fedlocal.flower.method_payloads import (
-    NOTHING,
-    read_payload,
-    write_payload,
-    write_set_scores,
-    write_update,
+    EMPTY_PAYLOAD,
+    decode_payload,
+    encode_payload,
+    encode_set_scores,
+    encode_update,
 )
-from fedlocal.flower.node import FRESH, LostError
+from fedlocal.flower.node import NO_ROUND, LostError
 from fedlocal.flower.node_models import write_models
-from fedlocal.flower.records import TrainRequest, read_request_positions, write_answer
+from fedlocal.flower.records import TrainRequest, encode_reply, read_batch_positions
 from fedlocal.flower.refusals import HookFailed, log_and_redact_error
 from fedlocal.methods.clients import ClientRunner
 from fedlocal.methods.errors import MethodError
@@ -42,8 +42,8 @@ from fedlocal.runs.results.method_files import list_trained_names
 from fedlocal.utils.arrays import IntArray
 
 # Names of the records with the states, and with the token of their run.
-STATES = "method states"
-RUN = "method run"
+STATES_RECORD = "method states"
+RUN_RECORD = "method run"
 
 
 @dataclass(frozen=True, eq=False)
@@ -69,7 +69,7 @@ class MethodNode(Responder):
         if task.request.delivery.plan.scores:
             return self._score_clients(task.request, task.records)
         check_requested_values(self.sim, task.request.delivery.plan, task.limits)
-        positions = read_request_positions(task.message.content, self.sim.batch_order)
+        positions = read_batch_positions(task.message.content, self.sim.batch_order)
         return self._train_clients(task.request, task.records, positions)
 
     def _train_clients(
@@ -94,22 +94,27 @@ class MethodNode(Responder):
             position = 0 if positions is None else int(positions[row])
             with self._wrap_hook_errors():
                 update = self._runner.train(client, steps, message, stored, position)
-            payloads.append(write_update(update, index + 1))
+            payloads.append(encode_update(update, index + 1))
             if LOCAL_LOSS in update.logs:
                 losses.append(update.logs[LOCAL_LOSS])
             old_states = states.get(client, {})
-            states[client] = {} if counted == FRESH else {counted: old_states[counted]}
+            states[client] = {} if counted == NO_ROUND else {counted: old_states[counted]}
             if update.stored is not None:
-                states[client][index] = Array(np.frombuffer(write_payload(update.stored), np.uint8))
+                states[client][index] = Array(
+                    np.frombuffer(encode_payload(update.stored), np.uint8)
+                )
         arrays = {
             f"{client_id} {round_index}": array
             for client_id, by_round in states.items()
             for round_index, array in by_round.items()
         }
         new_records = RecordDict(
-            {STATES: ArrayRecord(arrays), RUN: ConfigRecord({RUN: request.run})}
+            {
+                STATES_RECORD: ArrayRecord(arrays),
+                RUN_RECORD: ConfigRecord({RUN_RECORD: request.run}),
+            }
         )
-        return Response(write_answer(payloads), new_records, losses)
+        return Response(encode_reply(payloads), new_records, losses)
 
     def _score_clients(self, request: TrainRequest, records: RecordDict) -> Response:
         """Score each requested client with the received model, or else with its personal model."""
@@ -121,12 +126,12 @@ class MethodNode(Responder):
         ):
             with self._wrap_hook_errors():
                 scores = self._runner.score(
-                    client, round_number, None if model == NOTHING else model, stored
+                    client, round_number, None if model == EMPTY_PAYLOAD else model, stored
                 )
-            payloads.append(write_set_scores(scores))
+            payloads.append(encode_set_scores(scores))
             if "client" in scores:
                 client_scores.append(scores["client"])
-        return Response(write_answer(payloads), scores=client_scores)
+        return Response(encode_reply(payloads), scores=client_scores)
 
     def save_models(self, task: SiteTask) -> None:
         request = task.request
@@ -142,7 +147,7 @@ class MethodNode(Responder):
     def _load_model(self, client: int, model: Packed, stored: Packed | None) -> nn.Module:
         """Return the global model, or the client's personal model if the message has none."""
         with self._wrap_hook_errors():
-            if model == NOTHING:
+            if model == EMPTY_PAYLOAD:
                 return self._runner.load(client, stored)[0]
             return self._runner.load_global_model(model)
 
@@ -160,11 +165,11 @@ class MethodNode(Responder):
         for (client, counted), row in zip(members, delivery.model_indices.tolist(), strict=True):
             if client not in self.clients or row not in range(len(delivery.payloads)):
                 raise ValueError(f"it asks for client {client}, which is not on this node")
-            if counted != FRESH and counted not in states.get(client, ()):
+            if counted != NO_ROUND and counted not in states.get(client, ()):
                 raise LostError(f"this node has lost the state that client {client} keeps")
-            stored = None if counted == FRESH else states[client][counted].numpy().tobytes()
-            state = None if stored is None else read_payload(stored)[0]
-            yield client, counted, read_payload(delivery.payloads[row])[0], state
+            stored = None if counted == NO_ROUND else states[client][counted].numpy().tobytes()
+            state = None if stored is None else decode_payload(stored)[0]
+            yield client, counted, decode_payload(delivery.payloads[row])[0], state
 
     @contextmanager
     def _wrap_hook_errors(self) -> Iterator[None]:
@@ -196,8 +201,8 @@ def _split_error_location(error: Exception) -> tuple[str, str]:
 def _read_states(records: RecordDict, run: str) -> dict[int, dict[int, Array]]:
     """Return a run's stored states, by client and then by the round that produced them."""
     states: dict[int, dict[int, Array]] = {}
-    if records.config_records.get(RUN, {}).get(RUN) == run:
-        for key, array in records.array_records[STATES].items():
+    if records.config_records.get(RUN_RECORD, {}).get(RUN_RECORD) == run:
+        for key, array in records.array_records[STATES_RECORD].items():
             client, index = map(int, key.split())
             states.setdefault(client, {})[index] = array
     return states

@@ -15,44 +15,48 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.scoring import build_scoring
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.examples import is_read_error
-from fedlocal.data.loaders.nodes.setup_checks import LOADING_NOTE, OwnTableError, SetupError
-from fedlocal.data.loaders.nodes.site_function import NO_FUNCTION, parse_function_path
+from fedlocal.data.loaders.nodes.setup_checks import LOADING_ERROR_NOTE, OwnTableError, SetupError
+from fedlocal.data.loaders.nodes.site_function import TABLE_REQUIRED_MESSAGE, parse_function_path
 from fedlocal.data.pixels import IMAGENET
-from fedlocal.data.tables.machines.agreement import outline
+from fedlocal.data.tables.machines.agreement import build_data_outline
 from fedlocal.data.tables.machines.schema import add_schema
-from fedlocal.data.tables.preparation import COLUMNS
-from fedlocal.flower.client.data_needs import check_data_needs
+from fedlocal.data.tables.preparation import COLUMNS_FILE
+from fedlocal.flower.client.data_needs import check_server_assumptions
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.client.private_site import (
-    add_site_noise,
-    check_budget_order,
+    check_budget_batch_order,
     check_budget_run,
+    enable_site_dp_sgd,
     get_site_gradients,
     read_budget_table,
 )
-from fedlocal.flower.client.site_split import SiteSplit, build_with_split, locate_record
+from fedlocal.flower.client.site_split import SiteSplit, build_with_split, locate_split_file
 from fedlocal.flower.event_log import list_causes
 from fedlocal.flower.handshake import is_new_site
-from fedlocal.flower.limits.least_rows import check_loss_weights, check_scored_rows, check_scoring
+from fedlocal.flower.limits.least_rows import (
+    check_ignored_targets,
+    check_loss_weights,
+    check_scored_rows,
+)
 from fedlocal.flower.limits.required_settings import (
-    NOISE,
+    NOISE_SETTING,
     check_batch_sizes,
-    check_preparation,
+    check_pinned_preprocessing,
     check_required_settings,
-    check_value,
+    check_required_value,
 )
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import Node, list_partition_clients
-from fedlocal.flower.records import read_run_spec
+from fedlocal.flower.records import decode_run_spec
 from fedlocal.flower.refusals import CANNOT_BUILD, CANNOT_READ, Refused, log_and_redact_error
 from fedlocal.flower.run_parts import digest_shared_run
-from fedlocal.flower.runtime import is_masked
-from fedlocal.flower.site_scoring import describe_decision
+from fedlocal.flower.runtime import has_secure_aggregation
+from fedlocal.flower.site_scoring import encode_inferred_scoring
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.runs.checkpoints.fingerprint import examples_digest
-from fedlocal.utils.escaping import visible
+from fedlocal.runs.checkpoints.fingerprint import digest_examples
+from fedlocal.utils.escaping import escape_controls
 
 
 class BuiltNode(NamedTuple):
@@ -71,7 +75,7 @@ class BuiltNode(NamedTuple):
     split: SiteSplit | None
 
 
-def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
+def get_or_build_node(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
     """Build the node for a message's run, or return the cached one.
 
     Raises:
@@ -82,17 +86,17 @@ def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
     columns = limits.preparation or request.columns
     if reads_data := request.kind == "query" and request.data:
         # A run starts from the current data, not from data that an earlier run has cached.
-        forget_nodes()
+        clear_node_caches()
     try:
-        overrides = read_run_spec(request.content).overrides
-        split_file = locate_record(request) if request.data else None
+        overrides = decode_run_spec(request.content).overrides
+        split_file = locate_split_file(request) if request.data else None
         if (
             split_file is not None
             and reads_data
             and is_new_site(request.content, request.partition)
         ):
             split_file.unlink(missing_ok=True)
-        built = _node(
+        built = _build_cached_node(
             overrides,
             request.partition,
             request.num_partitions,
@@ -106,28 +110,30 @@ def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
         raise
     except Exception as error:
         if request.data:
-            reason = _explain_without_data(error, request, columns)
+            reason = _redact_build_error(error, request, columns)
         elif isinstance(error, KeyError | ValueError | ConfigError):
             reason = f"{CANNOT_BUILD}{error}"
         else:
             raise
         raise Refused(reason) from error
     if reads_data:
-        job, _, _ = _job(overrides, request.partition, data, classes, columns, limits, split_file)
+        job, _, _ = _build_cached_job(
+            overrides, request.partition, data, classes, columns, limits, split_file
+        )
         if overview := job.overview:
             for line in overview.format_table():
-                print(visible(line), flush=True)
+                print(escape_controls(line), flush=True)
     return built
 
 
-def forget_nodes() -> None:
+def clear_node_caches() -> None:
     """Clear the caches, so that the next message rebuilds its node."""
-    for cached in (_job, _node, restarted):
+    for cached in (_build_cached_job, _build_cached_node, reseed_node):
         cached.cache_clear()
 
 
 @lru_cache(maxsize=4)
-def _job(
+def _build_cached_job(
     overrides: str,
     partition: int,
     data: str,
@@ -161,18 +167,18 @@ def _job(
         _refuse_table_preprocessing(cfg, limits)
     check_required_settings(composed, limits)
     if limits.preparation:
-        check_preparation(cfg.dataset, limits)
+        check_pinned_preprocessing(cfg.dataset, limits)
     if limits.least_rows and cfg.get("loss") and not limits.epsilon:
         check_loss_weights(cfg.loss, limits.least_rows)
     if limits.epsilon:
-        check_budget_order(cfg.batch_order)
+        check_budget_batch_order(cfg.batch_order)
         table = read_budget_table(data, limits)
         return _build_on_placeholders(cfg, partition, table, limits), table, None
     if split_file is None:
         return build(cfg), None, None
     files = {"own": data, "own_classes": classes or None, "columns": columns or None}
     options = {"own_options": select_opening_options(cfg)} if is_function else {}
-    build_job = partial(_build_at_site, cfg, own_client=partition, **files, **options)
+    build_job = partial(_build_site_job, cfg, own_client=partition, **files, **options)
     job, split = build_with_split(build_job, partition, split_file, limits.least_rows)
     return job, None, split
 
@@ -180,7 +186,7 @@ def _job(
 def _refuse_table_preprocessing(cfg: DictConfig, limits: Limits) -> None:
     """Refuse table preprocessing, which a site's data function would not apply."""
     if limits.preparation:
-        raise Refused(NO_FUNCTION)
+        raise Refused(TABLE_REQUIRED_MESSAGE)
     if cfg.dataset.get("columns") or cfg.dataset.get("preparation"):
         raise Refused(
             "its data come from a function, which applies neither dataset.columns nor"
@@ -192,14 +198,14 @@ def _build_on_placeholders(cfg: DictConfig, partition: int, table: Dataset, limi
     """Build a job on placeholder rows, using only the table's shape and number of classes."""
     rows, *shape = table.x_train.shape
     sizes = [rows if client == partition else 1 for client in range(cfg.dataset.num_clients)]
-    job = _build_at_site(
+    job = _build_site_job(
         cfg, own=None, sizes=sizes, input_shape=shape, num_classes=table.num_classes
     )
     check_budget_run(job.simulation, table, limits)
     return replace(job, preparation=table.preparation, overview=table.overview)
 
 
-def _build_at_site(cfg: DictConfig, **dataset: object) -> Job:
+def _build_site_job(cfg: DictConfig, **dataset: object) -> Job:
     """Build a job with these dataset settings, and without the server-only settings."""
     with open_dict(cfg.dataset):
         cfg.dataset.update(dataset | {"test": None})
@@ -216,7 +222,7 @@ def _build_at_site(cfg: DictConfig, **dataset: object) -> Job:
 
 
 @lru_cache(maxsize=64)
-def _node(
+def _build_cached_node(
     overrides: str,
     partition: int,
     num_partitions: int,
@@ -229,10 +235,12 @@ def _node(
     """Build and cache a partition's node, and check its run against the site's limits."""
     # Nodes in one process share the dataset, except data of their own.
     owner = partition if data else 0
-    job, table, split = _job(overrides, owner, data, classes, columns, limits, split_file)
+    job, table, split = _build_cached_job(
+        overrides, owner, data, classes, columns, limits, split_file
+    )
     sim = job.simulation
     if data:
-        check_data_needs(sim, partition)
+        check_server_assumptions(sim, partition)
     clients = list_partition_clients(len(sim.clients), partition, num_partitions)
     check_batch_sizes(sim, clients, limits)
     if isinstance(sim, MethodSimulation):
@@ -243,29 +251,29 @@ def _node(
             clients,
             preprocessing=job.preparation,
             image_format=job.images,
-            is_masked=is_masked(job),
+            is_masked=has_secure_aggregation(job),
         )
     if data:
         tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
         rows = (sim.clients.x, sim.clients.y) if table is None else (table.x_train, table.y_train)
-        digest = examples_digest(*rows, *tests)
-        node = replace(node, outline=_outline_data(job, partition, data), data_digest=digest)
+        digest = digest_examples(*rows, *tests)
+        node = replace(node, outline=_build_data_outline(job, partition, data), data_digest=digest)
     if isinstance(node, Node) and isinstance(sim.account, SiteAccount):
-        node = add_site_noise(node, partition, table, limits)
+        node = enable_site_dp_sgd(node, partition, table, limits)
     dp_gradients = get_site_gradients(node)
-    check_value(NOISE, 0 if dp_gradients is None else dp_gradients.noise, limits)
+    check_required_value(NOISE_SETTING, 0 if dp_gradients is None else dp_gradients.noise, limits)
     # A node that cannot keep its split sends no score, and its handshake stops the run.
     if limits.least_rows and not (split and split.has_failed):
         check_scored_rows(sim, clients, limits.least_rows)
     if limits.least_rows and not limits.epsilon:
-        check_scoring(sim, build_scoring(compose(overrides).cfg), limits.least_rows)
+        check_ignored_targets(sim, build_scoring(compose(overrides).cfg), limits.least_rows)
     if isinstance(node, Node):
         # Deriving the message formats needs memory for several models; a handshake holds none.
         _ = node.sim.messages
     return BuiltNode(node, digest_shared_run(sim), job.deterministic, split)
 
 
-def _outline_data(job: Job, client: int, data: str) -> str:
+def _build_data_outline(job: Job, client: int, data: str) -> str:
     """Describe the local data as JSON, with the facts that the run's settings do not determine."""
     clients = job.simulation.clients
     tests = job.simulation.client_test
@@ -273,18 +281,20 @@ def _outline_data(job: Job, client: int, data: str) -> str:
     num_test_rows = None if tests is None or is_random_share else len(tests.rows[client])
     reading = job.images and job.images.reading
     has_images = Path(data).expanduser().is_dir() or bool(reading and reading.scaling == IMAGENET)
-    scoring = describe_decision(job.simulation)
-    facts = outline(job.preparation, num_test_rows, has_images=has_images, scoring=scoring)
+    scoring = encode_inferred_scoring(job.simulation)
+    facts = build_data_outline(
+        job.preparation, num_test_rows, has_images=has_images, scoring=scoring
+    )
     return add_schema(facts, job.schema)
 
 
 @lru_cache(maxsize=64)
-def restarted(node: Node, seed: int) -> Node:
+def reseed_node(node: Node, seed: int) -> Node:
     """Return a copy of the node with the new batch and noise seed of a restarted private run."""
     return replace(node, sim=replace(node.sim, restart_seed=seed).with_runner_of(node.sim))
 
 
-def _explain_without_data(error: Exception, request: NodeRequest, columns: str) -> str:
+def _redact_build_error(error: Exception, request: NodeRequest, columns: str) -> str:
     """Print why a run cannot be built; return a reason that cannot quote the node's data."""
     causes = [one for one in list_causes(error) if isinstance(one, Exception)]
     cause = next((one for one in causes if isinstance(one, OwnTableError | SetupError)), None)
@@ -292,21 +302,23 @@ def _explain_without_data(error: Exception, request: NodeRequest, columns: str) 
         return f"{CANNOT_BUILD}{error}"
     if not (data := parse_function_path(request.data)[0]).exists():
         return f"{CANNOT_READ}no local data at {data}"
-    default_columns_file = str(data.parent / COLUMNS) if (data.parent / COLUMNS).is_file() else None
+    default_columns_file = (
+        str(data.parent / COLUMNS_FILE) if (data.parent / COLUMNS_FILE).is_file() else None
+    )
     try:
-        cfg = compose(read_run_spec(request.content).overrides).cfg
+        cfg = compose(decode_run_spec(request.content).overrides).cfg
         if cause is not None and not cfg.runtime.get("secure_aggregation"):
-            print(visible(str(cause)), flush=True)
+            print(escape_controls(str(cause)), flush=True)
             location = f"{data}{cause.location}"
             return (
                 f"{CANNOT_READ}{location} cannot be used; this machine's own log gives the reason"
             )
-        _build_at_site(cfg, own=None, columns=columns or default_columns_file)
+        _build_site_job(cfg, own=None, columns=columns or default_columns_file)
     except Exception as error_without_data:
         # An error that also occurs without the data says nothing about them.
         if str(error_without_data) == str(error):
             return f"{CANNOT_BUILD}{error}"
     for one in causes:
-        if is_read_error(one) or LOADING_NOTE in getattr(one, "__notes__", ()):
+        if is_read_error(one) or LOADING_ERROR_NOTE in getattr(one, "__notes__", ()):
             return CANNOT_READ + log_and_redact_error(one)
     return CANNOT_BUILD + log_and_redact_error(error)

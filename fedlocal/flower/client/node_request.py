@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from flwr.app import Context, Message, RecordDict
 
 from fedlocal.flower.refusals import Refused
-from fedlocal.flower.sites import CONTINUED
+from fedlocal.flower.sites import LOST_SITES_RECORD
 
 
 class NodeRequest(NamedTuple):
@@ -72,7 +72,7 @@ def read_site_settings(context: Context) -> OwnSite:
     )
 
 
-def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
+def build_node_request(kind: str, message: Message, context: Context) -> NodeRequest:
     """Combine a message with the node's settings; raise Refused if the site is not in the run."""
     node_config = context.node_config
     partition, num_partitions = _resolve_partition(message, context)
@@ -89,14 +89,14 @@ def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
     )
 
 
-def read_continuation(content: RecordDict) -> tuple[list[str], list[int]]:
+def read_lost_sites(content: RecordDict) -> tuple[list[str], list[int]]:
     """Read which sites a secure aggregation run has lost.
 
     Returns:
         The names of the run's original sites, and the partition ids of the lost sites. Both lists
         are empty if no site is lost.
     """
-    record: Any = content.config_records.get(CONTINUED, {})
+    record: Any = content.config_records.get(LOST_SITES_RECORD, {})
     return [*record.get("sites", ())], [*record.get("lost", ())]
 
 
@@ -104,7 +104,7 @@ def _resolve_partition(message: Message, context: Context) -> tuple[int, int]:
     """Return the node's partition id and the number of partitions."""
     node_config = context.node_config
     sites = str(context.run_config.get("sites", "")).split()
-    original_sites, lost = read_continuation(message.content)
+    original_sites, lost = read_lost_sites(message.content)
     sites = [
         "" if partition in lost else name for partition, name in enumerate(original_sites)
     ] or sites

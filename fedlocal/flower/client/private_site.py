@@ -15,43 +15,50 @@ from flwr.app import RecordDict
 
 from fedlocal.data.arrays import place_like
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.nodes.local_tables import prepared
+from fedlocal.data.loaders.nodes.local_tables import read_preprocessed_table
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.limits.budget import charge_budget, read_budget
-from fedlocal.flower.limits.required_settings import check_value, read_pinned_preprocessing
+from fedlocal.flower.limits.required_settings import check_required_value, read_pinned_preprocessing
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node, NodeState
-from fedlocal.flower.noise_reports import MOST_RAISE, NOISE, add_noise_report, read_expected_noise
+from fedlocal.flower.noise_reports import (
+    MAX_NOISE_FACTOR,
+    NOISE,
+    add_noise_report,
+    read_expected_noise,
+)
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.objective.steps.site_gradients import Allowance, SiteGradients
-from fedlocal.rounds.privacy.accounting import LEAST, MOST
+from fedlocal.objective.steps.site_gradients import SiteGradients, StepAllowance
+from fedlocal.rounds.privacy.accounting import MAX_NOISE, MIN_NOISE
 from fedlocal.rounds.privacy.checks import check_per_example_gradients
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime.loop import Loop
 
 # Clipping norms for which neither a gradient's norm nor the noise can underflow or overflow.
-_CLIPS = 1e-6, 1e6
-_RULE = "its budget allow.epsilon"
+_CLIP_NORM_RANGE = 1e-6, 1e6
+_BUDGET_RULE_TEXT = "its budget allow.epsilon"
 
 
 def read_budget_table(data: str, limits: Limits) -> Dataset:
     """Load the table of a site with a privacy budget, using only its pinned preprocessing file."""
     try:
-        return prepared(Path(data).expanduser(), read_pinned_preprocessing(limits))
+        return read_preprocessed_table(Path(data).expanduser(), read_pinned_preprocessing(limits))
     except Exception as error:
         print_exception(error)
         raise Declined(
-            f"{_RULE} needs a table that fits its pinned file; the site's own log gives the reason"
+            f"{_BUDGET_RULE_TEXT} needs a table that fits its pinned file; the site's own log gives the reason"
         ) from error
 
 
-def check_budget_order(order: str) -> None:
+def check_budget_batch_order(order: str) -> None:
     """Raise Declined for a `batch_order` with which the server would choose the batches."""
     if order != "round":
-        raise Declined(f"{_RULE} admits only batches that the site draws; omit batch_order={order}")
+        raise Declined(
+            f"{_BUDGET_RULE_TEXT} admits only batches that the site draws; omit batch_order={order}"
+        )
 
 
 def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None:
@@ -60,16 +67,22 @@ def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None
     `sim` is built on placeholder rows, and may use the real `table` only in DP-SGD steps.
     """
     if not (isinstance(sim, Simulation) and isinstance(sim.account, SiteAccount)):
-        raise Declined(f"{_RULE} admits only DP-SGD; give privacy=example")
+        raise Declined(f"{_BUDGET_RULE_TEXT} admits only DP-SGD; give privacy=example")
     if sim.client_test is not None:
-        raise Declined(f"{_RULE} admits no scores; give evaluate.clients=false")
+        raise Declined(f"{_BUDGET_RULE_TEXT} admits no scores; give evaluate.clients=false")
     if sim.adaptation is not None:
-        raise Declined(f"{_RULE} admits no fine-tuning without noise; use another method")
+        raise Declined(
+            f"{_BUDGET_RULE_TEXT} admits no fine-tuning without noise; use another method"
+        )
     assert sim.objective.private is not None
-    if not _CLIPS[0] <= sim.objective.private.clip <= _CLIPS[1]:
-        raise Declined(f"{_RULE} needs a privacy.clip from {_CLIPS[0]:g} to {_CLIPS[1]:g}")
-    if sim.account.calibration is None and not LEAST <= sim.account.noise <= MOST:
-        raise Declined(f"{_RULE} needs a privacy.noise from {LEAST:g} to {MOST:g}")
+    if not _CLIP_NORM_RANGE[0] <= sim.objective.private.clip <= _CLIP_NORM_RANGE[1]:
+        raise Declined(
+            f"{_BUDGET_RULE_TEXT} needs a privacy.clip from {_CLIP_NORM_RANGE[0]:g} to {_CLIP_NORM_RANGE[1]:g}"
+        )
+    if sim.account.calibration is None and not MIN_NOISE <= sim.account.noise <= MAX_NOISE:
+        raise Declined(
+            f"{_BUDGET_RULE_TEXT} needs a privacy.noise from {MIN_NOISE:g} to {MAX_NOISE:g}"
+        )
     if limits.delta * len(table.y_train) >= 1:
         raise Declined("its allow.delta must be far below 1 / rows, or it permits revealing a row")
     if table.num_classes:
@@ -81,7 +94,7 @@ def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None
             raise Declined(str(error)) from error
 
 
-def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limits) -> Node:
+def enable_site_dp_sgd(node: Node, client: int, table: Dataset | None, limits: Limits) -> Node:
     """Return a copy of the node that trains with DP-SGD, calibrated for the site's row count.
 
     `table` holds the real rows if the site has a privacy budget, and is None otherwise.
@@ -109,7 +122,7 @@ def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limit
         rate=site_noise.rate,
         reader=reader,
         rows=rows,
-        allowance=None if table is None else Allowance(),
+        allowance=None if table is None else StepAllowance(),
     )
     sim = replace(sim, objective=replace(objective, private=private), runtime=Loop())
     return replace(
@@ -125,9 +138,9 @@ def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node
     noise = read_expected_noise(content).noise
     sim = node.sim
     is_calibrated = isinstance(sim.account, SiteAccount) and sim.account.calibration is not None
-    if not (is_calibrated and private.noise < noise <= MOST_RAISE * private.noise):
+    if not (is_calibrated and private.noise < noise <= MAX_NOISE_FACTOR * private.noise):
         return node
-    check_value("privacy.noise", noise, limits)
+    check_required_value("privacy.noise", noise, limits)
     objective = replace(sim.objective, private=replace(private, noise=noise))
     return replace(node, sim=replace(sim, objective=objective))
 
@@ -141,7 +154,7 @@ def get_site_gradients(node: Node | MethodNode) -> SiteGradients | None:
 def has_site_noise(node: Node) -> bool:
     """Return whether the node adds non-negligible DP-SGD noise that the server cannot know."""
     private = get_site_gradients(node)
-    return private is not None and private.noise >= LEAST
+    return private is not None and private.noise >= MIN_NOISE
 
 
 def check_private_request(node: Node, request: TrainRequest, content: RecordDict) -> None:

@@ -16,19 +16,19 @@ from numpy.typing import NDArray
 from fedlocal.config.build import Job
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
 from fedlocal.data.loaders.nodes.on_nodes import cache_local_examples
-from fedlocal.data.loaders.nodes.resplit import apply_sides
-from fedlocal.data.loaders.nodes.row_keys import identify_rows
+from fedlocal.data.loaders.nodes.resplit import apply_split_assignment
+from fedlocal.data.loaders.nodes.row_keys import compute_row_keys
 from fedlocal.data.loaders.nodes.row_sides import (
-    ENTRY,
     IMMOVABLE,
+    RECORD_DTYPE,
     TEST,
     TRAIN,
     UnknownSides,
-    assign_sides,
-    create_record,
+    assign_row_splits,
+    create_split_record,
 )
 from fedlocal.flower.client.node_request import NodeRequest
-from fedlocal.flower.handshake import is_new_site, read_token
+from fedlocal.flower.handshake import is_new_site, read_run_token
 from fedlocal.flower.split_status import RECORDED, SPLIT, TOO_FEW, UNPROVEN, UNRECORDED
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.cache_folder import find_cache_folder
@@ -115,10 +115,10 @@ class SiteSplit:
         return self.file.with_suffix(".unchanged")
 
 
-def locate_record(request: NodeRequest) -> Path:
+def locate_split_file(request: NodeRequest) -> Path:
     """Return the path of the run's stored split; Flower's context would not survive a resume."""
     folder = Path(request.state) if request.state else find_cache_folder()
-    return folder / "held-out" / f"{read_token(request.content)}-{request.partition}.npz"
+    return folder / "held-out" / f"{read_run_token(request.content)}-{request.partition}.npz"
 
 
 def build_with_split(
@@ -151,17 +151,19 @@ def build_with_split(
             drawn_sides = np.where(
                 np.isin(np.union1d(train_rows, test_rows), test_rows), TEST, TRAIN
             )
-        keys = identify_rows(data)
-        if (stored := _load_record(file)) is None:
-            return job, SiteSplit(file, create_record(keys, drawn_sides), UNRECORDED)
+        keys = compute_row_keys(data)
+        if (stored := _load_split_record(file)) is None:
+            return job, SiteSplit(file, create_split_record(keys, drawn_sides), UNRECORDED)
         try:
-            sides, record = assign_sides(stored, keys, data.ties, isinstance(data, FunctionDataset))
+            sides, record = assign_row_splits(
+                stored, keys, data.ties, isinstance(data, FunctionDataset)
+            )
             if np.array_equal(sides, drawn_sides):
                 return job, SiteSplit(file, record, RECORDED)
             counts = np.bincount(sides, minlength=3)
             if 0 < counts[TEST] < least_rows:
                 raise UnknownSides(TOO_FEW)
-            examples[0] = apply_sides(data, sides)
+            examples[0] = apply_split_assignment(data, sides)
         except UnknownSides as error:
             return job, SiteSplit(file, stored, str(error))
         del job, clients, tests, data
@@ -177,7 +179,7 @@ def _has_test_set(job: Job) -> bool:
     return clients.sizes.sum() == len(clients.x)
 
 
-def _load_record(file: Path) -> NDArray[Any] | None:
+def _load_split_record(file: Path) -> NDArray[Any] | None:
     """Load the rows' train/test assignments; return None if the file is missing or damaged."""
     try:
         with (
@@ -190,4 +192,4 @@ def _load_record(file: Path) -> NDArray[Any] | None:
     except (FileRefused, OSError):
         return None
     check_format(file, format_version)
-    return record if record.dtype == ENTRY and record.size else None
+    return record if record.dtype == RECORD_DTYPE and record.size else None

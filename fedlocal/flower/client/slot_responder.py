@@ -9,9 +9,9 @@ from torch import Tensor
 from fedlocal.flower.client.masked_replies import (
     accept_sum_request,
     begin_masked_round,
-    check_weights,
+    check_sum_weights,
 )
-from fedlocal.flower.client.node_build import restarted
+from fedlocal.flower.client.node_build import reseed_node
 from fedlocal.flower.client.private_site import (
     charge_steps,
     check_private_request,
@@ -23,15 +23,15 @@ from fedlocal.flower.eager_steps import adopt_server_trace_status, report_trace_
 from fedlocal.flower.limits.least_rows import check_trained_rows
 from fedlocal.flower.limits.required_settings import check_requested_values
 from fedlocal.flower.node import Node, NodeState
-from fedlocal.flower.node_models import keep_models
+from fedlocal.flower.node_models import save_final_models
 from fedlocal.flower.records import (
     TrainRequest,
-    read_request_positions,
+    decode_node_state,
+    encode_node_state,
+    encode_reply,
+    encode_score,
+    read_batch_positions,
     read_restart_seed,
-    read_state,
-    write_answer,
-    write_score,
-    write_state,
 )
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
@@ -46,7 +46,7 @@ from fedlocal.vectors.trees import leaves, take
 
 
 @dataclass(frozen=True)
-class SlotResponder(Responder):
+class StrategyResponder(Responder):
     """Handler of the server's requests to a node whose clients train with a `Strategy`."""
 
     node: Node
@@ -69,12 +69,12 @@ class SlotResponder(Responder):
         site = task.site
         node = self._apply_restart(content)
         state = _read_stored_state(node, task.records, task.request.run)
-        keep_models(node, state, task.request, content, site.name, Path(site.folder))
+        save_final_models(node, state, task.request, content, site.name, Path(site.folder))
 
     def _apply_restart(self, content: RecordDict) -> Node:
         """Return the node, reseeded if the request belongs to a restarted private run."""
         seed = read_restart_seed(content)
-        return self.node if seed is None else restarted(self.node, seed)
+        return self.node if seed is None else reseed_node(self.node, seed)
 
 
 def _compute_response(node: Node, task: SiteTask) -> Response:
@@ -86,29 +86,33 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     check_private_request(node, request, node_request.content)
     if delivery.plan.scores:
         scores = [*node.score_clients(state, delivery)]
-        return Response(write_answer([*map(write_score, scores)]), scores=scores)
+        return Response(encode_reply([*map(encode_score, scores)]), scores=scores)
     masked_sum = masker and accept_sum_request(masker, node, node_request, request)
     if node_request.kind == "evaluate":
         return Response(
-            _write_vector_reply(node, request, node.compute_start_models(state, delivery))
+            _encode_vector_reply(node, request, node.compute_start_models(state, delivery))
         )
-    positions = read_request_positions(node_request.content, node.sim.batch_order)
+    positions = read_batch_positions(node_request.content, node.sim.batch_order)
     if limits.least_rows and get_site_gradients(node) is None:
         check_trained_rows(node.sim, delivery.plan, positions, limits.least_rows)
     if masked_sum:
-        check_weights(masked_sum, request, limits)
+        check_sum_weights(masked_sum, request, limits)
     if masked_sum and site.folder:
         state = begin_masked_round(masked_sum, state, request, node_request.content, site.folder)
     if delivery.plan.gradients_only:
         gradients = node.compute_gradients(state, delivery)
         if masked_sum:
             return Response(masked_sum.mask_gradients(gradients))
-        return Response(_write_vector_reply(node, request, gradients))
+        return Response(_encode_vector_reply(node, request, gradients))
     with charge_steps(node, state, request, limits):
         new_state, uploads = node.train(state, delivery, positions)
-    reply = masked_sum.mask_uploads(uploads) if masked_sum else _uploads(node, request, uploads)
+    reply = (
+        masked_sum.mask_uploads(uploads)
+        if masked_sum
+        else _encode_upload_reply(node, request, uploads)
+    )
     losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()
-    return Response(reply, write_state(request.run, new_state), losses)
+    return Response(reply, encode_node_state(request.run, new_state), losses)
 
 
 def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
@@ -118,15 +122,17 @@ def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
     stored_count = len(records.array_records.get("kept", ()))
     expected_count = len([*leaves((initial.states, initial.anchor))])
     if stored_count <= expected_count or not is_optimizer_state_reset(sim.strategy):
-        return read_state(records, run, initial)
+        return decode_node_state(records, run, initial)
     states = fill_optimizer_states(
         initial.states, sim.strategy, sim.start.cpu(), initial.rounds.size
     )
-    state = read_state(records, run, initial._replace(states=states))
+    state = decode_node_state(records, run, initial._replace(states=states))
     return state._replace(states=drop_optimizer_state(state.states))
 
 
-def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) -> RecordDict:
+def _encode_upload_reply(
+    node: Node, train_request: TrainRequest, uploads: Upload | None
+) -> RecordDict:
     """Return a reply with the packed upload of each requested client."""
     plan = train_request.delivery.plan
     dtype = node.sim.start.dtype
@@ -135,13 +141,13 @@ def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) ->
         examples = sum(len(chunk) for chunk in node.sim.clients.chunks[client])
         header = Header(int(client), plan.round_index, examples, int(steps))
         payloads.append(pack_upload(node.sim.messages.upload, take(uploads, row), header, dtype))
-    return write_answer(payloads)
+    return encode_reply(payloads)
 
 
-def _write_vector_reply(node: Node, train_request: TrainRequest, vectors: Tensor) -> RecordDict:
+def _encode_vector_reply(node: Node, train_request: TrainRequest, vectors: Tensor) -> RecordDict:
     """Return a reply with one uncompressed model or gradient for each requested client."""
     plan = train_request.delivery.plan
-    return write_answer(
+    return encode_reply(
         [
             pack_model(node.sim.messages.model, vector, int(client), plan.round_index)
             for client, vector in zip(plan.members, vectors, strict=True)

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedlocal.flower.client.private_site import has_site_noise
-from fedlocal.flower.node import FRESH, Node
+from fedlocal.flower.node import NO_ROUND, Node
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
 from fedlocal.flower.roster import Roster
@@ -19,13 +19,13 @@ from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import explain_parse_errors, read_json
-from fedlocal.utils.secret_files import SECRET
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 # Folder in the node's folder, with a file for each run and for each roster's weights.
 MASKED_SUMS = "masked-sums"
 
 
-def record_round(
+def record_masked_round(
     node_folder: str,
     node: Node,
     request: TrainRequest,
@@ -44,7 +44,7 @@ def record_round(
         last_round: Last round in the node's state, for a run that has no record.
 
     Returns:
-        The last round in which the sum covered a different set of sites; `FRESH` for none.
+        The last round in which the sum covered a different set of sites; `NO_ROUND` for none.
 
     Raises:
         Declined: The site has answered this round, or an equivalent round, in a sum over a
@@ -53,21 +53,21 @@ def record_round(
     path = Path(node_folder, MASKED_SUMS, f"run-{request.run}.json")
     index = request.delivery.plan.round_index
     if path.exists():
-        record = _load(path)
+        record = _load_sum_record(path)
     else:
         record = {
-            "start": _identify_start(node),
+            "start": _digest_run_start(node),
             "first": [*original_sites],
             "sites": [*original_sites],
         }
-        record |= {"last": last_round, "last_with_others": FRESH}
+        record |= {"last": last_round, "last_with_others": NO_ROUND}
         if index == 0 and not has_site_noise(node):
             _check_first_round(path.parent, record["start"], roster)
     if record["sites"] != [*roster.keys]:
         record |= {"sites": [*roster.keys], "last_with_others": record["last"]}
     if index <= record["last_with_others"]:
         raise Declined(f"it has already answered round {index + 1} in a sum over other sites")
-    _save(path, record | {"last": max(index, record["last"])})
+    _save_sum_record(path, record | {"last": max(index, record["last"])})
     return record["last_with_others"]
 
 
@@ -75,8 +75,8 @@ def check_same_weights(node_folder: str, roster: Roster, weights: FloatArray) ->
     """Raise Declined if the aggregation weights differ from the first recorded for this roster."""
     path = Path(node_folder, MASKED_SUMS, f"weights-{roster.fingerprint}.json")
     if not path.exists():
-        _save(path, {"weights": weights.tolist()})
-    first_weights = np.array(_load(path)["weights"])
+        _save_sum_record(path, {"weights": weights.tolist()})
+    first_weights = np.array(_load_sum_record(path)["weights"])
     # The tolerance is for weights in float32.
     if first_weights.shape != weights.shape or not np.allclose(
         first_weights, weights, rtol=1e-6, atol=0
@@ -90,7 +90,7 @@ def check_same_weights(node_folder: str, roster: Roster, weights: FloatArray) ->
 
 def _check_first_round(folder: Path, start_digest: str, roster: Roster) -> None:
     """Raise Declined if an earlier run with the same start included a site that is now absent."""
-    for earlier in map(_load, folder.glob("run-*.json")):
+    for earlier in map(_load_sum_record, folder.glob("run-*.json")):
         if earlier["start"] == start_digest and (lost := {*earlier["first"]} - {*roster.keys}):
             raise Declined(
                 f"it has answered the same first round together with site {min(lost)}, whose"
@@ -99,20 +99,20 @@ def _check_first_round(folder: Path, start_digest: str, roster: Roster) -> None:
             )
 
 
-def _identify_start(node: Node) -> str:
+def _digest_run_start(node: Node) -> str:
     """Return a digest of the seed of the batches, or with full batches of the initial weights."""
     if has_full_batch_client(node.sim, node.clients):
         return params_sha256(node.sim.start.float())
     return sha256(str(node.sim.seed).encode()).hexdigest()
 
 
-def _load(path: Path) -> dict[str, Any]:
+def _load_sum_record(path: Path) -> dict[str, Any]:
     with explain_parse_errors(path, "a record of masked sums"):
         content = read_json(path)
         check_format(path, content["format"])
         return content
 
 
-def _save(path: Path, content: dict[str, Any]) -> None:
+def _save_sum_record(path: Path, content: dict[str, Any]) -> None:
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    write_atomically(path, json.dumps(content | {"format": FORMAT}) + "\n", SECRET)
+    write_atomically(path, json.dumps(content | {"format": FORMAT}) + "\n", OWNER_ONLY_MODE)

@@ -1,7 +1,7 @@
 """A long-lived worker per SuperNode, which serves the short-lived ClientApp processes.
 
 Flower starts a new ClientApp process for every message, which would import torch, set up CUDA and
-load its data again. `call` runs a function in a worker that has done so before. The worker is only
+load its data again. `call_in_worker` runs a function in a worker that has done so before. The worker is only
 a cache: all of its content can be recomputed, and it may end between two calls. Linux's /proc tells
 which node it belongs to, and whether that is alive. No third-party library is imported here,
 since every message pays for it.
@@ -26,17 +26,17 @@ from typing import Any, NamedTuple
 
 from fedlocal.utils.huge_pages import build_huge_pages_env
 
-SOCKET = "socket"
-KEY = "key"
-LOG = "log"
+SOCKET_FILE = "socket"
+KEY_FILE = "key"
+LOG_FILE = "log"
 # Longest path of a Unix socket that every system accepts, in bytes.
-LONGEST = 103
-GONE = (FileNotFoundError, ConnectionError, EOFError)
+MAX_SOCKET_PATH_BYTES = 103
+DISCONNECT_ERRORS = (FileNotFoundError, ConnectionError, EOFError)
 PROC = Path("/proc")
 # Programs that a worker belongs to, the first one found in this order.
-PROGRAMS = ("flower-supernode", "flower-superexec")
+NODE_PROGRAMS = ("flower-supernode", "flower-superexec")
 # Version of the protocol that follows the ticket on a connection.
-_PROTOCOL = 2
+_PROTOCOL_VERSION = 2
 
 
 class Process(NamedTuple):
@@ -46,7 +46,7 @@ class Process(NamedTuple):
     start_ticks: int
 
 
-def process(pid: int) -> Process | None:
+def find_process(pid: int) -> Process | None:
     """Return the process with this id; None if it does not exist or is a zombie."""
     fields = _read_proc_stat(pid)
     return Process(pid, int(fields[19])) if fields and fields[0] not in "ZX" else None
@@ -54,16 +54,16 @@ def process(pid: int) -> Process | None:
 
 def is_process_alive(target: Process) -> bool:
     """Return whether the process with this id and start time is still running."""
-    return process(target.pid) == target
+    return find_process(target.pid) == target
 
 
-def node_process() -> Process:
+def find_node_process() -> Process:
     """Return the ancestor SuperNode process; else the SuperExec, else this process's parent.
 
     Under `--isolation process` the SuperExec does not descend from the SuperNode.
     """
-    ancestors = [(ancestor, _words(ancestor.pid)) for ancestor in _walk_ancestors()]
-    for program in PROGRAMS:
+    ancestors = [(ancestor, _read_command_line(ancestor.pid)) for ancestor in _walk_ancestors()]
+    for program in NODE_PROGRAMS:
         for ancestor, command_line in ancestors:
             # The interpreter, its options, the program.
             if any(Path(word).name == program for word in command_line[:4]):
@@ -75,13 +75,13 @@ def node_process() -> Process:
 def _walk_ancestors() -> Iterator[Process]:
     """Yield this process, its parent, and so on."""
     pid = os.getpid()
-    while (ancestor := process(pid)) is not None:
+    while (ancestor := find_process(pid)) is not None:
         yield ancestor
         fields = _read_proc_stat(pid)
         pid = int(fields[1]) if fields else 0
 
 
-def _words(pid: int) -> list[str]:
+def _read_command_line(pid: int) -> list[str]:
     """Return the command line of a process; empty if it is gone."""
     try:
         words = (PROC / str(pid) / "cmdline").read_bytes().split(b"\0")
@@ -104,7 +104,7 @@ class WorkerError(RuntimeError):
 
 
 @dataclass(frozen=True)
-class Worker:
+class WorkerSpec:
     """Start parameters of a worker; a worker with other parameters is replaced.
 
     Attributes:
@@ -120,10 +120,10 @@ class Worker:
     @property
     def ticket(self) -> bytes:
         """The start parameters as JSON, equal for callers that may share a worker."""
-        return json.dumps([self.node, self.path, self.idle_seconds, _PROTOCOL]).encode()
+        return json.dumps([self.node, self.path, self.idle_seconds, _PROTOCOL_VERSION]).encode()
 
 
-def call(
+def call_in_worker(
     folder: Path | None,
     entry: str,
     *args: Any,
@@ -153,11 +153,11 @@ def call(
     if folder is None or not PROC.is_dir():
         return resolve_name(entry)(*args)
     path = tuple(os.path.abspath(directory) for directory in sys.path)
-    worker = Worker(node or node_process(), path, idle_seconds)
+    worker = WorkerSpec(node or find_node_process(), path, idle_seconds)
     request = pickle_in_parts((entry, args))
-    with _lock_worker(_private(folder)):
+    with _lock_worker(_create_private_folder(folder)):
         with _connect_to_worker(folder, worker) or _start_worker(folder, worker) as connection:
-            has_succeeded, value = _answer(connection, request, folder)
+            has_succeeded, value = _send_request(connection, request, folder)
     if not has_succeeded:
         raise value
     return value
@@ -194,7 +194,7 @@ def receive_pickle(connection: Connection) -> Any:
 @contextmanager
 def echo_worker_log(folder: Path | None) -> Iterator[None]:
     """Print the output that the folder's worker logs during the block, once the block ends."""
-    log = None if folder is None else folder / LOG
+    log = None if folder is None else folder / LOG_FILE
     start_offset = log.stat().st_size if log is not None and log.is_file() else 0
     yield
     if log is not None and log.is_file():
@@ -203,11 +203,11 @@ def echo_worker_log(folder: Path | None) -> Iterator[None]:
             print(file.read().decode(errors="replace"), end="", flush=True)
 
 
-def _private(folder: Path) -> Path:
+def _create_private_folder(folder: Path) -> Path:
     """Create and return the worker's folder, after checking its path length and permissions."""
-    if len(os.fsencode(folder / SOCKET)) > LONGEST:
+    if len(os.fsencode(folder / SOCKET_FILE)) > MAX_SOCKET_PATH_BYTES:
         raise ValueError(
-            f"the path of the worker's folder may have at most {LONGEST - len(SOCKET) - 1} bytes,"
+            f"the path of the worker's folder may have at most {MAX_SOCKET_PATH_BYTES - len(SOCKET_FILE) - 1} bytes,"
             f" because socket paths are limited; give a shorter path than {folder}"
         )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -234,42 +234,44 @@ def _lock_worker(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _connect_to_worker(folder: Path, worker: Worker) -> Connection | None:
+def _connect_to_worker(folder: Path, worker: WorkerSpec) -> Connection | None:
     """Return a connection to the worker, None if none with these start parameters runs."""
     try:
-        connection = Client(str(folder / SOCKET), "AF_UNIX", authkey=(folder / KEY).read_bytes())
-    except (*GONE, AuthenticationError):
+        connection = Client(
+            str(folder / SOCKET_FILE), "AF_UNIX", authkey=(folder / KEY_FILE).read_bytes()
+        )
+    except (*DISCONNECT_ERRORS, AuthenticationError):
         return None
     try:
         connection.send_bytes(worker.ticket)
         connection.recv_bytes()
         return connection
-    except GONE:
+    except DISCONNECT_ERRORS:
         connection.close()
         return None
 
 
-def _start_worker(folder: Path, worker: Worker) -> Connection:
+def _start_worker(folder: Path, worker: WorkerSpec) -> Connection:
     """Start a worker with a new authentication key, and return a connection to it."""
-    (folder / KEY).unlink(missing_ok=True)
-    (folder / SOCKET).unlink(missing_ok=True)
-    with open(os.open(folder / KEY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as key:
+    (folder / KEY_FILE).unlink(missing_ok=True)
+    (folder / SOCKET_FILE).unlink(missing_ok=True)
+    with open(os.open(folder / KEY_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as key:
         key.write(token_bytes(32))
-    _launch(folder, worker)
+    _spawn_worker_process(folder, worker)
     connection = _connect_to_worker(folder, worker)
     if connection is None:
-        raise WorkerError(f"the worker did not start; {folder / LOG} says why")
+        raise WorkerError(f"the worker did not start; {folder / LOG_FILE} says why")
     return connection
 
 
-def _launch(folder: Path, worker: Worker) -> None:
+def _spawn_worker_process(folder: Path, worker: WorkerSpec) -> None:
     """Start the worker process, and wait until it listens or has exited."""
     module = "fedlocal.flower.client.worker_process"
     env = os.environ | build_huge_pages_env() | {"PYTHONPATH": os.pathsep.join(worker.path)}
     read_fd, write_fd = os.pipe()
     with open(read_fd, "rb") as ready_pipe:
         try:
-            with open(folder / LOG, "ab") as log:
+            with open(folder / LOG_FILE, "ab") as log:
                 # The worker leaves this session and forks, so this process ends at once.
                 subprocess.run(
                     [sys.executable, "-P", "-m", module, str(folder), worker.ticket, str(write_fd)],
@@ -286,13 +288,13 @@ def _launch(folder: Path, worker: Worker) -> None:
         ready_pipe.read(1)
 
 
-def _answer(connection: Connection, request: list[bytes], folder: Path) -> tuple[bool, Any]:
+def _send_request(connection: Connection, request: list[bytes], folder: Path) -> tuple[bool, Any]:
     """Send a request to the worker; return (True, value) or (False, exception)."""
     try:
         send_pickle(connection, request)
         return receive_pickle(connection)
-    except (*GONE, pickle.UnpicklingError) as error:
+    except (*DISCONNECT_ERRORS, pickle.UnpicklingError) as error:
         raise WorkerError(
             "the worker ended in the middle of a call, perhaps killed for lack of memory; its"
-            f" last output is in {folder / LOG}, and the next call starts a new worker"
+            f" last output is in {folder / LOG_FILE}, and the next call starts a new worker"
         ) from error

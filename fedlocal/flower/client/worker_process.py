@@ -17,16 +17,16 @@ from time import monotonic
 from traceback import format_exc
 
 from fedlocal.flower.client.worker import (
-    GONE,
-    KEY,
-    SOCKET,
+    DISCONNECT_ERRORS,
+    KEY_FILE,
+    SOCKET_FILE,
     Process,
     is_process_alive,
     pickle_in_parts,
     receive_pickle,
     send_pickle,
 )
-from fedlocal.utils.memory import return_freed
+from fedlocal.utils.memory import release_freed_memory
 
 WATCH_SECONDS = 0.5
 
@@ -40,27 +40,29 @@ def main(folder: Path, ticket: bytes, ready: int) -> None:
         ready: File descriptor that receives one byte once the worker listens.
     """
     faulthandler.enable()
-    key = (folder / KEY).read_bytes()
+    key = (folder / KEY_FILE).read_bytes()
     served = Event()
     try:
-        with Listener(str(folder / SOCKET), "AF_UNIX", backlog=16, authkey=key) as listener:
-            Thread(target=_watch, args=(folder, key, ticket, served), daemon=True).start()
+        with Listener(str(folder / SOCKET_FILE), "AF_UNIX", backlog=16, authkey=key) as listener:
+            Thread(
+                target=_exit_when_orphaned_or_idle, args=(folder, key, ticket, served), daemon=True
+            ).start()
             os.write(ready, b"1")
             os.close(ready)
-            while _serve_next(listener, folder, ticket):
+            while _serve_next_caller(listener, folder, ticket):
                 served.set()
     finally:
         _remove_socket_and_key(folder, key)
 
 
-def _serve_next(listener: Listener, folder: Path, ticket: bytes) -> bool:
+def _serve_next_caller(listener: Listener, folder: Path, ticket: bytes) -> bool:
     """Serve one caller; return False if the caller needs a worker with other start parameters."""
     # A caller without the key, or one that disconnected, does not stop the others.
-    with suppress(*GONE, AuthenticationError), listener.accept() as connection:
+    with suppress(*DISCONNECT_ERRORS, AuthenticationError), listener.accept() as connection:
         if connection.recv_bytes() != ticket:
             # Before the reply, so that the caller later finds no files of this worker.
             listener.close()
-            (folder / KEY).unlink(missing_ok=True)
+            (folder / KEY_FILE).unlink(missing_ok=True)
             return False
         connection.send_bytes(b"yes")
         with _collect_cycles():
@@ -77,7 +79,7 @@ def _collect_cycles() -> Iterator[None]:
     finally:
         # A full collection takes 0.15 s; only objects promoted to an older generation need it.
         gc.collect(1 if gc.get_stats()[1:] == before else 2)
-        return_freed()
+        release_freed_memory()
 
 
 def _run_request(connection: Connection) -> list[bytes]:
@@ -102,7 +104,7 @@ def _make_picklable(error: Exception, note: str) -> Exception:
         return plain
 
 
-def _watch(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
+def _exit_when_orphaned_or_idle(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
     """Exit this process once its node has ended (even during a call), or after the idle timeout.
 
     `ticket` holds the node's process and the timeout. `served` is set after every call.
@@ -136,9 +138,9 @@ def _try_lock_worker(folder: Path) -> bool:
 def _remove_socket_and_key(folder: Path, key: bytes) -> None:
     """Remove the socket and key files, unless a newer worker has replaced them."""
     with suppress(FileNotFoundError):
-        if (folder / KEY).read_bytes() == key:
-            (folder / SOCKET).unlink(missing_ok=True)
-            (folder / KEY).unlink()
+        if (folder / KEY_FILE).read_bytes() == key:
+            (folder / SOCKET_FILE).unlink(missing_ok=True)
+            (folder / KEY_FILE).unlink()
 
 
 if __name__ == "__main__":

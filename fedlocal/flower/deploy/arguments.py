@@ -6,18 +6,18 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy.describe import add_arguments
-from fedlocal.flower.deploy.machine_settings import Value
-from fedlocal.flower.deploy.superlink_and_supernode import LISTEN
+from fedlocal.flower.deploy.machine_settings import ConfigValue
+from fedlocal.flower.deploy.superlink_and_supernode import LISTEN_ADDRESSES
 
-_DAYS = 365
+_CERTIFICATE_DAYS = 365
 
 
-def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Return the options, with the name of the command as `command`; exit if they are invalid."""
     return _build_parser().parse_args(arguments)
 
 
-class _Command(argparse.ArgumentParser):
+class _SubcommandParser(argparse.ArgumentParser):
     """Parser of one command, whose settings may stand before and after its flags."""
 
     def parse_known_args(self, *args: Any, **kwargs: Any) -> Any:
@@ -28,7 +28,7 @@ class _Command(argparse.ArgumentParser):
         return options, []
 
 
-def _setting(text: str) -> tuple[str, Value]:
+def _parse_setting(text: str) -> tuple[str, ConfigValue]:
     """Parse KEY=VALUE, with the value as a bool, int, float or string."""
     key, equals, value = text.partition("=")
     if not equals:
@@ -43,7 +43,7 @@ def _setting(text: str) -> tuple[str, Value]:
     return key, value
 
 
-def _port(text: str) -> int:
+def _parse_port(text: str) -> int:
     if not text.isdigit() or not 1 <= int(text) <= 65535:
         raise argparse.ArgumentTypeError(f"a port must be 1 to 65535, got {text}")
     return int(text)
@@ -55,10 +55,10 @@ def _build_parser() -> argparse.ArgumentParser:
         description="Run federated learning on your own machines, with TLS and authentication.",
     )
     commands = parser.add_subparsers(
-        required=True, metavar="COMMAND", dest="command", parser_class=_Command
+        required=True, metavar="COMMAND", dest="command", parser_class=_SubcommandParser
     )
 
-    _add_demo(commands)
+    _add_demo_command(commands)
     init = commands.add_parser(
         "init", help="create keys and certificates, in one folder per machine"
     )
@@ -80,12 +80,15 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     sites.add_argument("--nodes", type=int, help="number of sites, which are named 0, 1, ...")
     init.add_argument(
-        "--port", type=_port, default=8000, help="port of the SuperLink (default: %(default)s)"
+        "--port",
+        type=_parse_port,
+        default=8000,
+        help="port of the SuperLink (default: %(default)s)",
     )
     init.add_argument(
         "--days",
         type=int,
-        default=_DAYS,
+        default=_CERTIFICATE_DAYS,
         help="validity of the SuperLink's certificate in days (default: %(default)s)",
     )
 
@@ -101,12 +104,12 @@ def _build_parser() -> argparse.ArgumentParser:
     renew.add_argument(
         "--days",
         type=int,
-        default=_DAYS,
+        default=_CERTIFICATE_DAYS,
         help="validity of the new certificate in days (default: %(default)s)",
     )
 
     commands.add_parser("freeze", help="print this machine's versions, for constraints.txt")
-    _add_membership(commands)
+    _add_membership_commands(commands)
     hash_command = commands.add_parser("hash", help="print an app's hash, for [allow] in node.toml")
     hash_command.add_argument(
         "app", type=Path, nargs="?", metavar="APP", help="the folder of `run --app`, if any"
@@ -116,10 +119,10 @@ def _build_parser() -> argparse.ArgumentParser:
     link.add_argument(
         "folder", type=Path, metavar="DIR", help="the folder superlink/ that init created"
     )
-    link.add_argument("--port", type=_port, help="overrides the port in superlink.toml")
+    link.add_argument("--port", type=_parse_port, help="overrides the port in superlink.toml")
     link.add_argument(
         "--listen",
-        choices=LISTEN,
+        choices=LISTEN_ADDRESSES,
         help="address to listen on (default: 0.0.0.0, all interfaces; 127.0.0.1 if init was given"
         " only loopback hosts)",
     )
@@ -153,14 +156,16 @@ def _build_parser() -> argparse.ArgumentParser:
     node.add_argument("--state", help="folder for the client state that must survive a restart")
     node.add_argument(
         "--set",
-        type=_setting,
+        type=_parse_setting,
         action="append",
         default=[],
         metavar="KEY=VALUE",
         help="add an entry to the app's node config (repeatable)",
     )
     node.add_argument(
-        "--port", type=_port, help="port of the SuperNode's local interface (default: a free port)"
+        "--port",
+        type=_parse_port,
+        help="port of the SuperNode's local interface (default: a free port)",
     )
     _add_service_flags(node)
     node.add_argument("--stock", action="store_true", help="has no effect")
@@ -205,7 +210,7 @@ def _build_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _add_demo(commands: Any) -> None:
+def _add_demo_command(commands: Any) -> None:
     demo = commands.add_parser("demo", help="try a deployment with three sites on this machine")
     demo.add_argument(
         "--data",
@@ -222,7 +227,7 @@ def _add_demo(commands: Any) -> None:
     )
 
 
-def _add_membership(commands: Any) -> None:
+def _add_membership_commands(commands: Any) -> None:
     request = commands.add_parser("request", help="at a site: create its key and a public request")
     request.add_argument("folder", type=Path, metavar="DIR", help="the site's folder to create")
     request.add_argument("--name", help="the site's name (default: the folder's name)")

@@ -24,27 +24,29 @@ LOOPBACK = ("127.0.0.1", "::1", "localhost")
 _PEM = serialization.Encoding.PEM
 
 
-class Signed(NamedTuple):
+class Credentials(NamedTuple):
     """Certificate with its private key."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
 
-def new_authority() -> Signed:
+def create_authority() -> Credentials:
     """Create a certificate authority that can sign certificates, but no intermediate CAs."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = _name("fedlocal deployment")
+    name = _build_x509_name("fedlocal deployment")
     usage = _build_key_usage(key_cert_sign=True, crl_sign=True)
     unsigned = (
         _prepare_certificate(name, name, key, AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
     )
-    return Signed(unsigned.sign(key, hashes.SHA256()), key)
+    return Credentials(unsigned.sign(key, hashes.SHA256()), key)
 
 
-def server_certificate(authority: Signed, hosts: Sequence[str], days: int) -> Signed:
+def issue_server_certificate(
+    authority: Credentials, hosts: Sequence[str], days: int
+) -> Credentials:
     """Return a server certificate with a new key.
 
     Args:
@@ -62,7 +64,7 @@ def server_certificate(authority: Signed, hosts: Sequence[str], days: int) -> Si
     key = ec.generate_private_key(ec.SECP256R1())
     issuer = authority.certificate.subject
     unsigned = (
-        _prepare_certificate(_name("SuperLink"), issuer, key, days)
+        _prepare_certificate(_build_x509_name("SuperLink"), issuer, key, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_build_key_usage(digital_signature=True), critical=True)
         .add_extension(
@@ -74,25 +76,25 @@ def server_certificate(authority: Signed, hosts: Sequence[str], days: int) -> Si
         )
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
     )
-    return Signed(unsigned.sign(authority.key, hashes.SHA256()), key)
+    return Credentials(unsigned.sign(authority.key, hashes.SHA256()), key)
 
 
-def node_key_pair() -> tuple[bytes, bytes]:
+def generate_node_key_pair() -> tuple[bytes, bytes]:
     """Return a new private key and its public key, in the OpenSSH format that Flower reads."""
     key = ec.generate_private_key(ec.SECP384R1())
     private = key.private_bytes(
         _PEM, serialization.PrivateFormat.OpenSSH, serialization.NoEncryption()
     )
-    return private, public_key_of(private)
+    return private, derive_public_key(private)
 
 
-def ssh_as_pem(public: bytes) -> bytes:
+def ssh_to_pem(public: bytes) -> bytes:
     """Convert a public key from OpenSSH format to PEM, in which a SuperLink stores it."""
     key = ssh.load_ssh_public_key(public)
     return key.public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def public_key_of(private: bytes) -> bytes:
+def derive_public_key(private: bytes) -> bytes:
     """Return the OpenSSH public key that belongs to a node's private key.
 
     Raises:
@@ -109,19 +111,19 @@ def public_key_of(private: bytes) -> bytes:
     )
 
 
-def certificate_pem(signed: Signed) -> bytes:
+def certificate_to_pem(signed: Credentials) -> bytes:
     """Return the certificate in PEM format."""
     return signed.certificate.public_bytes(_PEM)
 
 
-def key_pem(signed: Signed) -> bytes:
+def key_to_pem(signed: Credentials) -> bytes:
     """Return the unencrypted private key in PEM format."""
     return signed.key.private_bytes(
         _PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
-def load_signed(certificate: bytes, key: bytes) -> Signed:
+def load_credentials(certificate: bytes, key: bytes) -> Credentials:
     """Read a certificate and its key.
 
     Raises:
@@ -133,10 +135,10 @@ def load_signed(certificate: bytes, key: bytes) -> Signed:
         raise ValueError("the key is not on an elliptic curve")
     if private.public_key() != loaded.public_key():
         raise ValueError("the key does not belong to the certificate")
-    return Signed(loaded, private)
+    return Credentials(loaded, private)
 
 
-def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+def is_signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     """Return whether the authority's key signed the certificate."""
     try:
         certificate.verify_directly_issued_by(authority)
@@ -145,7 +147,7 @@ def signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> boo
     return True
 
 
-def hosts_of(certificate: x509.Certificate) -> list[str]:
+def list_hosts(certificate: x509.Certificate) -> list[str]:
     """Return the names and IP addresses of a certificate."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return [str(name.value) for name in names]
@@ -167,7 +169,7 @@ def _parse_host_name(host: str) -> x509.GeneralName:
     return x509.DNSName(host.lower())
 
 
-def _name(common_name: str) -> x509.Name:
+def _build_x509_name(common_name: str) -> x509.Name:
     """Return the X.509 name that consists of one common name."""
     return x509.Name([x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, common_name)])
 

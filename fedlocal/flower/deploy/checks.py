@@ -9,15 +9,15 @@ from pathlib import Path
 from fedlocal.flower.deploy import certificates, folders
 from fedlocal.flower.deploy.machine_settings import (
     KEYS,
+    ConfigValue,
     NodeSettings,
-    Value,
     require_file,
     split_address,
 )
 from fedlocal.utils.checks import did_you_mean
 
 
-def secret(path: Path) -> str:
+def check_key_permissions(path: Path) -> str:
     """Check that a private key is readable by its owner only."""
     mode = stat.S_IMODE(require_file(path).stat().st_mode)
     if mode & 0o077:
@@ -27,34 +27,36 @@ def secret(path: Path) -> str:
     return f"{path.name}, mode {mode:o}"
 
 
-def authority(path: Path) -> str:
+def check_ca_certificate(path: Path) -> str:
     """Check that the CA certificate is currently valid."""
     expiry = _check_validity(folders.load_certificate(path), path, "create a new deployment")
     return f"valid until {expiry}"
 
 
-def server(folder: Path) -> str:
+def check_server_certificate(folder: Path) -> str:
     """Check that the server's certificate is valid, signed by the authority, and fits its key."""
-    file = folder / folders.SERVER
+    file = folder / folders.SERVER_CERT
     certificate = folders.load_certificate(file)
     until = _check_validity(certificate, file, "`fedlocal-deploy renew DIR` makes a new one")
-    if not certificates.signed_by(certificate, folders.load_certificate(folder / folders.CA)):
+    if not certificates.is_signed_by(
+        certificate, folders.load_certificate(folder / folders.CA_CERT)
+    ):
         raise ValueError(
-            f"{file} is not signed by {folders.CA}; copy both from the same deployment"
+            f"{file} is not signed by {folders.CA_CERT}; copy both from the same deployment"
         )
     key = require_file(folder / folders.SERVER_KEY).read_bytes()
     try:
-        certificates.load_signed(file.read_bytes(), key)
+        certificates.load_credentials(file.read_bytes(), key)
     except ValueError as error:
         raise ValueError(
             f"{folders.SERVER_KEY} next to {file}: {error}; copy both together"
         ) from error
-    return f"for {', '.join(certificates.hosts_of(certificate))}; valid until {until}"
+    return f"for {', '.join(certificates.list_hosts(certificate))}; valid until {until}"
 
 
-def public_keys(folder: Path) -> str:
+def check_public_keys(folder: Path) -> str:
     """Check that the SuperLink has public keys of nodes, all valid and distinct."""
-    files = folders.public_keys(folder)
+    files = folders.list_public_key_files(folder)
     if not files:
         raise ValueError(
             f"no public keys {folder}/nodes/*.pub; the SuperLink would reject every SuperNode"
@@ -72,17 +74,17 @@ def public_keys(folder: Path) -> str:
     return f"{len(files)} nodes"
 
 
-def node_key(folder: Path) -> str:
+def check_node_key(folder: Path) -> str:
     """Check that the node has a usable private key."""
     file = require_file(folder / folders.NODE_KEY)
     try:
-        certificates.public_key_of(file.read_bytes())
+        certificates.derive_public_key(file.read_bytes())
     except ValueError as error:
         raise ValueError(f"{file}: {error}; copy the node's folder again") from error
     return "on a NIST curve"
 
 
-def partition(config: Mapping[str, Value]) -> str:
+def check_partition(config: Mapping[str, ConfigValue]) -> str:
     """Check that the node's `partition-id` is from 0 to `num-partitions` - 1."""
     index = config.get("partition-id")
     count = config.get("num-partitions")
@@ -93,7 +95,7 @@ def partition(config: Mapping[str, Value]) -> str:
     return f"{index} of {count}"
 
 
-def keys(config: Mapping[str, Value]) -> str:
+def check_config_keys(config: Mapping[str, ConfigValue]) -> str:
     """Check that no key of the node config is misspelled; apps may have custom keys."""
     custom_keys = sorted(config.keys() - KEYS)
     for key in custom_keys:
@@ -104,7 +106,7 @@ def keys(config: Mapping[str, Value]) -> str:
     return "no unknown key in node.toml"
 
 
-def unique_partitions(nodes: Sequence[NodeSettings]) -> str:
+def check_unique_partitions(nodes: Sequence[NodeSettings]) -> str:
     """Check that every partition has exactly one node."""
     ids = [node.node_config.get("partition-id") for node in nodes]
     numbers = {node.node_config.get("num-partitions") for node in nodes}
@@ -116,10 +118,10 @@ def unique_partitions(nodes: Sequence[NodeSettings]) -> str:
     return f"0 to {len(nodes) - 1}, once each"
 
 
-def check_covered(folder: Path, node: NodeSettings) -> str:
+def check_certificate_host(folder: Path, node: NodeSettings) -> str:
     """Check that the certificate covers the name by which a node reaches the SuperLink."""
     host, _ = split_address(node.superlink)
-    hosts = certificates.hosts_of(folders.load_certificate(folder / folders.SERVER))
+    hosts = certificates.list_hosts(folders.load_certificate(folder / folders.SERVER_CERT))
     if host not in hosts:
         raise ValueError(
             f"the SuperLink's certificate is for {', '.join(hosts)}, not for {host};"
@@ -128,23 +130,21 @@ def check_covered(folder: Path, node: NodeSettings) -> str:
     return f"{host} is in the certificate"
 
 
-def data(config: Mapping[str, Value], is_pinned: bool = False) -> str:
+def check_local_data(config: Mapping[str, ConfigValue], is_pinned: bool = False) -> str:
     """Check that the site's local data can be read, and return a summary of them.
 
     `is_pinned` says whether the site fixes its preprocessing with the rule `allow.preparation`.
     """
     if "data" not in config:
-        return (
-            "no local data in node.toml; dataset=on_nodes needs `data` there, or supernode --data"
-        )
+        return "no local data in node.toml; dataset=on_nodes needs `check_local_data` there, or supernode --data"
     # This imports torch.
-    from fedlocal.flower.deploy.data_trial import try_data
+    from fedlocal.flower.deploy.data_trial import summarize_site_data
 
     classes, columns = (str(config.get(key, "")) or None for key in ("classes", "columns"))
-    return try_data(str(config["data"]), classes, columns, is_pinned)
+    return summarize_site_data(str(config["data"]), classes, columns, is_pinned)
 
 
-def state(config: Mapping[str, Value]) -> str:
+def check_state_folder(config: Mapping[str, ConfigValue]) -> str:
     """Check that the folder of the persistent state is writable."""
     path = Path(str(config["state"]))
     existing = next(parent for parent in (path, *path.parents) if parent.exists())

@@ -16,10 +16,10 @@ from fedlocal.flower.deploy.network_checks import CLOSED_CONNECTION, find_os_err
 
 def retry_during_outages() -> None:
     """Patch the SuperNode that this process will run, so that it retries during outages."""
-    fleet_http_connection.make_simple_http_retry_invoker = _create_invoker  # pyright: ignore[reportPrivateImportUsage]
+    fleet_http_connection.make_simple_http_retry_invoker = _create_retry_invoker  # pyright: ignore[reportPrivateImportUsage]
 
 
-def _create_invoker() -> RetryInvoker:
+def _create_retry_invoker() -> RetryInvoker:
     """Return Flower's retry policy, extended to outages behind a port forwarder or a proxy."""
     invoker = make_simple_http_retry_invoker()
     flower_gives_up = invoker.should_giveup

@@ -14,7 +14,7 @@ import httpx
 from flwr.proto import control_pb2
 from flwr.supercore.control import ControlHttpClient
 
-from fedlocal.flower.deploy.superlink_and_supernode import CONNECTION, home_of
+from fedlocal.flower.deploy.superlink_and_supernode import CONNECTION, get_flower_home
 from fedlocal.flower.isolation import build_no_proxy_env
 from fedlocal.utils.reading import read_toml
 
@@ -98,7 +98,7 @@ class ControlApi:
     @contextmanager
     def _open_client(self) -> Iterator[ControlHttpClient]:
         """Yield an HTTP client of the SuperLink, converting HTTP errors to ConnectionError."""
-        file = home_of(self._superlink) / "config.toml"
+        file = get_flower_home(self._superlink) / "config.toml"
         connection = read_toml(file).get("superlink", {}).get(CONNECTION) if file.exists() else None
         if connection is None:
             raise ConnectionError("the SuperLink has never been started")

@@ -6,24 +6,26 @@ from traceback import print_exception
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.nodes.input_summary import summarize_inputs
-from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.nodes.local_schema import list_stored_columns
-from fedlocal.data.loaders.nodes.node_dataset import is_plain
+from fedlocal.data.loaders.nodes.node_dataset import has_plain_examples
 from fedlocal.data.loaders.nodes.site_function import (
-    NO_FUNCTION,
+    TABLE_REQUIRED_MESSAGE,
     load_from_function,
     parse_function_path,
 )
 from fedlocal.data.loaders.vision.image_cache import UnequalSizes
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.flower.event_log import describe_error
 
 # Height and width at which images of different sizes are summarized.
-_SIZE = 224
-_MOST_COLUMNS = 100
+_IMAGE_SIZE = 224
+_MAX_LISTED_COLUMNS = 100
 
 
-def try_data(data: str, classes: str | None, columns: str | None, is_pinned: bool) -> str:
+def summarize_site_data(
+    data: str, classes: str | None, columns: str | None, is_pinned: bool
+) -> str:
     """Load a site's data and summarize them; raise ValueError or OSError if they are unusable.
 
     `data`, `classes` and `columns` are the paths of those names in node.toml.
@@ -32,33 +34,37 @@ def try_data(data: str, classes: str | None, columns: str | None, is_pinned: boo
     """
     if parse_function_path(data)[1]:
         if is_pinned:
-            raise ValueError(f"{data}: {NO_FUNCTION}")
-        return _try_function(data)
-    read = partial(read_local, data, classes, columns=columns, may_split=True)
+            raise ValueError(f"{data}: {TABLE_REQUIRED_MESSAGE}")
+        return _summarize_function_data(data)
+    read = partial(read_local_dataset, data, classes, columns=columns, may_split=True)
     try:
         return _describe_data(read())
     except UnequalSizes:
         # This finds a damaged file, which the sample of a stream may miss.
         read(size=1)
-        resized = read(size=_SIZE, stream=True)
+        resized = read(size=_IMAGE_SIZE, stream=True)
         return _describe_data(resized, "of different sizes (a run needs dataset.size)")
 
 
-def _try_function(data: str) -> str:
+def _summarize_function_data(data: str) -> str:
     """Call a site's data loading function, given as FILE.py:NAME, and summarize its dataset."""
     try:
         dataset = load_from_function(data, stream=True, has_loss=True)
     except Exception as error:
         print_exception(error)
         raise ValueError(f"{data} fails with {describe_error(error)}") from error
-    summary = _describe_data(dataset) if is_plain(dataset) else _describe_structured(dataset)
+    summary = (
+        _describe_data(dataset)
+        if has_plain_examples(dataset)
+        else _describe_structured_data(dataset)
+    )
     for kind, names in zip(("inputs", "targets"), dataset.columns, strict=True):
         if names:
-            summary += f"; the {kind} are {listed(names, _MOST_COLUMNS)}"
+            summary += f"; the {kind} are {format_name_list(names, _MAX_LISTED_COLUMNS)}"
     return summary
 
 
-def _describe_structured(dataset: Dataset) -> str:
+def _describe_structured_data(dataset: Dataset) -> str:
     """Return a one-line summary of a dataset that needs `dataset.structured=true`."""
     x = dataset.x_train
     shape = "" if isinstance(x, CollatedInputs) else f" {list(x.shape[1:])}"
@@ -81,5 +87,5 @@ def _describe_data(dataset: Dataset, shape_text: str = "") -> str:
     summary += f"; {summarize_inputs(dataset.x_train)}"
     if preparation is None or not preparation.columns:
         return summary
-    names = listed(list_stored_columns(dataset), _MOST_COLUMNS)
+    names = format_name_list(list_stored_columns(dataset), _MAX_LISTED_COLUMNS)
     return f"{summary}; the target is {preparation.target.name}, the inputs are {names}"

@@ -18,8 +18,8 @@ import psutil
 from fedlocal.flower.deploy import folders, processes
 from fedlocal.flower.deploy.constraints import CONSTRAINTS
 from fedlocal.flower.deploy.submissions import SUBMITTED
-from fedlocal.flower.isolation import free_port
-from fedlocal.utils.escaping import visible
+from fedlocal.flower.isolation import find_free_port
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.folder_lock import is_in_use
 
 SITES = ("north", "south", "west")
@@ -52,22 +52,22 @@ def run_demo(options: Namespace) -> int:
     folders.check_empty(folder)
     folders.create_private_folder(folder)
     paths = [str(one.absolute()) for one in user_tables] or [
-        write_table(folder, one) for one in SITES
+        write_synthetic_table(folder, one) for one in SITES
     ]
     tables: dict[str, str] = dict(zip(SITES, map(quote, paths), strict=True))
     for site, table in zip(SITES, user_tables, strict=False):
-        print(visible(f"site {site} holds {table}"))
+        print(escape_controls(f"site {site} holds {table}"))
     _print_command(f"cd {quote(str(folder))}")
     with open_shell(folder) as shell:
         _describe_tables(shell, tables, options.target if user_tables else "outcome")
         _create_sites(shell)
         _train_and_predict(shell, tables)
-    print(visible(f"the demo has finished; its results are in {folder / 'runs/1'}"))
+    print(escape_controls(f"the demo has finished; its results are in {folder / 'runs/1'}"))
     print("clients.csv there has the scores of each site")
     return 0
 
 
-def write_table(folder: Path, site: str) -> str:
+def write_synthetic_table(folder: Path, site: str) -> str:
     """Write 300 synthetic patients, whose mean age depends on the site; return the file's name."""
     random = Random(site)
     lines = ["age,pressure,smoker,outcome\n"]
@@ -90,7 +90,7 @@ class Shell:
         self.folder = folder
         self._cleanup = cleanup
         self._signals = signals
-        self._services: dict[Path, processes.Running] = {}
+        self._services: dict[Path, processes.RunningProgram] = {}
 
     def run_command(self, command: str) -> None:
         """Run a command to its end; raise ChildProcessError if it fails."""
@@ -99,7 +99,7 @@ class Shell:
         try:
             self.wait_until(lambda: running.process.poll() is not None)
         finally:
-            processes.kill(running)
+            processes.kill_program(running)
         if code := running.process.returncode:
             raise ChildProcessError(
                 f"the last command failed with code {code}; the demo's files are in {self.folder}"
@@ -123,10 +123,10 @@ class Shell:
             sleep(0.05)
         sys.exit(128 + self._signals[0])
 
-    def _start_process(self, command: str) -> processes.Running:
+    def _start_process(self, command: str) -> processes.RunningProgram:
         path = os.pathsep.join([sysconfig.get_path("scripts"), *os.get_exec_path()])
         program = processes.Program(["/bin/sh", "-c", command], {"PATH": path})
-        return processes.start(program, processes.new_mark(), cwd=self.folder)
+        return processes.start_program(program, processes.create_marker(), cwd=self.folder)
 
 
 @contextmanager
@@ -155,7 +155,7 @@ def _describe_tables(shell: Shell, tables: Mapping[str, str], target: str | None
 
 def _create_sites(shell: Shell) -> None:
     """Create the demo's deployment, and each site's folder with its key, roster and rules."""
-    shell.run_command(f"fedlocal-deploy init deployment --host 127.0.0.1 --port {free_port()}")
+    shell.run_command(f"fedlocal-deploy init deployment --host 127.0.0.1 --port {find_free_port()}")
     for site in SITES:
         shell.run_command(f"fedlocal-deploy request {site}")
     shell.run_command(f"fedlocal-deploy admit {_SUPERLINK} */request.json")
@@ -176,7 +176,7 @@ def _train_and_predict(shell: Shell, tables: Mapping[str, str]) -> None:
     shell.run_command(f"{quote(sys.executable)} -c '{_PREDICT}' north/models/1 {tables['north']}")
 
 
-def _stop_service(running: processes.Running) -> None:
+def _stop_service(running: processes.RunningProgram) -> None:
     running.process.terminate()
     try:
         running.process.wait(_STOPPING_SECONDS)
@@ -188,8 +188,8 @@ def _stop_service(running: processes.Running) -> None:
                 child.kill()
         with suppress(TimeoutExpired):
             running.process.wait(_CLEANUP_SECONDS)
-    processes.kill(running)
+    processes.kill_program(running)
 
 
 def _print_command(command: str) -> None:
-    print("\n$", "\n".join(map(visible, command.split("\n"))), flush=True)
+    print("\n$", "\n".join(map(escape_controls, command.split("\n"))), flush=True)

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, require_file
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
 # Options that also apply when descriptions are merged, and those only for a single table.
-OF_ALL = ("drop", "positive", "indicators")
-OF_ONE = ("target", "keep", "task", "least", "group", "missing", "units")
+COMMON_OPTIONS = ("drop", "positive", "indicators")
+SINGLE_TABLE_OPTIONS = ("target", "keep", "task", "least", "group", "missing", "units")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -88,10 +88,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def describe(options: argparse.Namespace) -> int:
+def run_describe(options: argparse.Namespace) -> int:
     """Describe a table or merge descriptions; print JSON to stdout and a summary to stderr."""
     logger = logging.getLogger("fedlocal")
-    handler = _Lines()
+    handler = _NoteHandler()
     logger.addHandler(handler)
     try:
         text, notes = _build_description(options)
@@ -111,23 +111,23 @@ def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
     from fedlocal.data.tables.machines import comparison, description, joining
 
     files: list[Path] = options.files
-    values = {name: getattr(options, name) for name in (*OF_ALL, *OF_ONE)}
+    values = {name: getattr(options, name) for name in (*COMMON_OPTIONS, *SINGLE_TABLE_OPTIONS)}
     flags: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
     if all(file.suffix == ".json" for file in files):
-        for name in [name for name in OF_ONE if flags.pop(name, None) is not None]:
+        for name in [name for name in SINGLE_TABLE_OPTIONS if flags.pop(name, None) is not None]:
             _print_note(f"--{name} has no effect here; pass it when you describe each table")
         descriptions = {str(file): description.read_description(file) for file in files}
-        merged = joining.join(descriptions, **flags)
+        merged = joining.join_descriptions(descriptions, **flags)
         return merged.to_json(), [
             *merged.lines(),
-            *comparison.overview_of_all(descriptions, merged).format_table(),
+            *comparison.build_joint_overview(descriptions, merged).format_table(),
         ]
     if len(files) > 1:
         raise ValueError("give one table to describe, or several .json descriptions to merge")
     _check_no_budget(files[0], options.node)
-    table_description, overview = description.described(files[0], **flags)
+    table_description, overview = description.describe_table_with_overview(files[0], **flags)
     text = json.dumps(table_description, indent=1, ensure_ascii=False) + "\n"
-    return text, [*description.lines(table_description), *overview.format_table()]
+    return text, [*description.summarize_description(table_description), *overview.format_table()]
 
 
 def _check_no_budget(table: Path, node: Path | None) -> None:
@@ -162,10 +162,10 @@ def rewrite_as_flags(line: str) -> str:
 
 
 def _print_note(line: str) -> None:
-    print(visible(rewrite_as_flags(line)), file=sys.stderr)
+    print(escape_controls(rewrite_as_flags(line)), file=sys.stderr)
 
 
-class _Lines(logging.Handler):
+class _NoteHandler(logging.Handler):
     """Logging handler that prints records to stderr, with run settings rewritten as flags."""
 
     def emit(self, record: logging.LogRecord) -> None:

@@ -12,10 +12,10 @@ from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
     NodeSettings,
-    load_node,
+    load_node_settings,
     load_port,
 )
-from fedlocal.flower.deploy.proxy import software
+from fedlocal.flower.deploy.proxy import get_software_versions
 from fedlocal.flower.deploy.running_service import (
     Service,
     advise_restart,
@@ -28,7 +28,7 @@ from fedlocal.utils.systems import is_windows
 
 
 @dataclass(frozen=True)
-class Check:
+class CheckResult:
     """Result of one check.
 
     Attributes:
@@ -45,14 +45,14 @@ class Check:
         return f"{'ok  ' if self.ok else 'FAIL'}  {self.name}: {self.text}"
 
 
-class Caution(Check):
+class CheckWarning(CheckResult):
     """A check result that is shown as a warning, and does not prevent a run."""
 
     def __str__(self) -> str:
         return f"warn  {self.name}: {self.text}"
 
 
-def examine(folder: Path, insecure: bool = False) -> list[Check]:
+def diagnose_folder(folder: Path, insecure: bool = False) -> list[CheckResult]:
     """Check a machine's folder, its data and its SuperLink; or the folders of a whole deployment.
 
     Args:
@@ -63,10 +63,10 @@ def examine(folder: Path, insecure: bool = False) -> list[Check]:
         FileNotFoundError: The folder is none of these.
     """
     if (folder / SUPERLINK_SETTINGS).exists():
-        return _superlink(folder, insecure)
+        return _check_superlink(folder, insecure)
     if (folder / NODE_SETTINGS).exists():
-        return _node(folder, insecure)
-    if folders.node_folders(folder) or (folder / folders.CA_KEY).exists():
+        return _check_node(folder, insecure)
+    if folders.list_node_folders(folder) or (folder / folders.CA_KEY).exists():
         return _check_deployment(folder)
     raise FileNotFoundError(
         f"{folder} holds neither {SUPERLINK_SETTINGS} nor {NODE_SETTINGS} nor nodes/*/"
@@ -74,70 +74,72 @@ def examine(folder: Path, insecure: bool = False) -> list[Check]:
     )
 
 
-def _superlink(folder: Path, insecure: bool) -> list[Check]:
+def _check_superlink(folder: Path, insecure: bool) -> list[CheckResult]:
     """Run the checks of a SuperLink's folder."""
-    ca = None if insecure else folder / folders.CA
-    results = [_check("programs", _installed), *_check_constraints(folder)]
+    ca = None if insecure else folder / folders.CA_CERT
+    results = [_run_check("programs", _check_installation), *_check_constraints(folder)]
     results += _check_service(find_superlink(folder))
     if not insecure:
         results += _check_superlink_files(folder)
-    return [*results, _check("port", lambda: network_checks.port(load_port(folder), ca))]
+    return [*results, _run_check("port", lambda: network_checks.check_port(load_port(folder), ca))]
 
 
-def _check_superlink_files(folder: Path) -> list[Check]:
+def _check_superlink_files(folder: Path) -> list[CheckResult]:
     return [
-        _check("authority", lambda: checks.authority(folder / folders.CA)),
-        _check("certificate", lambda: checks.server(folder)),
-        _check("private key", lambda: checks.secret(folder / folders.SERVER_KEY)),
-        _check("nodes' keys", lambda: checks.public_keys(folder)),
+        _run_check("authority", lambda: checks.check_ca_certificate(folder / folders.CA_CERT)),
+        _run_check("certificate", lambda: checks.check_server_certificate(folder)),
+        _run_check(
+            "private key", lambda: checks.check_key_permissions(folder / folders.SERVER_KEY)
+        ),
+        _run_check("nodes' keys", lambda: checks.check_public_keys(folder)),
     ]
 
 
-def _node(folder: Path, insecure: bool) -> list[Check]:
+def _check_node(folder: Path, insecure: bool) -> list[CheckResult]:
     """Run the checks of a SuperNode's folder."""
     try:
-        settings = load_node(folder)
+        settings = load_node_settings(folder)
         rules = load_rules(folder)
     except ValueError as error:
-        return [Check("settings", False, str(error))]
-    ca = None if insecure else folder / folders.CA
+        return [CheckResult("settings", False, str(error))]
+    ca = None if insecure else folder / folders.CA_CERT
     return [
-        _check("programs", _installed),
+        _run_check("programs", _check_installation),
         *_check_constraints(folder),
         *_check_service(find_supernode(folder)),
         *([] if insecure else _check_node_files(folder)),
         *_check_node_settings(settings, bool(rules and rules.limits.preparation)),
-        Check("rules", True, str(rules or NO_RULES)),
+        CheckResult("rules", True, str(rules or NO_RULES)),
         *([] if rules is None else _check_limits(rules, settings)),
-        *_connection(settings.superlink, ca),
+        *_check_connection(settings.superlink, ca),
     ]
 
 
-def _check_constraints(folder: Path) -> list[Check]:
+def _check_constraints(folder: Path) -> list[CheckResult]:
     """Compare the installed versions with constraints.txt, if any; a mismatch is a warning."""
     if not (folder / CONSTRAINTS).exists():
         return []
     is_coordinator = (folder / SUPERLINK_SETTINGS).exists()
-    result = _check("versions", lambda: check_versions(folder / CONSTRAINTS, is_coordinator))
-    return [result if result.ok else Caution(result.name, True, result.text)]
+    result = _run_check("versions", lambda: check_versions(folder / CONSTRAINTS, is_coordinator))
+    return [result if result.ok else CheckWarning(result.name, True, result.text)]
 
 
-def _check_service(service: Service | None) -> list[Check]:
+def _check_service(service: Service | None) -> list[CheckResult]:
     """Check that a running SuperLink or SuperNode, if any, uses the installed code."""
     if service is None:
         return []
     running = f"the {service.name} runs fedlocal {service.version or 'of an unknown version'}"
-    return [Check("service", not service.is_outdated, advise_restart(service) or running)]
+    return [CheckResult("service", not service.is_outdated, advise_restart(service) or running)]
 
 
-def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
+def _check_limits(rules: Rules, settings: NodeSettings) -> list[CheckResult]:
     """Check a site's pinned preprocessing and privacy budget, and warn of unset privacy rules."""
     limits = rules.limits
-    results: list[Check] = []
+    results: list[CheckResult] = []
     if limits.preparation:
-        results.append(_check("preparation", lambda: _describe_pinned_file(limits)))
+        results.append(_run_check("preparation", lambda: _describe_pinned_preprocessing(limits)))
     if limits.epsilon:
-        return [*results, _check("budget", lambda: _describe_spent_budget(limits))]
+        return [*results, _run_check("budget", lambda: _describe_spent_budget(limits))]
     risks = {
         "epsilon": "nothing bounds what runs reveal about a single row",
         "least_rows": "a score or a loss may be that of one row",
@@ -148,11 +150,13 @@ def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
         # Both rules need a table, but the risk remains.
         del risks["preparation"]
         risk = risks.pop("epsilon")
-        results.append(Caution("privacy", True, f"only tables can have a budget, so {risk}"))
+        results.append(CheckWarning("privacy", True, f"only tables can have a budget, so {risk}"))
     if rules.secure_aggregation:
         risks["fixed_weights"] = "two runs with different weights can reveal this site's update"
     unset = (key for key in risks if key not in limits.list_active_keys())
-    return results + [Caution(f"allow.{key}", True, f"not set, so {risks[key]}") for key in unset]
+    return results + [
+        CheckWarning(f"allow.{key}", True, f"not set, so {risks[key]}") for key in unset
+    ]
 
 
 def _is_table(data: str) -> bool:
@@ -163,7 +167,7 @@ def _is_table(data: str) -> bool:
     return data.lower().endswith(SUFFIXES)
 
 
-def _describe_pinned_file(limits: Limits) -> str:
+def _describe_pinned_preprocessing(limits: Limits) -> str:
     """Read the preprocessing file of `allow.preparation`, and name it and its target column."""
     # This imports torch.
     from fedlocal.flower.limits.required_settings import read_pinned_preprocessing
@@ -183,54 +187,56 @@ def _describe_spent_budget(limits: Limits) -> str:
     return describe_budget(limits)
 
 
-def _check_node_files(folder: Path) -> list[Check]:
+def _check_node_files(folder: Path) -> list[CheckResult]:
     """Check a node's roster, CA certificate and private key."""
-    roster_check = _check("roster", lambda: load_roster(folder / ROSTER).fingerprint)
+    roster_check = _run_check("roster", lambda: load_roster(folder / ROSTER).fingerprint)
     return [
         *([roster_check] if (folder / ROSTER).exists() else []),
-        _check("authority", lambda: checks.authority(folder / folders.CA)),
-        _check("private key", lambda: checks.secret(folder / folders.NODE_KEY)),
-        _check("key", lambda: checks.node_key(folder)),
+        _run_check("authority", lambda: checks.check_ca_certificate(folder / folders.CA_CERT)),
+        _run_check("private key", lambda: checks.check_key_permissions(folder / folders.NODE_KEY)),
+        _run_check("key", lambda: checks.check_node_key(folder)),
     ]
 
 
-def _check_node_settings(settings: NodeSettings, is_pinned: bool) -> list[Check]:
+def _check_node_settings(settings: NodeSettings, is_pinned: bool) -> list[CheckResult]:
     """Check the node config and the data; `is_pinned` says whether `allow.preparation` is set."""
     config = settings.node_config
     results = [
-        _check("partition", lambda: checks.partition(config)),
-        _check("keys", lambda: checks.keys(config)),
-        _check("data", lambda: checks.data(config, is_pinned)),
+        _run_check("partition", lambda: checks.check_partition(config)),
+        _run_check("keys", lambda: checks.check_config_keys(config)),
+        _run_check("data", lambda: checks.check_local_data(config, is_pinned)),
     ]
     if "state" in config:
-        results.append(_check("state", lambda: checks.state(config)))
+        results.append(_run_check("state", lambda: checks.check_state_folder(config)))
     return results
 
 
-def _connection(superlink: str, ca: Path | None) -> list[Check]:
+def _check_connection(superlink: str, ca: Path | None) -> list[CheckResult]:
     """Check the SuperLink over the network; each check needs the previous check to pass."""
-    reached = _check("reach", lambda: network_checks.reachable(superlink, ca is not None))
+    reached = _run_check("reach", lambda: network_checks.check_reachable(superlink, ca is not None))
     if not reached.ok:
         return [reached]
     try:
-        info = network_checks.answer(superlink, ca)
+        info = network_checks.fetch_superlink_info(superlink, ca)
     except (OSError, ValueError) as error:
-        return [reached, Check("SuperLink", False, str(error))]
+        return [reached, CheckResult("SuperLink", False, str(error))]
     encrypted = "not encrypted" if ca is None else "encrypted, with this deployment's certificate"
     return [
         reached,
-        Check("SuperLink", True, encrypted),
-        _check("software", lambda: network_checks.same_software(info)),
-        _check("clock", lambda: network_checks.clock(info)),
+        CheckResult("SuperLink", True, encrypted),
+        _run_check("software", lambda: network_checks.check_same_software(info)),
+        _run_check("clock", lambda: network_checks.check_clock(info)),
     ]
 
 
-def _check_deployment(folder: Path) -> list[Check]:
+def _check_deployment(folder: Path) -> list[CheckResult]:
     """Check all machines' folders within the folder that `fedlocal-deploy init` created."""
     superlink = folder / folders.SUPERLINK
-    nodes = folders.node_folders(folder)
+    nodes = folders.list_node_folders(folder)
     results = [
-        _check("authority's key", lambda: checks.secret(folder / folders.CA_KEY)),
+        _run_check(
+            "authority's key", lambda: checks.check_key_permissions(folder / folders.CA_KEY)
+        ),
         *_check_superlink_files(superlink),
         *_check_constraints(superlink),
         *_check_service(find_superlink(superlink)),
@@ -238,35 +244,40 @@ def _check_deployment(folder: Path) -> list[Check]:
     # With a roster, the server assigns the partitions.
     if nodes and not (superlink / ROSTER).exists():
         results.append(
-            _check("partitions", lambda: checks.unique_partitions([*map(load_node, nodes)]))
+            _run_check(
+                "partitions",
+                lambda: checks.check_unique_partitions([*map(load_node_settings, nodes)]),
+            )
         )
     for node in nodes:
-        results.append(_check(f"node {node.name} name", _build_host_check(superlink, node)))
+        results.append(_run_check(f"node {node.name} name", _build_host_check(superlink, node)))
         node_results = [*_check_node_files(node), *_check_service(find_supernode(node))]
-        results += [Check(f"node {node.name} {c.name}", c.ok, c.text) for c in node_results]
+        results += [CheckResult(f"node {node.name} {c.name}", c.ok, c.text) for c in node_results]
     return results
 
 
 def _build_host_check(superlink: Path, node: Path) -> Callable[[], str]:
     """Return a check that the SuperLink's certificate covers the host name that a node uses."""
-    return lambda: checks.check_covered(superlink, load_node(node))
+    return lambda: checks.check_certificate_host(superlink, load_node_settings(node))
 
 
-def _installed() -> str:
+def _check_installation() -> str:
     """Check that Flower's programs and the required packages are installed."""
     for name in ("flower-superlink", "flower-supernode", "flwr"):
-        programs.flower(name)
-    missing = [name for name, version in software().items() if version == "not installed"]
+        programs.find_flower_program(name)
+    missing = [
+        name for name, version in get_software_versions().items() if version == "not installed"
+    ]
     if missing:
         raise ValueError(
             f"not installed here: {', '.join(missing)}; run `uv pip install .` in fedlocal's clone"
         )
-    return ", ".join(f"{name} {version}" for name, version in software().items())
+    return ", ".join(f"{name} {version}" for name, version in get_software_versions().items())
 
 
-def _check(name: str, check: Callable[[], str]) -> Check:
+def _run_check(name: str, check: Callable[[], str]) -> CheckResult:
     """Run one check, which returns its finding, or fails by raising ValueError or OSError."""
     try:
-        return Check(name, True, check())
+        return CheckResult(name, True, check())
     except (ValueError, OSError) as error:
-        return Check(name, False, str(error))
+        return CheckResult(name, False, str(error))

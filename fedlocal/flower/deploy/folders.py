@@ -22,16 +22,16 @@ from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
     NodeSettings,
-    address,
+    format_address,
     require_file,
 )
-from fedlocal.flower.roster import NODE_KEY, ROSTER, check_names, load_roster
+from fedlocal.flower.roster import NODE_KEY, ROSTER, check_site_names, load_roster
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import read_toml
 
-CA = "ca.crt"
+CA_CERT = "ca.crt"
 CA_KEY = "ca.key"
-SERVER = "server.crt"
+SERVER_CERT = "server.crt"
 SERVER_KEY = "server.key"
 LOOPBACK = {"localhost", "127.0.0.1", "::1"}
 SUPERLINK = "superlink"
@@ -72,29 +72,33 @@ def create_deployment(
         raise ValueError(f"a deployment needs at least one node, got {num_nodes}")
     if names and len(names) != num_nodes:
         raise ValueError(f"there are {len(names)} names for {num_nodes} nodes")
-    check_names(names)
+    check_site_names(names)
     check_empty(folder)
-    authority = certificates.new_authority()
-    server = certificates.server_certificate(authority, hosts, days)
+    authority = certificates.create_authority()
+    server = certificates.issue_server_certificate(authority, hosts, days)
     for private in (folder, folder / SUPERLINK):
         create_private_folder(private)
     (folder / NODES).mkdir(mode=0o700)
-    ca = certificates.certificate_pem(authority)
-    _write(folder / CA_KEY, certificates.key_pem(authority), secret=True)
+    ca = certificates.certificate_to_pem(authority)
+    _write_file(folder / CA_KEY, certificates.key_to_pem(authority), secret=True)
     for holder in (folder, folder / SUPERLINK):
-        _write(holder / CA, ca)
+        _write_file(holder / CA_CERT, ca)
     _write_server_credentials(folder / SUPERLINK, server)
     names_entry = {"names": [*names]} if names else {}
-    _write(folder / SUPERLINK / SUPERLINK_SETTINGS, tomli_w.dumps({"port": port} | names_entry))
+    _write_file(
+        folder / SUPERLINK / SUPERLINK_SETTINGS, tomli_w.dumps({"port": port} | names_entry)
+    )
     (folder / SUPERLINK / NODES).mkdir()
     for index in range(num_nodes or 0):
         config = {"partition-id": index, "num-partitions": num_nodes}
         name = names[index] if names else str(index)
         name_entry = {"site-name": name} if names else {}
-        _create_node(folder, name, ca, NodeSettings(address(hosts[0], port), config | name_entry))
+        _create_node(
+            folder, name, ca, NodeSettings(format_address(hosts[0], port), config | name_entry)
+        )
     pins = format_constraints()
-    for machine in (folder / SUPERLINK, *node_folders(folder)):
-        _write(machine / CONSTRAINTS, pins)
+    for machine in (folder / SUPERLINK, *list_node_folders(folder)):
+        _write_file(machine / CONSTRAINTS, pins)
 
 
 def check_empty(folder: Path) -> None:
@@ -107,22 +111,22 @@ def create_private_folder(folder: Path) -> None:
     """Create a folder that only its owner can read, and that git ignores wherever it is copied."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     folder.chmod(0o700)
-    _write(folder / GITIGNORE, "*\n")
+    _write_file(folder / GITIGNORE, "*\n")
 
 
 def _create_node(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> None:
     """Write a node's folder with a new private key, and give the SuperLink the public key."""
     node = folder / NODES / name
     create_private_folder(node)
-    private, public = certificates.node_key_pair()
-    _write(node / CA, ca)
-    _write(node / NODE_KEY, private, secret=True)
-    _write(folder / SUPERLINK / NODES / f"{name}.pub", public)
+    private, public = certificates.generate_node_key_pair()
+    _write_file(node / CA_CERT, ca)
+    _write_file(node / NODE_KEY, private, secret=True)
+    _write_file(folder / SUPERLINK / NODES / f"{name}.pub", public)
     table = {"superlink": settings.superlink, "node-config": settings.node_config}
-    _write(node / NODE_SETTINGS, tomli_w.dumps(table) + NODE_COMMENT)
+    _write_file(node / NODE_SETTINGS, tomli_w.dumps(table) + NODE_COMMENT)
 
 
-def renew(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:
+def renew_certificate(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:
     """Give the SuperLink a new key and certificate; nodes need no change.
 
     Args:
@@ -137,13 +141,15 @@ def renew(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:
         FileNotFoundError: The folder was not created by `create_deployment`.
         ValueError: As in `create_deployment`, or the authority would expire before the certificate.
     """
-    ca = require_file(folder / CA).read_bytes()
+    ca = require_file(folder / CA_CERT).read_bytes()
     key = require_file(folder / CA_KEY).read_bytes()
-    authority = certificates.load_signed(ca, key)
+    authority = certificates.load_credentials(ca, key)
     superlink = folder / SUPERLINK
     if hosts is None:
-        hosts = certificates.hosts_of(load_certificate(superlink / SERVER))
-    _write_server_credentials(superlink, certificates.server_certificate(authority, hosts, days))
+        hosts = certificates.list_hosts(load_certificate(superlink / SERVER_CERT))
+    _write_server_credentials(
+        superlink, certificates.issue_server_certificate(authority, hosts, days)
+    )
     return superlink
 
 
@@ -160,18 +166,18 @@ def load_certificate(path: Path) -> certificates.x509.Certificate:
         raise ValueError(f"{path}: not a certificate in PEM format ({error})") from error
 
 
-def is_local(superlink: Path) -> bool:
+def is_loopback_only(superlink: Path) -> bool:
     """Return whether a SuperLink's certificate names only loopback hosts."""
-    server = superlink / SERVER
-    return server.exists() and set(certificates.hosts_of(load_certificate(server))) <= LOOPBACK
+    server = superlink / SERVER_CERT
+    return server.exists() and set(certificates.list_hosts(load_certificate(server))) <= LOOPBACK
 
 
-def public_keys(superlink: Path) -> list[Path]:
+def list_public_key_files(superlink: Path) -> list[Path]:
     """Return the nodes' public key files in a SuperLink's folder, in numerical order."""
     return sorted((superlink / NODES).glob("*.pub"), key=lambda key: (len(key.stem), key.stem))
 
 
-def site_names(superlink: Path) -> list[str]:
+def list_site_names(superlink: Path) -> list[str]:
     """Return the names of a SuperLink's sites, by partition id.
 
     Raises:
@@ -180,24 +186,24 @@ def site_names(superlink: Path) -> list[str]:
     if (superlink / ROSTER).exists():
         return [*load_roster(superlink / ROSTER).keys]
     file = require_file(superlink / SUPERLINK_SETTINGS)
-    names = read_toml(file).get("names", [key.stem for key in public_keys(superlink)])
+    names = read_toml(file).get("names", [key.stem for key in list_public_key_files(superlink)])
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
         raise ValueError(f'{file}: names must be a list such as ["north", "south"], got {names}')
     return names
 
 
-def node_folders(folder: Path) -> list[Path]:
+def list_node_folders(folder: Path) -> list[Path]:
     """Return the nodes' folders of a whole deployment, in the order of their numbers."""
     nodes = (entry.parent for entry in (folder / NODES).glob(f"*/{NODE_SETTINGS}"))
     return sorted(nodes, key=lambda node: (len(node.name), node.name))
 
 
-def _write_server_credentials(superlink: Path, server: certificates.Signed) -> None:
+def _write_server_credentials(superlink: Path, server: certificates.Credentials) -> None:
     # The key first: a certificate without its key would stop a SuperLink from starting.
-    _write(superlink / SERVER_KEY, certificates.key_pem(server), secret=True)
-    _write(superlink / SERVER, certificates.certificate_pem(server))
+    _write_file(superlink / SERVER_KEY, certificates.key_to_pem(server), secret=True)
+    _write_file(superlink / SERVER_CERT, certificates.certificate_to_pem(server))
 
 
-def _write(path: Path, content: bytes | str, secret: bool = False) -> None:
+def _write_file(path: Path, content: bytes | str, secret: bool = False) -> None:
     """Write a file atomically; a `secret` file is readable by its owner only."""
     write_atomically(path, content, 0o600 if secret else 0o644)

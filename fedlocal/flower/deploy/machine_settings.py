@@ -13,13 +13,13 @@ SUPERLINK_SETTINGS = "superlink.toml"
 NODE_SETTINGS = "node.toml"
 # The public request of a site that has made its own key.
 REQUEST = "request.json"
-Value = str | int | float | bool
+ConfigValue = str | int | float | bool
 # Keys of a node's configuration that hold paths.
-PATHS = ("data", "state", "classes", "columns", "worker", "site-folder")
-KEYS = ("partition-id", "num-partitions", "site-name", "server-assigns", *PATHS)
+PATH_KEYS = ("data", "state", "classes", "columns", "worker", "site-folder")
+KEYS = ("partition-id", "num-partitions", "site-name", "server-assigns", *PATH_KEYS)
 # File name of a worker's socket, and the longest portable socket path in bytes.
 _SOCKET = "socket"
-_LONGEST = 103
+_MAX_SOCKET_PATH_BYTES = 103
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class NodeSettings:
     """
 
     superlink: str
-    node_config: Mapping[str, Value]
+    node_config: Mapping[str, ConfigValue]
 
 
 def load_port(superlink: Path) -> int:
@@ -48,7 +48,7 @@ def load_port(superlink: Path) -> int:
     return port
 
 
-def load_node(node: Path) -> NodeSettings:
+def load_node_settings(node: Path) -> NodeSettings:
     """Read a SuperNode's settings; relative paths are resolved against the node's folder.
 
     Raises:
@@ -62,7 +62,7 @@ def load_node(node: Path) -> NodeSettings:
     if (node / ROSTER).exists() and isinstance(config, dict):
         roster = load_roster(node / ROSTER)
         superlink = superlink or roster.superlink
-        config = config | _locate_in_roster(roster, node)
+        config = config | _derive_roster_config(roster, node)
     elif superlink is None and (node / REQUEST).exists():
         raise ValueError(
             f"{node} has pinned no roster; send {node / REQUEST} to the coordinator, and give the"
@@ -70,7 +70,7 @@ def load_node(node: Path) -> NodeSettings:
         )
     if not isinstance(superlink, str) or not isinstance(config, dict):
         raise ValueError(f'{file}: needs superlink = "HOST:PORT" and a table [node-config]')
-    bad = [key for key, value in config.items() if not isinstance(value, Value)]
+    bad = [key for key, value in config.items() if not isinstance(value, ConfigValue)]
     if bad:
         raise ValueError(
             f"{file}: node-config takes text, numbers, true and false; {bad[0]} is none of these"
@@ -79,7 +79,7 @@ def load_node(node: Path) -> NodeSettings:
     return NodeSettings(superlink, make_paths_absolute(config, node))
 
 
-def _locate_in_roster(roster: Roster, node: Path) -> dict[str, Value]:
+def _derive_roster_config(roster: Roster, node: Path) -> dict[str, ConfigValue]:
     """Return the node config entries that a roster implies: the site's name and partition.
 
     The partition applies to runs for which the server assigns none.
@@ -90,27 +90,29 @@ def _locate_in_roster(roster: Roster, node: Path) -> dict[str, Value]:
     return {"site-name": name, "server-assigns": True, **partition}
 
 
-def choose_node_folders(node: Path) -> dict[str, Value]:
+def choose_node_folders(node: Path) -> dict[str, ConfigValue]:
     """Return the default folders of a node's state, worker and models, within its own folder.
 
     A node whose path is too long for a socket has no worker.
     """
     folders = {name: abspath(node / name) for name in ("state", "worker")}
-    if len(fsencode(Path(folders["worker"]) / _SOCKET)) > _LONGEST:
+    if len(fsencode(Path(folders["worker"]) / _SOCKET)) > _MAX_SOCKET_PATH_BYTES:
         del folders["worker"]
     return {**folders, "site-folder": abspath(node)}
 
 
-def make_paths_absolute(config: Mapping[str, Value], base_dir: Path) -> dict[str, Value]:
+def make_paths_absolute(
+    config: Mapping[str, ConfigValue], base_dir: Path
+) -> dict[str, ConfigValue]:
     """Return the settings with absolute paths, since the app runs elsewhere."""
     resolved = dict(config)
     for key, value in config.items():
-        if key in PATHS and isinstance(value, str) and value:
+        if key in PATH_KEYS and isinstance(value, str) and value:
             resolved[key] = abspath(base_dir / Path(value).expanduser())
     return resolved
 
 
-def address(host: str, port: int) -> str:
+def format_address(host: str, port: int) -> str:
     """Return HOST:PORT, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 

@@ -15,7 +15,7 @@ import tomli_w
 
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.control_api import ControlApi, FlowerRun
-from fedlocal.flower.deploy.membership import revoked_keys
+from fedlocal.flower.deploy.membership import read_revoked_keys
 from fedlocal.flower.deploy.run_sites import list_run_sites
 from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import (
@@ -30,11 +30,11 @@ from fedlocal.flower.deploy.submissions import (
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.folder_lock import is_in_use, lock_folder
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import STOP, SUMMARY
-from fedlocal.utils.secret_files import SECRET
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 # Polling interval for the submissions, and timeout of `flwr run`, in seconds.
 PAUSE_SECONDS = 2.0
@@ -42,16 +42,16 @@ START_SECONDS = 300.0
 # Seconds for an attempt's ServerApp to start. Flower launches it again every 30 s, without end.
 LAUNCH_SECONDS = 70.0
 # A run fails after this many attempts without a completed round.
-MOST_STARTS = 5
+MAX_STARTS = 5
 # Beginning of Flower's details on a ServerApp that raised an exception.
-RAISED = "ServerApp failed with exception: "
+EXCEPTION_PREFIX = "ServerApp failed with exception: "
 
 
 @contextmanager
-def managed(superlink: Path) -> Iterator[None]:
+def manage_runs(superlink: Path) -> Iterator[None]:
     """Run the run manager in a background thread for the duration of this context."""
     ended = Event()
-    manager = Manager(superlink, ControlApi(superlink))
+    manager = RunManager(superlink, ControlApi(superlink))
     thread = Thread(target=manager.run, args=(ended,), daemon=True)
     thread.start()
     try:
@@ -61,7 +61,7 @@ def managed(superlink: Path) -> Iterator[None]:
         thread.join(PAUSE_SECONDS)
 
 
-class Manager:
+class RunManager:
     """Starts and resumes the submitted runs during the lifetime of one SuperLink process."""
 
     def __init__(self, superlink: Path, api: ControlApi) -> None:
@@ -91,7 +91,7 @@ class Manager:
     def poll_submissions(self) -> None:
         """Record the runs that have ended, and start those that are queued."""
         if not self._has_recovered:
-            if revoked := revoked_keys(self._superlink):
+            if revoked := read_revoked_keys(self._superlink):
                 self._api.update_nodes([], revoked)
             self._requeue_interrupted_runs()
             self._has_recovered = True
@@ -118,7 +118,7 @@ class Manager:
         elif monotonic() > self._deadlines[run_id]:
             reason = (
                 f"the ServerApp did not start within {LAUNCH_SECONDS:g} s (attempt"
-                f" {submission.starts} of {MOST_STARTS}); check the machine's load and the"
+                f" {submission.starts} of {MAX_STARTS}); check the machine's load and the"
                 " SuperLink's output"
             )
             self._set_state(submission, "queued", reason)
@@ -141,13 +141,13 @@ class Manager:
         """Set a submission's state from the outcome of its attempt."""
         summary = Path(submission.folder, SUMMARY)
         stop = Path(submission.folder, STOP)
-        reason = run.details.removeprefix(RAISED)
+        reason = run.details.removeprefix(EXCEPTION_PREFIX)
         if run.end == "completed" and summary.exists() and not stop.exists():
             divergence = read_json(summary).get("divergence", "")
             self._set_state(submission, "failed" if divergence else "finished", divergence)
         elif run.end != "failed":
             self._set_state(submission, "stopped")
-        elif run.details.startswith(RAISED) and SUPERLINK_FAILED not in reason:
+        elif run.details.startswith(EXCEPTION_PREFIX) and SUPERLINK_FAILED not in reason:
             resumes = RESUMABLE in reason and not stop.exists()
             self._set_state(submission, "failed", reason, resumes)
         else:
@@ -163,7 +163,7 @@ class Manager:
             return
         rounds = int(read_latest_metrics(Path(submission.folder)).get("round", 0))
         starts = 0 if rounds > submission.rounds else submission.starts
-        if starts >= MOST_STARTS:
+        if starts >= MAX_STARTS:
             reason = (
                 f"{starts} attempts completed no round; the last ended with: {submission.message}"
             )
@@ -189,11 +189,16 @@ class Manager:
             "sites": " ".join(list_run_sites(self._superlink, submission)),
         }
         file = submission_dir / "run-config.toml"
-        write_atomically(file, tomli_w.dumps(config), SECRET)
-        command = [programs.flower("flwr"), "run", str(submission_dir / "app"), programs.CONNECTION]
+        write_atomically(file, tomli_w.dumps(config), OWNER_ONLY_MODE)
+        command = [
+            programs.find_flower_program("flwr"),
+            "run",
+            str(submission_dir / "app"),
+            programs.CONNECTION,
+        ]
         result = subprocess.run(
             [*command, "--run-config", str(file), "--format", "json"],
-            env=os.environ | programs.environment(programs.home_of(self._superlink)),
+            env=os.environ | programs.build_flower_env(programs.get_flower_home(self._superlink)),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             encoding="utf-8",
@@ -221,4 +226,4 @@ class Manager:
         reason = f": {message}" if message and state != "running" else ""
         verb = "is" if submission.is_active else "has"
         append_event(submission.folder, f"the run {verb} {state}{reason}")
-        print(visible(f"run {submission.folder} {verb} {state}{reason}"), flush=True)
+        print(escape_controls(f"run {submission.folder} {verb} {state}{reason}"), flush=True)

@@ -15,7 +15,7 @@ from fedlocal.flower.deploy import certificates, folders
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     REQUEST,
-    address,
+    format_address,
     load_port,
     require_file,
     split_address,
@@ -25,12 +25,12 @@ from fedlocal.flower.roster import (
     NODE_KEY,
     ROSTER,
     Roster,
-    check_names,
-    fingerprint,
+    check_site_names,
+    compute_fingerprint,
     format_public_key,
     load_private_key,
     load_roster,
-    public_key,
+    parse_public_key,
     save_roster,
 )
 from fedlocal.utils.atomic import write_atomically
@@ -48,14 +48,14 @@ def create_site(folder: Path, name: str) -> str:
         FileExistsError: The folder already belongs to a site.
         ValueError: The name is invalid.
     """
-    check_names([name])
+    check_site_names([name])
     for file in (folder / one for one in (NODE_KEY, NODE_SETTINGS, REQUEST, ROSTER)):
         if file.exists():
             raise FileExistsError(
                 f"{file} exists, and nothing is overwritten; give a new folder. To replace a key,"
                 f" also give --name, and then copy {NODE_SETTINGS} with the site's rules there"
             )
-    private, public = certificates.node_key_pair()
+    private, public = certificates.generate_node_key_pair()
     if folder.is_dir():
         # The folder may hold a project whose other files belong in git.
         with (folder / folders.GITIGNORE).open("a", encoding="utf-8") as ignored:
@@ -75,11 +75,11 @@ def admit_sites(superlink: Path, requests: Sequence[Path]) -> Roster:
     Raises:
         ValueError: A request is invalid, its name or key is taken, or a run is active.
     """
-    keys = _keys(superlink)
-    revoked = revoked_keys(superlink)
+    keys = _read_site_keys(superlink)
+    revoked = read_revoked_keys(superlink)
     for path in requests:
         name, key = _read_request(path)
-        if certificates.ssh_as_pem(key.encode()) in revoked:
+        if certificates.ssh_to_pem(key.encode()) in revoked:
             raise ValueError(f"{path}: this key was revoked; the site must make a new request")
         if keys.setdefault(name, key) != key:
             raise ValueError(f"{path}: site {name} has another key; revoke that site first")
@@ -94,15 +94,15 @@ def revoke_sites(superlink: Path, names: Sequence[str]) -> Roster:
     Raises:
         ValueError: There is no such site, or a run is active.
     """
-    keys = _keys(superlink)
+    keys = _read_site_keys(superlink)
     if unknown := [name for name in names if name not in keys]:
         raise ValueError(f"there is no site {unknown[0]}; the sites are {', '.join(keys)}")
     return _change_sites(superlink, {name: key for name, key in keys.items() if name not in names})
 
 
-def revoked_keys(superlink: Path) -> list[bytes]:
+def read_revoked_keys(superlink: Path) -> list[bytes]:
     """Return the revoked public keys in PEM format."""
-    return [certificates.ssh_as_pem(key.read_bytes()) for key in superlink.glob(f"{REVOKED}/*.pub")]
+    return [certificates.ssh_to_pem(key.read_bytes()) for key in superlink.glob(f"{REVOKED}/*.pub")]
 
 
 def pin_roster(site: Path, path: Path) -> Roster:
@@ -120,7 +120,7 @@ def pin_roster(site: Path, path: Path) -> Roster:
     with explain_parse_errors(path, "a roster"):
         split_address(roster.superlink)
         certificates.x509.load_pem_x509_certificate(roster.authority.encode())
-    write_atomically(site / folders.CA, roster.authority, 0o644)
+    write_atomically(site / folders.CA_CERT, roster.authority, 0o644)
     save_roster(roster, site / ROSTER)
     return roster
 
@@ -134,40 +134,45 @@ def _read_request(path: Path) -> tuple[str, str]:
         if not {"name", "key"} <= {*request}:
             raise ValueError("it lacks a name or a key")
         check_format(path, request["format"])
-        check_names([request["name"]])
-        return request["name"], format_public_key(public_key(request["key"]))
+        check_site_names([request["name"]])
+        return request["name"], format_public_key(parse_public_key(request["key"]))
 
 
-def _keys(superlink: Path) -> dict[str, str]:
+def _read_site_keys(superlink: Path) -> dict[str, str]:
     """Return the admitted sites' public keys by name, from the roster or else the key files.
 
     `fedlocal-deploy init` writes key files without a roster.
     """
     if (superlink / ROSTER).exists():
         return dict(load_roster(superlink / ROSTER).keys)
-    files = (superlink / folders.NODES / f"{name}.pub" for name in folders.site_names(superlink))
+    files = (
+        superlink / folders.NODES / f"{name}.pub" for name in folders.list_site_names(superlink)
+    )
     return {
-        file.stem: format_public_key(public_key(read_text(require_file(file)))) for file in files
+        file.stem: format_public_key(parse_public_key(read_text(require_file(file))))
+        for file in files
     }
 
 
 def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
     """Replace the deployment's sites with `keys`; safe to repeat after an interruption."""
-    old_keys = _keys(superlink)
+    old_keys = _read_site_keys(superlink)
     if keys != old_keys and (runs := [one for one in load_submissions(superlink) if one.is_active]):
         raise ValueError(
             f"sites can change only between runs, and {runs[0].folder} is {runs[0].state}; wait"
             " for it, or use `fedlocal-deploy stop`"
         )
-    host = certificates.hosts_of(folders.load_certificate(superlink / folders.SERVER))[0]
-    superlink_address = address(host, load_port(superlink))
-    authority = read_text(superlink / folders.CA)
+    host = certificates.list_hosts(folders.load_certificate(superlink / folders.SERVER_CERT))[0]
+    superlink_address = format_address(host, load_port(superlink))
+    authority = read_text(superlink / folders.CA_CERT)
     roster = Roster(keys, superlink_address, authority)
-    # After an interruption, `_keys` must still find the keys whose files are removed below.
+    # After an interruption, `_read_site_keys` must still find the keys whose files are removed below.
     save_roster(Roster(old_keys, superlink_address, authority), superlink / ROSTER)
     for name in old_keys.keys() - keys.keys():
         (superlink / REVOKED).mkdir(exist_ok=True)
-        write_atomically(superlink / REVOKED / f"{fingerprint(old_keys[name])}.pub", old_keys[name])
+        write_atomically(
+            superlink / REVOKED / f"{compute_fingerprint(old_keys[name])}.pub", old_keys[name]
+        )
         (superlink / folders.NODES / f"{name}.pub").unlink(missing_ok=True)
     (superlink / folders.NODES).mkdir(exist_ok=True)
     for name, key in keys.items():

@@ -1,53 +1,61 @@
-"""`fedlocal-deploy request`, `admit`, `revoke` and `pin`."""
+"""`fedlocal-deploy request`, `run_admit`, `run_revoke` and `run_pin`."""
 
 from argparse import Namespace
 from contextlib import suppress
 from pathlib import Path
 
 from fedlocal.flower.deploy import membership
-from fedlocal.flower.deploy.certificates import ssh_as_pem
+from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.constraints import CONSTRAINTS
 from fedlocal.flower.deploy.machine_settings import REQUEST
 from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions
-from fedlocal.flower.roster import FEWEST_SITES, ROSTER, Roster, fingerprint, load_roster
-from fedlocal.utils.escaping import visible
+from fedlocal.flower.roster import (
+    MIN_MASKED_SITES,
+    ROSTER,
+    Roster,
+    compute_fingerprint,
+    load_roster,
+)
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.folder_lock import is_in_use
 
 
-def request(options: Namespace) -> int:
+def run_request(options: Namespace) -> int:
     """Run `fedlocal-deploy request`: create a site's folder, key and request to join."""
     folder: Path = options.folder
     name = options.name or folder.resolve().name
     key = membership.create_site(folder, name)
-    print(f"site {name} has the key {fingerprint(key)}")
-    print(visible(f"send {folder / REQUEST} to the coordinator; the private key stays here"))
+    print(f"site {name} has the key {compute_fingerprint(key)}")
+    print(
+        escape_controls(f"send {folder / REQUEST} to the coordinator; the private key stays here")
+    )
     return 0
 
 
-def admit(options: Namespace) -> int:
+def run_admit(options: Namespace) -> int:
     """Run `fedlocal-deploy admit`: add sites to the deployment, and announce the new roster."""
     roster = membership.admit_sites(options.superlink, options.requests)
     return _announce_roster(options.superlink, roster)
 
 
-def revoke(options: Namespace) -> int:
+def run_revoke(options: Namespace) -> int:
     """Run `fedlocal-deploy revoke`: remove sites, and announce the new roster."""
     roster = membership.revoke_sites(options.superlink, options.names)
     print(f"revoked: {', '.join(options.names)}")
     return _announce_roster(options.superlink, roster)
 
 
-def pin(options: Namespace) -> int:
+def run_pin(options: Namespace) -> int:
     """Run `fedlocal-deploy pin`: store the roster of sites at a site, or show the stored one."""
     if options.roster is None:
-        _show(load_roster(options.folder / ROSTER))
+        _print_roster(load_roster(options.folder / ROSTER))
         return 0
     previous = None
     # Pinning also replaces a damaged roster.
     with suppress(OSError, ValueError):
         previous = load_roster(options.folder / ROSTER)
     roster = membership.pin_roster(options.folder, options.roster)
-    _show(roster)
+    _print_roster(roster)
     if previous is not None:
         for change, one, other in (("added", roster, previous), ("removed", previous, roster)):
             if names := [name for name, key in one.keys.items() if other.keys.get(name) != key]:
@@ -58,21 +66,23 @@ def pin(options: Namespace) -> int:
 
 def _announce_roster(superlink: Path, roster: Roster) -> int:
     """Tell the operator and a running SuperLink of the new roster."""
-    _show(roster)
-    print(visible(f"send {superlink / ROSTER} to every site, for `fedlocal-deploy pin`"))
+    _print_roster(roster)
+    print(escape_controls(f"send {superlink / ROSTER} to every site, for `fedlocal-deploy pin`"))
     if (superlink / CONSTRAINTS).exists():
-        print(visible(f"each site also copies {superlink / CONSTRAINTS} into its folder"))
+        print(escape_controls(f"each site also copies {superlink / CONSTRAINTS} into its folder"))
     if is_in_use(superlink / SUBMITTED):
         from fedlocal.flower.deploy.control_api import ControlApi
 
-        admitted = [ssh_as_pem(key.encode()) for key in roster.keys.values()]
+        admitted = [ssh_to_pem(key.encode()) for key in roster.keys.values()]
         try:
-            ControlApi(superlink).update_nodes(admitted, membership.revoked_keys(superlink))
+            ControlApi(superlink).update_nodes(admitted, membership.read_revoked_keys(superlink))
         except ConnectionError as error:
             raise ConnectionError(f"{error}; restart it, so that it applies the roster") from error
     else:
         print(
-            visible(f"no SuperLink is running with {superlink}; it applies the roster at its start")
+            escape_controls(
+                f"no SuperLink is running with {superlink}; it applies the roster at its start"
+            )
         )
     _show_unfinished_runs(superlink)
     return 0
@@ -88,15 +98,15 @@ def _show_unfinished_runs(superlink: Path) -> None:
             continue
         try:
             if advice := advise_on_roster(superlink, submission):
-                print(visible(advice))
+                print(escape_controls(advice))
         except SiteRevoked as error:
-            print(visible(str(error)))
+            print(escape_controls(str(error)))
 
 
-def _show(roster: Roster) -> None:
+def _print_roster(roster: Roster) -> None:
     """Print the fingerprints of a roster and of each site's key."""
     for name, key in roster.keys.items():
-        print(f"site {name} has the key {fingerprint(key)}")
+        print(f"site {name} has the key {compute_fingerprint(key)}")
     print(f"fingerprint of the roster: {roster.fingerprint}")
-    if len(roster.keys) < FEWEST_SITES:
-        print(f"secure aggregation needs at least {FEWEST_SITES} sites")
+    if len(roster.keys) < MIN_MASKED_SITES:
+        print(f"secure aggregation needs at least {MIN_MASKED_SITES} sites")

@@ -9,15 +9,15 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-from fedlocal.flower.deploy.folders import CA
-from fedlocal.flower.deploy.machine_settings import address, require_file, split_address
-from fedlocal.flower.deploy.proxy import ABOUT, software
+from fedlocal.flower.deploy.folders import CA_CERT
+from fedlocal.flower.deploy.machine_settings import format_address, require_file, split_address
+from fedlocal.flower.deploy.proxy import ABOUT_PATH, get_software_versions
 
 # Flower refuses a signature of a node whose clock is 5 s ahead of the SuperLink's, or 305 s behind.
 AHEAD_SECONDS = 4.0
 BEHIND_SECONDS = 300.0
 # Flower's programs reach these addresses without an HTTP proxy (`isolation.build_no_proxy_env`).
-_DIRECT = ("127.0.0.1", "::1")
+_UNPROXIED_HOSTS = ("127.0.0.1", "::1")
 _PROXY_ADVICE = "correct HTTPS_PROXY, or add the SuperLink's host to NO_PROXY"
 # Errors of a connection that the other end has closed without an answer.
 CLOSED_CONNECTION = (
@@ -28,7 +28,7 @@ CLOSED_CONNECTION = (
 )
 
 
-class About(NamedTuple):
+class SuperLinkInfo(NamedTuple):
     """The versions and the time that a SuperLink reports at /about.
 
     Attributes:
@@ -40,7 +40,7 @@ class About(NamedTuple):
     time: float
 
 
-def query_superlink(host: str, port: int, ca: Path | None, timeout: float = 5.0) -> About:
+def query_superlink(host: str, port: int, ca: Path | None, timeout: float = 5.0) -> SuperLinkInfo:
     """Query a running SuperLink, through the HTTP proxy that a node would use.
 
     Args:
@@ -56,20 +56,22 @@ def query_superlink(host: str, port: int, ca: Path | None, timeout: float = 5.0)
     # A node uses httpx too, so both read the proxy variables in the same way.
     import httpx
 
-    url = f"{'https' if ca else 'http'}://{address(host, port)}{ABOUT}"
+    url = f"{'https' if ca else 'http'}://{format_address(host, port)}{ABOUT_PATH}"
     verify = ca is not None and ssl.create_default_context(cafile=str(ca))
     try:
-        client = httpx.Client(verify=verify, timeout=timeout, trust_env=host not in _DIRECT)
+        client = httpx.Client(
+            verify=verify, timeout=timeout, trust_env=host not in _UNPROXIED_HOSTS
+        )
     except (ImportError, ValueError, httpx.InvalidURL) as error:
         # The error may quote the proxy's password.
         raise OSError(f"a proxy variable has an unsupported URL; {_PROXY_ADVICE}") from error
     try:
         with client, client.stream("GET", url) as answer:
             content = json.loads(next(answer.iter_bytes(100_000), b""))
-        return About(dict(content["software"]), float(content["time"]))
+        return SuperLinkInfo(dict(content["software"]), float(content["time"]))
     except httpx.ProxyError as error:
         raise OSError(
-            f"the HTTP proxy answers '{error}' for {address(host, port)}; check that the SuperLink"
+            f"the HTTP proxy answers '{error}' for {format_address(host, port)}; check that the SuperLink"
             f" runs and that the proxy allows its port, {_PROXY_ADVICE}"
         ) from error
     except (httpx.TimeoutException, httpx.NetworkError) as error:
@@ -87,7 +89,7 @@ def find_os_error(error: BaseException) -> OSError:
     return find_os_error(error.__context__) if error.__context__ else OSError(str(error))
 
 
-def port(listen_port: int, ca: Path | None) -> str:
+def check_port(listen_port: int, ca: Path | None) -> str:
     """Check that the SuperLink's port is free, or used by the SuperLink."""
     try:
         with socket.create_server(("127.0.0.1", listen_port)):
@@ -104,12 +106,12 @@ def port(listen_port: int, ca: Path | None) -> str:
     return f"{listen_port}, where the SuperLink is running"
 
 
-def reachable(superlink: str, is_encrypted: bool = True) -> str:
+def check_reachable(superlink: str, is_encrypted: bool = True) -> str:
     """Check that a program listens at the SuperLink's address, or at that of the HTTP proxy."""
     host, port_number = split_address(superlink)
     proxy = getproxies().get("https" if is_encrypted else "http") or getproxies().get("all")
-    if proxy and host not in _DIRECT and not proxy_bypass(superlink):
-        return f"the HTTP proxy {_reach_proxy(proxy)}, for {superlink}"
+    if proxy and host not in _UNPROXIED_HOSTS and not proxy_bypass(superlink):
+        return f"the HTTP proxy {_connect_to_proxy(proxy)}, for {superlink}"
     try:
         with socket.create_connection((host, port_number), timeout=5):
             return superlink
@@ -127,27 +129,27 @@ def reachable(superlink: str, is_encrypted: bool = True) -> str:
         ) from error
 
 
-def _reach_proxy(proxy: str) -> str:
+def _connect_to_proxy(proxy: str) -> str:
     """Connect to an HTTP proxy; return its address, without the user name and the password."""
     try:
         url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
         host = url.hostname or ""
         port_number = url.port or (443 if url.scheme == "https" else 80)
         with socket.create_connection((host, port_number), timeout=5):
-            return address(host, port_number)
+            return format_address(host, port_number)
     except (OSError, ValueError) as error:
         reason = error if isinstance(error, OSError) else "invalid URL"
         raise ValueError(f"the HTTP proxy cannot be reached ({reason}); {_PROXY_ADVICE}") from error
 
 
-def answer(superlink: str, ca: Path | None) -> About:
+def fetch_superlink_info(superlink: str, ca: Path | None) -> SuperLinkInfo:
     """Query the SuperLink at HOST:PORT; turn TLS failures into a ValueError with advice."""
     host, port_number = split_address(superlink)
     try:
         return query_superlink(host, port_number, None if ca is None else require_file(ca))
     except ssl.SSLCertVerificationError as error:
         raise ValueError(
-            f"{superlink} has no certificate for this name from {CA} next to node.toml"
+            f"{superlink} has no certificate for this name from {CA_CERT} next to node.toml"
             f" ({error.verify_message}); the folder may be another deployment's, the host name may"
             " not have been given to init, or the certificate may have expired"
         ) from error
@@ -162,9 +164,9 @@ def answer(superlink: str, ca: Path | None) -> About:
         ) from error
 
 
-def same_software(info: About) -> str:
+def check_same_software(info: SuperLinkInfo) -> str:
     """Check that this machine and the SuperLink have the same Python and package versions."""
-    local = software()
+    local = get_software_versions()
     differences = [
         f"{name} {local[name]} here and {info.software.get(name)} there"
         for name in local
@@ -179,7 +181,7 @@ def same_software(info: About) -> str:
     return ", ".join(f"{name} {version}" for name, version in local.items())
 
 
-def clock(info: About) -> str:
+def check_clock(info: SuperLinkInfo) -> str:
     """Check that this clock is close enough to the SuperLink's for Flower to accept signatures."""
     ahead = time.time() - info.time
     text = f"{abs(ahead):.1f} s {'ahead of' if ahead > 0 else 'behind'} the SuperLink's"

@@ -6,17 +6,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.running_service import advise_restart, find_supernode
 from fedlocal.utils.run_layout import EVENTS, SITE_MODEL
 
 # Lines of the log that are shown.
-SHOWN = 10
+MAX_LOG_LINES = 10
 
 
 def read_node_status(node: Path) -> dict[str, Any]:
     """Return a node's state, its models and the end of its log, as JSON-serializable values."""
-    settings = load_node(node)
+    settings = load_node_settings(node)
     events = []
     config = settings.node_config
     home = Path(str(config.get("site-folder") or node))
@@ -24,7 +24,7 @@ def read_node_status(node: Path) -> dict[str, Any]:
         suppress(FileNotFoundError),
         (home / EVENTS).open(encoding="utf-8", errors="replace") as log,
     ):
-        events = [line.rstrip("\n") for line in deque(log, SHOWN)]
+        events = [line.rstrip("\n") for line in deque(log, MAX_LOG_LINES)]
     service = find_supernode(node)
     return {
         "site": str(config.get("site-name", config.get("partition-id", ""))),

@@ -17,10 +17,10 @@ from typing import IO
 
 import psutil
 
-MARK = "FEDLOCAL_DEPLOYMENT"
+MARKER_VARIABLE = "FEDLOCAL_DEPLOYMENT"
 # Id of the process that started a program, for programs that end with it (`watchdog.py`).
-PARENT = "FEDLOCAL_PARENT"
-_PASSED_ON = (signal.SIGTERM, signal.SIGINT)
+PARENT_PID_VARIABLE = "FEDLOCAL_PARENT"
+_FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class Program:
 
 
 @dataclass(frozen=True, eq=False)
-class Running:
+class RunningProgram:
     """A program that has been started.
 
     Attributes:
@@ -49,7 +49,7 @@ class Running:
     mark: str
 
 
-def new_mark(within: str = "") -> str:
+def create_marker(within: str = "") -> str:
     """Return a unique marker, which identifies a process tree through its environment.
 
     The marker is nested in the marker `within`, so killing that tree also kills the new one.
@@ -57,14 +57,14 @@ def new_mark(within: str = "") -> str:
     return f"{within}/{secrets.token_hex(8)}"
 
 
-def start(
+def start_program(
     program: Program, mark: str, output: int | IO[bytes] | None = None, cwd: Path | None = None
-) -> Running:
+) -> RunningProgram:
     """Start a program in its own session, which a terminal's Ctrl-C does not reach.
 
-    `mark` comes from `new_mark`. `output` receives both stdout and stderr.
+    `mark` comes from `create_marker`. `output` receives both stdout and stderr.
     """
-    tracking_env = {MARK: mark, PARENT: str(os.getpid())}
+    tracking_env = {MARKER_VARIABLE: mark, PARENT_PID_VARIABLE: str(os.getpid())}
     process = subprocess.Popen(
         program.command,
         env={**os.environ, **program.environment, **tracking_env},
@@ -74,35 +74,35 @@ def start(
         stderr=None if output is None else subprocess.STDOUT,
         start_new_session=True,
     )
-    return Running(process, mark)
+    return RunningProgram(process, mark)
 
 
-def kill(running: Running) -> None:
+def kill_program(running: RunningProgram) -> None:
     """Kill a program and everything it started."""
     running.process.kill()
     # Kill the process group where environments cannot be read.
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(running.process.pid, signal.SIGKILL)
     running.process.wait()
-    kill_marked(running.mark)
+    kill_marked_processes(running.mark)
 
 
-def kill_marked(mark: str) -> None:
+def kill_marked_processes(mark: str) -> None:
     """Kill every process with this environment marker, including those started meanwhile."""
-    while processes := find_marked(mark):
+    while processes := find_marked_processes(mark):
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         time.sleep(0.02)
 
 
-def find_marked(mark: str) -> list[psutil.Process]:
+def find_marked_processes(mark: str) -> list[psutil.Process]:
     """Return the processes with this environment marker or one nested in it (Linux only)."""
     # psutil gives None where the environment is not readable.
     return [
         process
         for process in psutil.process_iter(["environ"])
-        if (process.info["environ"] or {}).get(MARK, "").startswith(mark)
+        if (process.info["environ"] or {}).get(MARKER_VARIABLE, "").startswith(mark)
     ]
 
 
@@ -117,17 +117,17 @@ def supervise(program: Program, helper: Program | None = None) -> int:
     Returns:
         Exit code for this process; 0 only if the program was asked to end.
     """
-    running: list[Running] = []
+    running: list[RunningProgram] = []
     with _forward_signals(running) as received:
         try:
-            running.append(start(program, new_mark()))
+            running.append(start_program(program, create_marker()))
             if received:
                 running[0].process.send_signal(received[-1])
             helper_ok = helper is None or _run_helper(running[0], helper)
             code = running[0].process.wait()
         finally:
             for one in running:
-                kill(one)
+                kill_program(one)
     if not helper_ok:
         return 1
     if received:
@@ -139,7 +139,7 @@ def supervise(program: Program, helper: Program | None = None) -> int:
 
 
 @contextmanager
-def _forward_signals(running: list[Running]) -> Iterator[list[int]]:
+def _forward_signals(running: list[RunningProgram]) -> Iterator[list[int]]:
     """Forward SIGTERM and SIGINT to the running programs; yield the list of received signals."""
     received: list[int] = []
 
@@ -148,7 +148,7 @@ def _forward_signals(running: list[Running]) -> Iterator[list[int]]:
         for one in running:
             one.process.send_signal(number)
 
-    previous = {number: signal.signal(number, pass_on) for number in _PASSED_ON}
+    previous = {number: signal.signal(number, pass_on) for number in _FORWARDED_SIGNALS}
     try:
         yield received
     finally:
@@ -156,9 +156,9 @@ def _forward_signals(running: list[Running]) -> Iterator[list[int]]:
             signal.signal(number, handler)
 
 
-def _run_helper(running: Running, helper_program: Program) -> bool:
+def _run_helper(running: RunningProgram, helper_program: Program) -> bool:
     """Run the helper until either process ends; if it fails, stop the program and return False."""
-    helper = start(helper_program, new_mark(running.mark))
+    helper = start_program(helper_program, create_marker(running.mark))
     try:
         while helper.process.poll() is None and running.process.poll() is None:
             time.sleep(0.05)
@@ -167,4 +167,4 @@ def _run_helper(running: Running, helper_program: Program) -> bool:
             running.process.terminate()
         return not failed
     finally:
-        kill(helper)
+        kill_program(helper)

@@ -26,9 +26,9 @@ Send = Callable[[Scope], Awaitable[None]]
 App = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 # Matches the raw path: no %, dot or extra slash, which the upstream server might reinterpret.
-FOR_NODES = re.compile(rb"/v1/fleet/[a-z-]+")
-ABOUT = "/about"
-_COMPARED = ("fedlocal", "flwr", "torch")
+NODE_API_PATH = re.compile(rb"/v1/fleet/[a-z-]+")
+ABOUT_PATH = "/about"
+_COMPARED_PACKAGES = ("fedlocal", "flwr", "torch")
 # Flower's command line displays this text.
 _REFUSAL = {
     "detail": "Only the SuperLink's own machine may do this. Run it there, or connect through"
@@ -36,9 +36,11 @@ _REFUSAL = {
 }
 
 
-def software() -> dict[str, str]:
+def get_software_versions() -> dict[str, str]:
     """Return the software versions that should be equal on all machines."""
-    return {"python": platform.python_version()} | {name: _version(name) for name in _COMPARED}
+    return {"python": platform.python_version()} | {
+        name: _get_version(name) for name in _COMPARED_PACKAGES
+    }
 
 
 def proxy(app: App, is_open: bool) -> App:
@@ -46,15 +48,15 @@ def proxy(app: App, is_open: bool) -> App:
 
     async def gated(scope: Scope, receive: Receive, send: Send) -> None:
         path = scope.get("path", "")
-        if scope["type"] == "http" and path == ABOUT:
-            about = {"software": software(), "time": time.time()}
-            await _answer(send, 200, about)
+        if scope["type"] == "http" and path == ABOUT_PATH:
+            about = {"software": get_software_versions(), "time": time.time()}
+            await _send_json(send, 200, about)
         elif scope["type"] == "lifespan" or is_open or _is_local_connection(scope):
             await app(scope, receive, send)
-        elif scope["type"] == "http" and FOR_NODES.fullmatch(scope["raw_path"]):
+        elif scope["type"] == "http" and NODE_API_PATH.fullmatch(scope["raw_path"]):
             await app(scope, receive, send)
         elif scope["type"] == "http":
-            await _answer(send, 403, _REFUSAL)
+            await _send_json(send, 403, _REFUSAL)
         else:
             await send({"type": "websocket.close", "code": 1008})
 
@@ -71,7 +73,7 @@ def _is_local_connection(scope: Scope) -> bool:
     return ip_address(client[0]).is_loopback
 
 
-async def _answer(send: Send, status: int, content: Mapping[str, object]) -> None:
+async def _send_json(send: Send, status: int, content: Mapping[str, object]) -> None:
     body = json.dumps(content).encode()
     headers = [
         (b"content-type", b"application/json"),
@@ -81,7 +83,7 @@ async def _answer(send: Send, status: int, content: Mapping[str, object]) -> Non
     await send({"type": "http.response.body", "body": body})
 
 
-def _version(package: str) -> str:
+def _get_version(package: str) -> str:
     try:
         return __version__ if package == "fedlocal" else version(package)
     except PackageNotFoundError:

@@ -25,8 +25,8 @@ from typing import Any
 import httpx
 import uvicorn
 
-from fedlocal.flower.deploy.reconnections import Reconnections
-from fedlocal.flower.message_memory import keep_freeing_messages
+from fedlocal.flower.deploy.reconnections import ReconnectionTracker
+from fedlocal.flower.message_memory import start_garbage_collector_thread
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Scope]]
@@ -38,17 +38,17 @@ _LOOPBACK = "127.0.0.1"
 # A SuperLink refuses nodes until their keys are registered, and after it was killed for a minute.
 # A refused node ends. So for this long the proxy answers "unavailable", and the node retries.
 STARTING_SECONDS = 75.0
-_ACTIVATE = b"/v1/fleet/activate-node"
-_REFUSED = 412
+_ACTIVATE_PATH = b"/v1/fleet/activate-node"
+_REFUSED_STATUS = 412
 # A request for activation has a key of some 200 bytes. A longer one is not read into memory.
 _ACTIVATION_BYTES = 4096
 # A node also exits at an internal error of the SuperLink, such as a locked database. Up to this
 # many consecutive errors of one kind of request are answered with "unavailable".
-MOST_ERRORS = 50
+MAX_ERRORS = 50
 
 # Hop-by-hop headers, and claims about the caller, which Flower's server trusts when they
 # come from loopback.
-_DROPPED = (
+_DROPPED_HEADERS = (
     b"connection",
     b"expect",
     b"forwarded",
@@ -67,8 +67,8 @@ _DROPPED = (
 def main() -> None:
     """Serve the proxy once the SuperLink listens."""
     address, state, *flags = sys.argv[1:]
-    threading.Thread(target=_end_with_parent, daemon=True).start()
-    keep_freeing_messages(reuse=True)
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    start_garbage_collector_thread(reuse=True)
     server = _parse_superlink_flags(flags)
     url = f"http{'s' if server.ssl_certfile else ''}://{_LOOPBACK}:{server.port}"
     proxy = runpy.run_path(str(Path(__file__).with_name("proxy.py")))["proxy"]
@@ -77,7 +77,10 @@ def main() -> None:
         time.sleep(0.05)
     folder = Path(server.database or "").parent
     uvicorn.run(
-        proxy(forward(client(url, server.ssl_ca_certfile), folder), is_open=state == "open"),
+        proxy(
+            create_forwarding_app(create_upstream_client(url, server.ssl_ca_certfile), folder),
+            is_open=state == "open",
+        ),
         host=host.strip("[]"),
         port=int(port),
         ssl_certfile=server.ssl_certfile,
@@ -99,7 +102,7 @@ def _parse_superlink_flags(flags: list[str]) -> argparse.Namespace:
     return parser.parse_known_args(flags)[0]
 
 
-def _end_with_parent() -> None:
+def _exit_with_parent() -> None:
     """Block until the parent process closes stdin, then exit this process."""
     sys.stdin.read()
     os._exit(0)
@@ -113,7 +116,7 @@ def _is_listening(port: int) -> bool:
     return True
 
 
-def client(server: str, ca: str | None) -> httpx.AsyncClient:
+def create_upstream_client(server: str, ca: str | None) -> httpx.AsyncClient:
     """Return a client of `server`, a URL; its certificate must be signed by the authority `ca`."""
     return httpx.AsyncClient(
         base_url=server,
@@ -126,11 +129,11 @@ def client(server: str, ca: str | None) -> httpx.AsyncClient:
     )
 
 
-def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
+def create_forwarding_app(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
     """Return an ASGI app that forwards HTTP requests to the server, and refuses anything else."""
     started = time.monotonic()
     errors = Counter[bytes]()
-    reconnections = Reconnections(superlink_folder)
+    reconnections = ReconnectionTracker(superlink_folder)
 
     async def activate(request: httpx.Request) -> httpx.Response:
         """Forward a node's activation; answer 503 instead of a refusal if it should retry."""
@@ -140,7 +143,7 @@ def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
         if not is_starting and reconnections.must_wait(body, now):
             return httpx.Response(503, stream=httpx.ByteStream(b""))
         response = await server.send(request, stream=True)
-        if (is_refused := response.status_code == _REFUSED) or response.is_success:
+        if (is_refused := response.status_code == _REFUSED_STATUS) or response.is_success:
             reconnections.record_answer(body, is_refused, now)
         if is_refused and (is_starting or reconnections.must_wait(body, now)):
             response.status_code = 503
@@ -163,11 +166,11 @@ def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
             errors[path] += 1
         else:
             del errors[path]
-        if 0 < errors[path] <= MOST_ERRORS:
+        if 0 < errors[path] <= MAX_ERRORS:
             response.status_code = 503
         try:
-            response_task = asyncio.create_task(_answer(response, send))
-            disconnect_task = asyncio.create_task(_disconnected(receive))
+            response_task = asyncio.create_task(_stream_response(response, send))
+            disconnect_task = asyncio.create_task(_wait_for_disconnect(receive))
             await asyncio.wait(
                 (response_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED
             )
@@ -185,14 +188,14 @@ def _is_activation(scope: Scope) -> bool:
     """Return whether an ASGI request activates a node, and is small enough to read into memory."""
     headers = dict(scope["headers"])
     is_short = int(headers.get(b"content-length", 0)) <= _ACTIVATION_BYTES
-    return scope["raw_path"] == _ACTIVATE and is_short and b"transfer-encoding" not in headers
+    return scope["raw_path"] == _ACTIVATE_PATH and is_short and b"transfer-encoding" not in headers
 
 
 def _build_upstream_request(
     server: httpx.AsyncClient, scope: Scope, receive: Receive
 ) -> httpx.Request:
     """Convert an incoming ASGI request into a streaming request to the SuperLink."""
-    headers = _kept(scope["headers"])
+    headers = _filter_headers(scope["headers"])
     if scope["client"]:
         # For the SuperLink's log.
         headers.append((b"x-forwarded-for", scope["client"][0].encode()))
@@ -203,16 +206,19 @@ def _build_upstream_request(
         target += b"?" + scope["query_string"]
     url = server.base_url.copy_with(raw_path=target)
     return server.build_request(
-        scope["method"], url, headers=headers, content=_body(receive) if has_body else None
+        scope["method"],
+        url,
+        headers=headers,
+        content=_stream_request_body(receive) if has_body else None,
     )
 
 
-def _kept(headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+def _filter_headers(headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     """Return the headers that the proxy may forward."""
-    return [(name, value) for name, value in headers if name.lower() not in _DROPPED]
+    return [(name, value) for name, value in headers if name.lower() not in _DROPPED_HEADERS]
 
 
-async def _body(receive: Receive) -> AsyncIterator[bytes]:
+async def _stream_request_body(receive: Receive) -> AsyncIterator[bytes]:
     """Yield the chunks of an ASGI request's body."""
     more = True
     while more:
@@ -221,9 +227,9 @@ async def _body(receive: Receive) -> AsyncIterator[bytes]:
         yield message.get("body", b"")
 
 
-async def _answer(response: httpx.Response, send: Send) -> None:
+async def _stream_response(response: httpx.Response, send: Send) -> None:
     """Stream the upstream response to the caller."""
-    headers = _kept(response.headers.raw)
+    headers = _filter_headers(response.headers.raw)
     await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
     # TLS delivers 16 kB at a time. Only a stream, such as a run's log, must pass without delay.
     chunk_size = 1 << 20 if "content-length" in response.headers else None
@@ -232,7 +238,7 @@ async def _answer(response: httpx.Response, send: Send) -> None:
     await send({"type": "http.response.body"})
 
 
-async def _disconnected(receive: Receive) -> None:
+async def _wait_for_disconnect(receive: Receive) -> None:
     """Wait until the caller disconnects; a streamed log would otherwise be sent forever."""
     while (await receive())["type"] != "http.disconnect":
         pass

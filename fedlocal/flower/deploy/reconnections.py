@@ -10,8 +10,8 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 
-from fedlocal.flower.deploy.certificates import ssh_as_pem
-from fedlocal.flower.deploy.folders import public_keys
+from fedlocal.flower.deploy.certificates import ssh_to_pem
+from fedlocal.flower.deploy.folders import list_public_key_files
 
 # A key that is still refused after this time is in use by another running node.
 _WAIT_SECONDS = 65.0
@@ -19,7 +19,7 @@ _WAIT_SECONDS = 65.0
 _FORGET_SECONDS = _WAIT_SECONDS + 30.0
 
 
-class Reconnections:
+class ReconnectionTracker:
     """The admitted nodes that wait for their previous connection to expire."""
 
     def __init__(self, superlink: Path) -> None:
@@ -43,8 +43,8 @@ class Reconnections:
 
     def _find_admitted_key(self, request: bytes) -> bytes | None:
         """Return the admitted public key that an activation request contains, if any."""
-        for file in public_keys(self._superlink):
+        for file in list_public_key_files(self._superlink):
             with suppress(OSError, ValueError):
-                if (key := ssh_as_pem(file.read_bytes())) in request:
+                if (key := ssh_to_pem(file.read_bytes())) in request:
                     return key
         return None

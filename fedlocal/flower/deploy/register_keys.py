@@ -22,7 +22,7 @@ def main() -> None:
     host, port, flwr, connection, *keys = sys.argv[1:]
     _await_superlink(host, int(port))
     for key in keys:
-        failed, answer = _run(flwr, "supernode", "register", key, connection)
+        failed, answer = _run_in_process(flwr, "supernode", "register", key, connection)
         if not failed:
             print(f"node {Path(key).stem}: registered", flush=True)
         elif "already in use" in answer:
@@ -43,7 +43,7 @@ def _await_superlink(host: str, port: int) -> None:
             time.sleep(0.1)
 
 
-def _run(program: str, *arguments: str) -> tuple[bool, str]:
+def _run_in_process(program: str, *arguments: str) -> tuple[bool, str]:
     """Run a command-line program in this process; return whether it failed, and its output."""
     sys.argv = [program, *arguments]
     output = io.StringIO()

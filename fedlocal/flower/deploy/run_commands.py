@@ -1,4 +1,4 @@
-"""`fedlocal-deploy run`, `status` and `stop`: the commands of an operator."""
+"""`fedlocal-deploy run`, `print_status` and `stop_runs`: the commands of an operator."""
 
 import json
 import os
@@ -28,17 +28,17 @@ from fedlocal.flower.deploy.submissions import (
     save_submission,
 )
 from fedlocal.flower.deploy.submitted_app import store_app
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.run_layout import STOP
 
 # Polling interval for a submission, and time limit for a starting SuperLink, in seconds.
 PAUSE_SECONDS = 0.5
 STARTING_SECONDS = 5.0
-INTERRUPTED = 130
+INTERRUPTED_EXIT_CODE = 130
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")
 # Lines of Flower in a run's log that say nothing about the run.
-_NOISE = re.compile(
+_BOILERPLATE = re.compile(
     r"INFO *: |ERROR *: +Exit Code: |An unhandled exception occurred|For more information, visit"
     r"|🎊|Successfully installed |$"
 )
@@ -46,7 +46,7 @@ _NOISE = re.compile(
 _PROGRESS = re.compile(r"(?:.*  )??((round \d+/\d+)  .*|a round is in progress$)")
 
 
-def run(
+def submit_run(
     superlink: Path, folder: Path | None, overrides: Sequence[str], app: Path | None, detach: bool
 ) -> int:
     """Submit a run, and follow it unless `detach`; return 0 only if it has finished or is detached.
@@ -55,7 +55,7 @@ def run(
         ValueError: The SuperLink is not running, the folder is in use by another run, or a secure
             run needs a revoked site.
     """
-    _check_running(superlink)
+    _check_superlink_running(superlink)
     path = os.path.abspath((folder or Path(strftime("outputs/%Y-%m-%d/%H-%M-%S"))).expanduser())
     if invalid := [override for override in overrides if len(override.splitlines()) != 1]:
         raise ValueError(f"a setting must be one line of text, got {invalid[0]!r}")
@@ -70,7 +70,7 @@ def run(
         )
         if not is_done and (advice := advise_on_roster(superlink, submission)):
             _print_escaped(advice)
-        _submit(superlink, submission, app)
+        _store_submission(superlink, submission, app)
     elif earlier.overrides != submission.overrides:
         raise ValueError(
             f"{path} is in use by a run with other settings ({shlex.join(earlier.overrides)}); stop"
@@ -81,10 +81,10 @@ def run(
             f"run {path} is submitted; `{_format_command('status', superlink)}` shows its progress"
         )
         return 0
-    return 0 if _followed(superlink, path, with_log=True).state == "finished" else 1
+    return 0 if _follow_run(superlink, path, with_log=True).state == "finished" else 1
 
 
-def status(folder: Path, as_json: bool) -> int:
+def print_status(folder: Path, as_json: bool) -> int:
     """Print the runs and the sites of a SuperLink's folder, or the state of a node's folder."""
     if (folder / NODE_SETTINGS).is_file():
         report = read_node_status(folder)
@@ -97,7 +97,7 @@ def status(folder: Path, as_json: bool) -> int:
     return 0
 
 
-def stop(superlink: Path, folder: Path | None = None) -> int:
+def stop_runs(superlink: Path, folder: Path | None = None) -> int:
     """End the run in `folder`, or all runs, after the current round; return 1 if one has failed.
 
     Raises:
@@ -128,11 +128,11 @@ def stop(superlink: Path, folder: Path | None = None) -> int:
         return 0
     for submission in active:
         _print_escaped(f"run {submission.folder} stops after the current round")
-    ended = [_followed(superlink, one.folder, with_log=False) for one in active]
+    ended = [_follow_run(superlink, one.folder, with_log=False) for one in active]
     return int(any(one.state == "failed" for one in ended))
 
 
-def _check_running(superlink: Path) -> None:
+def _check_superlink_running(superlink: Path) -> None:
     """Wait briefly for the SuperLink to start; raise ValueError if it is not running."""
     load_port(superlink)
     deadline = monotonic() + STARTING_SECONDS
@@ -143,7 +143,7 @@ def _check_running(superlink: Path) -> None:
         sleep(PAUSE_SECONDS)
 
 
-def _submit(superlink: Path, submission: Submission, app: Path | None) -> None:
+def _store_submission(superlink: Path, submission: Submission, app: Path | None) -> None:
     """Store a run's app and settings in the SuperLink's folder, for the run manager to start."""
     folder = Path(submission.folder)
     if is_in_use(folder):
@@ -154,9 +154,9 @@ def _submit(superlink: Path, submission: Submission, app: Path | None) -> None:
     save_submission(superlink, submission)
 
 
-def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
+def _follow_run(superlink: Path, folder: str, with_log: bool) -> Submission:
     """Wait for a run to end, across SuperLink restarts; print and return its final state."""
-    run_log = _RunLog(ControlApi(superlink))
+    run_log = _RunLogPrinter(ControlApi(superlink))
     last_notice = ""
     try:
         while True:
@@ -179,7 +179,7 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
         _print_escaped(
             f"\nno longer waiting; `{_format_command('status', superlink)}` shows the run"
         )
-        sys.exit(INTERRUPTED)
+        sys.exit(INTERRUPTED_EXIT_CODE)
     last_round = read_latest_metrics(Path(folder)).get("round")
     after = f" after round {last_round}" if last_round else ""
     reason = "" if run_log.last_error.endswith(submission.message) else submission.message
@@ -188,7 +188,7 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
     return submission
 
 
-class _RunLog:
+class _RunLogPrinter:
     """Prints the logs of a run's attempts, each line once.
 
     Attributes:
@@ -214,7 +214,7 @@ class _RunLog:
             if progress[2] is None or progress[2] != self._round:
                 _print_escaped(progress[1])
             self._round = progress[2]
-        elif not _NOISE.match(line):
+        elif not _BOILERPLATE.match(line):
             _print_escaped(line)
             if line.startswith("ERROR"):
                 self.last_error = line
@@ -227,4 +227,4 @@ def _format_command(name: str, superlink: Path) -> str:
 
 def _print_escaped(text: str) -> None:
     """Print text with its control characters escaped, except for line breaks."""
-    print("\n".join(map(visible, text.split("\n"))), flush=True)
+    print("\n".join(map(escape_controls, text.split("\n"))), flush=True)

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from fedlocal.flower.deploy.folders import site_names
+from fedlocal.flower.deploy.folders import list_site_names
 from fedlocal.flower.deploy.membership import ROSTERS
 from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import Submission
-from fedlocal.flower.roster import FEWEST_SITES, ROSTER, load_roster
-from fedlocal.flower.sites import Site, load_sites, named
+from fedlocal.flower.roster import MIN_MASKED_SITES, ROSTER, load_roster
+from fedlocal.flower.sites import Site, format_site_names, load_sites
 from fedlocal.utils.reading import FileRefused
 
 
@@ -24,13 +24,13 @@ def list_original_sites(superlink: Path, folder: Path) -> list[str]:
     with suppress(FileRefused):
         if has_begun and (sites := load_sites(folder)):
             return [site.name for site in sites]
-    return site_names(superlink)
+    return list_site_names(superlink)
 
 
 def list_run_sites(superlink: Path, submission: Submission) -> list[str]:
     """Return the sites for a run's configuration; a secure run continues without revoked ones."""
     names = list_original_sites(superlink, Path(submission.folder))
-    if not _is_secure(submission) or not (superlink / ROSTER).exists():
+    if not _has_secure_aggregation(submission) or not (superlink / ROSTER).exists():
         return names
     return _list_remaining_sites(superlink, names)
 
@@ -44,27 +44,27 @@ def advise_on_roster(superlink: Path, submission: Submission) -> str:
         SiteRevoked: The run cannot continue with any roster.
     """
     names = list_original_sites(superlink, Path(submission.folder))
-    if not _is_secure(submission) or names == site_names(superlink):
+    if not _has_secure_aggregation(submission) or names == list_site_names(superlink):
         return ""
     run = f"the secure run {submission.folder}"
     remaining = list_run_sites(superlink, submission)
     revoked = [Site(x) for x in names if x not in remaining]
     file = _find_roster(superlink, remaining)
-    if revoked and (len(remaining) < FEWEST_SITES or file is None):
+    if revoked and (len(remaining) < MIN_MASKED_SITES or file is None):
         raise SiteRevoked(
-            f"{run} cannot continue after the revocation of {named(revoked)}: it needs a roster of"
-            f" just its other sites, at least {FEWEST_SITES}. A new run needs another seed, or its"
+            f"{run} cannot continue after the revocation of {format_site_names(revoked)}: it needs a roster of"
+            f" just its other sites, at least {MIN_MASKED_SITES}. A new run needs another seed, or its"
             " first sum would reveal the update of a revoked site"
         )
-    if revoked and remaining == site_names(superlink):
+    if revoked and remaining == list_site_names(superlink):
         file = superlink / ROSTER
-    pinned = f"{named(map(Site, remaining))} have pinned {file}"
+    pinned = f"{format_site_names(map(Site, remaining))} have pinned {file}"
     if revoked:
-        return f"{run} can resume without {named(revoked)}, provided that {pinned}"
+        return f"{run} can resume without {format_site_names(revoked)}, provided that {pinned}"
     return "" if file is None else f"{run} continues only while {pinned}"
 
 
-def _is_secure(submission: Submission) -> bool:
+def _has_secure_aggregation(submission: Submission) -> bool:
     settings = dict(one.lstrip("+").split("=", 1) for one in submission.overrides if "=" in one)
     return settings.get("runtime.secure_aggregation", "").lower() == "true"
 

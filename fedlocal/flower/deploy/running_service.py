@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 import psutil
 
-from fedlocal._compat.package_shadowing import HOME
+from fedlocal._compat.package_shadowing import INSTALL_ROOT
 from fedlocal.flower.code_digest import list_source_files
 from fedlocal.flower.deploy.submissions import SUBMITTED
-from fedlocal.flower.deploy.superlink_and_supernode import home_of
+from fedlocal.flower.deploy.superlink_and_supernode import get_flower_home
 from fedlocal.utils.folder_lock import is_in_use, read_lock_version
 from fedlocal.utils.source_code import identify_code
 
@@ -58,13 +58,13 @@ def _find_service(name: str, folder: Path, lock_dir: Path) -> Service | None:
     started = _find_start_time(f"flower-{name.lower()}", folder)
     if started is None:
         return None
-    installed = max((HOME / file).stat().st_mtime for file in list_source_files())
+    installed = max((INSTALL_ROOT / file).stat().st_mtime for file in list_source_files())
     return Service(name, "", started < installed)
 
 
 def _find_start_time(program: str, folder: Path) -> float | None:
     """Return when this user started one of Flower's programs with a folder, if it still runs."""
-    home = home_of(folder).resolve()
+    home = get_flower_home(folder).resolve()
     for process in psutil.process_iter():
         with suppress(psutil.Error, OSError, KeyError):
             is_program = any(Path(word).name == program for word in process.cmdline())

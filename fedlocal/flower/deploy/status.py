@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy import folders
-from fedlocal.flower.deploy.certificates import ssh_as_pem
+from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.running_service import advise_restart, find_superlink
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
@@ -17,7 +17,15 @@ from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN
 
 # Endings of the names of the metrics that the text shows; the JSON has all.
-SHOWN = ("_loss", "_accuracy", "_accuracy_mean", "_auroc", "_auroc_mean", "_r2", "epsilon")
+SHOWN_METRIC_SUFFIXES = (
+    "_loss",
+    "_accuracy",
+    "_accuracy_mean",
+    "_auroc",
+    "_auroc_mean",
+    "_r2",
+    "epsilon",
+)
 
 
 def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
@@ -32,14 +40,15 @@ def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
     versions = {site.name: site.version for site in sites if site.version}
     last_answers = dict(sorted((site.name, site.last_answer) for site in sites))
     keys = {
-        key.stem: ssh_as_pem(key.read_bytes()).strip() for key in folders.public_keys(superlink)
+        key.stem: ssh_to_pem(key.read_bytes()).strip()
+        for key in folders.list_public_key_files(superlink)
     }
     # With --insecure the nodes connect with keys of their own making.
     is_known = online is not None and {*online} <= {*keys.values()}
     return {
         "superlink_is_running": online is not None,
         "restart_advice": advise_restart(find_superlink(superlink)) or None,
-        "runs": [*map(_run, shown)],
+        "runs": [*map(_read_run_status, shown)],
         "sites": [
             {
                 "name": name,
@@ -47,7 +56,7 @@ def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
                 "last_answer": last_answers.get(name) or None,
                 "version": versions.get(name),
             }
-            for name in folders.site_names(superlink)
+            for name in folders.list_site_names(superlink)
         ],
     }
 
@@ -77,7 +86,9 @@ def format_superlink_status(status: dict[str, Any]) -> Iterator[str]:
         done = f", {run['round']} of {run['rounds']} rounds done"
         rounds = ", before its first round" if run["rounds"] is None else done
         yield f"run {run['folder']}: {run['state']}{rounds}"
-        metrics = [f"{k} {v:.4g}" for k, v in run["metrics"].items() if k.endswith(SHOWN)]
+        metrics = [
+            f"{k} {v:.4g}" for k, v in run["metrics"].items() if k.endswith(SHOWN_METRIC_SUFFIXES)
+        ]
         waiting = run["waiting_for"] and f"waiting for {', '.join(run['waiting_for'])}"
         yield from (f"  {line}" for line in (", ".join(metrics), waiting, run["message"]) if line)
     words = {True: "yes", False: "no", None: "unknown"}
@@ -86,10 +97,10 @@ def format_superlink_status(status: dict[str, Any]) -> Iterator[str]:
         for one in status["sites"]
     ]
     yield ""
-    yield from _table([["site", "connected", "last answer", "version"], *rows])
+    yield from _format_table([["site", "connected", "last answer", "version"], *rows])
 
 
-def _run(submission: Submission) -> dict[str, Any]:
+def _read_run_status(submission: Submission) -> dict[str, Any]:
     """Return the status entry of one submitted run."""
     folder = Path(submission.folder)
     metrics = read_latest_metrics(folder)
@@ -107,7 +118,7 @@ def _run(submission: Submission) -> dict[str, Any]:
     }
 
 
-def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+def _format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Yield the rows as lines of text with left-aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:

@@ -16,13 +16,13 @@ from time import time
 from typing import Literal
 
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
-from fedlocal.utils.secret_files import SECRET
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 SUBMITTED = "submitted"
-FILE = "submission.json"
+SUBMISSION_FILE = "submission.json"
 
 State = Literal["queued", "running", "finished", "stopped", "failed"]
 
@@ -69,21 +69,25 @@ def locate_submission(superlink: Path, folder: str) -> Path:
 def save_submission(superlink: Path, submission: Submission) -> None:
     """Save a submission in its existing folder, privately: it may contain a secret seed."""
     text = json.dumps({"format": FORMAT} | asdict(submission), indent=1) + "\n"
-    write_atomically(locate_submission(superlink, submission.folder) / FILE, text, SECRET)
+    write_atomically(
+        locate_submission(superlink, submission.folder) / SUBMISSION_FILE, text, OWNER_ONLY_MODE
+    )
 
 
 def load_submission(superlink: Path, folder: str) -> Submission | None:
     """Return the submission of a run folder; None if there is none that can be read."""
-    return _read(locate_submission(superlink, folder) / FILE)
+    return _read_submission(locate_submission(superlink, folder) / SUBMISSION_FILE)
 
 
 def load_submissions(superlink: Path) -> list[Submission]:
     """Return the submissions that can be read, the oldest first."""
-    submissions = filter(None, map(_read, (superlink / SUBMITTED).glob(f"*/{FILE}")))
+    submissions = filter(
+        None, map(_read_submission, (superlink / SUBMITTED).glob(f"*/{SUBMISSION_FILE}"))
+    )
     return sorted(submissions, key=lambda one: one.submitted)
 
 
-def _read(path: Path) -> Submission | None:
+def _read_submission(path: Path) -> Submission | None:
     """Read a submission.json; return None if it is missing or, with a warning, invalid."""
     if not path.exists():
         return None
@@ -100,4 +104,4 @@ def _read(path: Path) -> Submission | None:
 @cache
 def warn_once(text: str) -> None:
     """Print a warning once; the manager would otherwise repeat it at every poll."""
-    print(f"fedlocal-deploy: {visible(text)}", file=sys.stderr, flush=True)
+    print(f"fedlocal-deploy: {escape_controls(text)}", file=sys.stderr, flush=True)

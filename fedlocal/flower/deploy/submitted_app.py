@@ -13,14 +13,14 @@ from fedlocal.flower.deploy.machine_settings import SUPERLINK_SETTINGS
 from fedlocal.utils.reading import read_toml
 from fedlocal.utils.run_layout import ORIGIN
 
-PROJECT = "pyproject.toml"
+PYPROJECT = "pyproject.toml"
 # Keys of the run configuration that the manager sets. They enter every app's hash.
-KEYS = ("overrides", "folder", "directory", "sites")
+RUN_CONFIG_KEYS = ("overrides", "folder", "directory", "sites")
 # The files that Flower sends to the nodes, and its limit on their size.
 SUFFIXES = (".py", ".json", ".yaml", ".yml", ".toml", ".md")
-MOST_BYTES = 10 << 20
+MAX_APP_BYTES = 10 << 20
 # Files that mark a subfolder as no part of an app: an environment, a SuperLink's folder, a run.
-_OTHER = ("pyvenv.cfg", SUPERLINK_SETTINGS, ORIGIN)
+_NON_APP_MARKERS = ("pyvenv.cfg", SUPERLINK_SETTINGS, ORIGIN)
 
 
 def store_app(source: Path | None, destination: Path) -> None:
@@ -31,7 +31,7 @@ def store_app(source: Path | None, destination: Path) -> None:
         ValueError: It is too large, or its pyproject.toml is invalid.
     """
     files = [] if source is None else _collect_app_files(source)
-    user_file = None if source is None else source / PROJECT
+    user_file = None if source is None else source / PYPROJECT
     project = _complete_pyproject(
         read_toml(user_file) if user_file is not None and user_file.exists() else {}
     )
@@ -41,7 +41,7 @@ def store_app(source: Path | None, destination: Path) -> None:
         assert source is not None
         (destination / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(source / file, destination / file)
-    (destination / PROJECT).write_text(tomli_w.dumps(project), encoding="utf-8")
+    (destination / PYPROJECT).write_text(tomli_w.dumps(project), encoding="utf-8")
 
 
 def _complete_pyproject(pyproject: dict[str, Any]) -> dict[str, Any]:
@@ -51,7 +51,7 @@ def _complete_pyproject(pyproject: dict[str, Any]) -> dict[str, Any]:
     tool = pyproject.get("tool", {})
     components = {"serverapp": SERVER_APP, "clientapp": CLIENT_APP}
     app = {"publisher": "fedlocal", "components": components} | tool.get("flwr", {}).get("app", {})
-    app["config"] = dict.fromkeys(KEYS, "") | app.get("config", {})
+    app["config"] = dict.fromkeys(RUN_CONFIG_KEYS, "") | app.get("config", {})
     return pyproject | {"project": project, "tool": tool | {"flwr": {"app": app}}}
 
 
@@ -61,23 +61,24 @@ def _collect_app_files(source: Path) -> list[Path]:
         raise FileNotFoundError(f"--app {source}: there is no such folder")
     files = list[Path]()
     size = 0
-    for file in _files(source):
+    for file in _walk_app_files(source):
         files.append(file.relative_to(source))
-        if (size := size + file.stat().st_size) > MOST_BYTES:
+        if (size := size + file.stat().st_size) > MAX_APP_BYTES:
             raise ValueError(
                 f"--app {source}: its files of the types {', '.join(SUFFIXES)} have more than"
-                f" {MOST_BYTES >> 20} MB; give a folder that holds only your code"
+                f" {MAX_APP_BYTES >> 20} MB; give a folder that holds only your code"
             )
     return files
 
 
-def _files(source: Path) -> Iterator[Path]:
+def _walk_app_files(source: Path) -> Iterator[Path]:
     """Yield the app's files, skipping hidden folders, environments, SuperLinks and runs."""
     for folder, subfolders, names in os.walk(source):
         subfolders[:] = [
             name
             for name in subfolders
-            if not name.startswith(".") and not any(Path(folder, name, f).exists() for f in _OTHER)
+            if not name.startswith(".")
+            and not any(Path(folder, name, f).exists() for f in _NON_APP_MARKERS)
         ]
         wanted = (name for name in names if name.endswith(SUFFIXES) or name == ".gitignore")
         yield from (Path(folder, name) for name in wanted)

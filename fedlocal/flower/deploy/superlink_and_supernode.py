@@ -12,9 +12,9 @@ import tomli_w
 
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy.allow.rules import load_rules
-from fedlocal.flower.deploy.machine_settings import NodeSettings, Value, address
+from fedlocal.flower.deploy.machine_settings import ConfigValue, NodeSettings, format_address
 from fedlocal.flower.deploy.processes import Program
-from fedlocal.flower.isolation import QUIET, build_no_proxy_env, free_port
+from fedlocal.flower.isolation import NO_TELEMETRY_ENV, build_no_proxy_env, find_free_port
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.huge_pages import build_huge_pages_env
 from fedlocal.utils.reading import read_toml
@@ -22,23 +22,23 @@ from fedlocal.utils.reading import read_toml
 # The connection's name for `flwr run APP NAME`.
 CONNECTION = "fedlocal"
 # The SuperLink's database, in its folder.
-STATE = "state.db"
+DATABASE = "state.db"
 # Addresses to listen on that are also reachable through loopback.
-LISTEN = ("0.0.0.0", "127.0.0.1", "::")
+LISTEN_ADDRESSES = ("0.0.0.0", "127.0.0.1", "::")
 # Seconds between the ServerApp's polls for replies, and between the SuperExec's polls for runs. An
 # idle node asks for messages every 3 s, so more polls would save little time.
-_POLLS = {"FEDLOCAL_POLL_SECONDS": "1", "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "3"}
+_POLL_INTERVALS = {"FEDLOCAL_POLL_SECONDS": "1", "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "3"}
 
 _HERE = Path(__file__).parent
 _SCRIPTS = Path(sysconfig.get_path("scripts"))
 
 
-def home_of(folder: Path) -> Path:
+def get_flower_home(folder: Path) -> Path:
     """Return $FLWR_HOME of a machine's folder: Flower's own files and connections."""
     return folder.absolute() / "flwr"
 
 
-def superlink_program(
+def build_superlink_program(
     folder: Path, port: int, listen: str, *, insecure: bool = False, is_open: bool = False
 ) -> Program:
     """Return the command that starts the SuperLink on a free loopback port, behind its proxy.
@@ -46,33 +46,39 @@ def superlink_program(
     Args:
         folder: The SuperLink's folder.
         port: The proxy's port, over which everything is reached.
-        listen: One of `LISTEN`.
+        listen: One of `LISTEN_ADDRESSES`.
         insecure: Neither encryption nor authentication of nodes.
         is_open: Let other machines add nodes and start runs too.
     """
     folder = folder.absolute()
     proxy = "--open-proxy" if is_open else "--proxy"
     command = _build_script_command(
-        "watchdog.py", proxy, address(listen, port), flower("flower-superlink")
+        "watchdog.py", proxy, format_address(listen, port), find_flower_program("flower-superlink")
     )
     command += ["--insecure"] if insecure else _build_security_flags(folder)
     command += ["--disable-runtime-dependency-installation"]
-    command += ["--database", str(folder / STATE)]
-    command += ["--host", "127.0.0.1", "--port", str(free_port())]
-    poll_intervals = {key: os.environ.get(key, default) for key, default in _POLLS.items()}
-    return Program(command, environment(home_of(folder)) | poll_intervals)
+    command += ["--database", str(folder / DATABASE)]
+    command += ["--host", "127.0.0.1", "--port", str(find_free_port())]
+    poll_intervals = {key: os.environ.get(key, default) for key, default in _POLL_INTERVALS.items()}
+    return Program(command, build_flower_env(get_flower_home(folder)) | poll_intervals)
 
 
-def register_program(folder: Path, port: int, listen: str, keys: Sequence[Path]) -> Program:
+def build_registration_program(
+    folder: Path, port: int, listen: str, keys: Sequence[Path]
+) -> Program:
     """Return the program that registers the nodes' public keys at the SuperLink."""
     command = _build_script_command(
-        "register_keys.py", _choose_loopback(listen), str(port), flower("flwr"), CONNECTION
+        "register_keys.py",
+        _choose_loopback(listen),
+        str(port),
+        find_flower_program("flwr"),
+        CONNECTION,
     )
     command += [str(key.absolute()) for key in keys]
-    return Program(command, environment(home_of(folder)))
+    return Program(command, build_flower_env(get_flower_home(folder)))
 
 
-def supernode_program(
+def build_supernode_program(
     folder: Path, settings: NodeSettings, port: int, *, insecure: bool = False
 ) -> Program:
     """Return the command that starts a SuperNode and its task launcher.
@@ -89,18 +95,18 @@ def supernode_program(
         ValueError: The rules are invalid.
     """
     folder = folder.absolute()
-    command = _build_script_command("watchdog.py", flower("flower-supernode"))
+    command = _build_script_command("watchdog.py", find_flower_program("flower-supernode"))
     if insecure:
         command += ["--insecure"]
     else:
-        command += ["--root-certificates", str(folder / folders.CA)]
+        command += ["--root-certificates", str(folder / folders.CA_CERT)]
         command += ["--auth-supernode-private-key", str(folder / folders.NODE_KEY)]
     command += ["--superlink", settings.superlink, "--host", "127.0.0.1", "--port", str(port)]
     command += ["--node-config", format_flower_config(settings.node_config)]
     command += ["--isolation", "process", "--launcher"]
     if load_rules(folder) is not None:
         command += [str(folder)]
-    return Program(command, environment(home_of(folder)))
+    return Program(command, build_flower_env(get_flower_home(folder)))
 
 
 def write_connection(folder: Path, port: int, listen: str, *, insecure: bool = False) -> None:
@@ -109,12 +115,12 @@ def write_connection(folder: Path, port: int, listen: str, *, insecure: bool = F
     Raises:
         ValueError: The existing file is not valid TOML.
     """
-    file = home_of(folder) / "config.toml"
-    connection: dict[str, Value] = {"address": address(_choose_loopback(listen), port)}
+    file = get_flower_home(folder) / "config.toml"
+    connection: dict[str, ConfigValue] = {"address": format_address(_choose_loopback(listen), port)}
     if insecure:
         connection["insecure"] = True
     else:
-        connection["root-certificates"] = str(folder.absolute() / folders.CA)
+        connection["root-certificates"] = str(folder.absolute() / folders.CA_CERT)
     content = read_toml(file) if file.exists() else {}
     content.setdefault("superlink", {}).setdefault("default", CONNECTION)
     content["superlink"][CONNECTION] = connection
@@ -122,7 +128,7 @@ def write_connection(folder: Path, port: int, listen: str, *, insecure: bool = F
     write_atomically(file, tomli_w.dumps(content))
 
 
-def format_flower_config(config: Mapping[str, Value]) -> str:
+def format_flower_config(config: Mapping[str, ConfigValue]) -> str:
     """Format keys and values as Flower's command line takes them: KEY=VALUE KEY=VALUE.
 
     Raises:
@@ -131,21 +137,21 @@ def format_flower_config(config: Mapping[str, Value]) -> str:
     >>> format_flower_config({"partition-id": 0, "data": "/srv/my data", "gpu": True})
     "partition-id=0 data='/srv/my data' gpu=true"
     """
-    return " ".join(f"{_key(key)}={_value(value)}" for key, value in config.items())
+    return " ".join(f"{_validate_key(key)}={_format_value(value)}" for key, value in config.items())
 
 
-def environment(home: Path) -> dict[str, str]:
+def build_flower_env(home: Path) -> dict[str, str]:
     """Return the environment of Flower's programs: their home and PATH, and no telemetry."""
     return {
         "FLWR_HOME": str(home),
         "PATH": f"{_SCRIPTS}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
-        **{key: os.environ.get(key, value) for key, value in QUIET.items()},
+        **{key: os.environ.get(key, value) for key, value in NO_TELEMETRY_ENV.items()},
         **build_no_proxy_env(),
         **build_huge_pages_env(),
     }
 
 
-def flower(name: str) -> str:
+def find_flower_program(name: str) -> str:
     """Return the path of one of Flower's programs, looking next to this Python first.
 
     Raises:
@@ -157,7 +163,7 @@ def flower(name: str) -> str:
     return path
 
 
-def shown(program: Program) -> str:
+def format_program(program: Program) -> str:
     """Format a program as a shell command line."""
     # Flower's programs find each other on the PATH.
     words = [f'PATH={shlex.quote(str(_SCRIPTS))}:"$PATH"']
@@ -176,11 +182,11 @@ def _build_security_flags(folder: Path) -> list[str]:
     """Return the flags of flower-superlink that enable TLS and node authentication."""
     return [
         "--ssl-certfile",
-        str(folder / folders.SERVER),
+        str(folder / folders.SERVER_CERT),
         "--ssl-keyfile",
         str(folder / folders.SERVER_KEY),
         "--ssl-ca-certfile",
-        str(folder / folders.CA),
+        str(folder / folders.CA_CERT),
         "--enable-supernode-auth",
     ]
 
@@ -191,14 +197,14 @@ def _build_script_command(name: str, *arguments: str) -> list[str]:
     return [sys.executable, "-P", str(_HERE / name), *arguments]
 
 
-def _key(key: str) -> str:
+def _validate_key(key: str) -> str:
     """Validate and return a key for Flower's command line."""
     if not key.replace("-", "").replace("_", "").isalnum():
         raise ValueError(f"{key!r} is not a key; a key may contain letters, digits, - and _ only")
     return key
 
 
-def _value(value: Value) -> str:
+def _format_value(value: ConfigValue) -> str:
     """Format and quote a value for Flower's command line."""
     if isinstance(value, bool):
         return str(value).lower()

@@ -28,22 +28,22 @@ from pathlib import Path
 
 import psutil
 
-from fedlocal.flower.message_memory import keep_freeing_messages
+from fedlocal.flower.message_memory import start_garbage_collector_thread
 
-_PROXIES = ("--proxy", "--open-proxy")
+_PROXY_FLAGS = ("--proxy", "--open-proxy")
 _LAUNCHER = "fedlocal.flower.deploy.allow.launcher"
 # A server that is asked to stop ends its SuperExec, and then has this long to end itself.
 _GRACE_SECONDS = 10.0
 # Linux keeps 15 characters of a program's name.
 _SUPEREXEC = "flower-superexec"[:15]
 # Set by `processes.start`; absent if the program was started by hand.
-_PARENT = "FEDLOCAL_PARENT"
+_PARENT_PID_VARIABLE = "FEDLOCAL_PARENT"
 
 
 def main() -> None:
     """Run the given program until it ends or has ceased to work."""
     proxy = None
-    if sys.argv[1] in _PROXIES:
+    if sys.argv[1] in _PROXY_FLAGS:
         is_open = sys.argv.pop(1) == "--open-proxy"
         proxy = _start_proxy(sys.argv.pop(1), is_open, sys.argv[2:])
     sys.argv = sys.argv[1:]
@@ -57,17 +57,17 @@ def main() -> None:
         flag_index = sys.argv.index("--launcher")
         launcher = _start_launcher(sys.argv[:flag_index], *sys.argv[flag_index + 1 :])
         del sys.argv[flag_index:]
-        threading.Thread(target=_end_with_launcher, args=(launcher,), daemon=True).start()
+        threading.Thread(target=_exit_with_launcher, args=(launcher,), daemon=True).start()
     else:
-        threading.Thread(target=_end_with_helpers, args=(proxy,), daemon=True).start()
-    if _PARENT in os.environ:
-        threading.Thread(target=_end_with_parent, daemon=True).start()
+        threading.Thread(target=_exit_with_helpers, args=(proxy,), daemon=True).start()
+    if _PARENT_PID_VARIABLE in os.environ:
+        threading.Thread(target=_exit_with_parent, daemon=True).start()
     if "--database" in sys.argv:
         _create_database(Path(sys.argv[sys.argv.index("--database") + 1]))
     # Import the program without starting it.
     for entry in distribution("flwr").entry_points.select(name=Path(sys.argv[0]).name):
         entry.load()
-    keep_freeing_messages(reuse=True)
+    start_garbage_collector_thread(reuse=True)
     try:
         runpy.run_path(sys.argv[0], run_name="__main__")
         code = None
@@ -106,7 +106,7 @@ def _start_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen([*command, address, str(os.getpid()), *folder])
 
 
-def _end_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
+def _exit_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
     """Block until the task launcher has exited, then exit this process with code 1."""
     launcher.wait()
     time.sleep(_GRACE_SECONDS)
@@ -114,7 +114,7 @@ def _end_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
     _exit(1)
 
 
-def _end_with_helpers(proxy: subprocess.Popen[bytes] | None) -> None:
+def _exit_with_helpers(proxy: subprocess.Popen[bytes] | None) -> None:
     """Block until the proxy or Flower's SuperExec has exited, then exit with code 1."""
     alive_by_pid = _poll_superexecs()
     # An ended SuperExec is a zombie until it is waited for, and then absent.
@@ -129,9 +129,9 @@ def _end_with_helpers(proxy: subprocess.Popen[bytes] | None) -> None:
     _exit(1)
 
 
-def _end_with_parent() -> None:
+def _exit_with_parent() -> None:
     """Block until the parent process is gone, then send SIGTERM to this process group and exit."""
-    while str(os.getppid()) == os.environ[_PARENT]:
+    while str(os.getppid()) == os.environ[_PARENT_PID_VARIABLE]:
         time.sleep(1)
     # This session has nothing but the program and what it started.
     os.killpg(0, signal.SIGTERM)

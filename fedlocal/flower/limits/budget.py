@@ -21,18 +21,18 @@ from fedlocal.flower.refusals import BudgetSpent, Declined
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
-from fedlocal.utils.secret_files import SECRET
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
-RECORD = "budget.json"
+BUDGET_FILE = "budget.json"
 # Holds the number of charged requests, which shows that the record is missing or an older copy.
-COUNTER = ".budget-requests"
+COUNTER_FILE = ".budget-requests"
 # dp-accounting computes whole orders by a finite sum, and others by a series.
-ORDERS = range(2, 1025)
-_MOST_STEPS = 10**12
-_HUNDREDTHS = range(4, 100_000)
-_RESTORE = "restore its latest copy; a new record would forget what the site has released"
+RENYI_ORDERS = range(2, 1025)
+_MAX_STEPS = 10**12
+_NOISE_HUNDREDTHS = range(4, 100_000)
+_RESTORE_ADVICE = "restore its latest copy; a new record would forget what the site has released"
 
-Record = dict[str, Any]
+BudgetRecord = dict[str, Any]
 
 
 class RemainingBudget(NamedTuple):
@@ -49,14 +49,14 @@ class RemainingBudget(NamedTuple):
     def count_steps(self, noise: float, rate: float) -> int:
         """Return how many more DP-SGD steps fit, at this noise multiplier and sampling rate."""
         cost = _compute_divergence(self.order, noise, rate)
-        return int(min(max(self.divergence, 0) / cost, _MOST_STEPS))
+        return int(min(max(self.divergence, 0) / cost, _MAX_STEPS))
 
     def find_min_noise(self, sampling_rate: float, steps: int) -> float:
         """Return the smallest noise multiplier (to 0.01) at which the steps fit; inf if none."""
         index = bisect_left(
-            _HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, sampling_rate)
+            _NOISE_HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, sampling_rate)
         )
-        return _HUNDREDTHS[index] / 100 if index < len(_HUNDREDTHS) else inf
+        return _NOISE_HUNDREDTHS[index] / 100 if index < len(_NOISE_HUNDREDTHS) else inf
 
 
 def charge_budget(limits: Limits, run: str, noise: float, sampling_rate: float, steps: int) -> None:
@@ -67,8 +67,8 @@ def charge_budget(limits: Limits, run: str, noise: float, sampling_rate: float, 
         Declined: The record cannot be read or written.
     """
     folder = Path(limits.folder)
-    with _refuse_on_failure(), _lock(folder) as descriptor:
-        record = _load_record(limits)
+    with _decline_on_file_error(), _lock_folder(folder) as descriptor:
+        record = _load_budget_record(limits)
         cost = steps * _compute_divergence(record["order"], noise, sampling_rate)
         epsilon_before = _compute_epsilon(record, limits, 0)
         epsilon_after = _compute_epsilon(record, limits, cost)
@@ -81,26 +81,26 @@ def charge_budget(limits: Limits, run: str, noise: float, sampling_rate: float, 
             record, {"run": run, "noise": noise, "sampling_rate": sampling_rate}, steps, cost
         )
         text = json.dumps(record | {"checksum": _compute_checksum(record)}, indent=1)
-        for name, content in ((RECORD, text), (COUNTER, record["requests"])):
-            write_atomically(folder / name, f"{content}\n", SECRET)
+        for name, content in ((BUDGET_FILE, text), (COUNTER_FILE, record["requests"])):
+            write_atomically(folder / name, f"{content}\n", OWNER_ONLY_MODE)
             # A power failure could otherwise undo the renaming.
             os.fsync(descriptor)
 
 
 def read_budget(limits: Limits) -> RemainingBudget:
     """Return what the budget still allows; raise Declined if the record is unusable."""
-    with _refuse_on_failure(), _lock(Path(limits.folder)):
-        record = _load_record(limits)
-    return RemainingBudget(record["order"], _compute_remainder(record, limits))
+    with _decline_on_file_error(), _lock_folder(Path(limits.folder)):
+        record = _load_budget_record(limits)
+    return RemainingBudget(record["order"], _compute_remaining_divergence(record, limits))
 
 
 def describe_budget(limits: Limits) -> str:
     """Summarize the spent privacy budget in one line; raise FileRefused if its file is unusable."""
-    with _lock(Path(limits.folder)):
-        record = _load_record(limits)
+    with _lock_folder(Path(limits.folder)):
+        record = _load_budget_record(limits)
     charges = record["charges"]
     used = fsum(charge["divergence"] for charge in charges)
-    remaining = _compute_remainder(record, limits)
+    remaining = _compute_remaining_divergence(record, limits)
     return (
         f"{100 * used / (used + remaining) if remaining > 0 else 100:.1f} % used;"
         f" epsilon {_compute_epsilon(record, limits):.4g} of {limits.epsilon:g} is spent at delta"
@@ -109,15 +109,15 @@ def describe_budget(limits: Limits) -> str:
     )
 
 
-def choose_order(epsilon: float, delta: float) -> int:
+def choose_renyi_order(epsilon: float, delta: float) -> int:
     """Return the best Rényi order for a Gaussian mechanism that spends this budget.
 
-    >>> choose_order(1, 1e-5), choose_order(8, 1e-5)
+    >>> choose_renyi_order(1, 1e-5), choose_renyi_order(8, 1e-5)
     (17, 4)
     """
     from dp_accounting import GaussianDpEvent, get_sigma_gaussian, rdp
 
-    accountant = rdp.RdpAccountant([*ORDERS])
+    accountant = rdp.RdpAccountant([*RENYI_ORDERS])
     accountant.compose(GaussianDpEvent(get_sigma_gaussian(epsilon, delta)))
     return int(accountant.get_epsilon_and_optimal_order(delta)[1])
 
@@ -131,7 +131,7 @@ def _compute_divergence(order: int, noise: float, sampling_rate: float) -> float
     return float(accountant.rdp[0]) if accountant.rdp[0] > 0 else inf
 
 
-def _compute_epsilon(record: Record, limits: Limits, extra_divergence: float = 0.0) -> float:
+def _compute_epsilon(record: BudgetRecord, limits: Limits, extra_divergence: float = 0.0) -> float:
     """Return the epsilon of all recorded charges plus the Rényi divergence `extra_divergence`."""
     from dp_accounting import rdp
 
@@ -139,13 +139,15 @@ def _compute_epsilon(record: Record, limits: Limits, extra_divergence: float = 0
     return float(rdp.compute_epsilon([record["order"]], [total], limits.delta)[0])
 
 
-def _compute_remainder(record: Record, limits: Limits) -> float:
+def _compute_remaining_divergence(record: BudgetRecord, limits: Limits) -> float:
     """Return the Rényi divergence that the budget still allows."""
     # Except near zero, epsilon is the divergence plus a constant of the order.
     return limits.epsilon - (_compute_epsilon(record, limits, 1.0) - 1.0)
 
 
-def _add_charge(record: Record, entry_key: Record, steps: int, divergence: float) -> None:
+def _add_charge(
+    record: BudgetRecord, entry_key: BudgetRecord, steps: int, divergence: float
+) -> None:
     """Add a request to the record, which has one entry for each run, noise and rate."""
     entry = next((one for one in record["charges"] if entry_key.items() <= one.items()), None)
     if entry is None:
@@ -155,16 +157,16 @@ def _add_charge(record: Record, entry_key: Record, steps: int, divergence: float
     record["requests"] += 1
 
 
-def _load_record(limits: Limits) -> Record:
+def _load_budget_record(limits: Limits) -> BudgetRecord:
     """Load and verify the site's budget file; return an empty record before the first charge."""
-    path = Path(limits.folder, RECORD)
-    counter = Path(limits.folder, COUNTER)
+    path = Path(limits.folder, BUDGET_FILE)
+    counter = Path(limits.folder, COUNTER_FILE)
     if not os.path.lexists(path):
         if os.path.lexists(counter):
-            raise FileRefused(f"the budget record {path} is missing; {_RESTORE}")
-        order = choose_order(limits.epsilon, limits.delta)
+            raise FileRefused(f"the budget record {path} is missing; {_RESTORE_ADVICE}")
+        order = choose_renyi_order(limits.epsilon, limits.delta)
         return {"format": FORMAT, "order": order, "requests": 0, "charges": []}
-    with explain_parse_errors(path, "a budget record", _RESTORE):
+    with explain_parse_errors(path, "a budget record", _RESTORE_ADVICE):
         record = read_json(path)
         check_format(path, record["format"])
         if record.pop("checksum") != _compute_checksum(record):
@@ -174,12 +176,12 @@ def _load_record(limits: Limits) -> Record:
     return record
 
 
-def _compute_checksum(record: Record) -> str:
+def _compute_checksum(record: BudgetRecord) -> str:
     return sha256(json.dumps(record, sort_keys=True).encode()).hexdigest()
 
 
 @contextmanager
-def _lock(folder: Path) -> Iterator[int]:
+def _lock_folder(folder: Path) -> Iterator[int]:
     """Hold an exclusive lock on a folder, and yield its file descriptor; POSIX only."""
     import fcntl
 
@@ -192,7 +194,7 @@ def _lock(folder: Path) -> Iterator[int]:
 
 
 @contextmanager
-def _refuse_on_failure() -> Iterator[None]:
+def _decline_on_file_error() -> Iterator[None]:
     """Print an error in accessing the budget file, and raise Declined without the details."""
     try:
         yield

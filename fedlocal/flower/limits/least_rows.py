@@ -7,13 +7,13 @@ from omegaconf import DictConfig, ListConfig
 from fedlocal.flower.refusals import Declined
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_decision
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.rounds.cohort import count_loss_rows
+from fedlocal.rounds.cohort import count_loss_examples
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 
 # Ratio of class weights from which a loss is in effect that of some classes only.
-_LARGEST_RATIO = 100
+_MAX_CLASS_WEIGHT_RATIO = 100
 
 
 def check_loss_weights(loss: DictConfig, min_rows: int) -> None:
@@ -24,20 +24,26 @@ def check_loss_weights(loss: DictConfig, min_rows: int) -> None:
     ignored = loss.get("ignore_index")
     weights = loss.get("class_weights")
     if isinstance(ignored, int) and ignored >= 0:
-        _refuse(min_rows, "a loss that ignores a class may have", "omit loss.ignore_index")
+        _raise_too_few_rows(
+            min_rows, "a loss that ignores a class may have", "omit loss.ignore_index"
+        )
     if (positive := loss.get("pos_weight")) is not None:
         weights = [1, *positive] if isinstance(positive, ListConfig) else [1, positive]
-    if isinstance(weights, list | ListConfig) and max(weights) > _LARGEST_RATIO * min(weights):
-        advice = f"keep the class weights within a factor of {_LARGEST_RATIO}"
-        _refuse(min_rows, "a loss with these weights may in effect have", advice)
+    if isinstance(weights, list | ListConfig) and max(weights) > _MAX_CLASS_WEIGHT_RATIO * min(
+        weights
+    ):
+        advice = f"keep the class weights within a factor of {_MAX_CLASS_WEIGHT_RATIO}"
+        _raise_too_few_rows(min_rows, "a loss with these weights may in effect have", advice)
 
 
-def check_scoring(sim: AnySimulation, configured: Scoring, min_rows: int) -> None:
+def check_ignored_targets(sim: AnySimulation, configured: Scoring, min_rows: int) -> None:
     """Raise Declined if scores ignore a class or target value, and so may cover too few rows."""
     if configured.ignore_index is None:
         return
     if configured.ignore_index >= 0 or not get_decision(sim).has_classes:
-        _refuse(min_rows, "a score that ignores a target may have", "omit scoring.ignore_index")
+        _raise_too_few_rows(
+            min_rows, "a score that ignores a target may have", "omit scoring.ignore_index"
+        )
 
 
 def check_scored_rows(sim: AnySimulation, clients: IntArray, min_rows: int) -> None:
@@ -45,29 +51,31 @@ def check_scored_rows(sim: AnySimulation, clients: IntArray, min_rows: int) -> N
     tests = sim.client_test
     if tests is not None and any(0 < len(tests.rows[client]) < min_rows for client in clients):
         advice = "raise evaluate.client_fraction, or give evaluate.clients=false"
-        _refuse(min_rows, "its held-out set has", advice)
+        _raise_too_few_rows(min_rows, "its held-out set has", advice)
     if isinstance(sim, MethodSimulation):
         # Its hooks decide how many batches a loss covers.
         if (sim.data.widths[clients] < min_rows).any():
-            _refuse(min_rows, "a batch of this method has", "raise batch_size")
+            _raise_too_few_rows(min_rows, "a batch of this method has", "raise batch_size")
         if sim.batch_order == "replacement" and min_rows > 1:
-            _refuse(
+            _raise_too_few_rows(
                 min_rows, "a batch of batch_order=replacement may have", "use batch_order=epoch"
             )
         if 0 < sim.evaluate.train_examples < min_rows * len(sim.clients):
-            _refuse(min_rows, "its train_loss may have", "give evaluate.train_examples=0")
+            _raise_too_few_rows(
+                min_rows, "its train_loss may have", "give evaluate.train_examples=0"
+            )
 
 
 def check_trained_rows(
     sim: Simulation, plan: RoundPlan, positions: IntArray | None, min_rows: int
 ) -> None:
     """Refuse a round whose training loss would cover too few rows."""
-    if len(plan.members) and min(count_loss_rows(sim, plan, positions)) < min_rows:
+    if len(plan.members) and min(count_loss_examples(sim, plan, positions)) < min_rows:
         advice = "raise H or batch_size, or give privacy=example, which sends no loss"
-        _refuse(min_rows, "the loss of this round has", advice)
+        _raise_too_few_rows(min_rows, "the loss of this round has", advice)
 
 
-def _refuse(min_rows: int, subject: str, advice: str) -> NoReturn:
+def _raise_too_few_rows(min_rows: int, subject: str, advice: str) -> NoReturn:
     """Raise Declined for `allow.least_rows`; `subject` is a phrase such as "a batch has"."""
     raise Declined(
         f"its rule allow.least_rows needs {min_rows} rows, and {subject} fewer; {advice}"

@@ -8,9 +8,9 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.compose import Composed
-from fedlocal.data.clients.batch_sizes import get_client_size, is_per_client
-from fedlocal.data.tables.public import Public
+from fedlocal.config.compose import ComposedConfig
+from fedlocal.data.clients.batch_sizes import get_client_batch_size, is_per_client
+from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.public_file import read_public_file
 from fedlocal.flower.limits.settings import REQUIREMENT, Limits
 from fedlocal.flower.refusals import Declined, log_and_redact_error
@@ -20,28 +20,30 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 
 # This key is compared with the noise that the site adds, which it may have calibrated.
-NOISE = "privacy.noise"
+NOISE_SETTING = "privacy.noise"
 # Keys of `dataset=on_nodes` that add to its preprocessing file.
-_PREPROCESSING = ("group", "missing", "units", "positive", "indicators")
-_BOUNDS = {">=": operator.ge, "<=": operator.le}
+_PREPROCESSING_KEYS = ("group", "missing", "units", "positive", "indicators")
+_COMPARISONS = {">=": operator.ge, "<=": operator.le}
 
 
-def check_required_settings(composed: Composed, limits: Limits) -> None:
+def check_required_settings(composed: ComposedConfig, limits: Limits) -> None:
     """Raise Declined unless the run's settings, including its defaults, are as required."""
-    for key in dict.fromkeys(key for key, _, _ in _parse_requirements(limits) if key != NOISE):
+    for key in dict.fromkeys(
+        key for key, _, _ in _parse_requirements(limits) if key != NOISE_SETTING
+    ):
         value = composed.choices.get(key, OmegaConf.select(composed.cfg, key))
         # `check_batch_sizes` judges a list, once the site's clients are known.
         if not (key == "batch_size" and is_per_client(value)):
-            check_value(key, value, limits)
+            check_required_value(key, value, limits)
         if key == "rounds" and composed.cfg.runtime.get("arrivals") == "real":
-            _check_exchanges(composed.cfg.rounds * (composed.cfg.K or 1), limits)
+            _check_update_count(composed.cfg.rounds * (composed.cfg.K or 1), limits)
 
 
 def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> None:
     """Raise Declined unless the batch size of each of the site's clients is as required."""
     batch_size = sim.batch_size if isinstance(sim, Simulation) else sim.data.batch_size
-    for size in {get_client_size(batch_size, client) for client in clients}:
-        check_value("batch_size", size or 0, limits)
+    for size in {get_client_batch_size(batch_size, client) for client in clients}:
+        check_required_value("batch_size", size or 0, limits)
 
 
 def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:
@@ -52,7 +54,7 @@ def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) 
     if not limits.require or len(plan.members) == 0:
         return
     if plan.round_index >= sim.rounds:
-        check_value("rounds", plan.round_index + 1, limits)
+        check_required_value("rounds", plan.round_index + 1, limits)
     if isinstance(sim, Simulation):
         requested = {"H": plan.steps, "lr": sim.compute_learning_rates(plan)}
     elif (lr_schedule := sim.protocol.rate) is not None:
@@ -62,20 +64,20 @@ def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) 
         return
     for key, values in requested.items():
         for value in (values.min(), values.max()):
-            check_value(key, value.item(), limits)
+            check_required_value(key, value.item(), limits)
 
 
-def _check_exchanges(count: int, limits: Limits) -> None:
+def _check_update_count(count: int, limits: Limits) -> None:
     """Check the updates that one site may send asynchronously against its limit on `rounds`."""
     try:
-        check_value("rounds", count, limits)
+        check_required_value("rounds", count, limits)
     except Declined as error:
         raise Declined(
             f"{error}: with runtime.arrivals=real, one site may send all K updates of each round"
         ) from error
 
 
-def check_value(key: str, value: Any, limits: Limits) -> None:
+def check_required_value(key: str, value: Any, limits: Limits) -> None:
     """Raise Declined if a setting's value violates the site's rule `allow.require`."""
     for _, relation, wanted in (one for one in _parse_requirements(limits) if one[0] == key):
         if relation == "=":
@@ -83,7 +85,7 @@ def check_value(key: str, value: Any, limits: Limits) -> None:
         else:
             # A full batch is larger than any other.
             number = inf if key == "batch_size" and not value else value
-            is_met = type(number) in (int, float) and _BOUNDS[relation](number, float(wanted))
+            is_met = type(number) in (int, float) and _COMPARISONS[relation](number, float(wanted))
         if not is_met:
             actual = f"no value for {key}" if value is None else f"{key}={value}"
             raise Declined(
@@ -91,13 +93,15 @@ def check_value(key: str, value: Any, limits: Limits) -> None:
             )
 
 
-def check_preparation(dataset: DictConfig, limits: Limits) -> None:
+def check_pinned_preprocessing(dataset: DictConfig, limits: Limits) -> None:
     """Raise Declined unless a run leaves the preprocessing to the site's pinned file."""
     rule = "its rule allow.preparation"
     if dataset.get("_target_") != "fedlocal.data.on_nodes":
         raise Declined(f"{rule} needs dataset=on_nodes")
-    for key in _PREPROCESSING:
-        if not (dataset[key] is None or dataset[key] == [] or _is_off(key, dataset[key])):
+    for key in _PREPROCESSING_KEYS:
+        if not (
+            dataset[key] is None or dataset[key] == [] or _is_indicators_disabled(key, dataset[key])
+        ):
             raise Declined(f"{rule} takes the preprocessing from its own file; omit dataset.{key}")
     try:
         pinned = read_pinned_preprocessing(limits)
@@ -117,7 +121,7 @@ def check_preparation(dataset: DictConfig, limits: Limits) -> None:
         raise Declined(f"{rule} needs a copy of the site's pinned file as dataset.preparation")
 
 
-def read_pinned_preprocessing(limits: Limits) -> Public:
+def read_pinned_preprocessing(limits: Limits) -> PublicKnowledge:
     """Read the site's preprocessing file; raise ValueError or OSError if it cannot be used."""
     pinned = read_public_file(limits.preparation)
     pinned.require_target()
@@ -129,7 +133,7 @@ def read_pinned_preprocessing(limits: Limits) -> Public:
     return pinned
 
 
-def _is_off(key: str, value: object) -> bool:
+def _is_indicators_disabled(key: str, value: object) -> bool:
     """Return whether a dataset setting is `indicators=false`, which adds no preprocessing."""
     # For the other keys, false could name a class or a column.
     return key == "indicators" and value is False

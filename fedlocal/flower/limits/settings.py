@@ -10,7 +10,7 @@ from typing import Any
 
 KEYS = ("epsilon", "delta", "least_rows", "require", "preparation", "fixed_weights")
 # Key of the node's configuration in which the launcher passes the limits to the ClientApp.
-NODE_KEY = "site-limits"
+LIMITS_CONFIG_KEY = "site-limits"
 _NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
 REQUIREMENT = re.compile(rf"(\w+(?:\.\w+)*) *([<>]=(?= *{_NUMBER}$)|=(?![=<>])) *([^$\s][^$]*)")
 
@@ -51,7 +51,7 @@ NO_LIMITS = Limits()
 
 def read_limits(node_config: Mapping[str, Any]) -> Limits:
     """Return the limits that the launcher has put into a node's configuration."""
-    values = json.loads(node_config.get(NODE_KEY, "{}"))
+    values = json.loads(node_config.get(LIMITS_CONFIG_KEY, "{}"))
     return Limits(**values | {"require": tuple(values.get("require", ()))})
 
 
@@ -77,7 +77,7 @@ def parse_limits(section: Mapping[str, Any], folder: Path) -> Limits:
     return Limits(str(folder.absolute()), **values)
 
 
-def _are_requirements(value: object) -> bool:
+def _is_requirement_list(value: object) -> bool:
     """Return whether the value is a list of "KEY=VALUE", "KEY>=NUMBER" or "KEY<=NUMBER"."""
     return isinstance(value, list) and all(
         isinstance(one, str) and REQUIREMENT.fullmatch(one) for one in value
@@ -88,7 +88,7 @@ _CHECKS = {
     "epsilon": (lambda x: type(x) in (int, float) and 0 < x < inf, "a number above 0"),
     "delta": (lambda x: type(x) is float and 0 < x < 1, "a number between 0 and 1, such as 1e-5"),
     "least_rows": (lambda x: type(x) is int and x > 0, "a whole number above 0, such as 20"),
-    "require": (_are_requirements, 'a list of "KEY=VALUE", "KEY>=NUMBER" or "KEY<=NUMBER"'),
+    "require": (_is_requirement_list, 'a list of "KEY=VALUE", "KEY>=NUMBER" or "KEY<=NUMBER"'),
     "preparation": (lambda x: type(x) is str and x != "", 'a path, such as "public.json"'),
     "fixed_weights": (lambda x: type(x) is bool, "true or false"),
 }

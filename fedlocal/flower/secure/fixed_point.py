@@ -14,20 +14,25 @@ WORD = np.dtype("<u8")
 FRACTION_BITS = 40
 
 
-def largest(words: int) -> float:
+def compute_magnitude_bound(words: int) -> float:
     """Return the bound on the magnitude of fixed-point numbers with this many 64-bit words.
 
     A spare bit keeps a rounded mean of such numbers in range.
 
-    >>> largest(1), largest(2)
+    >>> compute_magnitude_bound(1), compute_magnitude_bound(2)
     (4194304.0, 70368744177664.0)
     """
     return 2.0 ** ((64 - FRACTION_BITS) * words - 2)
 
 
 def check_range(values: FloatArray, words: int) -> None:
-    """Raise OverflowError unless all values are finite and smaller in magnitude than `largest`."""
-    if not -largest(words) < values.min(initial=0) <= values.max(initial=0) < largest(words):
+    """Raise OverflowError unless all values are finite and smaller in magnitude than `compute_magnitude_bound`."""
+    if (
+        not -compute_magnitude_bound(words)
+        < values.min(initial=0)
+        <= values.max(initial=0)
+        < compute_magnitude_bound(words)
+    ):
         raise OverflowError("a number is not finite, or outside the fixed-point range")
 
 

@@ -8,7 +8,7 @@ from fedlocal.flower.node import map_clients_to_partitions
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 
-FULL_BATCHES = (
+FULL_BATCH_REASON = (
     "a run with full gradients, or with a batch that holds all rows of a site, cannot continue"
     " without a site, because the sums with and without that site would reveal its update"
 )

@@ -5,24 +5,24 @@ from collections.abc import Iterator
 import numpy as np
 import torch
 
-from fedlocal.flower.roster import FEWEST_SITES
+from fedlocal.flower.roster import MIN_MASKED_SITES
 from fedlocal.flower.secure.lost_sites import explain_repeated_batches
 from fedlocal.flower.secure.only_sums import (
     OnlySum,
     build_summed_answers,
+    build_unmaskable_error,
     compute_round_weights,
-    refusal,
 )
-from fedlocal.flower.secure.summands import OF_ROUND, build_upload_summands
+from fedlocal.flower.secure.summands import ROUND_WEIGHTS_ROW, build_upload_sum_layout
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
 from fedlocal.rounds.extensions.availability import AvailabilityFilter
 from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.faults import Failures
 from fedlocal.rounds.extensions.guard import get_guard
-from fedlocal.rounds.extensions.quorum import AtQuorum
-from fedlocal.rounds.memory_needs import single_update_readers
+from fedlocal.rounds.extensions.quorum import QuorumCutoff
+from fedlocal.rounds.memory_needs import list_single_update_readers
 from fedlocal.rounds.messages.formats import draw_link_noise
-from fedlocal.rounds.server import build_received_updates, server_round
+from fedlocal.rounds.server import build_received_updates, run_server_round
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.slots import Timing
@@ -31,27 +31,33 @@ from fedlocal.slots.reads_sums import ReadsClippedSum
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.vectors.rng import Purpose
 
-_PARTIAL = "two sums over different sites can reveal a site's update"
+_PARTIAL_SUM_REASON = "two sums over different sites can reveal a site's update"
 
 
 def check_maskable(sim: Simulation) -> None:
     """Raise ConfigError, with the reason, if the run cannot use secure aggregation."""
     for reason in _list_obstacles(sim):
-        raise refusal(f"{reason}. docs/secure-aggregation.md lists the supported methods")
-    _try_server_step(sim)
+        raise build_unmaskable_error(
+            f"{reason}. docs/secure-aggregation.md lists the supported methods"
+        )
+    _dry_run_server_step(sim)
 
 
-def check_sites(sim: Simulation, num_sites: int, min_nodes: int | None) -> None:
+def check_site_count(sim: Simulation, num_sites: int, min_nodes: int | None) -> None:
     """Raise ConfigError unless there are enough sites to mask, and all take part in every sum."""
-    if num_sites < FEWEST_SITES:
-        raise refusal(
-            f"it needs at least {FEWEST_SITES} sites, got {num_sites}; on Flower's engine, give"
-            f" runtime.supernodes={FEWEST_SITES}"
+    if num_sites < MIN_MASKED_SITES:
+        raise build_unmaskable_error(
+            f"it needs at least {MIN_MASKED_SITES} sites, got {num_sites}; on Flower's engine, give"
+            f" runtime.supernodes={MIN_MASKED_SITES}"
         )
     if len(sim.clients) < num_sites:
-        raise refusal(f"each of the {num_sites} sites needs a client, got K={len(sim.clients)}")
+        raise build_unmaskable_error(
+            f"each of the {num_sites} sites needs a client, got K={len(sim.clients)}"
+        )
     if min_nodes is not None and min_nodes < num_sites:
-        raise refusal(f"runtime.min_nodes={min_nodes} can leave sites out, and {_PARTIAL}")
+        raise build_unmaskable_error(
+            f"runtime.min_nodes={min_nodes} can leave sites out, and {_PARTIAL_SUM_REASON}"
+        )
 
 
 def _list_obstacles(sim: Simulation) -> Iterator[str]:
@@ -68,7 +74,7 @@ def _list_obstacles(sim: Simulation) -> Iterator[str]:
         yield f"{mixing} keeps a model for each client, cluster or region, and not one for all"
     if isinstance(strategy.mixing, ReadsClippedSum):
         yield "the server clips each client's update; for differential privacy use privacy=example"
-    if readers := single_update_readers(sim):
+    if readers := list_single_update_readers(sim):
         yield f"{readers[0]} reads each client's update"
     if type(strategy.uplink) is not Identity:
         yield f"uplink={type(strategy.uplink).__name__} compresses updates, but masks are dense"
@@ -84,13 +90,13 @@ def _list_obstacles(sim: Simulation) -> Iterator[str]:
         "faults": sim.find(Failures),
         "availability": sim.find(AvailabilityFilter),
         "deadline": get_deadline(sim).seconds,
-        "a quorum": sim.find(AtQuorum),
+        "a quorum": sim.find(QuorumCutoff),
     }
     for setting in filter(partial.get, partial):
-        yield f"{setting} can leave clients out, and {_PARTIAL}"
+        yield f"{setting} can leave clients out, and {_PARTIAL_SUM_REASON}"
 
 
-def _try_server_step(sim: Simulation) -> None:
+def _dry_run_server_step(sim: Simulation) -> None:
     """Run a server step on zero sums; raise ConfigError if the step needs more than the sums."""
     state = init_run_state(sim)
     strategy = sim.strategy
@@ -99,13 +105,15 @@ def _try_server_step(sim: Simulation) -> None:
     weights = compute_round_weights(sim, state, plan)
     server = state.server
     if strategy.correction.needs_gradient_exchange:
-        gradients = OnlySum(torch.zeros_like(start), weights[OF_ROUND])
-        strategy.correction.combine_gradients(server.correction, gradients, weights[OF_ROUND])  # type: ignore[arg-type]
+        gradients = OnlySum(torch.zeros_like(start), weights[ROUND_WEIGHTS_ROW])
+        strategy.correction.combine_gradients(
+            server.correction, gradients, weights[ROUND_WEIGHTS_ROW]
+        )  # type: ignore[arg-type]
     no_failures = np.zeros(len(sim.clients), np.bool_)
     answers = build_summed_answers(
         sim,
         plan.members,
-        build_upload_summands(sim).build_constant_tree(0.0, start),
+        build_upload_sum_layout(sim).build_constant_tree(0.0, start),
         weights,
         no_failures,
     )
@@ -113,4 +121,4 @@ def _try_server_step(sim: Simulation) -> None:
     assert received is not None
     ids = torch.as_tensor(plan.members, device=start.device)
     noise = draw_link_noise(strategy.downlink, Purpose.DOWNLINK, np.arange(1), 0, sim.seed, start)
-    server_round(strategy, server, received.uploads, ids, received.noise, noise, received.info)
+    run_server_round(strategy, server, received.uploads, ids, received.noise, noise, received.info)

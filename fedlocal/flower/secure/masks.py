@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from fedlocal.flower.refusals import Refused
-from fedlocal.flower.roster import Roster, public_key
+from fedlocal.flower.roster import Roster, parse_public_key
 from fedlocal.flower.secure.fixed_point import WORD, Words, add, subtract
 
 # An offer is a public key and the two numbers of its signature.
@@ -29,7 +29,7 @@ KEY_BYTES = 32
 NUMBER_BYTES = 48
 OFFER_BYTES = KEY_BYTES + 2 * NUMBER_BYTES
 # Numbers that are masked at once.
-BLOCK = 1 << 15
+BLOCK_SIZE = 1 << 15
 _ECDSA = ec.ECDSA(hashes.SHA384())
 
 
@@ -90,8 +90,8 @@ class Masker:
             stream = Cipher(algorithms.ChaCha20(key, bytes(16)), None).encryptor()
             apply = add if self.partition < partition else subtract
             for part in parts:
-                for first in range(0, part.shape[1], BLOCK):
-                    block = part[:, first : first + BLOCK]
+                for first in range(0, part.shape[1], BLOCK_SIZE):
+                    block = part[:, first : first + BLOCK_SIZE]
                     mask = np.frombuffer(stream.update(bytes(block.nbytes)), WORD)
                     apply(block, mask.reshape(block.shape))
 
@@ -102,7 +102,7 @@ class Masker:
         s = offer[-NUMBER_BYTES:]
         signature = utils.encode_dss_signature(int.from_bytes(r), int.from_bytes(s))
         try:
-            pinned = public_key(self.roster.keys[name])
+            pinned = parse_public_key(self.roster.keys[name])
             pinned.verify(signature, self._build_bytes_to_sign(partition, public), _ECDSA)
         except InvalidSignature:
             raise Refused(

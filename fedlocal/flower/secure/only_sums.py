@@ -6,23 +6,23 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.secure.summands import OF_METHOD, OF_ROUND
+from fedlocal.flower.secure.summands import ROUND_WEIGHTS_ROW, STRATEGY_WEIGHTS_ROW
 from fedlocal.rounds.messages.summed import SummedMessages
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
 from fedlocal.rounds.server import build_round_info
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import sum_weights
+from fedlocal.rounds.sum_readers import list_sum_weights
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.running_sums import RunningSums, distinct
+from fedlocal.vectors.running_sums import RunningSums, drop_proportional_weights
 from fedlocal.vectors.trees import Tree, is_absent, leaves, tree_map
 
-TWO_WEIGHTINGS = (
+TWO_WEIGHTINGS_REASON = (
     "the method sums the updates under two weightings, whose difference can reveal a site; give"
     " all clients the same number of local steps and the method's default weights"
 )
 
 
-def refusal(reason: str) -> ConfigError:
+def build_unmaskable_error(reason: str) -> ConfigError:
     """Return the ConfigError that says why a run cannot use secure aggregation."""
     return ConfigError(f"runtime.secure_aggregation=true is refused: {reason}")
 
@@ -44,12 +44,12 @@ class OnlySum(RunningSums):
     @property
     def lengths(self) -> Tensor:  # type: ignore[override]
         if is_absent(self._square):
-            raise refusal("the method reads the norm of each client's update")
+            raise build_unmaskable_error("the method reads the norm of each client's update")
         return self._square.sqrt().expand(len(self))
 
     def weighted(self, weights: Tensor) -> Tensor:
-        if weights.any() and len(distinct([self._weights, weights])) > 1:
-            raise refusal(TWO_WEIGHTINGS)
+        if weights.any() and len(drop_proportional_weights([self._weights, weights])) > 1:
+            raise build_unmaskable_error(TWO_WEIGHTINGS_REASON)
         return self._mean * weights.sum().to(self._mean.dtype)
 
     def mean(self, dim: int) -> Tensor:
@@ -57,28 +57,30 @@ class OnlySum(RunningSums):
 
 
 def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
-    """Return the round's aggregation weights, [2, K]: `Terms.weights` before normalization.
+    """Return the round's aggregation weights, [2, K]: `MaskedSumTerms.weights` before normalization.
 
     Raises:
         ConfigError: The round leaves a client out, or needs two sums of the same vectors.
     """
     left_out = f"round {plan.round_index + 1} leaves out a client, and every sum must cover all"
     if len(plan.members) < plan.available:
-        raise refusal(left_out)
+        raise build_unmaskable_error(left_out)
     info = build_round_info(sim, state, plan, plan.members, lazy=True)
     ids = torch.as_tensor(plan.members, device=sim.start.device)
-    weightings = sum_weights(sim.strategy, state.server._replace(buffers=()), ids, info)
+    weightings = list_sum_weights(sim.strategy, state.server._replace(buffers=()), ids, info)
     # A round with a learning rate of 0 may have weights that are all 0.
-    strategy_weights, *others = distinct([one for one in weightings if one.any()]) or [info.weights]
+    strategy_weights, *others = drop_proportional_weights(
+        [one for one in weightings if one.any()]
+    ) or [info.weights]
     # An update is about a gradient times the number of steps, which acts as a second weighting.
     _, (inner, correction, *_) = sim.messages.upload.sample
     reported_tensors = [*leaves((inner, correction))]
     has_gradients = reported_tensors or sim.strategy.correction.needs_gradient_exchange
     if others or (has_gradients and np.ptp(plan.steps)):
-        raise refusal(TWO_WEIGHTINGS)
+        raise build_unmaskable_error(TWO_WEIGHTINGS_REASON)
     weights = torch.stack([strategy_weights, info.weights])
     if not (weights > 0).all():
-        raise refusal(left_out)
+        raise build_unmaskable_error(left_out)
     return weights
 
 
@@ -90,17 +92,17 @@ def build_summed_answers(
     Args:
         sim: The run.
         members: Ids of the round's clients, [S].
-        means: Weighted means of the uploads, in the layout of `build_upload_summands`.
+        means: Weighted means of the uploads, in the layout of `build_upload_sum_layout`.
         weights: The aggregation weights from `compute_round_weights`.
         failed: Marks the clients of the sites that could not mask their numbers, [S].
     """
     change, square, *reports, buffers, loss = means
     count = len(members)
-    change = OnlySum(change, weights[OF_METHOD], square)
-    correction, inner = tree_map(lambda t: OnlySum(t, weights[OF_METHOD]), (*reports,))
+    change = OnlySum(change, weights[STRATEGY_WEIGHTS_ROW], square)
+    correction, inner = tree_map(lambda t: OnlySum(t, weights[STRATEGY_WEIGHTS_ROW]), (*reports,))
     # `MaskedRounds` counts the bytes.
     message = SummedMessages(change, np.zeros(count, np.int64), torch.from_numpy(~failed))
-    buffers = tree_map(lambda t: OnlySum(t, weights[OF_ROUND]), buffers)
+    buffers = tree_map(lambda t: OnlySum(t, weights[ROUND_WEIGHTS_ROW]), buffers)
     # The sites have already weighted their gradients by their numbers of targets.
     targets = sim.start.new_ones(count) if sim.strategy.sends_gradients else ()
     uploads = Upload(message, inner, correction, loss.expand(count), buffers, targets=targets)

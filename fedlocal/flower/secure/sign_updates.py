@@ -27,7 +27,9 @@ def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
         ones = torch.ones_like(sim.start)
         rng = torch.Generator().manual_seed(0)
         small = (0.02 + 0.1 * torch.rand(len(ones), generator=rng)).to(ones)
-        unit_update, small_update = (_take_steps(sim, probed, first) for first in (ones, small))
+        unit_update, small_update = (
+            _probe_optimizer(sim, probed, first) for first in (ones, small)
+        )
         is_same = torch.isclose(unit_update, small_update, rtol=_TOLERANCE, atol=0) & (
             unit_update != 0
         )
@@ -40,7 +42,7 @@ def _create_cache(sim: Simulation) -> dict[int, bool]:
     return {}
 
 
-def _take_steps(sim: Simulation, learning_rates: list[float], gradient: Tensor) -> Tensor:
+def _probe_optimizer(sim: Simulation, learning_rates: list[float], gradient: Tensor) -> Tensor:
     """Return the update of a new local optimizer after one step with each learning rate.
 
     The first step uses `gradient`, and later steps use gradients of 1.

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedlocal.flower.deploy.certificates import node_key_pair
+from fedlocal.flower.deploy.certificates import generate_node_key_pair
 from fedlocal.flower.roster import (
-    FEWEST_SITES,
+    MIN_MASKED_SITES,
     NODE_KEY,
     ROSTER,
     Roster,
@@ -35,9 +35,9 @@ def load_masker(
     roster = load_roster(Path(folder, ROSTER))
     key = load_private_key(Path(folder))
     names = [*roster.keys]
-    if len(names) < FEWEST_SITES:
+    if len(names) < MIN_MASKED_SITES:
         raise ValueError(
-            f"secure aggregation needs at least {FEWEST_SITES} sites, and it has pinned only"
+            f"secure aggregation needs at least {MIN_MASKED_SITES} sites, and it has pinned only"
             f" {', '.join(names)}"
         )
     roster_index = names.index(roster.find_site_name(key))
@@ -58,7 +58,7 @@ def load_masker(
 
 def write_throwaway_keys(folder: Path, num_sites: int) -> None:
     """Write a key and the roster into a subfolder for each partition id."""
-    pairs = {str(partition): node_key_pair() for partition in range(num_sites)}
+    pairs = {str(partition): generate_node_key_pair() for partition in range(num_sites)}
     roster = Roster({name: public.decode() for name, (_, public) in pairs.items()})
     for name, (private, _) in pairs.items():
         (folder / name).mkdir(parents=True)

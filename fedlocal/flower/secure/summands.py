@@ -14,24 +14,24 @@ from fedlocal.rounds.run_state import Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.reads_sums import ReadsMeanSquare
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.opt_in import opted_in
-from fedlocal.vectors.lengths import length
-from fedlocal.vectors.trees import Tree, is_present, leaves, like, tree_map
+from fedlocal.utils.opt_in import find_opted_in_class
+from fedlocal.vectors.lengths import l2_norm
+from fedlocal.vectors.trees import Tree, is_present, leaves, tree_map, unflatten_like
 
-# Rows of `Terms.weights`: for the strategy's vectors, and for losses and buffers.
-OF_METHOD = 0
-OF_ROUND = 1
+# Rows of `MaskedSumTerms.weights`: for the strategy's vectors, and for losses and buffers.
+STRATEGY_WEIGHTS_ROW = 0
+ROUND_WEIGHTS_ROW = 1
 # Count of a client without any target: negligible, unless no client has a target.
 NO_TARGETS = 2.0**-40
 
 
-class Part(NamedTuple):
+class TensorFormat(NamedTuple):
     """The fixed-point format of one tensor in a masked sum.
 
     Attributes:
         shape: Shape of the tensor for one client.
         words: Number of 64-bit words per value.
-        weighting: The row of `Terms.weights` that weights the tensor.
+        weighting: The row of `MaskedSumTerms.weights` that weights the tensor.
     """
 
     shape: torch.Size
@@ -40,7 +40,7 @@ class Part(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Summands:
+class MaskedSumLayout:
     """The fixed-point layout of a masked sum.
 
     The tensors are followed by their total weight in each weighting, and by a zero, whose sum
@@ -52,7 +52,7 @@ class Summands:
     """
 
     sample: Tree
-    parts: Sequence[Part]
+    parts: Sequence[TensorFormat]
 
     @property
     def shapes(self) -> Shapes:
@@ -72,14 +72,14 @@ class Summands:
         """
         counts = np.ones(weights.shape[1])
         if is_present(targets):
-            counts = np.maximum(_values(targets), NO_TARGETS)
+            counts = np.maximum(_to_flat_float64(targets), NO_TARGETS)
         check_range(counts, 2)
         numbers = []
         for part, tensor in zip(self.parts, leaves(rows), strict=True):
             total = np.zeros(part.shape.numel())
             for row, count, weight in zip(tensor, counts, weights[part.weighting], strict=True):
                 # All weights add up to 1, so the sum over all sites is in range too.
-                check_range(values := count * _values(row), part.words)
+                check_range(values := count * _to_flat_float64(row), part.words)
                 total += np.multiply(values, weight, out=values)
             numbers.append(encode(total, part.words))
         return [*numbers, encode(weights @ counts, 2), encode(np.zeros(1), 2)]
@@ -91,7 +91,9 @@ class Summands:
             torch.from_numpy(decode(numbers) / totals[part.weighting]).reshape(part.shape)
             for part, numbers in zip(self.parts, sums[:-2], strict=True)
         )
-        return like(self.sample, (mean.to(start.dtype).to(start.device) for mean in means))
+        return unflatten_like(
+            self.sample, (mean.to(start.dtype).to(start.device) for mean in means)
+        )
 
     def build_constant_tree(self, value: float, start: Tensor) -> Tree:
         """Return a tree shaped like `sample`, full of `value`, in `start`'s dtype and device."""
@@ -99,47 +101,49 @@ class Summands:
 
 
 def select_summed_tensors(sim: Simulation, upload: Upload) -> Tree:
-    """Return the tensors of an upload in the order of `build_upload_summands`.
+    """Return the tensors of an upload in the order of `build_upload_sum_layout`.
 
     These are the update, its squared norm (() unless needed), the reports of the correction and of
     the local optimizer, the model's buffers, and the loss.
     """
     (change,) = leaves(upload.message)
-    square = length(change).square() if _has_squared_norm(sim) else ()
+    square = l2_norm(change).square() if _needs_squared_norm(sim) else ()
     return change, square, upload.correction, upload.inner, upload.buffers, upload.loss
 
 
-def build_upload_summands(sim: Simulation) -> Summands:
+def build_upload_sum_layout(sim: Simulation) -> MaskedSumLayout:
     """Return the format of the sum of a round's uploads."""
     _, (inner, correction, buffers, *_) = sim.messages.upload.sample
     # Optimizers divide by gradients and by the roots of their states, and variances and losses may
     # be huge. Only differences of float32 parameters are precise enough in one word.
     words = 2 if sim.start.dtype == torch.float64 or sim.strategy.sends_gradients else 1
-    return _of(
-        (sim.start, words, OF_METHOD),
-        (sim.start.new_zeros(()) if _has_squared_norm(sim) else (), 2, OF_METHOD),
-        (correction, 2, OF_METHOD),
-        (inner, 2, OF_METHOD),
-        (buffers, 2, OF_ROUND),
-        (sim.start.new_zeros(()), 2, OF_ROUND),
+    return _build_sum_layout(
+        (sim.start, words, STRATEGY_WEIGHTS_ROW),
+        (sim.start.new_zeros(()) if _needs_squared_norm(sim) else (), 2, STRATEGY_WEIGHTS_ROW),
+        (correction, 2, STRATEGY_WEIGHTS_ROW),
+        (inner, 2, STRATEGY_WEIGHTS_ROW),
+        (buffers, 2, ROUND_WEIGHTS_ROW),
+        (sim.start.new_zeros(()), 2, ROUND_WEIGHTS_ROW),
     )
 
 
-def build_gradient_summands(sim: Simulation) -> Summands:
+def build_gradient_sum_layout(sim: Simulation) -> MaskedSumLayout:
     """Return the format of the sum of full gradients."""
-    return _of((sim.start, 2, OF_ROUND))
+    return _build_sum_layout((sim.start, 2, ROUND_WEIGHTS_ROW))
 
 
-def _has_squared_norm(sim: Simulation) -> bool:
+def _needs_squared_norm(sim: Simulation) -> bool:
     """Return whether the aggregation rule needs the mean squared norm of the clients' updates."""
-    return opted_in(sim.strategy.mixing, "mix", ReadsMeanSquare) is not None
+    return find_opted_in_class(sim.strategy.mixing, "mix", ReadsMeanSquare) is not None
 
 
-def _of(*fields: tuple[Tree, int, int]) -> Summands:
-    """Build the format from (tree, words per number, row of `Terms.weights`) triples."""
-    parts = [Part(one.shape, words, row) for tree, words, row in fields for one in leaves(tree)]
-    return Summands(tuple(tree for tree, _, _ in fields), parts)
+def _build_sum_layout(*fields: tuple[Tree, int, int]) -> MaskedSumLayout:
+    """Build the format from (tree, words per number, row of `MaskedSumTerms.weights`) triples."""
+    parts = [
+        TensorFormat(one.shape, words, row) for tree, words, row in fields for one in leaves(tree)
+    ]
+    return MaskedSumLayout(tuple(tree for tree, _, _ in fields), parts)
 
 
-def _values(tensor: Tensor) -> FloatArray:
+def _to_flat_float64(tensor: Tensor) -> FloatArray:
     return tensor.detach().cpu().double().numpy().reshape(-1)

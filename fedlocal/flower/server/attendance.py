@@ -18,10 +18,10 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Ranges of rounds that the closing message lists for a site.
-SHOWN = 8
+MAX_LISTED_RANGES = 8
 
 
-def round_ranges(
+def compute_round_ranges(
     records: Sequence[RoundRecord], num_clients: int, num_sites: int
 ) -> list[list[list[int]]]:
     """Return for each site the [first, last] ranges of the rounds in which it took part."""
@@ -47,7 +47,9 @@ def summarize_sites(
             "rows": site.examples or None,
             "data_changes": site.data_changes,
         }
-        for site, ranges in zip(sites, round_ranges(records, num_clients, len(sites)), strict=True)
+        for site, ranges in zip(
+            sites, compute_round_ranges(records, num_clients, len(sites)), strict=True
+        )
     ]
 
 
@@ -59,8 +61,8 @@ def format_attendance(entries: Sequence[dict[str, Any]], rounds: int) -> Iterato
         return
     for entry in entries:
         ranges = [str(a) if a == b else f"{a}-{b}" for a, b in entry["round_ranges"]]
-        listed = ", ".join(ranges[:SHOWN])
-        if len(ranges) > SHOWN:
+        listed = ", ".join(ranges[:MAX_LISTED_RANGES])
+        if len(ranges) > MAX_LISTED_RANGES:
             listed += ", ..."
         which = f" ({listed})" if 0 < entry["rounds"] < rounds else ""
         yield f"site {entry['name']} took part in {entry['rounds']} of {rounds} rounds{which}"

@@ -1,15 +1,15 @@
 """Decide which sites a run with secure aggregation has lost, and whether it can continue."""
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.roster import FEWEST_SITES
+from fedlocal.flower.roster import MIN_MASKED_SITES
 from fedlocal.flower.secure.lost_sites import (
-    FULL_BATCHES,
+    FULL_BATCH_REASON,
     has_full_batch_client,
     list_remaining_clients,
 )
 from fedlocal.flower.server.masked_rounds import read_lost_sites
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import named
+from fedlocal.flower.sites import format_site_names
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.run_warnings import get_logger
@@ -33,14 +33,14 @@ def check_continuation(sim: Simulation, registry: SiteRegistry, state: RunState)
     """Announce newly lost sites; raise ConfigError if the run cannot continue without them."""
     if not (newly_lost := sorted(registry.lost - {*read_lost_sites(state)})):
         return
-    lost = named(registry.sites[p] for p in newly_lost)
+    lost = format_site_names(registry.sites[p] for p in newly_lost)
     num_sites = len(registry.sites)
-    if num_sites - len(registry.lost) < FEWEST_SITES:
-        raise ConfigError(f"the run has lost {lost}, and masks need {FEWEST_SITES} sites")
+    if num_sites - len(registry.lost) < MIN_MASKED_SITES:
+        raise ConfigError(f"the run has lost {lost}, and masks need {MIN_MASKED_SITES} sites")
     if has_full_batch_client(
         sim, list_remaining_clients(len(sim.clients), num_sites, registry.lost)
     ):
-        raise ConfigError(f"the run has lost {lost}: {FULL_BATCHES}")
+        raise ConfigError(f"the run has lost {lost}: {FULL_BATCH_REASON}")
     log.warning(
         "the run continues without %s: it skips round %d and resets any control variates. The sums"
         " before and after the loss still approximate the lost update",

@@ -25,7 +25,7 @@ class EvaluationCache:
         ask: Callable[[], dict[int, Any]],
     ) -> dict[int, Any]:
         """Return the evaluation results of a plan by client; `ask` is called on a cache miss."""
-        state_key = _identify_state(state, sites)
+        state_key = _build_cache_key(state, sites)
         if state_key != self._state_key:
             self.clear()
             self._state_key = state_key
@@ -39,7 +39,7 @@ class EvaluationCache:
         self._answers.clear()
 
 
-def _identify_state(state: RunState, sites: Sequence[Site]) -> Hashable:
+def _build_cache_key(state: RunState, sites: Sequence[Site]) -> Hashable:
     """Return the cache key of a run state and the sites' data; checkpointing preserves it."""
     broadcast = get_distinct_rows((state.server.anchor, state.server.buffers))
     return (

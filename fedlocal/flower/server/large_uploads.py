@@ -9,9 +9,9 @@ from pathlib import Path
 
 import numpy as np
 
-from fedlocal.flower.server.round_requests import Read
+from fedlocal.flower.server.round_requests import PayloadReader
 from fedlocal.rounds.extensions.base import has_cohorts
-from fedlocal.rounds.memory_needs import single_update_readers
+from fedlocal.rounds.memory_needs import list_single_update_readers
 from fedlocal.rounds.messages.formats import draw_link_noise
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import order_longest_first
@@ -19,29 +19,33 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.spill_files import spill_rows
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.memory import LARGEST_BLOCK, return_freed
+from fedlocal.utils.memory import LARGEST_BLOCK_BYTES, release_freed_memory
 from fedlocal.vectors.rng import Purpose
-from fedlocal.vectors.running_sums import count_rows_per_block, is_large
+from fedlocal.vectors.running_sums import count_rows_per_block, is_too_large_to_stack
 from fedlocal.vectors.trees import expand, stack, take, tree_map
 
 
 def should_sum_uploads(sim: Simulation, count: int) -> bool:
     """Return whether `count` uploads are aggregated as running sums instead of being stacked."""
     return (
-        is_large(count, len(sim.start)) and has_cohorts(sim) and not sim.once(single_update_readers)
+        is_too_large_to_stack(count, len(sim.start))
+        and has_cohorts(sim)
+        and not sim.once(list_single_update_readers)
     )
 
 
-def create_offloading_reader(sim: Simulation, read: Read, folder: Path | None) -> Read:
+def create_offloading_reader(
+    sim: Simulation, read: PayloadReader, folder: Path | None
+) -> PayloadReader:
     """Return a reader that offloads a large model's uploads to files in the folder, if any."""
     if folder is None or count_rows_per_block(len(sim.start)) > 1:
         return read
 
     def read_and_spill(client: int, data: bytes) -> Upload:
-        if len(data) > LARGEST_BLOCK:
+        if len(data) > LARGEST_BLOCK_BYTES:
             # The chunks of the download are still in reference cycles.
             gc.collect()
-            return_freed()
+            release_freed_memory()
         upload = read(client, data)
         try:
             return take(spill_rows(iter([expand(upload, 1)]), 1, folder), 0)

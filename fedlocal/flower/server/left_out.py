@@ -5,14 +5,14 @@ from dataclasses import dataclass
 
 from flwr.app import RecordDict
 
-from fedlocal.flower.handshake import Objection
+from fedlocal.flower.handshake import HandshakeFailure
 from fedlocal.flower.refusals import is_transient
 from fedlocal.flower.sites import Site
 from fedlocal.utils.version import __version__
 
 
 @dataclass
-class LeftOut:
+class ExcludedNode:
     """A node that is excluded from the run until a later handshake succeeds.
 
     Attributes:
@@ -23,7 +23,7 @@ class LeftOut:
         is_duplicate: True if its site has had another node since that handshake.
     """
 
-    objection: Objection
+    objection: HandshakeFailure
     pause: float
     until: float
     refusal: RecordDict | None
@@ -40,11 +40,11 @@ class LeftOut:
 
 
 def match_to_sites(
-    nodes: Iterable[LeftOut],
+    nodes: Iterable[ExcludedNode],
     sites: Sequence[Site],
     missing: Collection[int],
     names: Collection[str],
-) -> dict[int, LeftOut]:
+) -> dict[int, ExcludedNode]:
     """Return the excluded node that belongs to each missing site, if any, by partition id.
 
     Args:
@@ -56,8 +56,8 @@ def match_to_sites(
     # A node without a name gives its partition id.
     partitions = {str(p): p for p in range(len(sites))}
     partitions |= {site.name: p for p, site in enumerate(sites)}
-    matched = dict[int, LeftOut]()
-    unknown = list[LeftOut]()
+    matched = dict[int, ExcludedNode]()
+    unknown = list[ExcludedNode]()
     for node in nodes:
         name = node.objection.site
         if partitions.get(name) in missing and not node.is_duplicate:
@@ -74,12 +74,12 @@ def match_to_sites(
     return matched
 
 
-def describe_node(node: int, objection: Objection) -> str:
+def describe_node(node: int, objection: HandshakeFailure) -> str:
     """Return the name of a node for a message."""
     return f"site {objection.site}" if objection.site else f"node {node}"
 
 
-def describe_refusals(nodes: Mapping[int, LeftOut]) -> str:
+def describe_refusals(nodes: Mapping[int, ExcludedNode]) -> str:
     """List the nodes with permanent objections and their reasons; "" if there are none.
 
     The text follows the words "refused by" in an error message.

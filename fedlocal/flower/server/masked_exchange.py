@@ -7,18 +7,24 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.refusals import LOST, OUT_OF_RANGE, read_refusal, read_refusal_cause
+from fedlocal.flower.refusals import LOST_STATE, OUT_OF_RANGE, decode_refusal, read_refusal_cause
 from fedlocal.flower.secure.fixed_point import Words, add
 from fedlocal.flower.secure.messages import (
+    MaskedSumTerms,
     Shapes,
-    Terms,
     add_terms,
-    read_masked,
-    write_offer_request,
+    decode_masked_reply,
+    encode_offer_request,
 )
-from fedlocal.flower.server.quorum import ATTEMPTS, LONGEST_RETRY, Wait, Write, ask_sites
+from fedlocal.flower.server.quorum import (
+    FAST_ATTEMPTS,
+    MAX_RETRY_SECONDS,
+    QuorumBackoff,
+    RequestWriter,
+    ask_sites,
+)
 from fedlocal.flower.server.round_requests import Request
-from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
+from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -45,28 +51,32 @@ class MaskedExchange:
     _offers: dict[int, bytes] = field(default_factory=dict, init=False)
 
     def sum(
-        self, requests: dict[int, Request], write: Write, weights: FloatArray, shapes: Shapes
+        self,
+        requests: dict[int, Request],
+        write: RequestWriter,
+        weights: FloatArray,
+        shapes: Shapes,
     ) -> list[Words]:
         """Return the sum of the sites' fixed-point numbers.
 
         Args:
             requests: The request to every site, by partition.
             write: Writes their messages.
-            weights: The clients' aggregation weights, [2, K]; see `Terms`.
+            weights: The clients' aggregation weights, [2, K]; see `MaskedSumTerms`.
             shapes: Shapes of the numbers; the last array of every site is zero.
 
         Raises:
             OutOfRange: A site cannot mask its numbers.
-            NodesMissing, Stopped: See `fedlocal.flower.server.quorum.gather`.
+            NodesMissing, Stopped: See `fedlocal.flower.server.quorum.gather_replies`.
             ConfigError: A site has lost the state of its clients.
         """
         registry = self.registry
-        wait = Wait(registry, len(requests))
+        wait = QuorumBackoff(registry, len(requests))
         attempts = count(1)
         while True:
             missing = requests.keys() - registry.poll_connected() or self._collect_offers(requests)
             registry.check_data_faults(requests, {})
-            max_pause = LONGEST_PAUSE
+            max_pause = MAX_POLL_SECONDS
             if not missing:
                 sums = self._attempt_sum(requests, write, weights, shapes)
                 if not (missing := requests.keys() - self._offers.keys()):
@@ -74,26 +84,32 @@ class MaskedExchange:
                     return sums
                 # Some sites have already applied the change of the global model.
                 requests = {p: request._replace(whole=True) for p, request in requests.items()}
-                max_pause = LONGEST_RETRY if next(attempts) >= ATTEMPTS else LONGEST_PAUSE
+                max_pause = (
+                    MAX_RETRY_SECONDS if next(attempts) >= FAST_ATTEMPTS else MAX_POLL_SECONDS
+                )
             wait.pause(missing, max_pause)
 
     def _collect_offers(self, requests: dict[int, Request]) -> set[int]:
         """Request missing key offers; return the partition ids of the sites that still lack one."""
         asked = {p: request for p, request in requests.items() if p not in self._offers}
-        content = write_offer_request(self.registry.run_spec, self.registry.token)
+        content = encode_offer_request(self.registry.run_spec, self.registry.token)
         replies = ask_sites(self.registry, "train", asked, dict.fromkeys(asked, content))
         for partition, reply in replies.items():
             self._read_masked_reply(partition, reply)
         return requests.keys() - self._offers.keys()
 
     def _attempt_sum(
-        self, requests: dict[int, Request], write: Write, weights: FloatArray, shapes: Shapes
+        self,
+        requests: dict[int, Request],
+        write: RequestWriter,
+        weights: FloatArray,
+        shapes: Shapes,
     ) -> list[Words]:
         """Attempt one secure sum with the arguments of `sum`, consuming the sites' key offers.
 
         The result is valid only if every site has a new offer afterward.
         """
-        terms = Terms([self._offers.pop(p) for p in sorted(requests)], weights)
+        terms = MaskedSumTerms([self._offers.pop(p) for p in sorted(requests)], weights)
         contents = {p: add_terms(content, terms) for p, content in write(requests).items()}
         replies = ask_sites(self.registry, "train", requests, contents)
         self.registry.check_data_faults(requests, replies)
@@ -117,12 +133,12 @@ class MaskedExchange:
     ) -> list[Words] | None:
         """Return a reply's masked arrays, and store its next key offer; None if it is unusable.
 
-        `terms` is the serialized `Terms` of the attempt that the reply must belong to.
+        `terms` is the serialized `MaskedSumTerms` of the attempt that the reply must belong to.
         """
         site = self.registry.sites[partition]
-        if (refused := read_refusal(reply)) is not None:
+        if (refused := decode_refusal(reply)) is not None:
             cause, text = refused
-            if cause == LOST:
+            if cause == LOST_STATE:
                 raise ConfigError(
                     f"the run cannot continue: at site {site.name}, {text}. Restore the node's"
                     " state folder and repeat the command, or revoke the site and continue"
@@ -131,7 +147,7 @@ class MaskedExchange:
             log.warning("site %s cannot take part in the sum: %s", site.name, text)
             return None
         try:
-            parts, self._offers[partition] = read_masked(reply, shapes, terms)
+            parts, self._offers[partition] = decode_masked_reply(reply, shapes, terms)
         except ValueError as error:
             log.warning("the answer of site %s is refused: %s", site.name, error)
             return None

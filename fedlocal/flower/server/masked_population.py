@@ -12,14 +12,18 @@ from torch import Tensor
 
 from fedlocal.flower.node import map_clients_to_partitions
 from fedlocal.flower.secure.only_sums import build_summed_answers, compute_round_weights
-from fedlocal.flower.secure.summands import Summands, build_gradient_summands, build_upload_summands
+from fedlocal.flower.secure.summands import (
+    MaskedSumLayout,
+    build_gradient_sum_layout,
+    build_upload_sum_layout,
+)
 from fedlocal.flower.server.masked_exchange import MaskedExchange, OutOfRange
 from fedlocal.flower.server.masked_rounds import MaskedRounds
 from fedlocal.flower.server.remote_population import FlowerNodes, commit_uploads
-from fedlocal.flower.server.round_requests import RemoteClients, round_requests
+from fedlocal.flower.server.round_requests import RemoteClients, build_round_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.extensions.guard import Guarded, get_guard
+from fedlocal.rounds.extensions.guard import GuardExtension, get_guard
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
@@ -29,7 +33,7 @@ from fedlocal.vectors.trees import Tree
 
 def add_secure_aggregation(sim: Simulation, registry: SiteRegistry) -> Simulation:
     """Return a run that has passed `check_maskable`, with secure aggregation over these sites."""
-    others = [each for each in sim.extensions if not isinstance(each, Guarded)]
+    others = [each for each in sim.extensions if not isinstance(each, GuardExtension)]
     extensions = MaskedRounds(get_guard(sim), registry.sites, registry.lost), *others
     return replace(sim, population=MaskedNodes(registry), extensions=extensions)
 
@@ -46,7 +50,7 @@ class MaskedNodes(FlowerNodes):
             return commit_uploads(sim, state.clients, plan, {}, plan.members)
         weights = compute_round_weights(sim, state, plan)
         means, failed = self._compute_secure_means(
-            sim, state, plan, build_upload_summands(sim), weights
+            sim, state, plan, build_upload_sum_layout(sim), weights
         )
         counted = np.full(len(sim.clients), plan.round_index)
         remote = state.clients._replace(machines=self.registry.list_machines(), counted=counted)
@@ -59,7 +63,7 @@ class MaskedNodes(FlowerNodes):
         weights = compute_round_weights(sim, state, plan)
         plan = plan._replace(gradients_only=True)
         (mean,), failed = self._compute_secure_means(
-            sim, state, plan, build_gradient_summands(sim), weights
+            sim, state, plan, build_gradient_sum_layout(sim), weights
         )
         if failed.any():
             # The run ends, and names the clients whose rows are not finite.
@@ -76,7 +80,12 @@ class MaskedNodes(FlowerNodes):
         return MaskedExchange(self.registry)
 
     def _compute_secure_means(
-        self, sim: Simulation, state: RunState, plan: RoundPlan, summands: Summands, weights: Tensor
+        self,
+        sim: Simulation,
+        state: RunState,
+        plan: RoundPlan,
+        summands: MaskedSumLayout,
+        weights: Tensor,
     ) -> tuple[Tree, NDArray[np.bool_]]:
         """Compute the weighted means of the clients' `summands` by secure aggregation.
 
@@ -85,7 +94,7 @@ class MaskedNodes(FlowerNodes):
             is such a site, the means are NaN.
         """
         self.registry.check_stop()
-        requests = round_requests(sim, state.clients, plan)
+        requests = build_round_requests(sim, state.clients, plan)
         write = partial(self.write_requests, sim, state)
         shares = weights.cpu().double().numpy()
         shares = shares / shares.sum(1, keepdims=True)

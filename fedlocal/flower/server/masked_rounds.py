@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from fedlocal.flower.node import map_clients_to_partitions
-from fedlocal.flower.secure.fixed_point import largest
+from fedlocal.flower.secure.fixed_point import compute_magnitude_bound
 from fedlocal.flower.secure.lost_sites import list_remaining_clients
 from fedlocal.flower.secure.messages import count_reply_bytes, count_terms_bytes
-from fedlocal.flower.secure.summands import build_gradient_summands, build_upload_summands
-from fedlocal.flower.sites import Site, named
+from fedlocal.flower.secure.summands import build_gradient_sum_layout, build_upload_sum_layout
+from fedlocal.flower.sites import Site, format_site_names
 from fedlocal.rounds.extensions.base import Outcome
-from fedlocal.rounds.extensions.guard import Guarded, is_finite, reason
+from fedlocal.rounds.extensions.guard import GuardExtension, describe_bad_updates, is_finite
 from fedlocal.rounds.messages.summed import has_finite_reports
 from fedlocal.rounds.region_rows import init_compact_server
 from fedlocal.rounds.run_state import NO_CLIENTS, RunState
@@ -21,16 +21,16 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves
 
 # Key in `RunState.extensions`; no class of an extension can have this name.
-_LOST = "lost sites"
+_LOST_SITES_KEY = "lost sites"
 
 
 def read_lost_sites(state: RunState) -> tuple[int, ...]:
     """Return the partition ids of the sites without which a run has continued."""
-    return tuple(dict(state.extensions).get(_LOST, ()))
+    return tuple(dict(state.extensions).get(_LOST_SITES_KEY, ()))
 
 
 @dataclass(frozen=True)
-class MaskedRounds(Guarded):
+class MaskedRounds(GuardExtension):
     """Replaces the divergence guard under secure aggregation, and counts the masked bytes.
 
     The first round after the loss of a site has no cohort, because the other sites may have
@@ -58,9 +58,9 @@ class MaskedRounds(Guarded):
             now = now._replace(received=now.received._replace(info=info))
         members = now.plan.members
         num_sites = len(self.sites) - len(self.lost)
-        sums = [build_upload_summands(sim)]
+        sums = [build_upload_sum_layout(sim)]
         if sim.strategy.correction.needs_gradient_exchange:
-            sums.append(build_gradient_summands(sim))
+            sums.append(build_gradient_sum_layout(sim))
         up = self._split_site_bytes(sim, sum(count_reply_bytes(one.shapes) for one in sums))[
             members
         ]
@@ -84,7 +84,7 @@ class MaskedRounds(Guarded):
             )
             outer = sim.strategy.outer.init(server.anchor)
             server = server._replace(correction=fresh.correction, outer=outer)
-        extensions = {**dict(state.extensions), _LOST: tuple(sorted(self.lost))}
+        extensions = {**dict(state.extensions), _LOST_SITES_KEY: tuple(sorted(self.lost))}
         return state._replace(server=server, extensions=extensions)
 
     def _explain_divergence(self, sim: Simulation, outcome: Outcome) -> str:
@@ -97,12 +97,12 @@ class MaskedRounds(Guarded):
             owners = map_clients_to_partitions(len(sim.clients), len(self.sites))
             partitions = np.unique(owners[outcome.answers.members[failed]]).tolist()
             return (
-                f"a number at {named(self.sites[p] for p in partitions)} is not finite, or too"
-                f" large for secure aggregation ({largest(1):.0e} in float32 updates, otherwise"
-                f" {largest(2):.0e}); check lr and the scale of the data"
+                f"a number at {format_site_names(self.sites[p] for p in partitions)} is not finite, or too"
+                f" large for secure aggregation ({compute_magnitude_bound(1):.0e} in float32 updates, otherwise"
+                f" {compute_magnitude_bound(2):.0e}); check lr and the scale of the data"
             )
         is_good = self.options.mode == "off" or is_finite(outcome.after.server)
-        return "" if is_good else reason(sim, outcome.answers.members, failed)
+        return "" if is_good else describe_bad_updates(sim, outcome.answers.members, failed)
 
     def _split_site_bytes(self, sim: Simulation, nbytes: int) -> IntArray:
         """Divide the bytes of each site's one message among its clients, [K]."""

@@ -8,15 +8,20 @@ from typing import Any
 import numpy as np
 from flwr.app import RecordDict
 
-from fedlocal.flower.method_payloads import NOTHING, read_set_scores, read_update, write_payload
-from fedlocal.flower.node import FRESH, Delivery, map_clients_to_partitions
-from fedlocal.flower.records import TrainRequest, write_train_request
-from fedlocal.flower.server.quorum import gather
+from fedlocal.flower.method_payloads import (
+    EMPTY_PAYLOAD,
+    decode_set_scores,
+    decode_update,
+    encode_payload,
+)
+from fedlocal.flower.node import NO_ROUND, Delivery, map_clients_to_partitions
+from fedlocal.flower.records import TrainRequest, encode_train_request
+from fedlocal.flower.server.quorum import gather_replies
 from fedlocal.flower.server.remote_population import RemoteSites
 from fedlocal.flower.server.round_requests import RemoteClients, Request, add_expected_data
 from fedlocal.flower.server.site_data import DataChanged, list_changed_sites
-from fedlocal.methods.batch_positions import read_positions
-from fedlocal.methods.packing import Packed, view
+from fedlocal.methods.batch_positions import read_batch_positions
+from fedlocal.methods.packing import Packed, unpack_view
 from fedlocal.methods.simulation import (
     MethodPopulation,
     MethodSimulation,
@@ -47,17 +52,21 @@ class MethodNodes(RemoteSites, MethodPopulation):
         steps: RoundSteps,
     ) -> tuple[list[int], Iterable[Update]]:
         def read(client: int, data: bytes) -> Update:
-            update = read_update(data, client, state.round_index + 1, sim.constants)
+            update = decode_update(data, client, state.round_index + 1, sim.constants)
             if sim.link is not None and sim.link.is_compressed:
-                sim.link.read_message(view(update.reply, sim.constants), client, state.round_index)
-            return update._replace(stored=state.round_index if update.stored else FRESH)
+                sim.link.read_message(
+                    unpack_view(update.reply, sim.constants), client, state.round_index
+                )
+            return update._replace(stored=state.round_index if update.stored else NO_ROUND)
 
         self.registry.check_stop()
         requests = self.create_requests(sim, state, [*messages], steps)
-        positions = read_positions(sim, state)
+        positions = read_batch_positions(sim, state)
         write = partial(self._write_checked_requests, state, messages, positions=positions)
         with self.count_training_bytes(sim.evaluate.every):
-            updates, _ = gather(sim, self.registry, "train", requests, write, read, self.min_nodes)
+            updates, _ = gather_replies(
+                sim, self.registry, "train", requests, write, read, self.min_nodes
+            )
         ids = sorted(updates)
         return ids, map(updates.pop, ids)
 
@@ -70,12 +79,14 @@ class MethodNodes(RemoteSites, MethodPopulation):
         self, sim: MethodSimulation, state: MethodState, ids: Sequence[int], model: Packed | None
     ) -> dict[int, SetScores]:
         def read(client: int, data: bytes) -> SetScores:
-            return read_set_scores(data)
+            return decode_set_scores(data)
 
         requests = self.create_requests(sim, state, ids)
-        write = partial(self._write_checked_requests, state, dict.fromkeys(ids, model or NOTHING))
+        write = partial(
+            self._write_checked_requests, state, dict.fromkeys(ids, model or EMPTY_PAYLOAD)
+        )
         with self.count_evaluation_bytes(state.round_index, sim.evaluate.every):
-            scores, _ = gather(
+            scores, _ = gather_replies(
                 sim, self.registry, "evaluate", requests, write, read, self.min_nodes
             )
         return dict(sorted(scores.items()))
@@ -128,7 +139,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
             for client, key in zip(members.tolist(), keys, strict=True):
                 rows.setdefault(key, len(rows))
                 if key not in payloads:
-                    payloads[key] = write_payload(messages[client])
+                    payloads[key] = encode_payload(messages[client])
             delivery = Delivery(
                 request.plan,
                 remote.counted[members],
@@ -136,7 +147,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
                 has_full_models=True,
                 payloads=tuple(payloads[key] for key in rows),
             )
-            content = write_train_request(
+            content = encode_train_request(
                 TrainRequest(remote.run, self.registry.run_spec, delivery),
                 positions=None if positions is None else positions[members],
             )

@@ -8,20 +8,20 @@ from flwr.app import RecordDict
 from safetensors.torch import load_file
 from torch import Tensor
 
-from fedlocal.flower.method_payloads import NOTHING
-from fedlocal.flower.node import FRESH, Delivery, list_partition_clients
-from fedlocal.flower.node_models import write_closing_records, write_global_model
-from fedlocal.flower.records import RunSpec, TrainRequest, write_train_request
+from fedlocal.flower.method_payloads import EMPTY_PAYLOAD
+from fedlocal.flower.node import NO_ROUND, Delivery, list_partition_clients
+from fedlocal.flower.node_models import encode_closing_records, encode_global_model
+from fedlocal.flower.records import RunSpec, TrainRequest, encode_train_request
 from fedlocal.flower.server.method_population import MethodNodes
-from fedlocal.flower.server.quorum import Write, gather
-from fedlocal.flower.server.round_requests import Request, request_contents, round_requests
+from fedlocal.flower.server.quorum import RequestWriter, gather_replies
+from fedlocal.flower.server.round_requests import Request, build_round_requests, serialize_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import named
+from fedlocal.flower.sites import format_site_names
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
 from fedlocal.rounds.evaluations.evaluated_model import (
     can_client_models_differ,
-    consensus,
+    compute_consensus_model,
     has_per_client_models,
     plan_evaluation,
 )
@@ -65,24 +65,24 @@ def deliver_models(
         return True
     guarantee = None if sim.account is None else get_guarantee(sim.account.report(rounds_done))
     ids = np.concatenate([*clients.values()])
-    closing = write_closing_records(name, is_finished, guarantee)
+    closing = encode_closing_records(name, is_finished, guarantee)
     if isinstance(sim, MethodSimulation):
         is_personal = sim.keeps_models
         requests, write_requests = _prepare_method_requests(sim, state, ids.tolist())
     else:
         is_personal = is_personalized(sim, state)
-        requests = round_requests(sim, state.clients, plan_evaluation(state, ids))
+        requests = build_round_requests(sim, state.clients, plan_evaluation(state, ids))
         if is_personal:
-            write_requests = partial(request_contents, sim, state, registry.run_spec, sites=sites)
+            write_requests = partial(serialize_requests, sim, state, registry.run_spec, sites=sites)
         else:
             params = _load_global_model(sim, state, folder)
-            closing.update(write_global_model(sim, params, state.server.buffers, rounds_done))
+            closing.update(encode_global_model(sim, params, state.server.buffers, rounds_done))
             write_requests = partial(_write_without_broadcast, state, registry.run_spec)
 
     def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
         return {p: RecordDict({**one, **closing}) for p, one in write_requests(requests).items()}
 
-    written, _ = gather(
+    written, _ = gather_replies(
         sim, registry, "evaluate", requests, write, lambda *_: True, least=0, may_reset=False
     )
     served = [p for p, ids in clients.items() if {*ids.tolist()} <= written.keys()]
@@ -90,12 +90,16 @@ def deliver_models(
         sites[partition].model_round = rounds_done
     registry.save()
     if served:
-        print(f"the model is in the node's folder models/ at {named(sites[p] for p in served)}")
-    untrained = [sites[p] for p in served if (state.clients.counted[clients[p]] == FRESH).any()]
+        print(
+            f"the model is in the node's folder models/ at {format_site_names(sites[p] for p in served)}"
+        )
+    untrained = [sites[p] for p in served if (state.clients.counted[clients[p]] == NO_ROUND).any()]
     if is_personal and untrained:
-        log.warning("the personal parts at %s were never trained", named(untrained))
+        log.warning("the personal parts at %s were never trained", format_site_names(untrained))
     if lacking := [sites[p] for p in clients if p not in served]:
-        log.warning("the model has not reached %s; repeat the command later", named(lacking))
+        log.warning(
+            "the model has not reached %s; repeat the command later", format_site_names(lacking)
+        )
     return not lacking
 
 
@@ -110,19 +114,19 @@ def _write_without_broadcast(
             request.plan, counted, model_indices=np.arange(0), has_full_models=True, payloads=()
         )
         train_request = TrainRequest(state.clients.run, run_spec, delivery)
-        contents[partition] = write_train_request(train_request)
+        contents[partition] = encode_train_request(train_request)
     return contents
 
 
 def _prepare_method_requests(
     sim: MethodSimulation, state: MethodState, ids: list[int]
-) -> tuple[dict[int, Request], Write]:
+) -> tuple[dict[int, Request], RequestWriter]:
     """Return (model delivery requests by partition, their serializer) for a `fedlocal.Method`.
 
     No global model is sent if the clients keep personal models.
     """
     nodes = sim.population
-    model = NOTHING
+    model = EMPTY_PAYLOAD
     assert isinstance(nodes, MethodNodes)
     if not sim.keeps_models:
         server = ServerRunner(sim)
@@ -143,4 +147,4 @@ def _load_global_model(sim: Simulation, state: RunState, folder: Path) -> Tensor
     file = folder / MODEL
     if has_per_client_models(sim) and file.exists():
         return sim.objective.spec.flat(load_file(file, str(sim.start.device)), sim.start)
-    return consensus(sim, state)
+    return compute_consensus_model(sim, state)

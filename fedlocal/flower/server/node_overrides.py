@@ -7,14 +7,14 @@ from pathlib import Path
 from fedlocal.config.aliases import Aliases
 from fedlocal.config.compose import compose
 from fedlocal.utils.reading import read_json
-from fedlocal.utils.spelling import ALIAS
+from fedlocal.utils.spelling import ALIAS_PATTERN
 
-KEY = "dataset.preparation="
+PREPROCESSING_PREFIX = "dataset.preparation="
 
 
 def resolve_aliases(overrides: str) -> str:
     """Replace aliases in a line of overrides by the canonical keys, which site rules check."""
-    if not ALIAS.search(overrides):
+    if not ALIAS_PATTERN.search(overrides):
         return overrides
     original = shlex.split(overrides)
     resolved = Aliases.from_config(compose(overrides).cfg).resolve_overrides(original)
@@ -26,7 +26,7 @@ def inline_preprocessing(overrides: str) -> str:
 
     Nodes without local data read all files of a run at the same paths as the server.
     """
-    if KEY not in overrides:
+    if PREPROCESSING_PREFIX not in overrides:
         return overrides
     dataset = compose(overrides).cfg.dataset
     source = dataset.preparation
@@ -36,4 +36,4 @@ def inline_preprocessing(overrides: str) -> str:
     # JSON may write any character by its code, and Hydra has other uses for these.
     for character, code in (("\\\\", "5c"), ('\\"', "22"), ("'", "27"), ("$", "24")):
         text = text.replace(character, f"\\u00{code}")
-    return " ".join([overrides, shlex.quote(f"{KEY}'{text}'")])
+    return " ".join([overrides, shlex.quote(f"{PREPROCESSING_PREFIX}'{text}'")])

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from fedlocal.rounds.extensions.base import has_cohorts
-from fedlocal.rounds.extensions.deadline import WithinDeadline
-from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.extensions.deadline import DeadlineCutoff
+from fedlocal.rounds.extensions.quorum import QuorumCutoff
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.messages.traffic import has_neighbors
 from fedlocal.rounds.simulation import Simulation, has_real_order
@@ -49,5 +49,5 @@ def _list_time_savings(sim: Simulation) -> Iterator[str]:
         yield "asynchrony (sites wait for the simulated order; see runtime.arrivals=real)"
     if sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay:
         yield "overlap (sites send after their local steps)"
-    if sim.find(WithinDeadline) or sim.find(AtQuorum):
+    if sim.find(DeadlineCutoff) or sim.find(QuorumCutoff):
         yield "not waiting for stragglers (a round waits up to runtime.timeout_seconds)"

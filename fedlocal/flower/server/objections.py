@@ -4,18 +4,18 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from fedlocal.data.tables.machines.agreement import check_machines_agree
-from fedlocal.flower.handshake import Greeting, Objection
-from fedlocal.flower.site_scoring import read_decision
+from fedlocal.flower.handshake import HandshakeFailure, HandshakeReply
+from fedlocal.flower.site_scoring import decode_inferred_scoring
 from fedlocal.flower.sites import Site
 
 
 def find_objection(
-    greeting: Greeting,
+    greeting: HandshakeReply,
     sites: Sequence[Site],
-    greetings: Mapping[int, Greeting],
+    greetings: Mapping[int, HandshakeReply],
     outline: str,
     has_begun: bool,
-) -> Objection | None:
+) -> HandshakeFailure | None:
     """Return why a node cannot take part; None if it can.
 
     Args:
@@ -28,16 +28,18 @@ def find_objection(
     machine = greeting.machine
     if machine.num_partitions != len(sites):
         counts = f"{machine.num_partitions}, and the run has {len(sites)} sites"
-        return Objection(f"it was started with num-partitions = {counts}", is_permanent=True)
+        return HandshakeFailure(f"it was started with num-partitions = {counts}", is_permanent=True)
     if (holder := greetings.get(machine.partition)) is not None:
-        return Objection(
+        return HandshakeFailure(
             f"partition {machine.partition} already belongs to site {holder.name} on node"
             f" {holder.machine.node}; give every SuperNode a partition-id of its own"
         )
     known_site = sites[machine.partition]
     is_number = str(machine.partition) in (known_site.name, greeting.name)
     if has_begun and known_site.last_answer and known_site.name != greeting.name and not is_number:
-        return Objection(f"its partition {machine.partition} belongs to site {known_site.name}")
+        return HandshakeFailure(
+            f"its partition {machine.partition} belongs to site {known_site.name}"
+        )
     if not machine.outline:
         return None
     connected = {p: one.machine.outline for p, one in greetings.items()}
@@ -51,27 +53,29 @@ def find_objection(
     # Sites without an outline have provisional names, and the new site must come last.
     outlines = {name: text for name, text in outlines.items() if text}
     try:
-        read_decision(machine.outline)
+        decode_inferred_scoring(machine.outline)
         check_machines_agree({"the server": outline} | outlines | {label: machine.outline})
     except ValueError as error:
-        return Objection(str(error), is_permanent=True)
+        return HandshakeFailure(str(error), is_permanent=True)
     return None
 
 
-def sort_by_agreement(greetings: Sequence[Greeting]) -> list[Greeting]:
+def sort_by_agreement(greetings: Sequence[HandshakeReply]) -> list[HandshakeReply]:
     """Sort handshakes so that sites with the most widely shared data schema come first.
 
     Sites are admitted in this order, so an outlier is the one that is excluded.
     """
     counts = Counter(one.machine.outline for one in greetings)
     votes = {
-        outline: sum(count for other, count in counts.items() if _are_alike(outline, other))
+        outline: sum(
+            count for other, count in counts.items() if _are_outlines_compatible(outline, other)
+        )
         for outline in counts
     }
     return sorted(greetings, key=lambda one: -votes[one.machine.outline])
 
 
-def _are_alike(outline: str, other: str) -> bool:
+def _are_outlines_compatible(outline: str, other: str) -> bool:
     """Return whether two data outlines (JSON of columns, classes and scaling) are compatible."""
     try:
         check_machines_agree({"one": outline, "other": other})

@@ -10,7 +10,7 @@ from fedlocal.flower.pending_reply import PendingReply
 from fedlocal.flower.sites import PayloadCount
 
 
-class OpenHandshakes:
+class PendingHandshakes:
     """The handshakes whose replies have not arrived yet."""
 
     def __init__(self, grid: Grid, timeout_seconds: float, count: PayloadCount) -> None:

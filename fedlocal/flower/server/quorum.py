@@ -9,41 +9,46 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.deploy.processes import MARK
+from fedlocal.flower.deploy.processes import MARKER_VARIABLE
 from fedlocal.flower.eager_steps import adopt_node_trace_status
 from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
 from fedlocal.flower.refusals import (
-    CHANGES,
+    BUDGET_SPENT,
+    CAUSES_BEFORE_COMPUTING,
     DECLINED,
-    NOT_COMPUTED,
-    SPENT,
+    SITE_CHANGE_CAUSES,
     BudgetSpent,
-    read_refusal,
+    decode_refusal,
     read_refusal_cause,
 )
 from fedlocal.flower.secure.messages import NEW_OFFER
-from fedlocal.flower.server.round_requests import Read, Request, process_replies, read_values
-from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
-from fedlocal.flower.sites import named
+from fedlocal.flower.server.round_requests import (
+    PayloadReader,
+    Request,
+    decode_reply_values,
+    process_replies,
+)
+from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
+from fedlocal.flower.sites import format_site_names
 from fedlocal.flower.transport import stream_replies
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
-from fedlocal.vectors.running_sums import LARGEST_STACK
+from fedlocal.vectors.running_sums import MAX_STACK_ELEMENTS
 
 log = get_logger(__name__)
 
 # Unusable answers after which retries back off further, and their longest pause in seconds.
-ATTEMPTS = 3
-LONGEST_RETRY = 30.0
+FAST_ATTEMPTS = 3
+MAX_RETRY_SECONDS = 30.0
 
 # Returns the contents of the messages that carry requests, both by partition.
-Write = Callable[[dict[int, Request]], dict[int, RecordDict]]
+RequestWriter = Callable[[dict[int, Request]], dict[int, RecordDict]]
 
 
 class _ReplyReader(NamedTuple):
@@ -55,18 +60,18 @@ class _ReplyReader(NamedTuple):
         values: The decoded payloads, by partition id and then by client.
     """
 
-    read: Read
+    read: PayloadReader
     max_downloads: int | None
     values: dict[int, dict[int, Any]]
 
 
-def gather(
+def gather_replies(
     sim: AnySimulation,
     registry: SiteRegistry,
     kind: str,
     requests: dict[int, Request],
-    write: Write,
-    read: Read,
+    write: RequestWriter,
+    read: PayloadReader,
     least: int | None,
     may_reset: bool = True,
 ) -> tuple[dict[int, Any], IntArray]:
@@ -96,7 +101,7 @@ def gather(
     reached = np.array([], dtype=np.int64)
     pending = requests
     answered = set[int]()
-    wait = Wait(registry, needed)
+    wait = QuorumBackoff(registry, needed)
     tracing = sim.tracing if isinstance(sim, Simulation) else None
     # The closing message needs no site, so no fault ends it.
     watched = quorum_sites if needed else ()
@@ -127,8 +132,10 @@ def gather(
         if len(answered & quorum_sites) >= needed:
             pending = {p: one for p, one in pending.items() if p in retryable}
         elif not retryable:
-            is_failing = any(one.attempts >= ATTEMPTS for one in pending.values())
-            wait.pause(quorum_sites & {*pending}, LONGEST_RETRY if is_failing else LONGEST_PAUSE)
+            is_failing = any(one.attempts >= FAST_ATTEMPTS for one in pending.values())
+            wait.pause(
+                quorum_sites & {*pending}, MAX_RETRY_SECONDS if is_failing else MAX_POLL_SECONDS
+            )
     registry.mark_awaited(())
     if kind == "train":
         registry.faults.count_round(
@@ -141,10 +148,10 @@ def gather(
 
 def _count_parallel_downloads(sim: AnySimulation) -> int | None:
     """Return how many replies may be downloaded together at this model size; None for all."""
-    return max(1, LARGEST_STACK // len(sim.start)) if isinstance(sim, Simulation) else None
+    return max(1, MAX_STACK_ELEMENTS // len(sim.start)) if isinstance(sim, Simulation) else None
 
 
-class Wait:
+class QuorumBackoff:
     """Backoff while an exchange waits for missing sites; the timeout starts at the first pause."""
 
     def __init__(self, registry: SiteRegistry, needed: int) -> None:
@@ -167,7 +174,7 @@ class Wait:
             registry.mark_awaited(missing)
             registry.save()
             needed = format_count(self._needed, "site")
-            log.warning("the round needs %s, and waits for %s", needed, named(sites))
+            log.warning("the round needs %s, and waits for %s", needed, format_site_names(sites))
         registry.wait(self._seconds)
         self._seconds = min(2 * self._seconds, max_seconds)
 
@@ -233,21 +240,25 @@ def ask_sites(
         restore_payloads(content)
         if tracing is not None:
             adopt_node_trace_status(tracing, content, registry.sites[partition].name)
-        if reader is None or read_refusal(content):
+        if reader is None or decode_refusal(content):
             replies[partition] = content
         else:
             plan = requests[partition].plan
             site = registry.sites[partition].name
-            reader.values[partition] = read_values(plan, content, reader.read, site)
+            reader.values[partition] = decode_reply_values(plan, content, reader.read, site)
             # Free its bytes before the next download; Flower keeps records in reference cycles.
             for arrays in content.array_records.values():
                 arrays.clear()
     for partition, content in replies.items():
-        if read_refusal_cause(content) in CHANGES:
+        if read_refusal_cause(content) in SITE_CHANGE_CAUSES:
             registry.require_handshake(partition)
     if record is not None:
         record.refund(
-            {p: plans[p] for p, one in replies.items() if read_refusal_cause(one) in NOT_COMPUTED}
+            {
+                p: plans[p]
+                for p, one in replies.items()
+                if read_refusal_cause(one) in CAUSES_BEFORE_COMPUTING
+            }
         )
     # The bytes of this exchange count even if its round is never completed.
     registry.save()
@@ -258,7 +269,7 @@ def ask_sites(
 def prepare_content(registry: SiteRegistry, partition: int, content: RecordDict) -> RecordDict:
     """Inline a request's small payloads if possible, and add any lost sites; return the content."""
     # Sites with an earlier version read only arrays.
-    if MARK in os.environ and registry.sites[partition].version == __version__:
+    if MARKER_VARIABLE in os.environ and registry.sites[partition].version == __version__:
         inline_payloads(content)
     return registry.add_lost_sites(content)
 
@@ -266,15 +277,17 @@ def prepare_content(registry: SiteRegistry, partition: int, content: RecordDict)
 def check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> None:
     """Raise BudgetSpent or ConfigError if a site declines its request."""
     for partition, content in sorted(replies.items()):
-        cause, text = read_refusal(content) or ("", "")
-        if cause in (DECLINED, SPENT):
-            has_budget = cause == SPENT and registry.step_record is not None
-            reason = visible(f"site {registry.sites[partition].name} refuses the round: {text}")
+        cause, text = decode_refusal(content) or ("", "")
+        if cause in (DECLINED, BUDGET_SPENT):
+            has_budget = cause == BUDGET_SPENT and registry.step_record is not None
+            reason = escape_controls(
+                f"site {registry.sites[partition].name} refuses the round: {text}"
+            )
             raise BudgetSpent(reason) if has_budget else ConfigError(reason)
 
 
 def _can_retry_succeed(previous: Request, retry: Request, reply: RecordDict | None) -> bool:
     """Return whether the next request to a site can succeed where the last one failed."""
     is_different = (previous.whole, previous.resets_state) != (retry.whole, retry.resets_state)
-    has_changed = reply is not None and read_refusal_cause(reply) in CHANGES
-    return is_different or (has_changed and retry.attempts < ATTEMPTS)
+    has_changed = reply is not None and read_refusal_cause(reply) in SITE_CHANGE_CAUSES
+    return is_different or (has_changed and retry.attempts < FAST_ATTEMPTS)

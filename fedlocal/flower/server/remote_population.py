@@ -12,8 +12,8 @@ from flwr.app import RecordDict
 from rich.filesize import decimal
 from torch import Tensor
 
-from fedlocal.flower.node import FRESH, map_clients_to_partitions
-from fedlocal.flower.records import read_score
+from fedlocal.flower.node import NO_ROUND, map_clients_to_partitions
+from fedlocal.flower.records import decode_score
 from fedlocal.flower.server.attendance import summarize_sites
 from fedlocal.flower.server.evaluation_cache import EvaluationCache
 from fedlocal.flower.server.large_uploads import (
@@ -21,19 +21,19 @@ from fedlocal.flower.server.large_uploads import (
     should_sum_uploads,
     sum_uploads,
 )
-from fedlocal.flower.server.quorum import gather
+from fedlocal.flower.server.quorum import gather_replies
 from fedlocal.flower.server.round_requests import (
-    Read,
+    PayloadReader,
     RemoteClients,
     Request,
+    build_round_requests,
     create_model_reader,
     create_upload_reader,
-    request_contents,
-    round_requests,
+    serialize_requests,
 )
 from fedlocal.flower.server.site_data import DataChanged, list_changed_sites
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import are_numbered
+from fedlocal.flower.sites import has_default_names
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import (
@@ -41,22 +41,22 @@ from fedlocal.rounds.client_columns import (
     list_client_metrics,
     list_metric_directions,
 )
-from fedlocal.rounds.clock.arrivals import is_live
+from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.exchanged_bytes import CountsEvaluations, summarize_byte_count
+from fedlocal.rounds.exchanged_bytes import EvaluationByteCounter, summarize_byte_count
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.formats import draw_link_noise
-from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, broadcast_rows
+from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.sites import OnSites
+from fedlocal.runs.results.sites import SitePopulation
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import expand, is_absent, stack, tree_map
 
 
 @dataclass(frozen=True, eq=False)
-class RemoteSites(OnSites, CountsEvaluations):
+class RemoteSites(SitePopulation, EvaluationByteCounter):
     """Clients spread over W sites, in blocks of nearly equal size.
 
     Attributes:
@@ -76,7 +76,7 @@ class RemoteSites(OnSites, CountsEvaluations):
     def create_clients(self, count: int) -> RemoteClients:
         """Return the server's state of this many clients before the first round."""
         return RemoteClients(
-            self.registry.token, self.registry.list_machines(), np.full(count, FRESH)
+            self.registry.token, self.registry.list_machines(), np.full(count, NO_ROUND)
         )
 
     @contextmanager
@@ -147,7 +147,7 @@ class RemoteSites(OnSites, CountsEvaluations):
         partitions = map_clients_to_partitions(len(sim.clients), len(sites)).tolist()
         return (
             None
-            if are_numbered(sites)
+            if has_default_names(sites)
             else tuple(sites[partition].name for partition in partitions)
         )
 
@@ -208,7 +208,7 @@ class FlowerNodes(RemoteSites):
         if not has_per_client_models(sim):
             # Clients without personal state start from the broadcast.
             ids = torch.from_numpy(everyone).to(sim.start.device)
-            return broadcast_rows(state.server.anchor, ids)
+            return select_global_models(state.server.anchor, ids)
         plan = plan_evaluation(state, everyone)
         read = create_model_reader(sim, plan)
         models = self._evaluate(sim, state, plan, read, least=None)
@@ -228,14 +228,19 @@ class FlowerNodes(RemoteSites):
         names = list_client_metrics(sim, list_metric_directions(sim))
 
         def read(client: int, data: bytes) -> ClientScore:
-            return read_score(data, names, lambda name: is_optional_score(sim, name))
+            return decode_score(data, names, lambda name: is_optional_score(sim, name))
 
         plan = plan_evaluation(state, ids, scores=True)
         scores = self._evaluate(sim, state, plan, read, self.min_nodes)
         return {int(client): scores[client] for client in ids if client in scores}
 
     def _evaluate(
-        self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read, least: int | None
+        self,
+        sim: Simulation,
+        state: RunState,
+        plan: RoundPlan,
+        read: PayloadReader,
+        least: int | None,
     ) -> dict[int, Any]:
         """Return the members' models or scores, for which the sites are asked once per state."""
 
@@ -245,7 +250,7 @@ class FlowerNodes(RemoteSites):
         return self.cache.fetch(state, self.registry.sites, plan, ask)
 
     def request_training(
-        self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read
+        self, sim: Simulation, state: RunState, plan: RoundPlan, read: PayloadReader
     ) -> tuple[dict[int, Any], IntArray]:
         """Return the members' replies by client, and the clients that got the broadcast."""
         self.registry.check_stop()
@@ -260,18 +265,18 @@ class FlowerNodes(RemoteSites):
         sim: Simulation,
         state: RunState,
         plan: RoundPlan,
-        read: Read,
+        read: PayloadReader,
         min_sites: int | None,
     ) -> tuple[dict[int, Any], IntArray]:
-        """Send a plan to the sites; see `fedlocal.flower.server.quorum.gather` for the arguments.
+        """Send a plan to the sites; see `fedlocal.flower.server.quorum.gather_replies` for the arguments.
 
         Returns:
             The decoded replies by client, and the clients that have received the broadcast.
         """
-        requests = round_requests(sim, state.clients, plan)
+        requests = build_round_requests(sim, state.clients, plan)
         write = partial(self.write_requests, sim, state)
         requests = {p: one for p, one in requests.items() if p not in self.registry.lost}
-        return gather(sim, self.registry, kind, requests, write, read, min_sites)
+        return gather_replies(sim, self.registry, kind, requests, write, read, min_sites)
 
     def write_requests(
         self, sim: Simulation, state: RunState, requests: dict[int, Request]
@@ -280,12 +285,12 @@ class FlowerNodes(RemoteSites):
         registry = self.registry
         if list_changed_sites(registry):
             raise DataChanged
-        return request_contents(sim, state, registry.run_spec, requests, registry.sites)
+        return serialize_requests(sim, state, registry.run_spec, requests, registry.sites)
 
 
 def needs_all_sites(sim: AnySimulation) -> bool:
     """Return whether the rounds or their evaluations need every client."""
-    if not isinstance(sim, Simulation) or is_live(sim.clock):
+    if not isinstance(sim, Simulation) or has_live_arrivals(sim.clock):
         return False
     return sim.strategy.needs_everyone or has_per_client_models(sim)
 

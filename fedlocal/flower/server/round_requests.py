@@ -9,17 +9,23 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from fedlocal.flower.eager_steps import mark_eager
-from fedlocal.flower.node import FRESH, Delivery, list_partition_clients
-from fedlocal.flower.node_data import DATA, write_expected_data
-from fedlocal.flower.noise_reports import write_expected_noise
+from fedlocal.flower.node import NO_ROUND, Delivery, list_partition_clients
+from fedlocal.flower.node_data import DATA, encode_expected_data
+from fedlocal.flower.noise_reports import add_expected_noise
 from fedlocal.flower.records import (
     BROADCAST,
     RunSpec,
     TrainRequest,
-    read_answer,
-    write_train_request,
+    decode_reply,
+    encode_train_request,
 )
-from fedlocal.flower.refusals import CHANGES, HOOK_FAILED, LOST, STALE, read_refusal
+from fedlocal.flower.refusals import (
+    HOOK_FAILED,
+    LOST_STATE,
+    SITE_CHANGE_CAUSES,
+    STALE_MODEL,
+    decode_refusal,
+)
 from fedlocal.flower.sites import Site
 from fedlocal.flower.transport import Machine
 from fedlocal.methods.errors import MethodError
@@ -36,7 +42,7 @@ from fedlocal.vectors.trees import leaves
 log = get_logger(__name__)
 
 # Reader of one client's payload; raises ValueError if it cannot be used.
-Read = Callable[[int, bytes], Any]
+PayloadReader = Callable[[int, bytes], Any]
 
 
 class RemoteClients(NamedTuple):
@@ -69,7 +75,9 @@ class Request(NamedTuple):
     attempts: int = 0
 
 
-def round_requests(sim: Simulation, remote: RemoteClients, plan: RoundPlan) -> dict[int, Request]:
+def build_round_requests(
+    sim: Simulation, remote: RemoteClients, plan: RoundPlan
+) -> dict[int, Request]:
     """Return the request to each partition's node; none for nodes without a sampled client."""
     requests = {}
     for partition in range(len(remote.machines)):
@@ -89,7 +97,7 @@ def round_requests(sim: Simulation, remote: RemoteClients, plan: RoundPlan) -> d
     return requests
 
 
-def request_contents(
+def serialize_requests(
     sim: Simulation,
     state: RunState,
     run_spec: RunSpec,
@@ -118,18 +126,18 @@ def request_contents(
         counted = remote.counted[plan.members]
         delivery = Delivery(
             plan=plan,
-            counted_rounds=np.full_like(counted, FRESH) if request.resets_state else counted,
+            counted_rounds=np.full_like(counted, NO_ROUND) if request.resets_state else counted,
             model_indices=rows,
             has_full_models=request.whole,
             payloads=tuple(pack(int(row), request.whole, plan.gradients_only) for row in rows),
         )
         train_request = TrainRequest(remote.run, run_spec, delivery)
         positions = read_positions(sim, state, plan.members)
-        content = write_train_request(train_request, sim.restart_seed, positions)
+        content = encode_train_request(train_request, sim.restart_seed, positions)
         # Flower hashes each array, unless it is the same object.
         content[BROADCAST] = arrays.setdefault((*map(id, delivery.payloads),), content[BROADCAST])
         if isinstance(sim.account, SiteAccount):
-            write_expected_noise(content, sim.account.sites[partition][1])
+            add_expected_noise(content, sim.account.sites[partition][1])
         mark_eager(content, sim.tracing)
         contents[partition] = add_expected_data(content, sites[partition])
     return contents
@@ -138,11 +146,11 @@ def request_contents(
 def add_expected_data(content: RecordDict, site: Site) -> RecordDict:
     """Add the expected row count and version of a site's local data to `content`; return it."""
     if site.examples:
-        content[DATA] = write_expected_data(site.examples, site.data_version)
+        content[DATA] = encode_expected_data(site.examples, site.data_version)
     return content
 
 
-def create_upload_reader(sim: Simulation, plan: RoundPlan) -> Read:
+def create_upload_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
     """Return a function that decodes (client, payload bytes) into the client's upload."""
 
     def read(client: int, data: bytes) -> Upload:
@@ -151,7 +159,7 @@ def create_upload_reader(sim: Simulation, plan: RoundPlan) -> Read:
     return read
 
 
-def create_payload_reader(sim: Simulation, plan: RoundPlan) -> Read:
+def create_payload_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
     """Return a function that validates a client's serialized upload, and returns its bytes."""
 
     def read(client: int, data: bytes) -> bytes:
@@ -161,7 +169,7 @@ def create_payload_reader(sim: Simulation, plan: RoundPlan) -> Read:
     return read
 
 
-def create_model_reader(sim: Simulation, plan: RoundPlan) -> Read:
+def create_model_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
     """Return a function that decodes (client, payload bytes) into a model or a gradient."""
 
     def read(client: int, data: bytes) -> Tensor:
@@ -170,7 +178,7 @@ def create_model_reader(sim: Simulation, plan: RoundPlan) -> Read:
     return read
 
 
-class Settled(NamedTuple):
+class ProcessedReplies(NamedTuple):
     """The result of reading all sites' replies to one batch of requests.
 
     Attributes:
@@ -188,15 +196,15 @@ def process_replies(
     sim: AnySimulation,
     pending: dict[int, Request],
     replies: dict[int, RecordDict],
-    read: Read,
+    read: PayloadReader,
     sites: Sequence[Site],
     may_reset: bool = True,
     already_read: Mapping[int, dict[int, Any]] | None = None,
-) -> Settled:
+) -> ProcessedReplies:
     """Read the replies by partition, and make a new request for each site without a usable one.
 
     With `may_reset`, a site that has lost its clients' states is asked to use initial states.
-    `already_read` has the results of `read_values` for the replies that were read on arrival.
+    `already_read` has the results of `decode_reply_values` for the replies that were read on arrival.
 
     Raises:
         RuntimeError: A node has lost a state that the strategy needs.
@@ -207,19 +215,19 @@ def process_replies(
     retries = {}
     for partition, request in pending.items():
         if already_read and partition in already_read:
-            outcome = _accept_values(request, already_read[partition])
+            outcome = _build_outcome(request, already_read[partition])
         else:
             name = sites[partition].name
-            outcome = _outcome(sim, request, replies.get(partition), read, name, may_reset)
+            outcome = _process_reply(sim, request, replies.get(partition), read, name, may_reset)
         values |= outcome.values
         if outcome.reached:
             reached = np.union1d(reached, request.plan.invited)
         if outcome.retry is not None:
             retries[partition] = outcome.retry
-    return Settled(values, reached, retries)
+    return ProcessedReplies(values, reached, retries)
 
 
-class Outcome(NamedTuple):
+class ReplyOutcome(NamedTuple):
     """The result of reading one site's reply.
 
     Attributes:
@@ -233,59 +241,65 @@ class Outcome(NamedTuple):
     retry: Request | None
 
 
-def _outcome(
+def _process_reply(
     sim: AnySimulation,
     request: Request,
     content: RecordDict | None,
-    read: Read,
+    read: PayloadReader,
     site: str,
     may_reset: bool,
-) -> Outcome:
+) -> ReplyOutcome:
     """Read one site's reply or refusal, and decide whether and how to retry."""
     if content is None:
-        return Outcome({}, False, request)
+        return ReplyOutcome({}, False, request)
     retry = request._replace(attempts=request.attempts + 1)
-    if (refused := read_refusal(content)) is not None:
+    if (refused := decode_refusal(content)) is not None:
         cause, text = refused
         if cause == HOOK_FAILED and not isinstance(sim, Simulation):
             # Asking again would fail again, and continuing without the site would hide a bug.
             raise MethodError(f"at site {site}, {text}")
-        if cause not in CHANGES:
-            log.warning("site %s cannot run %s: %s", site, _round(request.plan), text)
-        if cause == STALE and not request.whole:
+        if cause not in SITE_CHANGE_CAUSES:
+            log.warning("site %s cannot run %s: %s", site, _format_round(request.plan), text)
+        if cause == STALE_MODEL and not request.whole:
             retry = request._replace(whole=True)
-        elif cause == LOST and may_reset and not request.resets_state:
+        elif cause == LOST_STATE and may_reset and not request.resets_state:
             retry = _request_state_reset(sim, request, text, site)
-        return Outcome({}, False, retry)
-    return _accept_values(request, read_values(request.plan, content, read, site))
+        return ReplyOutcome({}, False, retry)
+    return _build_outcome(request, decode_reply_values(request.plan, content, read, site))
 
 
-def _accept_values(request: Request, values: dict[int, Any]) -> Outcome:
+def _build_outcome(request: Request, values: dict[int, Any]) -> ReplyOutcome:
     """Return the outcome of a decoded reply, with a retry if any member's value is missing."""
     retry = request._replace(attempts=request.attempts + 1)
-    return Outcome(values, True, None if len(values) == len(request.plan.members) else retry)
+    return ReplyOutcome(values, True, None if len(values) == len(request.plan.members) else retry)
 
 
-def read_values(plan: RoundPlan, content: RecordDict, read: Read, site: str) -> dict[int, Any]:
+def decode_reply_values(
+    plan: RoundPlan, content: RecordDict, read: PayloadReader, site: str
+) -> dict[int, Any]:
     """Decode a site's reply into one value per client; skip invalid payloads with a warning."""
     values = {}
     members = plan.members.tolist()
     try:
-        payloads = read_answer(content, len(members))
+        payloads = decode_reply(content, len(members))
     except ValueError as error:
-        log.warning("the answer of site %s in %s is refused: %s", site, _round(plan), error)
+        log.warning("the answer of site %s in %s is refused: %s", site, _format_round(plan), error)
         return {}
     for client, payload in zip(members, payloads, strict=True):
         try:
             values[client] = read(client, payload)
         except ValueError as error:
             log.warning(
-                "client %d of site %s is refused in %s: %s", client, site, _round(plan), error
+                "client %d of site %s is refused in %s: %s",
+                client,
+                site,
+                _format_round(plan),
+                error,
             )
     return values
 
 
-def _round(plan: RoundPlan) -> str:
+def _format_round(plan: RoundPlan) -> str:
     """Name a plan's round as the progress lines do; an evaluation belongs to the previous round."""
     is_evaluation = len(plan.steps) and not plan.steps.any()
     return f"round {plan.round_index + (not is_evaluation)}"

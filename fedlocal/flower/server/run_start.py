@@ -7,21 +7,25 @@ from flwr.serverapp import Grid
 
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
-from fedlocal.data.tables.machines.agreement import outline
+from fedlocal.data.tables.machines.agreement import build_data_outline
 from fedlocal.data.tables.machines.schema import add_schema
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.run_parts import describe_parts, digest_shared_run
-from fedlocal.flower.runtime import check_clients_per_node, is_masked
-from fedlocal.flower.secure.maskable import check_maskable, check_sites
+from fedlocal.flower.run_parts import digest_shared_run, fingerprint_run_parts
+from fedlocal.flower.runtime import check_clients_per_node, has_secure_aggregation
+from fedlocal.flower.secure.maskable import check_maskable, check_site_count
 from fedlocal.flower.server.node_overrides import inline_preprocessing
 from fedlocal.flower.server.remote_population import needs_all_sites
 from fedlocal.flower.server.round_requests import RemoteClients
-from fedlocal.flower.server.site_data import adopt_data, compare_sites, explain_need_for_counts
+from fedlocal.flower.server.site_data import (
+    adopt_site_data,
+    explain_need_for_counts,
+    update_site_schemas,
+)
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import Site, load_payload_count, load_sites, named
+from fedlocal.flower.sites import Site, format_site_names, load_payload_count, load_sites
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.rounds.clock.arrivals import is_live
+from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.empty_columns import check_columns_measured, list_empty_columns
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
 from fedlocal.rounds.extensions.base import has_cohorts
@@ -47,16 +51,16 @@ def create_registry(
     """
     sim = job.simulation
     if isinstance(sim, Simulation):
-        _check_strategy_run(sim, is_masked(job))
+        _check_strategy_run(sim, has_secure_aggregation(job))
     run_spec = RunSpec(inline_preprocessing(overrides), digest_shared_run(sim))
-    data_outline = add_schema(outline(job.preparation), job.schema)
+    data_outline = add_schema(build_data_outline(job.preparation), job.schema)
     return SiteRegistry(
         grid,
         run_spec,
         timeout_seconds,
         patience_seconds,
         outline=data_outline,
-        parts=describe_parts(sim),
+        parts=fingerprint_run_parts(sim),
     )
 
 
@@ -75,7 +79,7 @@ def _check_strategy_run(sim: Simulation, is_secure: bool) -> None:
 
 def check_same_arrivals(job: Job, folder: Path) -> None:
     """Raise ConfigError if `runtime.arrivals=real` would resume a run that began without it."""
-    if is_live(job.simulation.clock):
+    if has_live_arrivals(job.simulation.clock):
         if load_origin(folder).config["runtime"].get("arrivals") != "real":
             raise ConfigError(
                 f"{folder} holds a run without runtime.arrivals=real; use another folder"
@@ -117,7 +121,7 @@ def wait_for_sites(
     """
     sim = job.simulation
     is_new = not registry.sites
-    needs_all = needs_all_sites(sim) or is_masked(job)
+    needs_all = needs_all_sites(sim) or has_secure_aggregation(job)
     min_nodes = None if registry.lost else min_nodes
     reason = explain_need_for_counts(sim) if is_new else ""
     if reason and min_nodes is not None:
@@ -125,8 +129,8 @@ def wait_for_sites(
 
     def needed(count: int) -> int:
         """Validate the run for this number of sites, and return how many must connect."""
-        if is_masked(job):
-            check_sites(job.strategy_simulation, count, min_nodes)
+        if has_secure_aggregation(job):
+            check_site_count(job.strategy_simulation, count, min_nodes)
         check_clients_per_node(sim, count)
         _check_min_nodes(sim, min_nodes, count)
         if is_new:
@@ -137,17 +141,19 @@ def wait_for_sites(
 
     # Sites that answer together are judged by their majority, so a start with all of them waits.
     starts_with_all = is_new and min_nodes is None
-    if is_live(sim.clock) and not (is_finished or starts_with_all):
+    if has_live_arrivals(sim.clock) and not (is_finished or starts_with_all):
         registry.enable_background_handshakes()
     registry.wait_for_quorum(needed, None if sim.clients.here is None else len(sim.clients))
     registry.faults.needs_all_sites = needs_all or len(registry.sites) == 1
     if is_new:
-        adopt_data(registry, 0)
+        adopt_site_data(registry, 0)
     else:
-        compare_sites(registry)
+        update_site_schemas(registry)
     late = [site for site in registry.sites if not site.examples]
     if sim.clients.here is not None and late and not is_finished:
-        log.warning("%s can join later; the next line counts one example for each", named(late))
+        log.warning(
+            "%s can join later; the next line counts one example for each", format_site_names(late)
+        )
 
 
 def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> None:
@@ -172,7 +178,7 @@ def has_models_on_nodes(sim: AnySimulation) -> bool:
     return sim.keeps_models if isinstance(sim, MethodSimulation) else has_per_client_models(sim)
 
 
-def warn_of_limits(job: Job) -> None:
+def warn_of_deployment_limits(job: Job) -> None:
     """Warn of settings that do less on nodes than in a simulation."""
     sim = job.simulation
     if not isinstance(sim.account, SiteAccount | None) and sim.clients.here is not None:

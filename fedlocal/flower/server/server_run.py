@@ -12,15 +12,15 @@ from flwr.serverapp import Grid
 from omegaconf import DictConfig
 
 from fedlocal.config.build import Job, build
-from fedlocal.config.compose import Composed, compose, describe_run
+from fedlocal.config.compose import ComposedConfig, compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.scoring import build_scoring
-from fedlocal.config.stored_split import keep_split
+from fedlocal.config.stored_split import restore_data_split
 from fedlocal.config.unused_settings import fill_step_counts
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.refusals import BudgetSpent
-from fedlocal.flower.roster import FEWEST_SITES
-from fedlocal.flower.runtime import FlowerEngine, is_masked
+from fedlocal.flower.roster import MIN_MASKED_SITES
+from fedlocal.flower.runtime import FlowerEngine, has_secure_aggregation
 from fedlocal.flower.server.asynchrony.dispatcher import Dispatcher
 from fedlocal.flower.server.asynchrony.population import AsynchronousNodes, RealOrderNodes
 from fedlocal.flower.server.asynchrony.update_store import UpdateStore
@@ -39,28 +39,28 @@ from fedlocal.flower.server.run_start import (
     has_models_on_nodes,
     restore_sites,
     wait_for_sites,
-    warn_of_limits,
+    warn_of_deployment_limits,
 )
 from fedlocal.flower.server.site_data import (
     DataChanged,
-    adopt_data,
-    build_with_counts,
-    check_changes,
+    adopt_site_data,
+    check_data_changes,
+    rebuild_with_row_counts,
 )
-from fedlocal.flower.server.site_images import adopt_image_sites
+from fedlocal.flower.server.site_images import reconcile_image_scaling
 from fedlocal.flower.server.site_noise import check_site_budgets, print_epsilons
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.server.step_record import open_step_record
 from fedlocal.flower.site_scoring import adopt_site_scoring, check_site_scoring
 from fedlocal.flower.sites import Stopped
 from fedlocal.flower.transport import NodesMissing
-from fedlocal.jobs.kept_settings import keep_settings
-from fedlocal.jobs.provenance import Origin, load_origin, origin_of, other_settings
+from fedlocal.jobs.kept_settings import restore_settings
+from fedlocal.jobs.provenance import Origin, create_origin, list_setting_changes, load_origin
 from fedlocal.jobs.run import remove_checkpoint, run_job
 from fedlocal.jobs.stored_run import check_command, create_job_record
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.report.show import show_exchanged_bytes
-from fedlocal.rounds.clock.arrivals import is_live
+from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.exchanged_bytes import EXCHANGED_BYTES
 from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.ledger import load_ledger
@@ -78,7 +78,7 @@ from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence, replace_summary
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.tracking.stdout import Echo
+from fedlocal.tracking.stdout import StdoutTracker
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import CHECKPOINT, LEDGER, ORIGIN, SITES, STOP, SUMMARY
@@ -117,12 +117,12 @@ def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
     composed = compose(line)
     folder = place.folder
     # Nodes lack the run's folder, so the overrides must include the settings stored there.
-    stored = keep_settings(composed.cfg, composed.overrides, folder)
-    stored += keep_split(composed.cfg, folder)
+    stored = restore_settings(composed.cfg, composed.overrides, folder)
+    stored += restore_data_split(composed.cfg, folder)
     line = " ".join([resolve_aliases(line), *(shlex.quote(f"++{one}") for one in stored)])
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
-    warn_of_limits(job)
+    warn_of_deployment_limits(job)
     registry = create_registry(job, line, grid, engine.patience_seconds, engine.timeout_seconds)
     if isinstance(job.simulation, Simulation) and not place.is_simulated:
         if notice := describe_simulated_savings(job.simulation):
@@ -138,9 +138,13 @@ def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
         run.stop()
         return False
     except NodesMissing:
-        if is_masked(job) and not place.is_simulated and not (folder / SUMMARY).exists():
+        if (
+            has_secure_aggregation(job)
+            and not place.is_simulated
+            and not (folder / SUMMARY).exists()
+        ):
             # The site may never return, and then the run may be unable to continue.
-            if run.write_model() and len(registry.sites) - len(registry.lost) > FEWEST_SITES:
+            if run.write_model() and len(registry.sites) - len(registry.lost) > MIN_MASKED_SITES:
                 log.warning("to continue without a lost site, see docs/secure-aggregation.md")
         raise
     run.finish()
@@ -153,7 +157,7 @@ class _ServerRun:
     """The server's side of one run; `job` was built from `composed` before any site connected."""
 
     job: Job
-    composed: Composed
+    composed: ComposedConfig
     registry: SiteRegistry
     min_nodes: int | None
     place: RunLocation
@@ -169,14 +173,14 @@ class _ServerRun:
         if done or not is_finished:
             start = f"resumes after round {done}" if done else "starts"
             append_event(registry.folder, f"run {registry.token[:8]} {start}")
-        if is_masked(self.job):
+        if has_secure_aggregation(self.job):
             self._leave_out_lost_sites(is_finished)
         wait_for_sites(self.job, registry, self.min_nodes, is_finished)
         if not is_finished:
             # Before a private run is charged for a restart.
-            check_changes(self.job, registry, done)
+            check_data_changes(self.job, registry, done)
             self._check_site_scoring()
-        adopt_image_sites(self.job, self.composed.cfg, registry, done)
+        reconcile_image_scaling(self.job, self.composed.cfg, registry, done)
         job, cfg = self._rebuild_job()
         if registry.step_record is not None and (done or not is_finished):
             registry.step_record.steps_left = check_site_budgets(
@@ -216,7 +220,7 @@ class _ServerRun:
             show_exchanged_bytes(summary)
 
     def _deliver_final_model(self) -> None:
-        if is_live(self.job.simulation.clock):
+        if has_live_arrivals(self.job.simulation.clock):
             with suppress(Stopped):
                 self._dispatcher.drain()
         folder = self.place.folder
@@ -306,13 +310,13 @@ class _ServerRun:
         """Return (the run's provenance record, the keys of the settings that it does not read)."""
         described = self._describe_run(cfg)
         unread = fill_step_counts(described["used"], self.job.simulation)
-        return origin_of(described["overrides"], described["config"]), unread
+        return create_origin(described["overrides"], described["config"]), unread
 
     def _attach_step_record(self, sim: Simulation, cfg: DictConfig) -> Simulation:
         """Return the run with privacy accounting that counts every request to the sites."""
         folder = self.place.folder
         saved = self._load_checkpoint()
-        was_attempted = (folder / ORIGIN).exists() and not other_settings(
+        was_attempted = (folder / ORIGIN).exists() and not list_setting_changes(
             load_origin(folder), *self._create_origin(cfg)
         )
         progress = None if saved is None else saved.progress
@@ -326,7 +330,7 @@ class _ServerRun:
         described = describe_run(self.composed._replace(cfg=cfg))
         folder = self.place.folder
         inner = described["config"]["runtime"].get("inner")
-        is_plain = inner is not None and not is_masked(self.job)
+        is_plain = inner is not None and not has_secure_aggregation(self.job)
         if is_plain and (folder / ORIGIN).exists() and self.registry.folder is not None:
             if load_origin(folder).config["runtime"] == inner:
                 # A run that began without `runtime=flower` may resume with it.
@@ -335,7 +339,7 @@ class _ServerRun:
 
     def _rebuild_job(self) -> tuple[Job, DictConfig]:
         """Return the job and its configuration, rebuilt for the sites' current state."""
-        job, cfg = build_with_counts(self.job, self.composed.cfg, self.registry.sites)
+        job, cfg = rebuild_with_row_counts(self.job, self.composed.cfg, self.registry.sites)
         sim = adopt_site_scoring(job.simulation, build_scoring(cfg), self._list_outlines())
         min_nodes = self.min_nodes or 1
         if isinstance(sim, MethodSimulation):
@@ -345,7 +349,7 @@ class _ServerRun:
                 self._attach_step_record(sim, cfg) if isinstance(sim.account, SiteAccount) else sim
             )
             sim = replace(sim, population=self._create_population(sim, min_nodes))
-            sim = add_secure_aggregation(sim, self.registry) if is_masked(job) else sim
+            sim = add_secure_aggregation(sim, self.registry) if has_secure_aggregation(job) else sim
         if has_models_on_nodes(sim):
             sim = replace(sim, keep_best=None)
         job = replace(
@@ -353,7 +357,7 @@ class _ServerRun:
             simulation=sim,
             # The SuperLink stores and sends what is printed here.
             overview=job.overview if sim.account is None else None,
-            trackers=[*job.trackers, Echo(sim.rounds, sim.evaluate)],
+            trackers=[*job.trackers, StdoutTracker(sim.rounds, sim.evaluate)],
             # Nodes keep two rounds only, so the server must keep every one.
             checkpoint=replace(job.checkpoint, every=1),
         )
@@ -363,7 +367,7 @@ class _ServerRun:
         if has_cohorts(sim):
             return FlowerNodes(self.registry, quorum, cache=self.cache)
         store = UpdateStore(self.place.folder / CHECKPOINT)
-        if is_live(sim.clock):
+        if has_live_arrivals(sim.clock):
             return RealOrderNodes(self.registry, quorum, store=store, dispatcher=self._dispatcher)
         return AsynchronousNodes(self.registry, quorum, store=store)
 
@@ -375,9 +379,9 @@ class _ServerRun:
         """Rebuild the job with the sites' current data, and update the checkpoint to match."""
         saved = self._load_checkpoint()
         rounds_done = 0 if saved is None else len(saved.progress.history)
-        check_changes(self.job, self.registry, rounds_done)
+        check_data_changes(self.job, self.registry, rounds_done)
         self._check_site_scoring()
-        adopt_data(self.registry, rounds_done)
+        adopt_site_data(self.registry, rounds_done)
         self.registry.save()
         job, cfg = self._rebuild_job()
         if saved is not None:

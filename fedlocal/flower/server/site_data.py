@@ -13,13 +13,13 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.clients import Clients
 from fedlocal.data.tables.machines.agreement import read_outline, warn_of_differences
 from fedlocal.data.tables.machines.schema import add_schema, read_schema
-from fedlocal.flower.handshake import Greeting
-from fedlocal.flower.node_data import describe_change
-from fedlocal.flower.runtime import is_masked
+from fedlocal.flower.handshake import HandshakeReply
+from fedlocal.flower.node_data import describe_data_change
+from fedlocal.flower.runtime import has_secure_aggregation
 from fedlocal.flower.server.site_noise import adopt_site_noise
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.server.split_checks import explain_unknown_split, has_other_data
-from fedlocal.flower.sites import Site, are_numbered
+from fedlocal.flower.server.split_checks import explain_unknown_split, has_data_changed
+from fedlocal.flower.sites import Site, has_default_names
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.privacy.sites import SiteAccount
@@ -34,17 +34,17 @@ class DataChanged(Exception):
     """A site has joined or has other data, so the run must be built again."""
 
 
-def list_changed_sites(registry: SiteRegistry) -> list[tuple[Site, Greeting]]:
+def list_changed_sites(registry: SiteRegistry) -> list[tuple[Site, HandshakeReply]]:
     """Return (site, latest handshake) for connected sites whose data or split may have changed."""
     pairs = ((registry.sites[p], greeting) for p, greeting in sorted(registry.greetings.items()))
     return [
         (site, greeting)
         for site, greeting in pairs
-        if has_other_data(site, greeting) or explain_unknown_split(site, greeting)
+        if has_data_changed(site, greeting) or explain_unknown_split(site, greeting)
     ]
 
 
-def check_changes(job: Job, registry: SiteRegistry, rounds_done: int) -> None:
+def check_data_changes(job: Job, registry: SiteRegistry, rounds_done: int) -> None:
     """Raise ConfigError if a site's data have changed and the run cannot continue with them.
 
     `rounds_done` is the number of completed rounds.
@@ -59,11 +59,11 @@ def check_changes(job: Job, registry: SiteRegistry, rounds_done: int) -> None:
                 " repeat the command to resume, or start a new run in another folder with another"
                 " seed"
             )
-    if is_masked(job):
+    if has_secure_aggregation(job):
         reason = "Masked sums from before and after the change could reveal that site's update"
     elif job.simulation.account is not None:
         reason = "The privacy account holds only for the data that the run began with"
-    elif rounds_done and _has_state_from_data(job.simulation):
+    elif rounds_done and _has_per_client_state(job.simulation):
         reason = (
             "The method keeps a state for each client, which was computed from the earlier data"
         )
@@ -81,7 +81,7 @@ def check_changes(job: Job, registry: SiteRegistry, rounds_done: int) -> None:
     )
 
 
-def adopt_data(registry: SiteRegistry, rounds_done: int) -> None:
+def adopt_site_data(registry: SiteRegistry, rounds_done: int) -> None:
     """Switch the run to the sites' current data, after `rounds_done` rounds."""
     for site, greeting in list_changed_sites(registry):
         rows = greeting.machine.examples
@@ -98,10 +98,10 @@ def adopt_data(registry: SiteRegistry, rounds_done: int) -> None:
         site.examples = rows
         site.data_version = greeting.data_version
         site.outline = greeting.machine.outline
-    compare_sites(registry)
+    update_site_schemas(registry)
 
 
-def compare_sites(registry: SiteRegistry) -> None:
+def update_site_schemas(registry: SiteRegistry) -> None:
     """Adopt the admitted sites' schemas, and warn if they or the server's test set differ."""
     for partition, greeting in registry.greetings.items():
         site = registry.sites[partition]
@@ -120,12 +120,14 @@ def explain_need_for_counts(sim: AnySimulation) -> str:
         return "the privacy account needs the row count of every site"
     counts = torch.tensor([1.0, 2.0])
     first, second = sim.strategy.mixing.weigh(counts, torch.ones_like(counts))
-    if first != second and _has_state_from_data(sim):
+    if first != second and _has_per_client_state(sim):
         return "the method's state is weighted by the row counts of all sites"
     return ""
 
 
-def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple[Job, DictConfig]:
+def rebuild_with_row_counts(
+    job: Job, cfg: DictConfig, sites: Sequence[Site]
+) -> tuple[Job, DictConfig]:
     """Return the job and its configuration with the sites' row counts and names.
 
     Epochs and weights depend on the counts. A site that is yet to join counts as one example.
@@ -145,8 +147,10 @@ def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple
             job = replace(job, simulation=adopt_site_noise(job.strategy_simulation, cfg, sites))
     clients = job.simulation.clients
     names = tuple(site.name for site in sites)
-    if len(clients) == len(sites) and clients.names is None and not are_numbered(sites):
-        job = replace(job, simulation=_with_clients(job.simulation, replace(clients, names=names)))
+    if len(clients) == len(sites) and clients.names is None and not has_default_names(sites):
+        job = replace(
+            job, simulation=_replace_clients(job.simulation, replace(clients, names=names))
+        )
     return job, cfg
 
 
@@ -159,7 +163,7 @@ def _name_image_classes(job: Job, sites: Sequence[Site]) -> Job:
     return replace(job, images=replace(job.images, reading=replace(reading, classes=names)))
 
 
-def _with_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:
+def _replace_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:
     if isinstance(sim, MethodSimulation):
         return replace(sim, data=replace(sim.data, clients=clients))
     return replace(sim, clients=clients)
@@ -192,7 +196,7 @@ def _add_row_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
     return cfg
 
 
-def _has_state_from_data(sim: AnySimulation) -> bool:
+def _has_per_client_state(sim: AnySimulation) -> bool:
     """Return whether the strategy keeps per-client state, on the clients or on the server."""
     if isinstance(sim, MethodSimulation):
         # Its hooks may keep anything.
@@ -208,6 +212,6 @@ def _has_state_from_data(sim: AnySimulation) -> bool:
     )
 
 
-def _describe_site_change(site: Site, greeting: Greeting) -> str:
-    change = describe_change(site.examples, greeting.machine.examples)
+def _describe_site_change(site: Site, greeting: HandshakeReply) -> str:
+    change = describe_data_change(site.examples, greeting.machine.examples)
     return f"the data of site {site.name} have changed: {change}"

@@ -6,21 +6,21 @@ from collections.abc import Collection, Mapping
 from flwr.app import RecordDict
 
 from fedlocal.flower.refusals import (
-    BROKEN,
     CANNOT_READ,
-    DIFFERENT,
-    read_refusal,
+    REQUEST_FAILED,
+    RUN_MISMATCH,
+    decode_refusal,
     read_refusal_cause,
 )
-from fedlocal.flower.server.left_out import LeftOut
+from fedlocal.flower.server.left_out import ExcludedNode
 from fedlocal.flower.transport import NodesMissing
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 
 # An error other than a data fault counts as lasting after this many consecutive rounds.
-MOST_FAILED_ROUNDS = 3
+MAX_FAILED_ROUNDS = 3
 
 
-class SiteFaults:
+class SiteFaultPolicy:
     """The policy of a run for sites that are connected but fail. Sites are given by name.
 
     Attributes:
@@ -49,7 +49,7 @@ class SiteFaults:
         if len(refusals) > (spare if self.are_tolerated else 0):
             raise self._build_error(_read_reasons(refusals), "cannot read its data")
 
-    def check_objections(self, left_out: Mapping[str, LeftOut]) -> None:
+    def check_objections(self, left_out: Mapping[str, ExcludedNode]) -> None:
         """Raise NodesMissing if an excluded site needs repair and faults are not tolerated.
 
         The handshake refusals are stored for `count_round`.
@@ -75,18 +75,21 @@ class SiteFaults:
             if self.counts_refusals_once and self._last_refusals.get(name) is refusal:
                 continue
             self._last_refusals[name] = refusal
-            has_failed = name not in answered and read_refusal_cause(refusal) in (BROKEN, DIFFERENT)
+            has_failed = name not in answered and read_refusal_cause(refusal) in (
+                REQUEST_FAILED,
+                RUN_MISMATCH,
+            )
             if has_failed and not self.are_tolerated:
                 self._failed_rounds[name, gradients_only] += 1
-                if self._failed_rounds[name, gradients_only] >= MOST_FAILED_ROUNDS:
-                    problem = f"has failed in {MOST_FAILED_ROUNDS} consecutive rounds"
+                if self._failed_rounds[name, gradients_only] >= MAX_FAILED_ROUNDS:
+                    problem = f"has failed in {MAX_FAILED_ROUNDS} consecutive rounds"
                     raise self._build_error(_read_reasons({name: refusal}), problem)
 
     def _build_error(self, reasons: Mapping[str, str], problem: str) -> NodesMissing:
         """Return the error that stops the run, with the common problem and each site's reason."""
         listed = ". ".join(f"site {name} {problem}: {reasons[name]}" for name in sorted(reasons))
         return NodesMissing(
-            f"{visible(listed)}. The run stops; repair the site and repeat the command to resume"
+            f"{escape_controls(listed)}. The run stops; repair the site and repeat the command to resume"
             + ("" if self.needs_all_sites else ", or see runtime.min_nodes in docs/deployment.md")
         )
 
@@ -96,5 +99,5 @@ def _read_reasons(refusals: Mapping[str, RecordDict]) -> dict[str, str]:
     return {
         name: refused[1].removeprefix(CANNOT_READ)
         for name, content in refusals.items()
-        if (refused := read_refusal(content))
+        if (refused := decode_refusal(content))
     }

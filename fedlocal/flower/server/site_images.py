@@ -8,14 +8,16 @@ from fedlocal.config.build import Job
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import Site, named
+from fedlocal.flower.sites import Site, format_site_names
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 
-def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, rounds_done: int) -> None:
+def reconcile_image_scaling(
+    job: Job, cfg: DictConfig, registry: SiteRegistry, rounds_done: int
+) -> None:
     """Warn of sites whose image scaling may not match the pretrained weights.
 
     A run resumed from a version before 0.7 also gets `has_images` in its sites' data outlines.
@@ -33,25 +35,25 @@ def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, rounds_
             if is_resumed:
                 site.outline = json.dumps(stored | {"has_images": True})
             corrected.append(site)
-    if "scaling" in cfg.model or not _has_other_image_scaling(job):
+    if "scaling" in cfg.model or not _needs_non_imagenet_scaling(job):
         return
     if corrected:
         log.warning(
             "the images of %s get the scaling that the pretrained weights expect from round %d on,"
             " and in predictions, which versions before 0.7 omitted; run again in a new folder to"
             " correct all rounds",
-            named(corrected),
+            format_site_names(corrected),
             rounds_done + 1,
         )
     if 0 < len(without_images) < len(registry.greetings):
         log.warning(
             "folders of images get the scaling that the pretrained weights expect, but the scaling"
             " at %s is unknown; see docs/site-data.md",
-            named(without_images),
+            format_site_names(without_images),
         )
 
 
-def _has_other_image_scaling(job: Job) -> bool:
+def _needs_non_imagenet_scaling(job: Job) -> bool:
     """Return whether the model expects an input scaling other than ImageNet's."""
     sim = job.simulation
     model = sim.model if isinstance(sim, MethodSimulation) else sim.objective.model

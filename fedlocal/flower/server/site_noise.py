@@ -10,8 +10,8 @@ from omegaconf import DictConfig
 
 from fedlocal.config.errors import ConfigError, instantiate_group
 from fedlocal.data.tables.public_file import read_public_file
-from fedlocal.flower.handshake import Greeting
-from fedlocal.flower.noise_reports import MOST_RAISE, read_noise_report
+from fedlocal.flower.handshake import HandshakeReply
+from fedlocal.flower.noise_reports import MAX_NOISE_FACTOR, read_noise_report
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.accounting import PrivacyCost
@@ -19,7 +19,7 @@ from fedlocal.rounds.privacy.budget import limit_rounds_to_budget
 from fedlocal.rounds.privacy.leakage import add_privacy_costs, warn_of_privacy_costs
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -52,7 +52,7 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
 
 
 def check_site_budgets(
-    sim: Simulation, greetings: Mapping[int, Greeting], rounds_done: int
+    sim: Simulation, greetings: Mapping[int, HandshakeReply], rounds_done: int
 ) -> dict[int, float]:
     """Return the DP-SGD steps that each site's privacy budget allows; warn if they are too few.
 
@@ -102,16 +102,16 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
             noises[client] = budget.find_min_noise(planned.rate, int(steps[client]))
     for client, noise in noises.items():
         name, planned = account.sites[client]
-        if noise > MOST_RAISE * planned.noise:
+        if noise > MAX_NOISE_FACTOR * planned.noise:
             raise ConfigError(
-                f"the budget of site {name} does not cover this run, even at {MOST_RAISE} times the"
+                f"the budget of site {name} does not cover this run, even at {MAX_NOISE_FACTOR} times the"
                 f" noise {planned.noise:.3g} of privacy.epsilon={account.calibration[0]:g}, and"
                 f" nothing was charged; {_advise_on_noise(max(noises.values()))}"
             )
     return noises
 
 
-def apply_noises(account: SiteAccount, noises: Mapping[int, float]) -> SiteAccount:
+def apply_noise_multipliers(account: SiteAccount, noises: Mapping[int, float]) -> SiteAccount:
     """Return the privacy account with these noise multipliers, which are given by partition id."""
     sites = [
         (name, one._replace(noise=noises.get(k, one.noise)))
@@ -131,4 +131,7 @@ def print_epsilons(report: Mapping[str, Any]) -> None:
     """Print each site's epsilon in a privacy report, if it has any."""
     sites = [site for site in report.get("sites", ()) if site["epsilon"] is not None]
     if epsilons := ", ".join(f"{site['name']} {float(site['epsilon']):.3g}" for site in sites):
-        print(visible(f"epsilon of this run at delta {report['delta']:g}: {epsilons}"), flush=True)
+        print(
+            escape_controls(f"epsilon of this run at delta {report['delta']:g}: {epsilons}"),
+            flush=True,
+        )

@@ -13,39 +13,39 @@ from flwr.serverapp import Grid
 from fedlocal.flower.code_digest import digest_code
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.handshake import (
-    OTHER_CODE,
-    Greeting,
-    Objection,
+    CODE_MISMATCH_WARNING,
+    HandshakeFailure,
+    HandshakeReply,
     add_known_sites,
+    decode_handshake_reply,
+    encode_handshake,
     read_code_digest,
-    read_greeting,
-    write_handshake,
 )
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.refusals import is_data_fault
 from fedlocal.flower.run_parts import PARTS
 from fedlocal.flower.server.left_out import (
-    LeftOut,
+    ExcludedNode,
     describe_node,
     describe_refusals,
     match_to_sites,
 )
 from fedlocal.flower.server.objections import find_objection, sort_by_agreement
-from fedlocal.flower.server.open_handshakes import OpenHandshakes
-from fedlocal.flower.server.site_faults import SiteFaults
+from fedlocal.flower.server.open_handshakes import PendingHandshakes
+from fedlocal.flower.server.site_faults import SiteFaultPolicy
 from fedlocal.flower.server.split_checks import warn_of_legacy_split
 from fedlocal.flower.server.step_record import StepRecord
 from fedlocal.flower.sites import (
-    CONTINUED,
+    LOST_SITES_RECORD,
     RESUMABLE,
     PayloadCount,
     Site,
     Stopped,
-    named,
+    format_site_names,
     save_sites,
 )
-from fedlocal.flower.transport import Machine, NodesMissing, exchange
-from fedlocal.utils.escaping import visible
+from fedlocal.flower.transport import Machine, NodesMissing, exchange_messages
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import STOP, SUMMARY
@@ -60,8 +60,8 @@ NO_NODE = 0
 GRACE_SECONDS = 15.0
 # Longest pause in seconds between two polls for nodes, and between two handshakes with a node that
 # was left out.
-LONGEST_PAUSE = 4.0
-LONGEST_RETRY = 60.0
+MAX_POLL_SECONDS = 4.0
+MAX_RETRY_SECONDS = 60.0
 
 
 @dataclass(eq=False)
@@ -78,7 +78,7 @@ class SiteRegistry:
         names: The sites' names in the deployment, for those that have not answered yet.
         outline: The server's columns, classes and scaling as JSON; every site must agree.
         folder: The run's folder, for `sites.json` and the request to stop; None for neither.
-        parts: The `describe_parts` of the server's run; "" requires equal digests.
+        parts: The `fingerprint_run_parts` of the server's run; "" requires equal digests.
         greetings: The latest handshake of each site that has a node, by partition id.
         lost: Partition ids of the sites without which a masked run continues.
         step_record: Counts the requests to sites that add their own noise; else None.
@@ -97,16 +97,16 @@ class SiteRegistry:
     outline: str = ""
     folder: Path | None = None
     parts: str = ""
-    greetings: dict[int, Greeting] = field(default_factory=dict, init=False)
+    greetings: dict[int, HandshakeReply] = field(default_factory=dict, init=False)
     lost: set[int] = field(default_factory=set, init=False)
     step_record: StepRecord | None = field(default=None, init=False)
-    faults: SiteFaults = field(default_factory=SiteFaults, init=False)
+    faults: SiteFaultPolicy = field(default_factory=SiteFaultPolicy, init=False)
     exchanged: PayloadCount = field(default_factory=PayloadCount, init=False)
     node_names: dict[int, str] = field(default_factory=dict, init=False)
-    _excluded: dict[int, LeftOut] = field(default_factory=dict, init=False)
+    _excluded: dict[int, ExcludedNode] = field(default_factory=dict, init=False)
     # Number of partitions according to each node, while a new run has not settled it.
     _claims: dict[int, int] | None = field(default=None, init=False)
-    _handshakes: OpenHandshakes | None = field(default=None, init=False)
+    _handshakes: PendingHandshakes | None = field(default=None, init=False)
     _absent: set[int] = field(default_factory=set, init=False)
     # The digest of each site's code in its latest handshake, by the site's name.
     _code_digests: dict[str, str] = field(default_factory=dict, init=False)
@@ -127,7 +127,7 @@ class SiteRegistry:
         """Add to a message which sites the run has lost, if any; return the content."""
         if self.lost:
             names = [site.name for site in self.sites]
-            content[CONTINUED] = ConfigRecord({"sites": names, "lost": sorted(self.lost)})
+            content[LOST_SITES_RECORD] = ConfigRecord({"sites": names, "lost": sorted(self.lost)})
         return content
 
     def wait_for_quorum(self, needed: Callable[[int], int], expected: int | None = None) -> None:
@@ -172,12 +172,12 @@ class SiteRegistry:
             if waited > self.patience_seconds:
                 raise self.build_timeout_error(missing, min_sites)
             is_known = present or expected or self.names or not is_new
-            message = f"waiting for {named(missing) if is_known else 'the sites'}"
+            message = f"waiting for {format_site_names(missing) if is_known else 'the sites'}"
             if message != last_message:
                 last_message = message
                 self.report(message)
             self.wait(pause)
-            pause = min(2 * pause, LONGEST_PAUSE)
+            pause = min(2 * pause, MAX_POLL_SECONDS)
         self._claims = None
         self.mark_awaited(())
         if min_sites and self._match_excluded():
@@ -224,7 +224,7 @@ class SiteRegistry:
     def enable_background_handshakes(self) -> None:
         """Make handshakes non-blocking; a site then joins at the first poll after its answer."""
         if self._handshakes is None:
-            self._handshakes = OpenHandshakes(self.grid, self.timeout_seconds, self.exchanged)
+            self._handshakes = PendingHandshakes(self.grid, self.timeout_seconds, self.exchanged)
             self.faults.counts_refusals_once = True
 
     def wait(self, seconds: float) -> None:
@@ -244,7 +244,7 @@ class SiteRegistry:
 
     def report(self, text: str) -> None:
         """Print a line, and add it to the run's log."""
-        print(visible(text), flush=True)
+        print(escape_controls(text), flush=True)
         append_event(self.folder, text)
 
     def save(self) -> None:
@@ -258,7 +258,7 @@ class SiteRegistry:
         refusals = f"; it is refused by {reasons}" if reasons else ""
         return NodesMissing(
             f"the run needs {format_count(needed, 'site')}, and has had no usable answer from"
-            f" {named(missing)} for {self.patience_seconds:g} s (runtime.patience_seconds)"
+            f" {format_site_names(missing)} for {self.patience_seconds:g} s (runtime.patience_seconds)"
             f"{refusals}. {RESUMABLE}"
         )
 
@@ -276,7 +276,7 @@ class SiteRegistry:
         self.faults.check_data(faults, spare)
         self.faults.check_objections({self.sites[p].name: one for p, one in left_out.items()})
 
-    def _match_excluded(self) -> dict[int, LeftOut]:
+    def _match_excluded(self) -> dict[int, ExcludedNode]:
         """Return the excluded node that belongs to each missing site, if any, by partition id."""
         missing = {*range(len(self.sites))} - self.greetings.keys() - self.lost
         return match_to_sites(self._excluded.values(), self.sites, missing, self.names)
@@ -308,13 +308,13 @@ class SiteRegistry:
 
     def _send_handshakes(self, nodes: list[int]) -> None:
         """Send the handshake to these nodes, and admit or exclude each one by its reply."""
-        handshake = self.add_lost_sites(write_handshake(self.run_spec, self.token))
+        handshake = self.add_lost_sites(encode_handshake(self.run_spec, self.token))
         add_known_sites(handshake, [p for p, site in enumerate(self.sites) if site.examples])
         if self.parts:
             handshake[PARTS] = ConfigRecord({PARTS: self.parts})
         contents = dict.fromkeys(nodes, handshake)
         if self._handshakes is None:
-            replies = exchange(
+            replies = exchange_messages(
                 self.grid, "query", contents, "hello", self.timeout_seconds, self.exchanged
             )
             self._judge_handshakes(nodes, replies)
@@ -327,8 +327,8 @@ class SiteRegistry:
 
     def _judge_handshakes(self, nodes: list[int], replies: Mapping[int, RecordDict]) -> None:
         """Admit or leave out each node, given the replies of those that have answered."""
-        answers = {node: read_greeting(node, content) for node, content in replies.items()}
-        greetings = [one for node in nodes if isinstance(one := answers.get(node), Greeting)]
+        answers = {node: decode_handshake_reply(node, content) for node, content in replies.items()}
+        greetings = [one for node in nodes if isinstance(one := answers.get(node), HandshakeReply)]
         if self._claims is not None and greetings:
             self._claims |= {one.machine.node: one.machine.num_partitions for one in greetings}
             votes = Counter(self._claims.values())
@@ -336,8 +336,8 @@ class SiteRegistry:
             votes[len(self.names)] += len(self.names) // 2
             self._set_num_sites(max(votes, key=lambda n: (votes[n], n == len(self.sites), n)))
         for node in nodes:
-            if not isinstance(answer := answers.get(node), Greeting):
-                objection = answer or Objection("it has not answered the handshake")
+            if not isinstance(answer := answers.get(node), HandshakeReply):
+                objection = answer or HandshakeFailure("it has not answered the handshake")
                 self._exclude_node(node, objection, replies.get(node))
         for greeting in sort_by_agreement(greetings):
             has_begun = self._claims is None
@@ -362,7 +362,7 @@ class SiteRegistry:
             self.greetings = {}
             self._excluded = {}
 
-    def _admit_node(self, greeting: Greeting) -> None:
+    def _admit_node(self, greeting: HandshakeReply) -> None:
         """Register the node that sent this handshake reply as its site's current node."""
         machine = greeting.machine
         self.greetings[machine.partition] = greeting
@@ -381,11 +381,11 @@ class SiteRegistry:
         """Warn once if a site's fedlocal code differs; a missing digest means older code."""
         digest = read_code_digest(reply)
         if digest not in (digest_code(), self._code_digests.get(name)):
-            log.warning("site %s %s", name, OTHER_CODE)
+            log.warning("site %s %s", name, CODE_MISMATCH_WARNING)
         self._code_digests[name] = digest
 
     def _exclude_node(
-        self, node: int, objection: Objection, refusal: RecordDict | None = None
+        self, node: int, objection: HandshakeFailure, refusal: RecordDict | None = None
     ) -> None:
         """Exclude a node, log the reason once, and schedule its next handshake with backoff."""
         # Neither a silent node nor a crashed ClientApp names its site.
@@ -395,8 +395,8 @@ class SiteRegistry:
         previous = self._excluded.get(node)
         if previous is None or previous.objection != objection:
             log.warning("%s is left out: %s", describe_node(node, with_name), objection.reason)
-        pause = 1.0 if previous is None else min(2 * previous.pause, LONGEST_RETRY)
-        self._excluded[node] = LeftOut(objection, pause, monotonic() + pause, refusal)
+        pause = 1.0 if previous is None else min(2 * previous.pause, MAX_RETRY_SECONDS)
+        self._excluded[node] = ExcludedNode(objection, pause, monotonic() + pause, refusal)
         for partition, site in enumerate(self.sites):
             if site.name == objection.site and partition not in self.greetings:
                 site.version = objection.version or site.version

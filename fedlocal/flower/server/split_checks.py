@@ -1,7 +1,7 @@
 """Decide from a site's handshake whether its held-out rows are still those of the run."""
 
 from fedlocal.data.loaders.nodes.row_sides import IMMOVABLE, MIXED_GROUP, UNRECOGNIZED
-from fedlocal.flower.handshake import Greeting
+from fedlocal.flower.handshake import HandshakeReply
 from fedlocal.flower.sites import Site
 from fedlocal.flower.split_status import RECORDED, TOO_FEW, UNPROVEN, read_split_status
 from fedlocal.utils.run_warnings import get_logger
@@ -29,19 +29,19 @@ _REASONS = {
 }
 
 
-def has_other_data(site: Site, greeting: Greeting) -> bool:
+def has_data_changed(site: Site, greeting: HandshakeReply) -> bool:
     """Return whether a site reports other data than the run uses."""
     return (site.examples, site.data_version) != (greeting.machine.examples, greeting.data_version)
 
 
-def explain_unknown_split(site: Site, greeting: Greeting) -> str:
+def explain_unknown_split(site: Site, greeting: HandshakeReply) -> str:
     """Return why a site's train/test split may have changed, with the remedy; "" if it is valid."""
     status = read_split_status(greeting.machine.outline)
     if not site.examples or status in ("", RECORDED):
         return ""
     if status in _REASONS:
         return _REASONS[status]
-    has_changed = has_other_data(site, greeting)
+    has_changed = has_data_changed(site, greeting)
     if read_split_status(site.outline) != RECORDED:
         if not has_changed:
             return ""
@@ -59,7 +59,7 @@ def explain_unknown_split(site: Site, greeting: Greeting) -> str:
     return ""
 
 
-def warn_of_legacy_split(site: Site, greeting: Greeting) -> None:
+def warn_of_legacy_split(site: Site, greeting: HandshakeReply) -> None:
     """Warn if a run of version 0.7 or earlier may have trained on a site's held-out rows."""
     status = read_split_status(greeting.machine.outline)
     is_legacy = site.examples and status and read_split_status(site.outline) != RECORDED

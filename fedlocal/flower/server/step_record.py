@@ -16,7 +16,7 @@ import numpy as np
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.noise_reports import read_noise_report
 from fedlocal.flower.refusals import BudgetSpent
-from fedlocal.flower.server.site_noise import apply_noises, fit_noise_to_budgets
+from fedlocal.flower.server.site_noise import apply_noise_multipliers, fit_noise_to_budgets
 from fedlocal.flower.sites import Site
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.accounting import Account
@@ -36,10 +36,10 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Times that a site may compute one round before the run gives up.
-MOST_ATTEMPTS = 5
+MAX_ATTEMPTS = 5
 # Keys of the file's `facts`, which the privacy report shows.
-ENDED = "ended_by"
-SEEDED = "rounds_with_noise_from_seed"
+ENDED_BY_KEY = "ended_by"
+SEEDED_ROUNDS_KEY = "rounds_with_noise_from_seed"
 
 
 @dataclass(eq=False)
@@ -95,7 +95,7 @@ class StepRecord:
                     noise,
                     calibrated.noise,
                 )
-        self._account = apply_noises(self._account, self.noises)
+        self._account = apply_noise_multipliers(self._account, self.noises)
 
     def infer_legacy_steps(self, restarts: Sequence[Restart], last_round: int) -> None:
         """Infer the step counts of a run begun by fedlocal 0.5, which did not record them."""
@@ -104,7 +104,7 @@ class StepRecord:
         is_restarted = isinstance(account, RestartedAccount)
         count = account.releases if is_restarted else self._account.planned.count_after
         self._requested = RequestedSteps(count(last_round), last_round)
-        self.facts[SEEDED] = last_round
+        self.facts[SEEDED_ROUNDS_KEY] = last_round
 
     def apply(self, done: int) -> Simulation:
         """Return the simulation whose privacy account reports the recorded steps.
@@ -119,7 +119,7 @@ class StepRecord:
         )
         facts = {**self._account.facts, **self.facts}
         account = replace(self._account, requested=self._requested, facts=facts)
-        rounds = done if ENDED in facts else min(done + count, self.sim.rounds)
+        rounds = done if ENDED_BY_KEY in facts else min(done + count, self.sim.rounds)
         return replace(self.sim, account=account, rounds=rounds)
 
     def find_exhausted_site(self, plans: Mapping[int, RoundPlan]) -> int | None:
@@ -137,9 +137,9 @@ class StepRecord:
         index = next(iter(plans.values())).round_index
         if self._exceeds_budget(self._requested.steps + steps):
             raise BudgetSpent("repeated requests have used up the run's privacy budget")
-        if any(self._attempts[index, p] >= MOST_ATTEMPTS for p in plans if steps[p]):
+        if any(self._attempts[index, p] >= MAX_ATTEMPTS for p in plans if steps[p]):
             raise ConfigError(
-                f"round {index + 1} has failed {MOST_ATTEMPTS} times, and every attempt costs"
+                f"round {index + 1} has failed {MAX_ATTEMPTS} times, and every attempt costs"
                 " privacy; remove the cause in the warnings above, then repeat the command"
             )
         self._attempts.update((index, partition) for partition in plans)
@@ -157,7 +157,7 @@ class StepRecord:
 
     def end(self, reason: str) -> None:
         """Record that the run has no further round."""
-        self.facts[ENDED] = reason
+        self.facts[ENDED_BY_KEY] = reason
         self.save()
 
     def _exceeds_budget(self, steps: IntArray) -> bool:

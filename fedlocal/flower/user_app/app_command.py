@@ -9,13 +9,13 @@ from keyword import iskeyword
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
 TEMPLATE = Path(__file__).parent / "template"
 # Packages that a new app imports, besides those of Python.
-IMPORTED = ("fedlocal", "flwr", "numpy", "partitions", "sklearn", "strategies", "torch")
+IMPORTED_PACKAGES = ("fedlocal", "flwr", "numpy", "partitions", "sklearn", "strategies", "torch")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -24,17 +24,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         options.run(options)
     except (ValueError, OSError, ImportError) as error:
-        print(f"fedlocal-app: {visible(str(error))}", file=sys.stderr)
+        print(f"fedlocal-app: {escape_controls(str(error))}", file=sys.stderr)
         sys.exit(2)
 
 
-def _new(options: argparse.Namespace) -> None:
+def _create_app(options: argparse.Namespace) -> None:
     """Write the folder of a new app."""
     folder = Path(options.name)
     name = options.name.replace("-", "_")
     if not name.isidentifier() or iskeyword(name):
         raise ValueError(f"the name must be that of a Python package, got {name!r}; try my_app")
-    if name in sys.stdlib_module_names or name in IMPORTED:
+    if name in sys.stdlib_module_names or name in IMPORTED_PACKAGES:
         raise ValueError(
             f"{name} would shadow the package {name}, which the app needs; try my_{name}"
         )
@@ -45,7 +45,7 @@ def _new(options: argparse.Namespace) -> None:
         text = (TEMPLATE / f"{file}.txt").read_text(encoding="utf-8").replace("NAME", name)
         text = text.replace("DASHED", name.replace("_", "-"))
         (destination / file).write_text(text, encoding="utf-8")
-    shown = visible(str(folder))
+    shown = escape_controls(str(folder))
     print(
         f"{shown}: task.py has the method, the model and the training loop. Run it with\n"
         f"    fedlocal-app run {shown}      in this process\n"
@@ -53,23 +53,26 @@ def _new(options: argparse.Namespace) -> None:
     )
 
 
-def _run(options: argparse.Namespace) -> None:
+def _run_app(options: argparse.Namespace) -> None:
     """Run the app of a folder in this process."""
     from fedlocal.flower.inprocess import run_in_process
 
-    settings = read_app(options.folder)
+    settings = read_app_settings(options.folder)
     overrides = dict(one.partition("=")[::2] for one in options.set)
     unknown = overrides.keys() - settings["config"].keys()
     if unknown:
         known = ", ".join(settings["config"])
         raise ValueError(f"the app has no setting {', '.join(sorted(unknown))}; it has {known}")
-    values = {key: _value(key, text, settings["config"][key]) for key, text in overrides.items()}
+    values = {
+        key: _parse_override_value(key, text, settings["config"][key])
+        for key, text in overrides.items()
+    }
     sys.path.insert(0, str(options.folder.absolute()))
-    server, client = (_load(settings[kind]) for kind in ("serverapp", "clientapp"))
+    server, client = (_import_reference(settings[kind]) for kind in ("serverapp", "clientapp"))
     run_in_process(server, client, options.nodes, settings["config"] | values)
 
 
-def read_app(folder: Path) -> dict[str, Any]:
+def read_app_settings(folder: Path) -> dict[str, Any]:
     """Read an app's pyproject.toml; return `serverapp`, `clientapp` and the flattened `config`.
 
     Raises:
@@ -85,7 +88,7 @@ def read_app(folder: Path) -> dict[str, Any]:
     return {**parts, "config": flatten(app.get("config", {}))}
 
 
-def _value(key: str, text: str, default: Any) -> Any:
+def _parse_override_value(key: str, text: str, default: Any) -> Any:
     """Parse the value of a `--set` override as TOML, or else as an unquoted string.
 
     Raises:
@@ -101,7 +104,7 @@ def _value(key: str, text: str, default: Any) -> Any:
     return value
 
 
-def _load(reference: str) -> Any:
+def _import_reference(reference: str) -> Any:
     """Import the object that a "module:attribute" reference names."""
     module, _, name = reference.partition(":")
     return getattr(import_module(module), name)
@@ -112,7 +115,7 @@ def _build_parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     new = commands.add_parser("new", help="create a new app: task.py, apps.py and pyproject.toml")
     new.add_argument("name", help="name of the folder and of the package")
-    new.set_defaults(run=_new)
+    new.set_defaults(run=_create_app)
     run = commands.add_parser("run", help="run a Flower app in this process, without a SuperLink")
     run.add_argument("folder", type=Path, help="folder with the app's pyproject.toml")
     run.add_argument(
@@ -128,7 +131,7 @@ def _build_parser() -> argparse.ArgumentParser:
         metavar="KEY=VALUE",
         help="override a key of the app's run config; the value is read as TOML (repeatable)",
     )
-    run.set_defaults(run=_run)
+    run.set_defaults(run=_run_app)
     return parser
 
 

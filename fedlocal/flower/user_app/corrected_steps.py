@@ -12,7 +12,11 @@ from torch.optim.optimizer import (
 )
 from torch.utils.hooks import RemovableHandle
 
-from fedlocal.flower.user_app.optimiser import check_optimizer, no_other_point, requires
+from fedlocal.flower.user_app.optimiser import (
+    check_optimizer,
+    needs_guarantee,
+    reject_extra_gradient,
+)
 from fedlocal.rounds.run_state import RoundStart
 from fedlocal.slots import Guarantee, View
 from fedlocal.slots.correction.base import NoCorrection
@@ -72,7 +76,7 @@ class StepLog:
         self.proximal_step_sum += lr * directions[1]
 
 
-class CorrectedSteps:
+class GradientCorrectionHooks:
     """Global optimizer hooks that apply a strategy's gradient correction during one round.
 
     The correcting hook is registered anew before each step, so that it runs after the user's hooks,
@@ -106,7 +110,7 @@ class CorrectedSteps:
         self._spec = spec
         self._start = start
         self._control = control
-        self._needs_linear_steps = requires(strategy, Guarantee.LINEAR_STEPS)
+        self._needs_linear_steps = needs_guarantee(strategy, Guarantee.LINEAR_STEPS)
         # If several optimizers share the model, the one with this parameter counts the steps.
         self._counting_param_name = ""
         # Parameters and the user's gradients, while a step takes the corrected ones.
@@ -229,9 +233,9 @@ class CorrectedSteps:
                 f"{self._strategy.correction} needs gradients that are not scaled; call"
                 " scaler.unscale_(optimizer) before scaler.step(optimizer)"
             )
-        grads = {name: _gradient(name, params[name]) for name in self._spec.names}
+        grads = {name: _get_dense_gradient(name, params[name]) for name in self._spec.names}
         start, control = tree_map(lambda t: t.to(x.device), (self._start, self._control))
-        view = View(start.start, control, no_other_point)
+        view = View(start.start, control, reject_extra_gradient)
         grad = self._spec.flat(grads, x)
         corrected = self._strategy.correction.correct(grad, x, start.correction, view)
         assert isinstance(corrected, Tensor)  # `strategy_of` refuses those with a state
@@ -279,7 +283,7 @@ class CorrectedSteps:
             )
 
 
-def _gradient(name: str, parameter: Tensor) -> Tensor:
+def _get_dense_gradient(name: str, parameter: Tensor) -> Tensor:
     """Return the gradient of a parameter, zeros without one."""
     grad = parameter.grad
     if grad is None:

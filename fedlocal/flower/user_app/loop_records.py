@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, MetricRecord, RecordDict
 
-from fedlocal.flower.records import CHANGED, CHECKSUM, checksum
+from fedlocal.flower.records import CHANGED_IN_TRANSIT, CHECKSUM, compute_checksum
 from fedlocal.rounds.run_state import ClientState
 from fedlocal.vectors.trees import Tree, leaves, tree_map
 
@@ -21,7 +21,7 @@ STATE = "fedlocal-state"
 log = getLogger(__name__)
 
 
-class Task(NamedTuple):
+class RoundInstructions(NamedTuple):
     """The server's instructions to a client, sent with the model and a checksum.
 
     Attributes:
@@ -47,11 +47,11 @@ class Task(NamedTuple):
     def merge_with_config(self, config: ConfigRecord) -> ConfigRecord:
         """Return the user's configuration with the task; Flower's mods expect a single record."""
         values = self._asdict()
-        values[CHECKSUM] = checksum(values)
+        values[CHECKSUM] = compute_checksum(values)
         return ConfigRecord({**config} | {f"{RECORD}.{k}": v for k, v in values.items()})
 
     @classmethod
-    def from_content(cls, content: RecordDict) -> "Task":
+    def from_content(cls, content: RecordDict) -> "RoundInstructions":
         """Read the task of a message.
 
         Raises:
@@ -62,9 +62,9 @@ class Task(NamedTuple):
         for config in content.config_records.values():
             fields = {k.removeprefix(prefix): v for k, v in config.items() if k.startswith(prefix)}
             if fields:
-                task = _read(cls, fields)
+                task = _decode_checked_record(cls, fields)
                 if task.controls != digest_arrays(content.array_records.get(CONTROLS)):
-                    raise ValueError(CHANGED)
+                    raise ValueError(CHANGED_IN_TRANSIT)
                 return task
         raise ValueError(
             "the message does not come from a fedlocal method; the ServerApp must use"
@@ -72,7 +72,7 @@ class Task(NamedTuple):
         )
 
 
-class Work(NamedTuple):
+class TrainingReport(NamedTuple):
     """A client's report of its local training, sent with its update and a checksum.
 
     Attributes:
@@ -101,10 +101,10 @@ class Work(NamedTuple):
     def to_record(self) -> ConfigRecord:
         """Encode the report as a ConfigRecord with a checksum."""
         values = self._asdict()
-        return ConfigRecord({**values, CHECKSUM: checksum(values)})
+        return ConfigRecord({**values, CHECKSUM: compute_checksum(values)})
 
     @classmethod
-    def from_content(cls, content: RecordDict) -> "Work":
+    def from_content(cls, content: RecordDict) -> "TrainingReport":
         """Decode and validate the training report in a client's reply.
 
         Raises:
@@ -113,19 +113,22 @@ class Work(NamedTuple):
         """
         if RECORD not in content.config_records:
             raise ValueError("it is not the message that `local_round(...).reply` returns")
-        work = _read(cls, content.config_records[RECORD])
+        work = _decode_checked_record(cls, content.config_records[RECORD])
         if not (work.steps >= 1 and all(map(isfinite, (work.lr, work.step_sum, work.length)))):
             raise ValueError(f"it took {work.steps} steps with learning rate {work.lr}")
         return work
 
 
-Record = TypeVar("Record", Task, Work)
+Record = TypeVar("Record", RoundInstructions, TrainingReport)
 
 
-def _read(kind: type[Record], values: Mapping[str, Any]) -> Record:
-    """Build a `Task` or `Work` from a record; raise ValueError for a bad checksum or key."""
-    if values.get(CHECKSUM) != checksum(values) or values.keys() != {*kind._fields, CHECKSUM}:
-        raise ValueError(CHANGED)
+def _decode_checked_record(kind: type[Record], values: Mapping[str, Any]) -> Record:
+    """Build a `RoundInstructions` or `TrainingReport` from a record; raise ValueError for a bad checksum or key."""
+    if values.get(CHECKSUM) != compute_checksum(values) or values.keys() != {
+        *kind._fields,
+        CHECKSUM,
+    }:
+        raise ValueError(CHANGED_IN_TRANSIT)
     return kind(**{key: values[key] for key in kind._fields})
 
 
@@ -140,7 +143,7 @@ def digest_arrays(record: ArrayRecord | None) -> str:
     return digest.hexdigest()
 
 
-def read_tree(record: ArrayRecord | None, like: Tree) -> Tree:
+def decode_tree(record: ArrayRecord | None, like: Tree) -> Tree:
     """Decode a record's tensors into the structure of `like`; return `like` if `record` is None."""
     if record is None:
         return like
@@ -148,25 +151,27 @@ def read_tree(record: ArrayRecord | None, like: Tree) -> Tree:
     return tree_map(lambda _: next(tensors), like)
 
 
-def write_tree(tree: Tree) -> ArrayRecord:
+def encode_tree(tree: Tree) -> ArrayRecord:
     """Return the tensors of a tree as a record, in their order."""
     arrays = {f"{i:04}": Array(leaf.detach().cpu().numpy()) for i, leaf in enumerate(leaves(tree))}
     return ArrayRecord(arrays)
 
 
 def store_client_state(
-    context: Context, task: Task, before: ClientState, after: ClientState
+    context: Context, task: RoundInstructions, before: ClientState, after: ClientState
 ) -> None:
     """Store the client's states before and after a round, since the reply may be lost.
 
     Each run of a strategy has separate states, since a ServerApp may use several in turn.
     """
     key = f"{STATE}-{task.run}"
-    context.state[key] = write_tree((before, after))
+    context.state[key] = encode_tree((before, after))
     context.state[f"{key}-round"] = ConfigRecord({"round": task.round_index})
 
 
-def load_client_state(context: Context, task: Task, initial_state: ClientState) -> ClientState:
+def load_client_state(
+    context: Context, task: RoundInstructions, initial_state: ClientState
+) -> ClientState:
     """Return the client's state after its last round that the server counted.
 
     Raises:
@@ -181,7 +186,7 @@ def load_client_state(context: Context, task: Task, initial_state: ClientState) 
                 " its SuperNode was restarted; start the run again"
             )
         return initial_state
-    before, after = read_tree(context.state.array_records[key], (initial_state, initial_state))
+    before, after = decode_tree(context.state.array_records[key], (initial_state, initial_state))
     if [leaf.shape for leaf in leaves(after)] != [leaf.shape for leaf in leaves(initial_state)]:
         raise ValueError(
             "the model trains other layers than in the client's last round, and its state belongs"

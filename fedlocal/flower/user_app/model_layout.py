@@ -7,7 +7,7 @@ import torch
 from flwr.app import Array, ArrayRecord
 from torch import Tensor
 
-from fedlocal.flower.user_app.loop_records import Work
+from fedlocal.flower.user_app.loop_records import TrainingReport
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 
@@ -26,7 +26,7 @@ class ModelLayout:
     tied: tuple[tuple[str, str], ...]
 
     @classmethod
-    def from_report(cls, arrays: ArrayRecord, work: Work) -> "ModelLayout":
+    def from_report(cls, arrays: ArrayRecord, work: TrainingReport) -> "ModelLayout":
         """Return the layout of a model that a client has trained.
 
         Raises:
@@ -62,7 +62,7 @@ class ModelLayout:
         tensors = {}
         for spec in (self.trained, self.buffers):
             for name, shape in zip(spec.names, spec.shapes, strict=True):
-                tensors[name] = _tensor(name, arrays[name])
+                tensors[name] = _to_tensor(name, arrays[name])
                 if tensors[name].shape != shape:
                     raise ValueError(f"{name} must be {shape}, got {tuple(tensors[name].shape)}")
         buffers = self.buffers.flat(tensors, like) if self.buffers.names else ()
@@ -76,13 +76,13 @@ class ModelLayout:
         new |= {name: new[trained] for name, trained in self.tied}
         return ArrayRecord(
             {
-                name: _like(array, new[name].numpy()) if name in new else array
+                name: _cast_like(array, new[name].numpy()) if name in new else array
                 for name, array in before.items()
             }
         )
 
 
-def _tensor(name: str, array: Array) -> Tensor:
+def _to_tensor(name: str, array: Array) -> Tensor:
     """Convert a Flower array to a tensor; raise ValueError for any error of NumPy on bad bytes."""
     try:
         return torch.from_numpy(array.numpy().copy())
@@ -90,7 +90,7 @@ def _tensor(name: str, array: Array) -> Tensor:
         raise ValueError(f"{name} cannot be read ({type(error).__name__})") from error
 
 
-def _like(array: Array, values: np.ndarray) -> Array:
+def _cast_like(array: Array, values: np.ndarray) -> Array:
     """Cast new values to an array's dtype; unchanged integers stay exact."""
     before = array.numpy()
     if not np.issubdtype(before.dtype, np.integer):

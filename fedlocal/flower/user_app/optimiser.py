@@ -24,7 +24,7 @@ from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import is_absent, is_present, leaves
 
 # Stands for the optimizer of the user's loop before its first step.
-PLAIN = SGD(1.0, "reset")
+PLACEHOLDER_OPTIMIZER = SGD(1.0, "reset")
 
 
 def check_loop_strategy(strategy: Strategy) -> None:
@@ -113,7 +113,7 @@ def check_loop_strategy(strategy: Strategy) -> None:
         )
     if not find_custom_components(correction) and not find_custom_components(strategy.mixing):
         # Built-in components take a vector of any length, so they are refused before any round.
-        check_states(strategy, torch.zeros(1))
+        check_strategy_states(strategy, torch.zeros(1))
     period = strategy.period
     fixed = isinstance(period, SwitchPeriod) and period.at == 0
     if strategy.rounds is not None or not (fixed or isinstance(period, ConstantPeriod | Epochs)):
@@ -123,7 +123,7 @@ def check_loop_strategy(strategy: Strategy) -> None:
         )
 
 
-def check_states(strategy: Strategy, x: Tensor) -> None:
+def check_strategy_states(strategy: Strategy, x: Tensor) -> None:
     """Raise ValueError if a user's app cannot hold the strategy's states for the model x [P]."""
     correction = strategy.correction
     if has_per_client_part(correction.control(x)):
@@ -143,7 +143,7 @@ def check_states(strategy: Strategy, x: Tensor) -> None:
 
 def digest_strategy(strategy: Strategy) -> str:
     """Digest a strategy without its period and optimizer; server and clients must agree on it."""
-    agreed = replace(strategy, inner=PLAIN, period=ConstantPeriod(1))
+    agreed = replace(strategy, inner=PLACEHOLDER_OPTIMIZER, period=ConstantPeriod(1))
     return sha256(repr(agreed).encode()).hexdigest()
 
 
@@ -156,7 +156,7 @@ def can_send_state_dict(strategy: Strategy, x: Tensor) -> bool:
     return type(strategy.uplink) is Identity and is_absent(strategy.mixing.memory(x))
 
 
-def requires(strategy: Strategy, guarantee: Guarantee) -> bool:
+def needs_guarantee(strategy: Strategy, guarantee: Guarantee) -> bool:
     """Return whether a component of the strategy requires this guarantee."""
     return any(guarantee in part.requires for _, part in strategy.components())
 
@@ -197,15 +197,15 @@ def check_optimizer(strategy: Strategy, optimizer: Optimizer, is_first_step: boo
             )
 
 
-def _no_gradients(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
+def _reject_gradient_call(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
     """Stand in for the gradient function, which must not be called with a user's training loop."""
     raise NotImplementedError("gradients are computed by the user's loop")
 
 
-NO_GRADIENTS = Gradients(_no_gradients, _no_gradients)
+NO_GRADIENTS = Gradients(_reject_gradient_call, _reject_gradient_call)
 
 
-def no_other_point(point: Tensor) -> Tensor:
+def reject_extra_gradient(point: Tensor) -> Tensor:
     """Raise ValueError, since a user's loop computes gradients only at the current parameters."""
     raise ValueError(
         "this method needs the gradient at a second point in every step, which your training loop"

@@ -11,7 +11,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective.checks.tolerances import list_tensors
 from fedlocal.objective.network.attributes import is_library
-from fedlocal.utils.torch_private import OperationMode, writes
+from fedlocal.utils.torch_private import OperationMode, is_mutating_operation
 
 # Functions that pass the values of a tensor to Python.
 _CONVERSIONS = {
@@ -50,7 +50,7 @@ class AccessLog(OperationMode):
         reads_shape_only = name.startswith("new_") or name.endswith("_like")
         read = [] if reads_shape_only else list_storages([*args, *kwargs.values()])
         result = operation(*args, **kwargs)
-        written = list_storages(_list_written(operation, args, kwargs))
+        written = list_storages(_find_written_arguments(operation, args, kwargs))
         self.read.update(read)
         self.written.update(written)
         is_random = torch.Tag.nondeterministic_seeded in operation.tags
@@ -80,18 +80,18 @@ class ConversionLog(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def updates_statistics(operation: Any, args: Any) -> bool:
+def is_batch_norm_update(operation: Any, args: Any) -> bool:
     """Return whether an operation is BatchNorm in train mode, with running statistics."""
     is_forward = operation.__name__.endswith("_batch_norm.default")
     # The arguments are the running mean, `training` and the momentum.
     return is_forward and args[3] is not None and args[5] and args[6] != 0
 
 
-def _list_written(operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+def _find_written_arguments(operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Return the tensor or tensors that a torch operation modifies in place; None if none."""
-    if updates_statistics(operation, args):
+    if is_batch_norm_update(operation, args):
         return args[3:5]
-    is_in_place = "_." in operation.__name__ and writes(operation)
+    is_in_place = "_." in operation.__name__ and is_mutating_operation(operation)
     if is_in_place and torch.Tag.inplace_view not in operation.tags:
         return args[0]
     return kwargs.get("out")

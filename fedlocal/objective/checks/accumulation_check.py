@@ -10,21 +10,21 @@ from torch import Tensor
 from fedlocal.data.lazy.sources import Source
 from fedlocal.data.target_check import iterate_target_blocks
 from fedlocal.objective.checks.micro_batch_check import (
-    NO_MEAN,
+    NOT_A_MEAN_REASON,
     PERTURBATION,
     check_micro_batches,
     make_accumulation_error,
     warn_of_different_draws,
 )
-from fedlocal.objective.checks.rowwise_check import KEY
-from fedlocal.objective.checks.tolerances import are_close, differ_by_rounding
+from fedlocal.objective.checks.rowwise_check import ROWWISE_SEED
+from fedlocal.objective.checks.tolerances import are_close, are_within_rounding
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.evaluation_state import copy_modules
 from fedlocal.objective.objective import Objective
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.steps.accumulation import split_evenly
-from fedlocal.objective.steps.micro_batches import REMEDY
-from fedlocal.objective.steps.target_weights import target_weights
+from fedlocal.objective.steps.micro_batches import ACCUMULATE_ADVICE
+from fedlocal.objective.steps.target_weights import compute_target_weights
 from fedlocal.vectors.trees import is_present, leaves
 
 
@@ -40,7 +40,7 @@ def check_accumulation(
         rows: Indices of the examples on which the gradients are compared, [B].
     """
     parts = objective.accumulate
-    if reason := why_not_accumulated(objective, x, local_parts, rows):
+    if reason := find_accumulation_obstacle(objective, x, local_parts, rows):
         raise make_accumulation_error(parts, reason)
     if objective.task is not None:
         source = Source(objective.x, objective.y, objective.scale)
@@ -50,7 +50,7 @@ def check_accumulation(
         warn_of_different_draws(parts, is_checked=not objective.random.in_eval)
 
 
-def why_not_accumulated(
+def find_accumulation_obstacle(
     objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
 ) -> str:
     """Return why micro-batches would change the gradient on `rows`; "" if they would not."""
@@ -59,21 +59,21 @@ def why_not_accumulated(
             f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
             " place of BatchNorm, or buffers=frozen"
         )
-    remedy = REMEDY if objective.accumulate > 1 else ""
+    remedy = ACCUMULATE_ADVICE if objective.accumulate > 1 else ""
     if objective.in_context is not None:
         return f"the loss reads more than outputs and targets{remedy}"
-    if _smooths_zero_weight_targets(objective):
+    if _has_smoothed_zero_weight_targets(objective):
         return f"label_smoothing gives a loss to targets whose class has the weight 0{remedy}"
     if objective.random.in_eval:
         return ""
     if not objective.rowwise:
         return f"an output depends on the other examples, as with BatchNorm{remedy}"
-    if not _parts_agree(objective, x, local_parts, rows):
-        return NO_MEAN + remedy
+    if not _is_accumulation_exact(objective, x, local_parts, rows):
+        return NOT_A_MEAN_REASON + remedy
     return ""
 
 
-def _smooths_zero_weight_targets(objective: Objective) -> bool:
+def _has_smoothed_zero_weight_targets(objective: Objective) -> bool:
     """Return whether the loss uses label smoothing, and some target has the weight 0."""
     loss = objective.loss
     y = objective.y
@@ -81,17 +81,20 @@ def _smooths_zero_weight_targets(objective: Objective) -> bool:
     if not getattr(loss, "label_smoothing", settings.get("label_smoothing")):
         return False
     return any(
-        ((target_weights(loss, part) == 0) & (part >= 0)).any() for part in iterate_target_blocks(y)
+        ((compute_target_weights(loss, part) == 0) & (part >= 0)).any()
+        for part in iterate_target_blocks(y)
     )
 
 
-@comparable()
+@use_full_precision()
 @torch.no_grad()
-def _parts_agree(objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor) -> bool:
+def _is_accumulation_exact(
+    objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
+) -> bool:
     """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
     model = copy_modules(objective.evaluated) if objective.random.in_train else objective.model
     exact = replace(objective, model=model, precision="full", l2=0.0)
-    generator = torch.Generator().manual_seed(KEY)
+    generator = torch.Generator().manual_seed(ROWWISE_SEED)
     perturbed = x + PERTURBATION * torch.randn(x.shape, generator=generator).to(x)
     batch = Batch(rows)
     whole, accumulated = (
@@ -107,17 +110,17 @@ def _parts_agree(objective: Objective, x: Tensor, local_parts: LocalParts, rows:
         return objective.loss(output, targets)
 
     recording = replace(exact, loss=record_call, accumulate=1)
-    is_near = differ_by_rounding(
+    is_near = are_within_rounding(
         accumulated, whole, lambda: recording.gradient(perturbed, local_parts, batch)
     )
     # The tolerance of a low-precision model may hide a loss term that is not a mean.
-    return is_near and all(_is_mean(objective.loss, *call) for call in calls)
+    return is_near and all(_is_weighted_mean(objective.loss, *call) for call in calls)
 
 
-def _is_mean(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> bool:
+def _is_weighted_mean(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> bool:
     """Return whether a batch's loss equals the target-weighted mean of the losses of its halves."""
     parts = [*split_evenly(len(targets), 2)]
-    weights = [float(target_weights(loss, targets[part]).sum()) for part in parts]
+    weights = [float(compute_target_weights(loss, targets[part]).sum()) for part in parts]
     pairs = zip(weights, parts, strict=True)
     terms = [weight * loss(output[part], targets[part]) for weight, part in pairs if weight]
     return not terms or are_close(torch.stack(terms).sum() / sum(weights), loss(output, targets))

@@ -17,8 +17,8 @@ from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.trial_memory import suppress_failure
 from fedlocal.utils.torch_private import OperationMode
 
-_KERNELS = re.compile("(flash|efficient|cudnn)_attention|grouped_mm|view_as_complex")
-_ATTRIBUTE = "_fedlocal_aligned"
+_ALIGNED_KERNELS = re.compile("(flash|efficient|cudnn)_attention|grouped_mm|view_as_complex")
+_ALIGNED_ATTRIBUTE = "_fedlocal_aligned"
 
 
 class _KernelLog(OperationMode):
@@ -32,12 +32,12 @@ class _KernelLog(OperationMode):
         self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        if _KERNELS.search(operation.__name__):
+        if _ALIGNED_KERNELS.search(operation.__name__):
             self.read.update(list_storages([*args, *kwargs.values()]))
         return operation(*args, **kwargs)
 
 
-def find_aligned(dry_run: DryRun) -> set[str]:
+def find_parameters_to_align(dry_run: DryRun) -> set[str]:
     """Return the names of trained parameters that need aligned memory in train or eval mode."""
     model = deep_copy(dry_run.model)
     kernels = _KernelLog()
@@ -48,12 +48,12 @@ def find_aligned(dry_run: DryRun) -> set[str]:
     return {name for name, one in named if one.requires_grad and find_storage(one) in kernels.read}
 
 
-def set_aligned(model: nn.Module, names: Collection[str]) -> None:
+def set_parameters_to_align(model: nn.Module, names: Collection[str]) -> None:
     """Store on a model the names of the parameters that `align_tensors` must copy."""
-    vars(model)[_ATTRIBUTE] = tuple(sorted(names))
+    vars(model)[_ALIGNED_ATTRIBUTE] = tuple(sorted(names))
 
 
 def align_tensors(model: nn.Module, named: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return a model's tensors by name, with copies of those that need alignment."""
-    names = vars(model).get(_ATTRIBUTE)
+    names = vars(model).get(_ALIGNED_ATTRIBUTE)
     return named | {name: named[name].clone() for name in names} if names else named

@@ -13,13 +13,13 @@ from torch import Tensor, nn
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
-from fedlocal.objective.checks.model_traits import DetachedLoss, Traits, inspect
+from fedlocal.objective.checks.model_traits import DetachedLoss, ModelTraits, inspect_model
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     NUM_TRIAL_EXAMPLES,
     TrialSizes,
     count_trial_examples,
-    draw_stand_ins,
+    draw_placeholder_examples,
     select_first_examples,
     trim_examples,
 )
@@ -28,7 +28,7 @@ from fedlocal.objective.checks.write_trial import assume_writes, find_writes, me
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import BATCH_NORMS
-from fedlocal.objective.loss_context import layers_of, loss_in_trials
+from fedlocal.objective.loss_context import bind_trial_context, record_layers
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import set_train_mode
 from fedlocal.objective.network.writes import Writes
@@ -38,7 +38,7 @@ from fedlocal.objective.randomness.random_source import Randomness
 from fedlocal.utils.arrays import IntArray
 
 # Eager steps with seeded generators are right whatever a model draws.
-_UNKNOWN_TRAITS = Traits(
+_UNKNOWN_TRAITS = ModelTraits(
     changed=(), random=Randomness(in_train=True, in_eval=True), unkeyed="forward"
 )
 
@@ -52,7 +52,7 @@ def inspect_training(
     buffers: Buffers,
     task: Task | None,
     sizes: TrialSizes,
-) -> tuple[Traits, Writes, tuple[str, ...]]:
+) -> tuple[ModelTraits, Writes, tuple[str, ...]]:
     """Run the model on training batches to detect its randomness and the state that it changes.
 
     Args:
@@ -76,10 +76,12 @@ def inspect_training(
     else:
         rows = np.zeros(NUM_TRIAL_EXAMPLES, int)
     examples = read_examples(rows[: sizes.covered])
-    dry_run = DryRun(model, loss, *(examples if len(present) else draw_stand_ins(*examples)), task)
+    dry_run = DryRun(
+        model, loss, *(examples if len(present) else draw_placeholder_examples(*examples)), task
+    )
     eval_modules = ()
 
-    def try_model() -> tuple[Traits, Writes]:
+    def try_model() -> tuple[ModelTraits, Writes]:
         statistics = list_running_statistics(set_train_mode(model, eval_modules))
         return run_check(
             "of the model's state and random numbers; clients train eagerly, one at a time",
@@ -121,7 +123,7 @@ def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
     return tuple(n for n, one in owners.items() if isinstance(one, BATCH_NORMS) and one.training)
 
 
-def _find_traits_and_writes(dry_run: DryRun, size: int) -> tuple[Traits, Writes]:
+def _find_traits_and_writes(dry_run: DryRun, size: int) -> tuple[ModelTraits, Writes]:
     """Return a model's traits and the state that it writes to, from batches of this size."""
     traits = _find_traits(dry_run, size)
     found = [find_writes(one, traits.changed) for one in dry_run.split(size)]
@@ -129,9 +131,9 @@ def _find_traits_and_writes(dry_run: DryRun, size: int) -> tuple[Traits, Writes]
     return traits._replace(changed=writes.buffers), writes
 
 
-def _find_traits(dry_run: DryRun, size: int) -> Traits:
+def _find_traits(dry_run: DryRun, size: int) -> ModelTraits:
     """Return the traits that a model shows on any of the batches of this size."""
-    batch_traits = list[Traits]()
+    batch_traits = list[ModelTraits]()
     for one in dry_run.split(size):
         # A loss of pairs may be constant on a small batch, so only all examples can refuse it.
         with suppress(DetachedLoss):
@@ -141,7 +143,7 @@ def _find_traits(dry_run: DryRun, size: int) -> Traits:
             return _inspect_batch(dry_run)
         except DetachedLoss as error:
             raise ValueError(str(error)) from None
-    return Traits(
+    return ModelTraits(
         changed=tuple(dict.fromkeys(name for one in batch_traits for name in one.changed)),
         random=Randomness(
             in_train=any(one.random.in_train for one in batch_traits),
@@ -151,9 +153,9 @@ def _find_traits(dry_run: DryRun, size: int) -> Traits:
     )
 
 
-def _inspect_batch(dry_run: DryRun) -> Traits:
+def _inspect_batch(dry_run: DryRun) -> ModelTraits:
     """Detect the traits of a dry run's model and loss on all its examples at once."""
-    return inspect(dry_run.model, dry_run.loss, dry_run.inputs, dry_run.targets, dry_run.task)
+    return inspect_model(dry_run.model, dry_run.loss, dry_run.inputs, dry_run.targets, dry_run.task)
 
 
 def _check_smallest_batch(dry_run: DryRun, client: int) -> None:
@@ -171,7 +173,7 @@ def _check_smallest_batch(dry_run: DryRun, client: int) -> None:
         ) from error
 
 
-def check_real_buffers(changed: tuple[str, ...], model: nn.Module) -> None:
+def check_buffers_not_complex(changed: tuple[str, ...], model: nn.Module) -> None:
     """Raise ValueError if one of the buffers that `forward` changes is complex."""
     for name in changed:
         if model.get_buffer(name).is_complex():
@@ -192,9 +194,9 @@ def inspect_context_loss(
     """
     assert objective.in_context is not None
     client_context = objective.known_in_trials(x, x, local_parts)
-    with layers_of(objective.model) as layers:
+    with record_layers(objective.model) as layers:
         parameters = objective.layout.trained(x, local_parts.personal)
-        loss = loss_in_trials(objective.in_context, client_context, layers, parameters)
+        loss = bind_trial_context(objective.in_context, client_context, layers, parameters)
         traits = run_check(
             "of the loss with its context; clients train eagerly, one at a time",
             partial(_find_traits, replace(dry_run, loss=loss)),

@@ -2,27 +2,27 @@
 
 from torch import Tensor
 
-from fedlocal.objective.class_criteria import NOTHING, CrossEntropy
+from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX, CrossEntropy
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.objective import Loss
 from fedlocal.utils.run_warnings import warn
 
 
-def choose_loss(output: Tensor | None, targets: Tensor | None) -> Loss:
+def choose_default_loss(output: Tensor | None, targets: Tensor | None) -> Loss:
     """Return squared error for floating-point targets of the output's shape, else cross-entropy.
 
     Floating-point targets that are all 0 or 1 are probably classes. They get cross-entropy, which
     rejects their dtype with a message that names the fix. An argument is None if it is unknown.
     """
     if targets is None or not targets.is_floating_point():
-        return fit_class_axis(output, targets)
-    fits = output is None or _as_columns(targets).shape[1:] == _as_columns(output).shape[1:]
+        return choose_cross_entropy(output, targets)
+    fits = output is None or _to_columns(targets).shape[1:] == _to_columns(output).shape[1:]
     if not fits or bool(((targets == 0) | (targets == 1)).all()):
         return cross_entropy
     return squared_error if output is not None and output.dim() > 1 else compute_squared_error
 
 
-def fit_class_axis(output: Tensor | None, targets: Tensor | None) -> Loss:
+def choose_cross_entropy(output: Tensor | None, targets: Tensor | None) -> Loss:
     """Return a cross-entropy loss whose class axis matches the shapes of output and targets.
 
     The class axis is the last one, except for masks [B, H, W] that match only axis 1.
@@ -32,7 +32,7 @@ def fit_class_axis(output: Tensor | None, targets: Tensor | None) -> Loss:
     if output is not None and output.shape[2:] != targets.shape[1:]:
         return cross_entropy
     if output is None or output.shape[1:-1] != targets.shape[1:]:
-        return CrossEntropy(ignore_index=NOTHING, class_dim=1)
+        return CrossEntropy(ignore_index=TORCH_IGNORE_INDEX, class_dim=1)
     warn(
         f"the classes are assumed to be the last dimension of the model's output {[*output.shape]};"
         " if they are its channels, use loss=cross_entropy loss.class_dim=1, or"
@@ -44,9 +44,9 @@ def fit_class_axis(output: Tensor | None, targets: Tensor | None) -> Loss:
 
 def compute_squared_error(output: Tensor, target: Tensor) -> Tensor:
     """Compute `squared_error`, treating the shapes [batch] and [batch, 1] as equal."""
-    return squared_error(_as_columns(output), _as_columns(target))
+    return squared_error(_to_columns(output), _to_columns(target))
 
 
-def _as_columns(values: Tensor) -> Tensor:
+def _to_columns(values: Tensor) -> Tensor:
     """Reshape a scalar or a vector to [n, 1]; return other tensors unchanged."""
     return values.reshape(-1, 1) if values.dim() < 2 else values

@@ -14,35 +14,35 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.arrays import short
-from fedlocal.data.lazy.collated import LAST_READ, CollatedInputs
-from fedlocal.objective.checks.trial_memory import cover_examples
+from fedlocal.data.arrays import format_dtype
+from fedlocal.data.lazy.collated import LAST_READ_EXAMPLE, CollatedInputs
+from fedlocal.objective.checks.trial_memory import cover_with_batches
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
 from fedlocal.objective.network.attributes import read_attributes
-from fedlocal.objective.network.forward import GIVE_FORWARD, Task, call_model, read_batch
-from fedlocal.objective.network.frozen import alias_parameters, find_frozen
-from fedlocal.objective.randomness.seeded_random import DrawingFunctions, seed_generators
+from fedlocal.objective.network.forward import FORWARD_ADVICE, Task, call_model, read_batch
+from fedlocal.objective.network.frozen import find_frozen, make_sharing_memo
+from fedlocal.objective.randomness.seeded_random import RandomFunctionLog, seed_generators
 from fedlocal.objective.widening import call_widened
 from fedlocal.utils.hook_error import HookError
 
 # torch's error message for an image whose number of channels does not match the layer.
-CHANNELS = re.compile(r"to have (\d+) channels, but got")
+CHANNEL_ERROR_PATTERN = re.compile(r"to have (\d+) channels, but got")
 # A dtype of 16 bits in torch's error messages.
-HALF = re.compile(r"BFloat16|Half")
+HALF_DTYPE_PATTERN = re.compile(r"BFloat16|Half")
 # Beginning of torch's warning that a loss broadcasts its output and target.
-BROADCAST = "Using a target size"
+BROADCAST_WARNING = "Using a target size"
 # End of the error message for a model that modifies its parameters in place.
-NOT_IN_PLACE = (
+IN_PLACE_ADVICE = (
     ", as nn.Embedding does with max_norm; compute a new tensor instead, for example with"
     " torch.nn.utils.parametrize"
 )
 # Random key of the dry runs. Any value will do: equal keys must give equal results.
-KEY = 20_261_128
+TRIAL_SEED = 20_261_128
 
 
-class Trial(NamedTuple):
+class DryRunResult(NamedTuple):
     """The result of one call of a model and its loss.
 
     Attributes:
@@ -85,7 +85,7 @@ class DryRun:
 
     def split(self, size: int) -> list["DryRun"]:
         """Split into dry runs of at most `size` examples that together cover all examples."""
-        return [*map(self.select, cover_examples(len(self.inputs), size))]
+        return [*map(self.select, cover_with_batches(len(self.inputs), size))]
 
     def compute_gradients(self, loss: Tensor) -> dict[str, Tensor | None]:
         """Compute the gradient of each trained parameter, None where the loss has none."""
@@ -94,17 +94,17 @@ class DryRun:
             found = torch.autograd.grad(loss, [*trained.values()], allow_unused=True)
         return dict(zip(trained, found, strict=True))
 
-    def run_model_and_loss(self, needs_gradients: bool = True) -> Trial:
+    def run_model_and_loss(self, needs_gradients: bool = True) -> DryRunResult:
         """Call model and loss; random numbers are the same in every call."""
-        key = torch.tensor(KEY, device=self.inputs.device)
+        key = torch.tensor(TRIAL_SEED, device=self.inputs.device)
         batch = self.read_batch()
         with (
             torch.set_grad_enabled(needs_gradients),
             seed_generators(key),
-            DrawingFunctions(key.device) as drawing,
+            RandomFunctionLog(key.device) as drawing,
         ):
             output, targets = self.call_model(batch)
-            return Trial(output, self.compute_loss(output, targets), drawing.functions)
+            return DryRunResult(output, self.compute_loss(output, targets), drawing.functions)
 
     def read_batch(self, rows: slice = slice(None)) -> Any:
         """Return a copy of these examples as a batch, which the model may modify."""
@@ -118,7 +118,7 @@ class DryRun:
         """Call the model on a batch from `read_batch`; return the output and the targets."""
         about = f"a batch of shape {list(self.inputs.shape)} ({self.inputs.dtype})"
         if isinstance(self.inputs, CollatedInputs):
-            about = f"the batch that begins with {LAST_READ.get()}"
+            about = f"the batch that begins with {LAST_READ_EXAMPLE.get()}"
         forward = self.task and self.task.forward
         with explain_failure(f"the model fails on {about}", self._suggest_model_fix, forward):
             output, targets = call_model(self.task, self.model, batch)
@@ -131,7 +131,7 @@ class DryRun:
         if not isinstance(output, Tensor):
             raise ValueError(
                 f"the model returns a {type(output).__name__}, but the loss needs one tensor;"
-                f" {GIVE_FORWARD}"
+                f" {FORWARD_ADVICE}"
             )
         if output.dim() == 0 or len(output) != len(self.inputs):
             advice = ""
@@ -155,7 +155,9 @@ class DryRun:
             )
         if "1D CPU int64 tensor" in reason:
             return "; all tensors of a batch are on the run's device: pass lengths.cpu()"
-        if HALF.search(reason) and any(p.element_size() == 2 for p in self.model.parameters()):
+        if HALF_DTYPE_PATTERN.search(reason) and any(
+            p.element_size() == 2 for p in self.model.parameters()
+        ):
             return "; to compute in float32 with frozen parameters of 16 bits, set frozen_dtype"
         if not self.inputs.is_floating_point():
             low = int(self.inputs.min())
@@ -167,7 +169,7 @@ class DryRun:
             if re.search("long|float|double|dtype|int64", reason, re.IGNORECASE):
                 return "; if the model takes numbers and not tokens, pass x.float()"
             return ""
-        channels = CHANNELS.search(reason)
+        channels = CHANNEL_ERROR_PATTERN.search(reason)
         if channels and self.inputs.dim() == 4 and self.inputs.shape[-1] == int(channels[1]):
             return "; if the channels are the last dimension, pass x.permute(0, 3, 1, 2)"
         return ""
@@ -176,15 +178,15 @@ class DryRun:
         """Compute the loss; raise a one-line ValueError if it fails or is not a real scalar."""
         shapes = f"output {list(output.shape)} and targets {list(targets.shape)}"
         about = f"the loss fails on {shapes} ({targets.dtype})"
-        failing = explain_failure(about, partial(_loss_advice, self.loss, output, targets))
+        failing = explain_failure(about, partial(_suggest_loss_fix, self.loss, output, targets))
         try:
             with failing, warnings.catch_warnings():
                 # For shapes [n, 1] and [n], torch only warns, and computes n x n differences.
-                warnings.filterwarnings("error", message=BROADCAST)
+                warnings.filterwarnings("error", message=BROADCAST_WARNING)
                 value = call_widened(self.loss, output, targets.clone())
         except ValueError as error:
             cause = error.__cause__
-            if isinstance(cause, UserWarning) and str(cause).startswith(BROADCAST):
+            if isinstance(cause, UserWarning) and str(cause).startswith(BROADCAST_WARNING):
                 raise ValueError(_describe_shape_mismatch(output, targets)) from error
             is_builtin = isinstance(self.loss, Criterion) or self.loss is squared_error
             if isinstance(cause, ValueError) and is_builtin:
@@ -193,7 +195,7 @@ class DryRun:
             raise
         if isinstance(value, Tensor) and value.is_complex():
             raise ValueError(
-                f"the loss is {short(value.dtype)}, and a loss must be real; return value.real or"
+                f"the loss is {format_dtype(value.dtype)}, and a loss must be real; return value.real or"
                 " value.abs()"
             )
         if not isinstance(value, Tensor) or value.dim() or not value.is_floating_point():
@@ -222,7 +224,7 @@ def check_loss_broadcasting(loss: Callable[..., Tensor], output: Tensor, targets
         raise ValueError(_describe_shape_mismatch(output, targets))
 
 
-def _loss_advice(loss: Any, output: Tensor, targets: Tensor, reason: str) -> str:
+def _suggest_loss_fix(loss: Any, output: Tensor, targets: Tensor, reason: str) -> str:
     """Return advice for the loss's error message `reason`; "" if there is none."""
     # In evaluations the loss is a partial, with its context already bound to None.
     if "'NoneType' object" in reason and takes_context(getattr(loss, "func", loss)):
@@ -265,7 +267,7 @@ def deep_copy(
     Raises:
         ValueError: The model cannot be copied.
     """
-    memo = alias_parameters(find_frozen(model).values() if shared is None else shared)
+    memo = make_sharing_memo(find_frozen(model).values() if shared is None else shared)
     try:
         return deepcopy(model, memo | {id(tensor): tensor for tensor in kept})
     except (RuntimeError, TypeError) as error:

@@ -14,14 +14,14 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.checks.access_log import AccessLog, find_storage
-from fedlocal.objective.checks.dry_run import KEY, NOT_IN_PLACE, deep_copy
+from fedlocal.objective.checks.dry_run import IN_PLACE_ADVICE, TRIAL_SEED, deep_copy
 from fedlocal.objective.checks.tolerances import observe_precision
 from fedlocal.objective.checks.trial_memory import suppress_failure
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.forward import call_model, read_batch
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.objective.objective import Objective
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.widening import call_widened
 from fedlocal.vectors.trees import Tree, is_present, load_flat_vector, tree_map
 from fedlocal.vectors.trial_noise import draw_noise
@@ -30,7 +30,7 @@ from fedlocal.vectors.trial_noise import draw_noise
 PERTURBATIONS = (0.1, 0.01, 0.001)
 
 
-@comparable()
+@use_full_precision()
 def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, rows: Tensor) -> None:
     """Raise ValueError if the objective's gradient is not that of `backward()` on a copy.
 
@@ -43,9 +43,9 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
         rows: Examples, [B].
     """
     objective = replace(objective, precision="full", l2=0.0)
-    key = torch.tensor(KEY, device=x.device) if objective.random.in_train else ()
+    key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_train else ()
     for noise_std in PERTURBATIONS:
-        generator = torch.Generator().manual_seed(KEY)
+        generator = torch.Generator().manual_seed(TRIAL_SEED)
         perturbed = draw_noise(x, generator).mul_(noise_std).add_(x)
         personal = other_parts.personal
         if is_present(personal):
@@ -58,7 +58,7 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
                 "forward changes the size of one of the buffers"
                 f" {', '.join(objective.layout.buffers.names)}; register it with its final shape"
             )
-        model = _copy_with_values(objective, perturbed, parts)
+        model = _copy_model_with_values(objective, perturbed, parts)
         # Free memory early: a site's memory use peaks in this check.
         del perturbed
         expected = _compute_reference_gradients(objective, model, rows, key)
@@ -79,7 +79,9 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
     epsilon = torch.finfo(x.dtype).eps
     if max(errors.values(), default=0.0) > epsilon**0.5 * scale:
         del gradient, expected, actual, grads
-        epsilon = max(epsilon, _find_epsilon(objective, x, other_parts, Batch(rows, key=key)))
+        epsilon = max(
+            epsilon, _find_gradient_epsilon(objective, x, other_parts, Batch(rows, key=key))
+        )
     for name, error in errors.items():
         if error > epsilon**0.5 * scale:
             raise ValueError(
@@ -89,7 +91,9 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
             )
 
 
-def _find_epsilon(objective: Objective, x: Tensor, parts: LocalParts, batch: Batch) -> float:
+def _find_gradient_epsilon(
+    objective: Objective, x: Tensor, parts: LocalParts, batch: Batch
+) -> float:
     """Return the machine epsilon of the coarsest dtype used in computing the gradient.
 
     Return 0 if the model reads one of its original parameters instead of the values in `x`: a
@@ -113,10 +117,10 @@ def _explain_in_place_error() -> Iterator[None]:
     except RuntimeError as error:
         if "modified inplace" not in str(error):
             raise
-        raise ValueError(f"forward writes to a parameter{NOT_IN_PLACE}") from error
+        raise ValueError(f"forward writes to a parameter{IN_PLACE_ADVICE}") from error
 
 
-def _copy_with_values(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
+def _copy_model_with_values(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
     """Return a copy of the model, loaded with these shared parameters [P] and local parts."""
     model = deep_copy(objective.model)
     layout = objective.layout

@@ -15,8 +15,8 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory
-from fedlocal.objective.layout import WORDS, match_pattern
-from fedlocal.objective.network.model import first_names, select_parameters
+from fedlocal.objective.layout import LAYER_KEYWORDS, match_pattern
+from fedlocal.objective.network.model import map_canonical_names, select_parameters
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.run_warnings import get_logger
 
@@ -25,10 +25,10 @@ log = get_logger(__name__)
 # End of the class names of normalization layers, such as InstanceNorm2d and LlamaRMSNorm.
 _NORM_CLASS = re.compile(r"Norm(Act)?(\dd)?$")
 # Largest number of names in a message.
-_SHOWN = 4
+_MAX_SHOWN_NAMES = 4
 
 
-def check_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> None:
+def check_layer_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> None:
     """Warn if a keyword such as `last_layer` in `frozen` or `personal` selects wrong layers.
 
     Args:
@@ -38,12 +38,12 @@ def check_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> None:
     model = dry_runs[0].model
     find_heads = cache(lambda: [name for one in dry_runs for name in _find_head_parameters(one)])
     for key, patterns in (("frozen", options.frozen), ("personal", options.personal)):
-        for word in filter(WORDS.__contains__, patterns):
-            if not match_pattern(word, first_names(model)):
-                _check_keyword(model, key, patterns, word, find_heads)
+        for word in filter(LAYER_KEYWORDS.__contains__, patterns):
+            if not match_pattern(word, map_canonical_names(model)):
+                _check_layer_keyword(model, key, patterns, word, find_heads)
 
 
-def _check_keyword(
+def _check_layer_keyword(
     model: nn.Module,
     key: str,
     patterns: Sequence[str],
@@ -68,7 +68,7 @@ def _check_keyword(
     if not wrong:
         return
     layers = _format_layer_names(wrong)
-    last = _format_layer_names(WORDS["last_layer"](model))
+    last = _format_layer_names(LAYER_KEYWORDS["last_layer"](model))
     problems = {
         "last_layer": f"selects {last}, the module that was registered last, but not {layers},"
         " which the model's output comes from",
@@ -126,5 +126,5 @@ def _find_norm_parameters(model: nn.Module) -> list[str]:
 def _format_layer_names(parameters: Iterable[str]) -> str:
     """List the parameters' modules; a parameter of the root module is listed by its own name."""
     names = [*dict.fromkeys(name.rpartition(".")[0] or name for name in parameters)]
-    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-    return ", ".join(names[:_SHOWN]) + more
+    more = f" and {len(names) - _MAX_SHOWN_NAMES} more" if len(names) > _MAX_SHOWN_NAMES else ""
+    return ", ".join(names[:_MAX_SHOWN_NAMES]) + more

@@ -7,16 +7,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import KEY, deep_copy
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, deep_copy
 from fedlocal.objective.checks.tolerances import observe_precision
 from fedlocal.objective.layout import is_resized
 from fedlocal.objective.network.forward import Task, call_model
 from fedlocal.objective.network.quantized import find_quantized_layers
 from fedlocal.objective.network.writes import are_identical
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.loss_means import MeanTracker
-from fedlocal.objective.steps.micro_batches import REMEDY, backward_in_micro_batches
+from fedlocal.objective.steps.micro_batches import ACCUMULATE_ADVICE, backward_in_micro_batches
 from fedlocal.objective.widening import call_widened, widen_to_float32
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import seed_globals
@@ -27,7 +27,7 @@ log = get_logger(__name__)
 # Standard deviation of the noise added to the parameters: initially all outputs may be equal.
 PERTURBATION = 0.02
 ACCUMULATION_CHECK = "that accumulate gives the gradient of the whole batch"
-NO_MEAN = (
+NOT_A_MEAN_REASON = (
     "the loss is not a mean over the targets that are not ignored, or the model mixes examples in"
     " train mode"
 )
@@ -57,7 +57,7 @@ def warn_of_different_draws(parts: int, is_checked: bool) -> None:
     )
 
 
-@comparable()
+@use_full_precision()
 @torch.enable_grad()
 def check_micro_batches(
     model: nn.Module, task: Task, loss: Callable[..., Tensor], read: Callable[[], Any], parts: int
@@ -71,16 +71,16 @@ def check_micro_batches(
         read: Returns the same small batch in every call.
         parts: The setting `accumulate`.
     """
-    trial = _Trial(deep_copy(model), task, loss, read)
+    trial = _AccumulationTrial(deep_copy(model), task, loss, read)
     with (
-        seed_globals(KEY),
-        seed_generators(torch.tensor(KEY, device=trial.trained_parameters[0].device)),
+        seed_globals(TRIAL_SEED),
+        seed_generators(torch.tensor(TRIAL_SEED, device=trial.trained_parameters[0].device)),
     ):
-        _check_trial(trial, parts)
+        _run_accumulation_trial(trial, parts)
 
 
 @dataclass(frozen=True)
-class _Trial:
+class _AccumulationTrial:
     """Computes losses and gradients on one batch, with and without gradient accumulation.
 
     Attributes:
@@ -124,9 +124,9 @@ class _Trial:
         return torch.cat([widen_to_float32(one).flatten() for one in grads])
 
 
-def _check_trial(trial: _Trial, parts: int) -> None:
+def _run_accumulation_trial(trial: _AccumulationTrial, parts: int) -> None:
     """Raise ValueError if micro-batches change buffers or the gradient, at perturbed weights."""
-    generator = torch.Generator().manual_seed(KEY)
+    generator = torch.Generator().manual_seed(TRIAL_SEED)
     for parameter in trial.trained_parameters:
         parameter.data.add_(draw_noise(parameter.data, generator), alpha=PERTURBATION)
     before = {name: one.clone() for name, one in trial.model.named_buffers()}
@@ -134,7 +134,9 @@ def _check_trial(trial: _Trial, parts: int) -> None:
     for name, buffer in trial.model.named_buffers():
         old = before.get(name, buffer)
         if not (is_resized(old, buffer) or are_identical(old, buffer)):
-            raise make_accumulation_error(parts, f"each micro-batch would change {name}{REMEDY}")
+            raise make_accumulation_error(
+                parts, f"each micro-batch would change {name}{ACCUMULATE_ADVICE}"
+            )
     if is_random:
         trial.model.eval()
         # In eval mode, 8-bit layers round their inputs, and cuDNN's RNNs have no backward pass.
@@ -144,8 +146,8 @@ def _check_trial(trial: _Trial, parts: int) -> None:
             if isinstance(layer, nn.RNNBase):
                 layer.train().dropout = 0.0
     is_checked = not (is_random and trial.is_random())
-    if is_checked and not _gradients_agree(trial):
-        raise make_accumulation_error(parts, NO_MEAN + REMEDY)
+    if is_checked and not _is_accumulation_exact(trial):
+        raise make_accumulation_error(parts, NOT_A_MEAN_REASON + ACCUMULATE_ADVICE)
     if is_random:
         warn_of_different_draws(parts, is_checked)
     if not trial.has_detectable_mean():
@@ -156,7 +158,7 @@ def _check_trial(trial: _Trial, parts: int) -> None:
         )
 
 
-def _gradients_agree(trial: _Trial) -> bool:
+def _is_accumulation_exact(trial: _AccumulationTrial) -> bool:
     """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
     whole = trial.compute_gradient(1)
     error = (trial.compute_gradient(2) - whole).norm()

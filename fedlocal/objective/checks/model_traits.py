@@ -15,25 +15,25 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import (
-    KEY,
-    NOT_IN_PLACE,
+    IN_PLACE_ADVICE,
+    TRIAL_SEED,
     DryRun,
-    Trial,
+    DryRunResult,
     check_loss_broadcasting,
     deep_copy,
     explain_failure,
 )
 from fedlocal.objective.checks.trial_memory import suppress_failure
-from fedlocal.objective.checks.varying_sums import varies_by_rounding
+from fedlocal.objective.checks.varying_sums import has_only_rounding_noise
 from fedlocal.objective.layout import is_resized
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import compute_checksums, find_changed_parameter, find_frozen
 from fedlocal.objective.network.upcasting import list_computing_dtypes
 from fedlocal.objective.network.writes import are_identical
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.randomness.random_ops import is_keyed
 from fedlocal.objective.randomness.random_source import Randomness
-from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_generators
+from fedlocal.objective.randomness.seeded_random import RandomOperationLog, seed_generators
 from fedlocal.objective.widening import call_widened
 from fedlocal.utils.determinism import use_cudnn_mode
 
@@ -42,7 +42,7 @@ from fedlocal.utils.determinism import use_cudnn_mode
 ATTEMPTS = 3
 
 
-class Traits(NamedTuple):
+class ModelTraits(NamedTuple):
     """The buffers that a model changes, and the random numbers that it or its loss draws.
 
     Attributes:
@@ -61,13 +61,13 @@ class DetachedLoss(ValueError):
     """Raised if the loss of a batch does not depend on any trained parameter."""
 
 
-def inspect(
+def inspect_model(
     model: nn.Module,
     loss: Callable[[Tensor, Tensor], Tensor],
     inputs: Tensor,
     targets: Tensor,
     task: Task | None = None,
-) -> Traits:
+) -> ModelTraits:
     """Detect the traits of a model and a loss by running one batch in train and eval mode.
 
     Args:
@@ -96,7 +96,7 @@ def inspect(
     return outcome
 
 
-def _try_detect_traits(dry_run: DryRun) -> tuple[Traits | ValueError, str]:
+def _try_detect_traits(dry_run: DryRun) -> tuple[ModelTraits | ValueError, str]:
     """Return the traits or the error, and the name of a global RNG that was used, or ""."""
     before = _pickle_global_rng_states()
     try:
@@ -107,7 +107,7 @@ def _try_detect_traits(dry_run: DryRun) -> tuple[Traits | ValueError, str]:
     return outcome, next((name for name in before if before[name] != after[name]), "")
 
 
-def _detect_traits(dry_run: DryRun) -> Traits:
+def _detect_traits(dry_run: DryRun) -> ModelTraits:
     """Validate the model and the loss on copies of the model, and return their traits."""
     model = dry_run.model
     loss = dry_run.loss
@@ -125,8 +125,8 @@ def _detect_traits(dry_run: DryRun) -> Traits:
         )
     _check_graph_leaves(train_run, train_result.loss)
     with (
-        seed_generators(torch.tensor(KEY, device=inputs.device)),
-        DrawingOperations(inputs.device) as backward_log,
+        seed_generators(torch.tensor(TRIAL_SEED, device=inputs.device)),
+        RandomOperationLog(inputs.device) as backward_log,
     ):
         _check_dense_gradients(train_run.compute_gradients(train_result.loss))
     if dry_run.task is None:
@@ -136,7 +136,7 @@ def _detect_traits(dry_run: DryRun) -> Traits:
     del before  # as large as the model
     if dry_run.task is not None:
         # Other batches may take other branches, and eager steps can draw as a plain loop does.
-        return Traits(changed, Randomness(in_train=True, in_eval=True), unkeyed="forward")
+        return ModelTraits(changed, Randomness(in_train=True, in_eval=True), unkeyed="forward")
     eval_result = _try_evaluation(replace(dry_run, model=deep_copy(model).eval()))
     with (
         torch.no_grad(),
@@ -150,10 +150,10 @@ def _detect_traits(dry_run: DryRun) -> Traits:
     random = Randomness(
         in_train=bool(train_result.drawn) or backward_log.has_drawn, in_eval=bool(eval_result.drawn)
     )
-    return Traits(changed, random, unkeyed=next(iter(unkeyed), ""))
+    return ModelTraits(changed, random, unkeyed=next(iter(unkeyed), ""))
 
 
-def _try_evaluation(dry_run: DryRun) -> Trial:
+def _try_evaluation(dry_run: DryRun) -> DryRunResult:
     """Run a model that is in eval mode without gradients; if that fails, run it with gradients.
 
     Gradients are avoided because eval mode turns off gradient checkpointing.
@@ -164,7 +164,7 @@ def _try_evaluation(dry_run: DryRun) -> Trial:
 
 
 # TF32 would turn the last bit of a varying sum into an error in the tenth bit.
-@comparable()
+@use_full_precision()
 @use_cudnn_mode(deterministic=True)
 def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     """Raise ValueError unless calls with the same batch and buffers give the same results.
@@ -179,7 +179,7 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     first, second, _, third = (_repeat_trial(each, before) for each in batches)
     if all(all(map(are_identical, first[:2], again[:2])) for again in (second, third)):
         return
-    if dry_run.inputs.is_cpu or not varies_by_rounding(
+    if dry_run.inputs.is_cpu or not has_only_rounding_noise(
         (first.output.detach(), first.loss.detach()),
         lambda: tuple(one.detach() for one in _repeat_trial(dry_run, before)[:2]),
         lambda: _repeat_trial(other, before),
@@ -193,13 +193,13 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
 
 
 @torch.no_grad()
-def _repeat_trial(dry_run: DryRun, before: dict[str, Tensor]) -> Trial:
+def _repeat_trial(dry_run: DryRun, before: dict[str, Tensor]) -> DryRunResult:
     """Call the model and the loss after restoring the initial buffers."""
-    for name, buffer in _list_buffers(dry_run.model, before):
+    for name, buffer in _list_comparable_buffers(dry_run.model, before):
         buffer.copy_(before[name])
     output, loss, drawn = dry_run.run_model_and_loss()
     # Their graph holds all activations.
-    return Trial(output.detach(), loss.detach(), drawn)
+    return DryRunResult(output.detach(), loss.detach(), drawn)
 
 
 def _check_graph_leaves(dry_run: DryRun, loss: Tensor) -> None:
@@ -257,23 +257,25 @@ def _find_graph_leaves(value: Tensor) -> list[Tensor]:
 def check_frozen_unchanged(model: nn.Module, checksums: dict[str, int]) -> None:
     """Raise ValueError if a call of the model has changed a frozen parameter."""
     if name := find_changed_parameter(model, checksums):
-        raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
+        raise ValueError(f"forward writes to the parameter {name}{IN_PLACE_ADVICE}")
 
 
 def _check_parameters_unchanged(model: nn.Module, before: dict[str, Tensor]) -> None:
     """Raise ValueError if a parameter differs from its copy in `before`."""
     for name, parameter in model.named_parameters():
         if name in before and not torch.equal(parameter.detach(), before[name]):
-            raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
+            raise ValueError(f"forward writes to the parameter {name}{IN_PLACE_ADVICE}")
 
 
 def _find_changed_buffers(model: nn.Module, before: dict[str, Tensor]) -> tuple[str, ...]:
     """Return the names of the buffers that differ from their copies in `before`."""
-    buffers = _list_buffers(model, before)
+    buffers = _list_comparable_buffers(model, before)
     return tuple(name for name, b in buffers if not are_identical(b, before[name]))
 
 
-def _list_buffers(model: nn.Module, before: dict[str, Tensor]) -> list[tuple[str, Tensor]]:
+def _list_comparable_buffers(
+    model: nn.Module, before: dict[str, Tensor]
+) -> list[tuple[str, Tensor]]:
     """Return the named buffers, except any created or resized since the snapshot `before`."""
     return [
         (n, b) for n, b in model.named_buffers() if n in before and not is_resized(before[n], b)

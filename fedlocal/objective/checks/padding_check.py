@@ -32,26 +32,26 @@ from fedlocal.objective.losses import (
 )
 from fedlocal.objective.network.writes import get_writes
 from fedlocal.objective.objective import Objective
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import is_present, leaves
 
 # Losses that are means over examples, provided that they have no weights and ignore no target.
-FUNCTIONS = {
+MEAN_LOSS_FUNCTIONS = {
     cross_entropy, squared_error, F.binary_cross_entropy, F.binary_cross_entropy_with_logits,
     F.cross_entropy, F.huber_loss, F.l1_loss, F.mse_loss, F.nll_loss, F.smooth_l1_loss,
 }  # fmt: skip
-CLASSES = {
+MEAN_LOSS_CLASSES = {
     MAE, MSE, NLL, BinaryCrossEntropy, CrossEntropy, Huber, nn.BCELoss, nn.BCEWithLogitsLoss,
     nn.CrossEntropyLoss, nn.HuberLoss, nn.L1Loss, nn.MSELoss, nn.NLLLoss, nn.SmoothL1Loss,
 }  # fmt: skip
 # Target that torch's classification losses ignore by default.
-IGNORED = -100
+DEFAULT_IGNORE_INDEX = -100
 
 # Standard deviation of the perturbation of the parameters, and its seed: initially all outputs
 # may be equal, which would hide that they depend on each other.
 PERTURBATION = 0.1
-KEY = 7
+PADDING_SEED = 7
 
 
 def is_mean_over_examples(loss: Any, targets: Tensor) -> bool:
@@ -67,16 +67,16 @@ def is_mean_over_examples(loss: Any, targets: Tensor) -> bool:
     """
     if isinstance(loss, nn.Module):
         weighted = any(True for _ in loss.buffers())
-        known = type(loss) in CLASSES and getattr(loss, "reduction", "mean") == "mean"
+        known = type(loss) in MEAN_LOSS_CLASSES and getattr(loss, "reduction", "mean") == "mean"
         if weighted or not known:
             return False
-    elif not any(loss is function for function in FUNCTIONS):
+    elif not any(loss is function for function in MEAN_LOSS_FUNCTIONS):
         return False
     ignored = get_ignore_index(loss)
-    return not has_target_value(targets, IGNORED if ignored is None else ignored)
+    return not has_target_value(targets, DEFAULT_IGNORE_INDEX if ignored is None else ignored)
 
 
-@comparable()
+@use_full_precision()
 @torch.no_grad()
 def padding_is_exact(
     objective: Objective,
@@ -119,24 +119,26 @@ def padding_is_exact(
     batch = Batch(
         torch.from_numpy(rows).to(x.device),
         torch.arange(width, device=x.device) < num_real,
-        key=torch.tensor(KEY, device=x.device) if objective.random.in_train else (),
+        key=torch.tensor(PADDING_SEED, device=x.device) if objective.random.in_train else (),
     )
     # A smaller batch would prove nothing about a model that reads the size of its batch.
     return run_check(
         "that batches of different sizes may be padded; they are not padded",
-        lambda _: _keeps_gradient(objective, x, own, batch, num_real),
+        lambda _: _is_padded_gradient_exact(objective, x, own, batch, num_real),
         fallback=False,
     )
 
 
-def _keeps_gradient(
+def _is_padded_gradient_exact(
     objective: Objective, x: Tensor, local_parts: LocalParts, batch: Batch, num_real: int
 ) -> bool:
     """Return whether a padded batch has the gradient of its first `num_real` examples.
 
     The tolerance of a coarser dtype could hide the effect of padding, which saves only time.
     """
-    noise = PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
+    noise = PERTURBATION * torch.randn(
+        x.shape, generator=torch.Generator().manual_seed(PADDING_SEED)
+    ).to(x)
     full = replace(objective, precision="full")
     padded = full.gradient(x + noise, local_parts, batch)
     unpadded = batch._replace(indices=batch.indices[:num_real], mask=())

@@ -12,27 +12,27 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.tolerances import are_close, differ_by_rounding, observe_precision
+from fedlocal.objective.checks.tolerances import are_close, are_within_rounding, observe_precision
 from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory, suppress_failure
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.vectors.global_rng import seed_globals
 from fedlocal.vectors.trial_noise import draw_noise
 
 # Number of examples whose outputs are compared, and the batch sizes at which they are computed.
 SMALL_BATCH = 8
-WIDTHS = (1, SMALL_BATCH, 128)
+PROBE_BATCH_SIZES = (1, SMALL_BATCH, 128)
 # Largest size of a batch of inputs, and of its outputs.
 MAX_BYTES = 16 << 20
 MAX_OUTPUT_BYTES = 256 << 20
-KEY = 20_261_129
+ROWWISE_SEED = 20_261_129
 # Completes the warning "skipped the check ..." of `run_check`.
 ROWWISE_SUBJECT = "that an output does not depend on the rest of its batch; this is assumed"
 # Attribute of a run's training model that holds the result of `is_separable`.
-_ATTRIBUTE = "_fedlocal_separable"
+_SEPARABLE_ATTRIBUTE = "_fedlocal_separable"
 
 
-@comparable()
+@use_full_precision()
 @torch.no_grad()
 def is_rowwise(
     model: nn.Module, inputs: Tensor, call: Callable[[Tensor], Tensor] | None = None
@@ -46,7 +46,7 @@ def is_rowwise(
     """
     _perturb_parameters(model)
     small_batch = inputs[:SMALL_BATCH]
-    widths = [w for w in WIDTHS if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
+    widths = [w for w in PROBE_BATCH_SIZES if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
     if call is None:
         call = model
     else:
@@ -66,11 +66,11 @@ def is_rowwise(
         return True
     if len(small_batch) < 2:
         return False
-    if not differ_by_rounding(expected, batch_outputs, lambda: call(small_batch.clone())):
+    if not are_within_rounding(expected, batch_outputs, lambda: call(small_batch.clone())):
         return False
     # A coarse dtype's tolerance may hide a weak dependence, which batches of one size still show.
     with suppress_failure():
-        return not mixes_examples(model, inputs[: max(widths)], call, split_outputs.device)
+        return not has_batch_dependence(model, inputs[: max(widths)], call, split_outputs.device)
     return False
 
 
@@ -83,22 +83,25 @@ def is_separable(model: nn.Module, inputs: Tensor) -> bool:
     """
     model = _Unsqueezed(model)
     few = inputs[:SMALL_BATCH]
-    with seed_globals(KEY), seed_generators(torch.tensor(KEY, device="cpu"), inputs.device):
+    with (
+        seed_globals(ROWWISE_SEED),
+        seed_generators(torch.tensor(ROWWISE_SEED, device="cpu"), inputs.device),
+    ):
         try:
             output = model(few.clone())
             if are_close(output, model(few.clone())):
                 return is_rowwise(model, inputs)
             accepts_one = model(few[:1].clone()).shape == output[:1].shape
-            return accepts_one and not mixes_examples(model, few, model, inputs.device)
+            return accepts_one and not has_batch_dependence(model, few, model, inputs.device)
         except Exception as error:
             raise_if_out_of_memory(error)
             # A model may refuse a single example in any way.
             return False
 
 
-@comparable()
+@use_full_precision()
 @torch.no_grad()
-def mixes_examples(
+def has_batch_dependence(
     model: nn.Module, inputs: Tensor, call: Callable[[Tensor], Tensor], device: torch.device
 ) -> bool:
     """Return whether an example's output depends on the rest of its batch, at a fixed seed.
@@ -110,7 +113,10 @@ def mixes_examples(
 
     def call_seeded(*halves: Tensor) -> tuple[Tensor, list[float]]:
         """Return the output, and the next number of each generator."""
-        with seed_globals(KEY), seed_generators(torch.tensor(KEY, device="cpu"), device):
+        with (
+            seed_globals(ROWWISE_SEED),
+            seed_generators(torch.tensor(ROWWISE_SEED, device="cpu"), device),
+        ):
             output = call(torch.cat(halves))
             of_torch = [float(torch.rand((), device=one)) for one in ("cpu", device)]
             return output, [*of_torch, random.random(), np.random.rand()]
@@ -126,12 +132,12 @@ def mixes_examples(
             continue
         pair = doubled.chunk(2)[place], whole.chunk(2)[place]
         calls = partial(call_seeded, *halves), partial(call_seeded, half, half)
-        if not are_close(*pair) and not are_close(*pair, _find_epsilon(*calls)):
+        if not are_close(*pair) and not are_close(*pair, _find_rounding_epsilon(*calls)):
             return True
     return False
 
 
-def _find_epsilon(*calls: Callable[[], object]) -> float:
+def _find_rounding_epsilon(*calls: Callable[[], object]) -> float:
     """Return the epsilon by which two calls may round differently; 0 if they round identically.
 
     Kernels of equal shapes round alike, unless a quantized layer takes its scales from the batch.
@@ -142,12 +148,12 @@ def _find_epsilon(*calls: Callable[[], object]) -> float:
 
 def get_separable(model: nn.Module) -> bool:
     """Return the result of `is_separable` that is stored on a model; False if there is none."""
-    return vars(model).get(_ATTRIBUTE, False)
+    return vars(model).get(_SEPARABLE_ATTRIBUTE, False)
 
 
 def set_separable(model: nn.Module, separable: bool) -> None:
     """Store the result of `is_separable` on a model, since `Objective` cannot gain fields."""
-    vars(model)[_ATTRIBUTE] = separable
+    vars(model)[_SEPARABLE_ATTRIBUTE] = separable
 
 
 def restore_batch_axis(output: Tensor, inputs: Tensor) -> Tensor:
@@ -168,7 +174,7 @@ class _Unsqueezed(nn.Module):
 
 def _perturb_parameters(model: nn.Module) -> None:
     """Add reproducible noise to the trained parameters, in place."""
-    generator = torch.Generator().manual_seed(KEY)
+    generator = torch.Generator().manual_seed(ROWWISE_SEED)
     for p in model.parameters():
         if p.requires_grad:
             p += draw_noise(p, generator).mul_(0.1)

@@ -11,17 +11,17 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.sources import Source, has_own_batches, split_rows
+from fedlocal.data.lazy.sources import Source, is_batched_per_dataset, split_evaluation_rows
 from fedlocal.objective.checks.dry_run import DryRun
 from fedlocal.objective.checks.rowwise_check import (
     ROWWISE_SUBJECT,
     SMALL_BATCH,
+    has_batch_dependence,
     is_rowwise,
-    mixes_examples,
 )
 from fedlocal.objective.checks.tolerances import are_close
 from fedlocal.objective.checks.trial_memory import (
-    cover_examples,
+    cover_with_batches,
     raise_if_out_of_memory,
     run_check,
     suppress_failure,
@@ -31,7 +31,7 @@ from fedlocal.objective.network.forward import Task
 from fedlocal.utils.arrays import IntArray
 
 
-class SetSample(NamedTuple):
+class DatasetSample(NamedTuple):
     """A model's output on the first batch of a dataset, and the dataset's targets.
 
     Attributes:
@@ -53,7 +53,9 @@ class ModelFailure(ValueError):
     """Raised if a model fails to produce an output and targets for a batch."""
 
 
-def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: int) -> SetSample:
+def sample_dataset(
+    task: Task, model: nn.Module, source: Source, size: int, limit: int
+) -> DatasetSample:
     """Run the model on a few batches of a dataset, of `size` examples unless it has a loader.
 
     A batch of more than `limit` examples is computed in parts.
@@ -66,10 +68,10 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: i
     batch_targets = list[Tensor]()
     first = None
     batches = _select_batches(task, source, size)
-    for rows in (one[part] for one in batches for part in cover_examples(len(one), limit)):
+    for rows in (one[part] for one in batches for part in cover_with_batches(len(one), limit)):
         dry_run = DryRun(model, cross_entropy, source.x[rows], source.y[rows], task)
         batch = source.read(rows)
-        tokens = _find_tokens(batch)
+        tokens = _get_first_input(batch)
         try:
             output, targets = dry_run.call_model(batch)
         except ValueError as error:
@@ -77,7 +79,7 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: i
             raise ModelFailure(
                 str((stream and stream.stacking_error) or error)
             ) from error.__cause__
-        first = first or SetSample(output, targets, targets, False, tokens)
+        first = first or DatasetSample(output, targets, targets, False, tokens)
         has_labels = has_labels and targets.equal(source.y[rows].to(targets))
         # The first output shows the axis that `squeeze()` drops in a later batch of one example.
         task = replace(task, output=first.output)
@@ -93,7 +95,7 @@ def count_logits(
 ) -> int:
     """Return the number of logits per example.
 
-    `output` is the output that `sample_set` returned for the other arguments. If it is a scalar
+    `output` is the output that `sample_dataset` returned for the other arguments. If it is a scalar
     loss, the model runs again and the logits inside it are counted.
     """
     rows = _select_batches(task, source, size)[0][:limit]
@@ -118,9 +120,11 @@ class _LogitCounter(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def select_batch(source: Source, size: int, start: int = 0) -> IntArray:
+def select_batch_rows(source: Source, size: int, start: int = 0) -> IntArray:
     """Return the indices of one batch of at most `size` examples, beginning at `start`."""
-    return split_rows(source.x, np.arange(start, min(len(source.x), start + size)), size)[0]
+    return split_evaluation_rows(
+        source.x, np.arange(start, min(len(source.x), start + size)), size
+    )[0]
 
 
 def probe_outputs(task: Task, model: nn.Module, source: Source, start: int) -> Task:
@@ -128,7 +132,7 @@ def probe_outputs(task: Task, model: nn.Module, source: Source, start: int) -> T
 
     The test uses a batch that begins at example `start`, and changes the model's parameters.
     """
-    rows = select_batch(source, SMALL_BATCH, start)
+    rows = select_batch_rows(source, SMALL_BATCH, start)
     probe = partial(_probe_rows, task, model, source)
     return run_check(ROWWISE_SUBJECT, lambda size: probe(rows[:size]), len(rows), 2, fallback=task)
 
@@ -148,7 +152,7 @@ def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) ->
             return task
         if are_close(whole, call(ids)):
             return replace(task, is_rowwise=is_rowwise(model, ids, call))
-        is_mixed = mixes_examples(model, ids, call, whole.device)
+        is_mixed = has_batch_dependence(model, ids, call, whole.device)
         return replace(task, is_rowwise=not is_mixed, is_random=True)
     return task
 
@@ -159,20 +163,20 @@ def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
     labels = source.y
     is_collated = isinstance(source.x, CollatedInputs)
     if task.forward is None and not is_collated:
-        return [select_batch(source, size)]
+        return [select_batch_rows(source, size)]
     rows = [0, len(x) // 2, len(x) - 1]
     rows += [int(labels.argmin()), int(labels.argmax())] if labels.dim() == 1 else []
     if isinstance(x, CollatedInputs) and x.stream.stacking_error:
         rows += x.stream.examples.starts[:-1].tolist()
-    batches = split_rows(x, np.arange(len(x)), size)
+    batches = split_evaluation_rows(x, np.arange(len(x)), size)
     batch_numbers = np.searchsorted([batch[0] for batch in batches], rows, side="right") - 1
-    if size > 1 and len(batches[-1]) == 1 and not has_own_batches(x):
+    if size > 1 and len(batches[-1]) == 1 and not is_batched_per_dataset(x):
         # A model that normalizes over its batch refuses one example, and never gets it in the run.
         batches[-1] = np.arange(len(x))[-2:]
     return [batches[index] for index in np.unique(batch_numbers)]
 
 
-def _find_tokens(batch: Any) -> Any:
+def _get_first_input(batch: Any) -> Any:
     """Return the first input of a batch, or its `input_ids` if that input is a mapping."""
     first = batch[0] if isinstance(batch, tuple | list) and batch else batch
     return first.get("input_ids") if isinstance(first, Mapping) else first

@@ -14,14 +14,14 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.checks.trial_memory import suppress_failure
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.utils.torch_private import OperationMode, is_view_operation
 
 # Relative spacing of activations in 8 bits. Weights in fewer bits are the same in every call.
 QUANTIZED_EPSILON = 2.0**-7
-_QUANTIZED = re.compile("quantize|bitsandbytes|int[48]|_int_mm")
+_QUANTIZED_OPERATIONS = re.compile("quantize|bitsandbytes|int[48]|_int_mm")
 # Operations that round nothing, such as those that read parameters stored in `frozen_dtype`.
-_EXACT = re.compile(r"embedding|index|index_select|gather|clone|new_\w+|\w+_like")
+_EXACT_OPERATIONS = re.compile(r"embedding|index|index_select|gather|clone|new_\w+|\w+_like")
 _CUDNN: Any = torch.backends.cudnn
 
 
@@ -47,7 +47,9 @@ class PrecisionLog(OperationMode):
         result = operation(*args, **(kwargs or {}))
         name = operation.__name__.partition(".")[0]
         reads_numbers = any(one.is_floating_point() for one in list_tensors(args))
-        rounds = reads_numbers and not (is_view_operation(operation) or _EXACT.fullmatch(name))
+        rounds = reads_numbers and not (
+            is_view_operation(operation) or _EXACT_OPERATIONS.fullmatch(name)
+        )
         for tensor in list_tensors(result):
             if not tensor.is_nested:
                 self.shapes.append(tensor.shape)
@@ -71,7 +73,7 @@ class PrecisionLog(OperationMode):
 
 def is_quantized_operation(operation: Any) -> bool:
     """Return whether an operation is a kernel of a quantized layer, whose dtypes are hidden."""
-    return bool(_QUANTIZED.search(str(operation)))
+    return bool(_QUANTIZED_OPERATIONS.search(str(operation)))
 
 
 def list_tensors(value: Any) -> list[Tensor]:
@@ -81,7 +83,7 @@ def list_tensors(value: Any) -> list[Tensor]:
     return [value] if isinstance(value, Tensor) else []
 
 
-@comparable()
+@use_full_precision()
 def observe_precision(call: Callable[[], object]) -> PrecisionLog:
     """Run a function, and return the precision of its operations up to the first failure."""
     observed = PrecisionLog()
@@ -102,7 +104,7 @@ def are_close(a: Tensor, b: Tensor, epsilon: float = 0.0) -> bool:
     return bool(((a - b).abs() <= allowed).all())
 
 
-def differ_by_rounding(
+def are_within_rounding(
     actual: Iterable[Tensor], expected: Iterable[Tensor], call: Callable[[], object]
 ) -> bool:
     """Return whether tensors agree pairwise, at the lowest precision that `call` computes in."""

@@ -9,9 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients, are_all_remote
-from fedlocal.objective.checks.rowwise_check import WIDTHS
-from fedlocal.objective.checks.trial_memory import limit_forward_trial, limit_gradient_trial
-from fedlocal.objective.network.evaluation_state import has_only_known_code
+from fedlocal.objective.checks.rowwise_check import PROBE_BATCH_SIZES
+from fedlocal.objective.checks.trial_memory import (
+    compute_forward_trial_limit,
+    compute_gradient_trial_limit,
+)
+from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.objective.network.memory_options import describe_memory_options
 from fedlocal.objective.network.variables import select_third_party
 from fedlocal.objective.steps.trimming import Trimming
@@ -60,8 +63,8 @@ def choose_trial_sizes(
     count = count_trial_examples(accumulate, model, batch if is_known else NUM_TRIAL_EXAMPLES)
     if has_task:
         count = min(count_trial_examples(accumulate, model), batch)
-    size = min(count, limit_gradient_trial(batch))
-    covered = size if is_known and has_only_known_code(model) else count
+    size = min(count, compute_gradient_trial_limit(batch))
+    covered = size if is_known and has_only_builtin_layers(model) else count
     return TrialSizes(count, size, covered, 1 if batch <= accumulate else 2)
 
 
@@ -80,12 +83,14 @@ def count_trial_examples(accumulate: int, model: nn.Module, batch: int = NUM_TRI
     if accumulate > 1 or describe_memory_options(model):
         return _FEWEST_TRIAL_EXAMPLES
     # A user's layer may branch on its examples, or on their number.
-    if sum(map(Tensor.numel, model.parameters())) < _LARGE_MODEL or not has_only_known_code(model):
+    if sum(map(Tensor.numel, model.parameters())) < _LARGE_MODEL or not has_only_builtin_layers(
+        model
+    ):
         return NUM_TRIAL_EXAMPLES
-    return min(limit_gradient_trial(batch), NUM_TRIAL_EXAMPLES)
+    return min(compute_gradient_trial_limit(batch), NUM_TRIAL_EXAMPLES)
 
 
-def spread_examples(clients: Clients, count: int) -> IntArray:
+def select_spread_examples(clients: Clients, count: int) -> IntArray:
     """Return `count` example indices spread over local clients; one client's may be alike."""
     chunks = [chunk for k in clients.present for chunk in clients.chunks[k]]
     indices = np.concatenate(chunks or [np.zeros(1, int)])
@@ -101,7 +106,7 @@ def select_diverse_batch(clients: Clients, count: int) -> IntArray:
     """Return at most `count` examples of one client in this process, with different labels."""
     candidates = clients.present[:_COMPARED_CLIENTS].tolist()
     if not candidates:
-        return spread_examples(clients, count)
+        return select_spread_examples(clients, count)
 
     def read_labels(client: int) -> Any:
         rows = clients.examples(client).astype(np.int64)
@@ -113,7 +118,7 @@ def select_diverse_batch(clients: Clients, count: int) -> IntArray:
     return rows[np.linspace(0, len(rows) - 1, count).astype(int)].astype(np.int64)
 
 
-def iterate_probes(
+def iterate_probe_batches(
     clients: Clients,
     read_examples: Callable[[IntArray], tuple[Tensor, Tensor]],
     model: nn.Module,
@@ -127,10 +132,10 @@ def iterate_probes(
         model: The model; it gets fewer examples if it is configured to save memory.
         batch_size: The batch size of evaluations.
     """
-    count = NUM_TRIAL_EXAMPLES if describe_memory_options(model) else max(WIDTHS)
-    size = min(count, limit_forward_trial(batch_size))
+    count = NUM_TRIAL_EXAMPLES if describe_memory_options(model) else max(PROBE_BATCH_SIZES)
+    size = min(count, compute_forward_trial_limit(batch_size))
     if are_all_remote(clients.here):
-        yield draw_stand_ins(*read_examples(np.zeros(size, int)))[0]
+        yield draw_placeholder_examples(*read_examples(np.zeros(size, int)))[0]
         return
     rows = np.arange(min(len(clients.x), count))
     if clients.here is not None:
@@ -140,7 +145,7 @@ def iterate_probes(
     yield from (read_examples(column.copy())[0] for column in places.T)
 
 
-def draw_stand_ins(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+def draw_placeholder_examples(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Return random inputs like `x`, and the targets `y`, in place of remote examples.
 
     Zeros could hide buffer changes. Integer inputs are returned unchanged.

@@ -14,28 +14,30 @@ _Result = TypeVar("_Result")
 _Fallback = TypeVar("_Fallback")
 
 
-def limit_gradient_trial(batch_size: int) -> int:
+def compute_gradient_trial_limit(batch_size: int) -> int:
     """Return the largest batch size of a trial with gradients, given the run's batch size."""
     # A trial also takes one example less, and a model may refuse less than the run's batch.
     return max(3, batch_size + 1)
 
 
-def limit_forward_trial(evaluation_size: int) -> int:
+def compute_forward_trial_limit(evaluation_size: int) -> int:
     """Return the largest batch size of a trial without gradients, given that of evaluations."""
     return max(8, evaluation_size)
 
 
-def cover_examples(count: int, size: int) -> list[slice]:
+def cover_with_batches(count: int, size: int) -> list[slice]:
     """Return slices of `size` examples that cover `count` examples; the last two may overlap.
 
-    >>> ["abcdefgh"[rows] for rows in cover_examples(8, 3)]
+    >>> ["abcdefgh"[rows] for rows in cover_with_batches(8, 3)]
     ['abc', 'def', 'fgh']
     """
     last = max(0, count - size)
     return [slice(start, start + size) for start in (*range(0, last, size), last)]
 
 
-def retry_smaller(trial: Callable[[int], _Result], size: int, least: int = 1) -> _Result:
+def retry_with_smaller_batches(
+    trial: Callable[[int], _Result], size: int, least: int = 1
+) -> _Result:
     """Return `trial(size)`; when out of memory, retry with powers of two down to `least`.
 
     Raises:
@@ -77,14 +79,14 @@ def run_check(
         fallback: The result if the check is skipped.
     """
     try:
-        return retry_smaller(trial, size, least)
+        return retry_with_smaller_batches(trial, size, least)
     except MemoryError:
         log.warning("not enough memory: skipped the check %s", subject)
         return fallback
 
 
 def raise_if_out_of_memory(error: Exception) -> None:
-    """Re-raise an out-of-memory error for `retry_smaller`; it says nothing about the model."""
+    """Re-raise an out-of-memory error for `retry_with_smaller_batches`; it says nothing about the model."""
     if is_out_of_memory(error):
         raise error
 

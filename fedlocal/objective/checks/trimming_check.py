@@ -2,7 +2,7 @@
 
 The loss must be known to leave out ignored targets. The model must give equal outputs in a trial,
 and its backward pass must not read the padding. The trial reads no example, so a server and its
-nodes come to the same result. `reads_padding` then tries the padding tokens of the data.
+nodes come to the same result. `is_sensitive_to_padding` then tries the padding tokens of the data.
 """
 
 from collections.abc import Callable, Iterable
@@ -12,14 +12,14 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.windows.lazy_windows import LazyWindows
-from fedlocal.objective.checks.dry_run import KEY, deep_copy
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, deep_copy
 from fedlocal.objective.checks.trial_memory import (
     raise_if_out_of_memory,
     run_check,
     suppress_failure,
 )
-from fedlocal.objective.precision import comparable
-from fedlocal.objective.randomness.keyed_random import Keyed
+from fedlocal.objective.precision import use_full_precision
+from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.target_weights import find_padding_target
 from fedlocal.objective.steps.trimming import Trimming
@@ -28,7 +28,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # The first prime after each power of two; `TrimmedStream` explains why they are primes.
-LENGTHS = (17, 37, 67, 131, 257, 521, 1031, 2053, 4099, 8209, 16411)
+BUCKET_LENGTHS = (17, 37, 67, 131, 257, 521, 1031, 2053, 4099, 8209, 16411)
 # Standard deviation of the noise on the trained parameters: a layer that is initialized to zero
 # would hide its dependence on the padding.
 _PERTURBATION = 0.02
@@ -40,7 +40,7 @@ _SUBJECT = "that padding may be trimmed; it is not trimmed"
 _NOT_TRIMMED = "padding is not trimmed: the model's outputs or gradients depend on it"
 
 
-def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming | None:
+def detect_trimming(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming | None:
     """Return the lengths to which padded sequences can safely be trimmed; None if none.
 
     Args:
@@ -51,7 +51,7 @@ def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming |
     """
     are_tokens = x.dim() == 2 and x.shape == y.shape and x.dtype in (torch.int32, torch.int64)
     ignored = find_padding_target(loss, y) if are_tokens else None
-    if ignored is None or x.shape[1] <= LENGTHS[0]:
+    if ignored is None or x.shape[1] <= BUCKET_LENGTHS[0]:
         return None
 
     def find_lengths(size: int) -> tuple[int, ...]:
@@ -67,16 +67,16 @@ def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming |
     return Trimming(lengths, x.shape[1], ignored) if lengths else None
 
 
-@comparable()
+@use_full_precision()
 @torch.no_grad()
-def reads_padding(
+def is_sensitive_to_padding(
     model: nn.Module, trimming: Trimming, sets: Iterable[tuple[Tensor, Tensor]]
 ) -> bool:
     """Return whether a model's outputs depend on the datasets' most frequent padding tokens.
 
     Args:
         model: The model; it is not changed.
-        trimming: The result of `trimming_of`.
+        trimming: The result of `detect_trimming`.
         sets: Inputs and targets [n, context] of each set that the run trains on or evaluates.
     """
     last_tokens = torch.cat([_find_padding_tokens(x, y, trimming.ignored) for x, y in sets])
@@ -86,10 +86,12 @@ def reads_padding(
     length = trimming.lengths[0]
     ending = padding[counts.argsort(descending=True, stable=True)][: length // 2]
     tokens = _draw_tokens(model, last_tokens.new_empty(2, length))
-    return run_check(_SUBJECT, lambda _: _depends_on_ending(model, tokens, ending), fallback=True)
+    return run_check(
+        _SUBJECT, lambda _: _is_sensitive_to_ending(model, tokens, ending), fallback=True
+    )
 
 
-def _depends_on_ending(model: nn.Module, tokens: Tensor, ending: Tensor) -> bool:
+def _is_sensitive_to_ending(model: nn.Module, tokens: Tensor, ending: Tensor) -> bool:
     """Return whether earlier outputs change, or the model fails, if sequences end in `ending`."""
     model = _copy_with_noise(model)
     # The run reports a model that fails on its own padding.
@@ -113,7 +115,7 @@ def _find_padding_tokens(x: Tensor, y: Tensor, ignored: int) -> Tensor:
 def _copy_with_noise(model: nn.Module) -> nn.Module:
     """Return a copy of a model with noise on its trained parameters."""
     model = deep_copy(model)
-    generator = torch.Generator().manual_seed(KEY)
+    generator = torch.Generator().manual_seed(TRIAL_SEED)
     for parameter in model.parameters():
         if parameter.requires_grad:
             shape = parameter.shape
@@ -129,7 +131,9 @@ def _draw_tokens(model: nn.Module, like: Tensor) -> Tensor:
     """
     layers = sorted(_list_embeddings(model), key=lambda layer: layer.num_embeddings)
     count = max(2, layers[0].num_embeddings) if layers else 2
-    tokens = torch.randint(count, (2, like.shape[1]), generator=torch.Generator().manual_seed(KEY))
+    tokens = torch.randint(
+        count, (2, like.shape[1]), generator=torch.Generator().manual_seed(TRIAL_SEED)
+    )
     tokens[0, -1] = 0
     tokens[1, -1] = (layers[-1].padding_idx or 0) if layers else 0
     return tokens.to(like.device, like.dtype)
@@ -139,26 +143,26 @@ def _list_embeddings(model: nn.Module) -> list[nn.Embedding]:
     return [layer for layer in model.modules() if isinstance(layer, nn.Embedding)]
 
 
-@comparable()
+@use_full_precision()
 @torch.no_grad()
 def _find_safe_lengths(
     model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor, size: int
 ) -> tuple[int, ...]:
     """Return the lengths at which trimming keeps the outputs equal; this modifies the model."""
-    lengths = [length for length in LENGTHS if length < tokens.shape[1]]
+    lengths = [length for length in BUCKET_LENGTHS if length < tokens.shape[1]]
     # Two examples in train mode: the dropout mask of the second depends on the first one's length.
     for training, inputs in ((False, tokens[:1]), (True, tokens[:size])):
         model.train(training)
         if not lengths or not _is_causal(model, tokens[:, : lengths[0]]):
             return ()
-        whole = _output(model, inputs)
+        whole = _compute_seeded_output(model, inputs)
         lengths = [each for each in lengths if _matches_untrimmed(model, loss, inputs, each, whole)]
-    if lengths and _backward_reads_padding(model, tokens[:1, : lengths[0]]):
+    if lengths and _is_gradient_sensitive_to_padding(model, tokens[:1, : lengths[0]]):
         return ()
     return tuple(lengths)
 
 
-def _backward_reads_padding(model: nn.Module, tokens: Tensor) -> bool:
+def _is_gradient_sensitive_to_padding(model: nn.Module, tokens: Tensor) -> bool:
     """Return whether positions that the loss leaves out may change the gradient.
 
     An embedding may divide its gradient by the frequency of each token. A mixture of experts may
@@ -171,17 +175,17 @@ def _backward_reads_padding(model: nn.Module, tokens: Tensor) -> bool:
         return True
     model.zero_grad()
     # Activation checkpointing draws random numbers in the backward pass.
-    with torch.enable_grad(), seed_generators(torch.tensor(KEY, device=tokens.device)):
-        output = _output(model, tokens)
+    with torch.enable_grad(), seed_generators(torch.tensor(TRIAL_SEED, device=tokens.device)):
+        output = _compute_seeded_output(model, tokens)
         output.backward(torch.zeros_like(output))
     return any(each.grad.to_dense().any() for each in model.parameters() if each.grad is not None)
 
 
-def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:
+def _compute_seeded_output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:
     """Compute the output at a fixed seed; `context` is the untrimmed length of trimmed inputs."""
-    key = torch.tensor(KEY, device=inputs.device)
+    key = torch.tensor(TRIAL_SEED, device=inputs.device)
     lengths = None if context is None else (inputs.shape[1], context)
-    with seed_generators(key), Keyed(key, lengths):
+    with seed_generators(key), KeyedRandomMode(key, lengths):
         return model(inputs.clone())
 
 
@@ -195,7 +199,7 @@ def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -
     other = torch.cat([tokens[:, : length // 2], tokens.flip(0)[:, length // 2 :]], 1)
     if ending is not None:
         other[:, -len(ending) :] = ending
-    changed = _output(model, tokens) != _output(model, other)
+    changed = _compute_seeded_output(model, tokens) != _compute_seeded_output(model, other)
     # Classes are along the last axis or, as in torch, along the second.
     return not changed.narrow(1 if changed.shape[1] == length else 2, 0, length // 2).any()
 
@@ -208,7 +212,7 @@ def _matches_untrimmed(
     The loss must also accept the shape of the trimmed output.
     """
     try:
-        output = _output(model, inputs[:, :length], inputs.shape[1])
+        output = _compute_seeded_output(model, inputs[:, :length], inputs.shape[1])
         loss(output, torch.zeros_like(inputs[:, :length], dtype=torch.int64))
     except Exception as error:
         raise_if_out_of_memory(error)

@@ -21,7 +21,7 @@ _MARGIN = 4
 _Outcome = tuple[Tensor, ...]
 
 
-def varies_by_rounding(
+def has_only_rounding_noise(
     initial: _Outcome,
     call: Callable[[], _Outcome],
     call_other: Callable[[], object],

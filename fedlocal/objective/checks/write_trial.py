@@ -13,19 +13,23 @@ from torch import Tensor, nn
 
 from fedlocal.data.lazy.structures import iterate_values
 from fedlocal.objective.checks.access_log import AccessLog, ConversionLog, find_storage
-from fedlocal.objective.checks.dry_run import KEY, DryRun, deep_copy
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, DryRun, deep_copy
 from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory
 from fedlocal.objective.layout import is_resized
-from fedlocal.objective.network.attributes import list_assigned, omit_metric_state, read_attributes
-from fedlocal.objective.network.evaluation_state import has_only_known_code
+from fedlocal.objective.network.attributes import (
+    list_changed_attributes,
+    omit_metric_state,
+    read_attributes,
+)
+from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.objective.network.forward import call_model
 from fedlocal.objective.network.writes import Writes, are_identical, strip_subscripts
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.widening import call_widened
 
 # Limits for a model that writes conditionally: extra calls, and extra calls times parameters.
-_LATER_CALLS = 128
-_LATER_WORK = 1 << 26
+_MAX_EXTRA_CALLS = 128
+_MAX_EXTRA_WORK = 1 << 26
 
 
 def find_writes(dry_run: DryRun, changed: Collection[str]) -> Writes:
@@ -35,10 +39,10 @@ def find_writes(dry_run: DryRun, changed: Collection[str]) -> Writes:
     call.
     """
     names = [name for name, _ in dry_run.model.named_buffers()]
-    if has_only_known_code(dry_run.model) and len(changed) == len(names):
+    if has_only_builtin_layers(dry_run.model) and len(changed) == len(names):
         return Writes(buffers=tuple(names))
     try:
-        return _log_writes(dry_run, changed, len(names))
+        return _observe_writes(dry_run, changed, len(names))
     except (RuntimeError, ValueError) as error:
         raise_if_out_of_memory(error)
         # Some kinds of tensors have no storage to log.
@@ -52,39 +56,39 @@ def assume_writes(changed: Collection[str]) -> Writes:
 
 def merge_writes(writes: Sequence[Writes], model: nn.Module) -> Writes:
     """Merge the `Writes` found on several batches; buffers are listed in the model's order."""
-    buffers = _join_names(one.buffers for one in writes)
+    buffers = _merge_names(one.buffers for one in writes)
     return Writes(
         buffers=tuple(name for name, _ in model.named_buffers() if name in buffers),
-        late_buffers=_join_names(one.late_buffers for one in writes),
-        backward_buffers=_join_names(one.backward_buffers for one in writes),
-        parameters=_join_names(one.parameters for one in writes),
-        untraceable=_join_names(one.untraceable for one in writes),
-        attributes=_join_names(one.attributes for one in writes),
+        late_buffers=_merge_names(one.late_buffers for one in writes),
+        backward_buffers=_merge_names(one.backward_buffers for one in writes),
+        parameters=_merge_names(one.parameters for one in writes),
+        untraceable=_merge_names(one.untraceable for one in writes),
+        attributes=_merge_names(one.attributes for one in writes),
         unused=tuple(
             name for name in writes[0].unused if all(name in one.unused for one in writes)
         ),
         is_conditional=any(one.is_conditional for one in writes),
-        exempt={*_join_names(one.exempt for one in writes)},
+        exempt={*_merge_names(one.exempt for one in writes)},
     )
 
 
-def _join_names(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:
+def _merge_names(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:
     """Return the distinct names of all groups, in the order of their first occurrence."""
     return tuple(dict.fromkeys(chain.from_iterable(groups)))
 
 
-def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> Writes:
+def _observe_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> Writes:
     """Run forward and backward passes on a copy of the model, and return what they modify."""
     trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed)
     initial = read_attributes(trial.model)
     attributes = trial.find_stateful_attributes()
-    changed_paths = list_assigned(initial, read_attributes(trial.model))
+    changed_paths = list_changed_attributes(initial, read_attributes(trial.model))
     is_conditional = bool(attributes) or trial.conversions.has_read_values
     size = sum(one.numel() for one in trial.model.parameters())
-    extra_calls = min(_LATER_CALLS, _LATER_WORK // max(size, 1)) if is_conditional else 0
+    extra_calls = min(_MAX_EXTRA_CALLS, _MAX_EXTRA_WORK // max(size, 1)) if is_conditional else 0
     for call in range(extra_calls):
         if len(trial.list_changing_buffers()) < num_buffers:
-            trial.run_forward_backward(KEY + call)
+            trial.run_forward_backward(TRIAL_SEED + call)
     buffers = trial.list_changing_buffers()
     written = {n: one for n, one in dry_run.model.named_parameters() if n in trial.written}
     return Writes(
@@ -130,7 +134,7 @@ class _WriteTrial:
         self.assigned = set[str]()
         self.unused = set[str]()
 
-    def run_forward_backward(self, key: int = KEY, rows: slice = slice(None)) -> None:
+    def run_forward_backward(self, key: int = TRIAL_SEED, rows: slice = slice(None)) -> None:
         """Run a forward and a backward pass on these examples, with the random seed `key`."""
         run = self._dry_run
         log = self._log
@@ -166,19 +170,21 @@ class _WriteTrial:
             for path, one in first.items()
             if isinstance(one, Tensor) and (path in self.written or one is not initial.get(path))
         }
-        if not written_tensors and not _list_changes(initial, first):
+        if not written_tensors and not _list_non_tensor_changes(initial, first):
             return ()
         self._log.read.clear()
         self.run_forward_backward()
         second = self._read_attributes()
         log = self._log
-        state = _list_changes(first, second)
+        state = _list_non_tensor_changes(first, second)
         for path, (storage, value) in written_tensors.items():
             current = second.get(path)
             is_same = isinstance(current, Tensor) and are_identical(current, value)
             if storage in log.read and (storage in log.varying or not is_same):
                 state.append(path)
-        numbers = [one for one in _list_changes(initial, first) if isinstance(first[one], float)]
+        numbers = [
+            one for one in _list_non_tensor_changes(initial, first) if isinstance(first[one], float)
+        ]
         if numbers and self.conversions.has_read_values:
             # A number that other examples leave as it is was measured on the first batch.
             self.run_forward_backward(rows=slice(self._dry_run.smaller_batch_size))
@@ -201,7 +207,7 @@ class _WriteTrial:
         modes = [(layer, layer.training) for layer in self.model.modules()]
         batch = self._read_batch(slice(None))
         log.read.clear()
-        with seed_generators(torch.tensor(KEY, device=inputs.device)), log:
+        with seed_generators(torch.tensor(TRIAL_SEED, device=inputs.device)), log:
             call_model(self._dry_run.task, self.model.eval(), batch)
         for layer, training in modes:
             layer.training = training
@@ -254,6 +260,8 @@ class _WriteTrial:
         return written
 
 
-def _list_changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+def _list_non_tensor_changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
     """Return the paths of the values, other than tensors, that are new or differ."""
-    return [path for path in list_assigned(before, after) if not torch.is_tensor(after[path])]
+    return [
+        path for path in list_changed_attributes(before, after) if not torch.is_tensor(after[path])
+    ]

@@ -11,14 +11,14 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedlocal.utils.torch_private import tensor_dicts
+from fedlocal.utils.torch_private import get_tensor_dicts
 
 _LIBRARIES = {"fedlocal", "peft", "timm", "torch", "torchvision", "transformers"}
 _CONTAINERS = dict | list | deque | set
 # Values inside one attribute, and levels of nesting, that are read.
-_ITEMS = 1024
-_LEVELS = 6
-_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
+_MAX_ITEMS = 1024
+_MAX_DEPTH = 6
+_BASE_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
 def is_library(module_name: str) -> bool:
@@ -38,7 +38,7 @@ def read_attributes(model: nn.Module) -> dict[str, Any]:
     return {path: _summarize_value(value) for path, value in _walk_model(model)}
 
 
-def list_assigned(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+def list_changed_attributes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
     """Return the paths whose tensor or value differs between two `read_attributes` snapshots."""
     pairs = ((path, before.get(path), one) for path, one in after.items())
     return [
@@ -73,7 +73,7 @@ def restore_attributes(model: nn.Module) -> Iterator[None]:
     """On exit, undo changes to a model's attributes and containers, without tensor operations."""
     values = [*model.modules(), *(value for _, value in _walk_model(model))]
     holders: list[Any] = [vars(one) if _has_attributes(one) else one for one in values]
-    holders += [held for module in model.modules() for held in tensor_dicts(module)]
+    holders += [held for module in model.modules() for held in get_tensor_dicts(module)]
     saved = [(one, _list_items(one)) for one in holders if isinstance(one, _CONTAINERS)]
     try:
         yield
@@ -106,9 +106,9 @@ def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
         classes = [kind for kind in type(module).__mro__ if not is_library(kind.__module__)]
         for owner in (*reversed(classes), module):
             for name, value in vars(owner).items():
-                if name not in _OF_EVERY_MODULE and not name.startswith("__"):
+                if name not in _BASE_MODULE_ATTRIBUTES and not name.startswith("__"):
                     path = f"{place}.{name}".removeprefix(".")
-                    yield from islice(_walk_value(path, value, seen, _LEVELS), _ITEMS)
+                    yield from islice(_walk_value(path, value, seen, _MAX_DEPTH), _MAX_ITEMS)
 
 
 def _walk_value(path: str, value: Any, seen: set[int], levels: int) -> Iterator[tuple[str, Any]]:

@@ -14,10 +14,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import KEY
+from fedlocal.objective.checks.dry_run import TRIAL_SEED
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.network.frozen import WriteBarrier, find_frozen, share_frozen
-from fedlocal.objective.network.quantized import alias_quantized
+from fedlocal.objective.network.frozen import WriteBarrier, copy_sharing_frozen, find_frozen
+from fedlocal.objective.network.quantized import make_quantized_memo
 from fedlocal.objective.objective import Objective
 from fedlocal.utils.torch_private import has_forward_hook
 from fedlocal.vectors.trees import ParamSpec, Tree, leaves, tree_map
@@ -53,14 +53,16 @@ def isolate_evaluations(
         local_parts: The initial personal parameters and buffers.
         inputs: Some examples in the format of `objective.x`, [B, ...].
     """
-    if has_only_known_code(objective.evaluated) or _is_stateless(objective, x, local_parts, inputs):
+    if has_only_builtin_layers(objective.evaluated) or _is_stateless(
+        objective, x, local_parts, inputs
+    ):
         return objective
     return CopyingObjective(
         **{each.name: getattr(objective, each.name) for each in fields(objective)}
     )
 
 
-def has_only_known_code(model: nn.Module) -> bool:
+def has_only_builtin_layers(model: nn.Module) -> bool:
     """Return whether all layers are torch's or fedlocal's, which keep no state in attributes."""
     return all(
         type(layer).__module__.startswith(("torch.nn.modules.", "fedlocal.models."))
@@ -73,13 +75,13 @@ def has_only_known_code(model: nn.Module) -> bool:
 def copy_modules(model: nn.Module) -> nn.Module:
     """Return a copy of a model that shares only its parameters; `forward` may write to buffers."""
     memo = {id(parameter): parameter for parameter in model.parameters()}
-    copied = deepcopy(model, memo | alias_quantized(model.parameters()))
-    with training_mode(copied):
+    copied = deepcopy(model, memo | make_quantized_memo(model.parameters()))
+    with use_train_mode(copied):
         return copied
 
 
 @contextmanager
-def training_mode(model: nn.Module) -> Iterator[None]:
+def use_train_mode(model: nn.Module) -> Iterator[None]:
     """Call `train()`, and restore the modes after the block, in which parameters may be replaced.
 
     By convention `train()` clears the caches of eval mode, and `eval()` may fill them again.
@@ -96,7 +98,7 @@ def training_mode(model: nn.Module) -> Iterator[None]:
 def alias_to_vector(model: nn.Module, spec: ParamSpec, x: Tensor) -> None:
     """Make a model's parameters views of the vector [P] of their values, which saves a copy."""
     # A GPU's kernels may need aligned weights, and a custom `train()` may write to parameters.
-    if not x.is_cpu or _overrides_train(model):
+    if not x.is_cpu or _has_custom_train_method(model):
         return
     parameters = dict(model.named_parameters())
     for name, view in spec.named(x).items():
@@ -105,7 +107,7 @@ def alias_to_vector(model: nn.Module, spec: ParamSpec, x: Tensor) -> None:
             one.data = view
 
 
-def _overrides_train(model: nn.Module) -> bool:
+def _has_custom_train_method(model: nn.Module) -> bool:
     """Return whether any layer overrides `nn.Module.train`."""
     return any(type(layer).train is not nn.Module.train for layer in model.modules())
 
@@ -115,11 +117,11 @@ def _evaluate_copy(
 ) -> Tensor:
     """Compute the output on a copy of the model that enters eval mode after it gets the weights."""
     model = copy_modules(objective.evaluated)
-    if _overrides_train(model):
+    if _has_custom_train_method(model):
         # The model has the tensors only during its call, and its `eval()` may write to them.
         x, local_parts = tree_map(torch.clone, (x, local_parts))
         modes = ExitStack()
-        modes.enter_context(training_mode(model))
+        modes.enter_context(use_train_mode(model))
         model.register_forward_pre_hook(lambda *_: modes.close(), prepend=True)
     return Objective.output(replace(objective, evaluated=model), x, local_parts, *arguments)
 
@@ -127,9 +129,9 @@ def _evaluate_copy(
 @torch.no_grad()
 def check_mode_switch(model: nn.Module) -> None:
     """Raise ValueError if `eval()` changes a frozen parameter, which all copies share."""
-    if not _overrides_train(model) or not (frozen := find_frozen(model)):
+    if not _has_custom_train_method(model) or not (frozen := find_frozen(model)):
         return
-    trial = share_frozen(model)
+    trial = copy_sharing_frozen(model)
     copies = find_frozen(trial)
     with WriteBarrier(trial) as barrier:
         trial.train()
@@ -151,10 +153,10 @@ def _is_stateless(objective: Objective, x: Tensor, local_parts: LocalParts, inpu
 
     If the check fails to run, the model is treated as stateful: copying it costs only time.
     """
-    key = torch.tensor(KEY, device=x.device) if objective.random.in_eval else ()
+    key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_eval else ()
     x, local_parts = tree_map(torch.clone, (x, local_parts))
     used = replace(objective, evaluated=copy_modules(objective.evaluated))
-    generator = torch.Generator().manual_seed(KEY)
+    generator = torch.Generator().manual_seed(TRIAL_SEED)
     try:
         used.output(x, local_parts, inputs, key)
         for vector in leaves((x, local_parts)):

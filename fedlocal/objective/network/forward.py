@@ -7,12 +7,12 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.data.lazy.collated import LAST_READ, CollatedInputs
-from fedlocal.objective.widening import MIXED_RESULTS, is_precomputed_loss
+from fedlocal.data.lazy.collated import LAST_READ_EXAMPLE, CollatedInputs
+from fedlocal.objective.widening import MIXED_RESULTS_MESSAGE, is_precomputed_loss
 from fedlocal.utils.hook_error import HookError
 from fedlocal.vectors.global_rng import follow_torch_seed
 
-GIVE_FORWARD = (
+FORWARD_ADVICE = (
     "give a function f(model, batch) that returns (output, target) or the loss, as"
     " simulate(forward=f) or model.forward=mine.f"
 )
@@ -53,13 +53,15 @@ class Task:
             try:
                 self.check(output, targets)
             except ValueError as error:
-                raise HookError(f"the batch that begins with {LAST_READ.get()}: {error}") from None
+                raise HookError(
+                    f"the batch that begins with {LAST_READ_EXAMPLE.get()}: {error}"
+                ) from None
         return output, targets
 
     def _call_forward(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """Call the user's `forward`, or else the model; return (output, targets) as in `run`."""
         if self.forward is None:
-            return _pass_inputs(model, batch)
+            return _call_with_batch_inputs(model, batch)
         with _restore_modes(model):
             result = self.forward(model, batch)
         if isinstance(result, Tensor) and result.dim() == 0 and result.is_floating_point():
@@ -68,7 +70,7 @@ class Task:
         if is_pair and all(isinstance(one, Tensor) for one in result):
             result = self._restore_batch_axis(*result), result[1]
         if not is_pair or not all(isinstance(one, Tensor) and one.dim() for one in result):
-            found = ", ".join(map(_describe, result if is_pair else [result]))
+            found = ", ".join(map(_describe_type, result if is_pair else [result]))
             raise HookError(
                 f"forward returned ({found}); return two tensors (output, target) with a row for"
                 " each example, or only the mean loss of the batch as a tensor without dimensions"
@@ -81,7 +83,7 @@ class Task:
         if not (isinstance(output, Tensor) and isinstance(targets, Tensor)):
             raise HookError(
                 f"the model's output is a {type(output).__name__} and the targets are a"
-                f" {type(targets).__name__}, but scores need two tensors; {GIVE_FORWARD}"
+                f" {type(targets).__name__}, but scores need two tensors; {FORWARD_ADVICE}"
             )
         # `squeeze()` drops the dimension of a batch of one; only `forward` may return a loss.
         if not (self.forward or output.dim()):
@@ -98,7 +100,7 @@ class Task:
 def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:
     """Loss function for a `forward` that computes the loss itself: return its scalar output."""
     if output.dim():
-        raise HookError(MIXED_RESULTS)
+        raise HookError(MIXED_RESULTS_MESSAGE)
     return output
 
 
@@ -115,7 +117,7 @@ def call_model(task: Task | None, model: nn.Module, batch: Any) -> tuple[Tensor,
         return task.compute_tensors(model, batch)
 
 
-def _pass_inputs(model: nn.Module, batch: Any) -> tuple[Any, Any]:
+def _call_with_batch_inputs(model: nn.Module, batch: Any) -> tuple[Any, Any]:
     """Call the model on a batch (inputs..., targets); return (output, targets).
 
     A single input that is a mapping, tuple or list is unpacked into arguments, unless it is a
@@ -123,7 +125,7 @@ def _pass_inputs(model: nn.Module, batch: Any) -> tuple[Any, Any]:
     """
     if not isinstance(batch, tuple | list) or len(batch) < 2:
         kind = type(batch).__name__
-        raise HookError(f"a batch is a {kind}, and not (inputs..., targets); {GIVE_FORWARD}")
+        raise HookError(f"a batch is a {kind}, and not (inputs..., targets); {FORWARD_ADVICE}")
     *inputs, targets = batch
     if len(inputs) == 1 and isinstance(inputs[0], Mapping):
         return model(**inputs[0]), targets
@@ -138,7 +140,7 @@ def _pass_inputs(model: nn.Module, batch: Any) -> tuple[Any, Any]:
             raise
         raise HookError(
             f"the {len(inputs[0])} parts of the input are passed as separate arguments, and"
-            f" {error}; to pass them in another way, {GIVE_FORWARD}"
+            f" {error}; to pass them in another way, {FORWARD_ADVICE}"
         ) from error
 
 
@@ -156,6 +158,6 @@ def _restore_modes(model: nn.Module) -> Iterator[None]:
             buffer.data = buffers[name]
 
 
-def _describe(value: Any) -> str:
+def _describe_type(value: Any) -> str:
     """Return a value's type name for an error message, with the shape if it is a tensor."""
     return f"Tensor {[*value.shape]}" if isinstance(value, Tensor) else type(value).__name__

@@ -7,14 +7,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.network.quantized import alias_quantized, is_quantized
+from fedlocal.objective.network.quantized import is_quantized, make_quantized_memo
 from fedlocal.utils.device import get_gpu_memory_budget
-from fedlocal.utils.memory import free_memory
-from fedlocal.utils.torch_private import OperationMode, writes
+from fedlocal.utils.memory import read_available_memory
+from fedlocal.utils.torch_private import OperationMode, is_mutating_operation
 
 # Largest number of elements that a check reads at once, which bounds its temporary tensors.
 _BLOCK = 1 << 20
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_INTEGER_DTYPE_BY_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def find_frozen(model: nn.Module) -> dict[str, nn.Parameter]:
@@ -27,20 +27,20 @@ def count_frozen_bytes(model: nn.Module) -> int:
     return sum(parameter.nbytes for parameter in find_frozen(model).values())
 
 
-def alias_parameters(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
+def make_sharing_memo(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
     """Return a `deepcopy` memo that maps these parameters to new ones with the same memory.
 
     Freezing, casting or moving a new parameter leaves the original as it is; writing does not.
     """
     shared = [*filter(_can_share, parameters)]
     plain = {id(p): nn.Parameter(p.data, p.requires_grad) for p in shared if not is_quantized(p)}
-    return plain | alias_quantized(shared)
+    return plain | make_quantized_memo(shared)
 
 
-def share_frozen(model: nn.Module, written: Collection[str] = ()) -> nn.Module:
+def copy_sharing_frozen(model: nn.Module, written: Collection[str] = ()) -> nn.Module:
     """Return a deep copy that shares the memory of the frozen parameters, except `written`."""
     shared = (one for name, one in find_frozen(model).items() if name not in written)
-    return deepcopy(model, alias_parameters(shared))
+    return deepcopy(model, make_sharing_memo(shared))
 
 
 def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
@@ -63,7 +63,9 @@ def can_copy(parameters: Collection[Tensor]) -> bool:
     device = next((p.device for p in parameters), None)
     if device is None:
         return True
-    available = free_memory() if device.type == "cpu" else get_gpu_memory_budget(device) - nbytes
+    available = (
+        read_available_memory() if device.type == "cpu" else get_gpu_memory_budget(device) - nbytes
+    )
     return 2 * nbytes <= available
 
 
@@ -103,7 +105,7 @@ def sum_bits(tensor: Tensor) -> int:
     """Return a checksum of a tensor's bits; unlike a float sum, thread counts do not change it."""
     values = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
     total = torch.zeros((), dtype=torch.int64, device=tensor.device)
-    for block in split_into_blocks(values.view(_INTEGERS[values.element_size()])):
+    for block in split_into_blocks(values.view(_INTEGER_DTYPE_BY_SIZE[values.element_size()])):
         total += block.sum()
     return int(total)
 
@@ -125,7 +127,11 @@ class WriteBarrier(OperationMode):
     ) -> Any:
         """Call the operation, on a copy of its target if that is part of a frozen parameter."""
         keywords = kwargs or {}
-        target = keywords.get("out", args[0] if args else None) if writes(operation) else None
+        target = (
+            keywords.get("out", args[0] if args else None)
+            if is_mutating_operation(operation)
+            else None
+        )
         if (name := next(self._find_owners(target), None)) is None:
             return operation(*args, **keywords)
         assert target is not None

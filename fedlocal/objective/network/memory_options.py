@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from fedlocal.objective.checks.dry_run import deep_copy
-from fedlocal.objective.network.frozen import alias_parameters, find_frozen, split_into_blocks
-from fedlocal.objective.network.model import check_model, freeze
+from fedlocal.objective.network.frozen import find_frozen, make_sharing_memo, split_into_blocks
+from fedlocal.objective.network.model import check_model, freeze_parameters
 from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.objective.network.recomputation import (
     RecomputingForward,
@@ -58,8 +58,8 @@ def apply_memory_options(
         disable_caches(model)
     if storage is None:
         return model
-    freeze(model, frozen)
-    return _store_frozen(model, storage)
+    freeze_parameters(model, frozen)
+    return _cast_frozen_parameters(model, storage)
 
 
 def describe_memory_options(model: nn.Module) -> str:
@@ -81,7 +81,7 @@ def enable_checkpointing(model: nn.Module) -> None:
         )
 
 
-def _store_frozen(model: nn.Module, storage: torch.dtype) -> nn.Module:
+def _cast_frozen_parameters(model: nn.Module, storage: torch.dtype) -> nn.Module:
     """Return a model that stores its frozen parameters in `storage` and upcasts them on use."""
     frozen = [
         p for p in find_frozen(model).values() if p.is_floating_point() and not is_quantized(p)
@@ -93,7 +93,7 @@ def _store_frozen(model: nn.Module, storage: torch.dtype) -> nn.Module:
         )
         return model
     stored = {id(one): _convert_parameter(one, storage) for one in frozen}
-    model = deepcopy(model, alias_parameters(model.parameters()) | stored)
+    model = deepcopy(model, make_sharing_memo(model.parameters()) | stored)
     enable_upcasting(model, storage)
     return model
 

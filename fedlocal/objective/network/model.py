@@ -9,17 +9,21 @@ from typing import Any
 import torch
 from torch import nn
 
-from fedlocal.data.arrays import short
+from fedlocal.data.arrays import format_dtype
 from fedlocal.objective.checks.dry_run import deep_copy
 from fedlocal.objective.layout import match_names
 from fedlocal.objective.network.frozen import (
-    alias_parameters,
     count_frozen_bytes,
     find_frozen,
+    make_sharing_memo,
     split_into_blocks,
 )
 from fedlocal.objective.network.hub_kernels import disable_hub_kernels
-from fedlocal.objective.network.quantized import alias_quantized, is_quantized, prepare_quantized
+from fedlocal.objective.network.quantized import (
+    is_quantized,
+    make_quantized_memo,
+    prepare_quantized,
+)
 from fedlocal.objective.network.uncompiled import is_compiled, unwrap_compiled
 from fedlocal.objective.network.upcasting import UpcastingForward, list_upcast_parameters
 from fedlocal.objective.precision import DTYPES
@@ -29,7 +33,7 @@ from fedlocal.utils.torch_private import has_forward_hook, has_gradient_hook
 from fedlocal.vectors.trees import ParamSpec
 
 # Bytes of frozen parameters up to which a run has its own copy, which the caller cannot change.
-_COPIED_BYTES = 16 << 20
+_MAX_COPIED_BYTES = 16 << 20
 
 
 def check_model(model: Any) -> None:
@@ -103,7 +107,7 @@ def check_parameters(model: nn.Module) -> None:
     for name, p in model.named_parameters():
         if p.requires_grad and p.is_complex():
             raise ValueError(
-                f"the parameter {name} is {short(p.dtype)}, but trained parameters must be real;"
+                f"the parameter {name} is {format_dtype(p.dtype)}, but trained parameters must be real;"
                 " keep real and imaginary part as [..., 2] and use torch.view_as_complex in forward"
             )
         # A frozen parameter may hold -inf, as attention masks do, but not NaN.
@@ -137,9 +141,9 @@ def parse_dtype(dtype: Any) -> torch.dtype | None:
 def check_parameter_dtype(dtype: torch.dtype) -> None:
     """Raise ValueError if the trained parameters have an unsupported dtype."""
     if dtype not in DTYPES:
-        allowed = ", ".join(short(each) for each in DTYPES)
+        allowed = ", ".join(format_dtype(each) for each in DTYPES)
         raise ValueError(
-            f"the model's parameters are {short(dtype)}, but a run supports only {allowed}; set"
+            f"the model's parameters are {format_dtype(dtype)}, but a run supports only {allowed}; set"
             " dtype=torch.float32, and precision='bf16' to compute in bfloat16"
         )
 
@@ -150,7 +154,7 @@ def place_model(
     dtype: torch.dtype | None,
     shared: Iterable[nn.Parameter] = (),
 ) -> nn.Module:
-    """Return an uncompiled copy of the model on a device and in a dtype; see `cast`.
+    """Return an uncompiled copy of the model on a device and in a dtype; see `cast_model`.
 
     The copy shares the memory of those parameters `shared` that have this device and dtype, and
     that of the quantized parameters on this device.
@@ -159,7 +163,9 @@ def place_model(
         ValueError: A tensor is in float64, and the device has none.
     """
     shared = {*shared, *filter(is_quantized, model.parameters())}
-    copied = cast(disable_hub_kernels(unwrap_compiled(deep_copy(model, shared=shared))), dtype)
+    copied = cast_model(
+        disable_hub_kernels(unwrap_compiled(deep_copy(model, shared=shared))), dtype
+    )
     dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
     if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
         raise ValueError(
@@ -168,19 +174,19 @@ def place_model(
     return prepare_quantized(copied.to(device))
 
 
-def separate_parameters(model: nn.Module) -> nn.Module:
+def copy_with_separate_parameters(model: nn.Module) -> nn.Module:
     """Copy a model; only large or quantized frozen parameters keep sharing their memory.
 
     A parameter that is stored in 16 bits but was unfrozen gets the dtype of the trained ones.
     """
-    is_large = count_frozen_bytes(model) > _COPIED_BYTES
+    is_large = count_frozen_bytes(model) > _MAX_COPIED_BYTES
     shared = [one for one in find_frozen(model).values() if is_large or is_quantized(one)]
     thawed = ((one, dtype) for one, dtype in list_upcast_parameters(model) if one.requires_grad)
     widened = {id(one): nn.Parameter(one.detach().to(dtype)) for one, dtype in thawed}
-    return deepcopy(model, alias_parameters(shared) | widened)
+    return deepcopy(model, make_sharing_memo(shared) | widened)
 
 
-def cast(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
+def cast_model(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
     """Cast a model's floating-point tensors to a dtype, and complex tensors to its precision.
 
     Parameters that are quantized or stored in `frozen_dtype` keep their dtype. `model.to(dtype)`
@@ -204,7 +210,7 @@ def cast(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
     return model
 
 
-def freeze(model: nn.Module, patterns: Sequence[str]) -> None:
+def freeze_parameters(model: nn.Module, patterns: Sequence[str]) -> None:
     """Freeze the parameters that match a pattern; a tied parameter may match by any name."""
     named = dict(model.named_parameters())
     for name in select_parameters(model, "frozen", patterns):
@@ -213,11 +219,11 @@ def freeze(model: nn.Module, patterns: Sequence[str]) -> None:
 
 def select_parameters(model: nn.Module, key: str, patterns: Sequence[str]) -> list[str]:
     """Return the canonical names of matching parameters; `key` names the setting in errors."""
-    names = first_names(model)
+    names = map_canonical_names(model)
     return [names[name] for name in match_names(key, patterns, names, model)]
 
 
-def first_names(model: nn.Module) -> dict[str, str]:
+def map_canonical_names(model: nn.Module) -> dict[str, str]:
     """Map each name of a parameter to its canonical (first) name; tied ones have several."""
     first = {id(parameter): name for name, parameter in model.named_parameters()}
     every = model.named_parameters(remove_duplicate=False)
@@ -254,10 +260,10 @@ def set_train_mode(model: nn.Module, eval_modules: Sequence[str]) -> nn.Module:
     return model
 
 
-def share_tensors(model: nn.Module) -> nn.Module:
+def copy_sharing_tensors(model: nn.Module) -> nn.Module:
     """Return a copy of a model that shares the original's parameters and buffers."""
     tensors = chain(model.parameters(), model.buffers())
-    return deepcopy(model, {id(t): t for t in tensors} | alias_quantized(model.parameters()))
+    return deepcopy(model, {id(t): t for t in tensors} | make_quantized_memo(model.parameters()))
 
 
 def _describe_untrainable_model(model: nn.Module) -> str:

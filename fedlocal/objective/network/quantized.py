@@ -14,9 +14,9 @@ from torch import Tensor, nn
 
 from fedlocal.data.lazy.structures import iterate_values
 from fedlocal.utils.hook_error import HookError
-from fedlocal.utils.torch_private import share_storages
+from fedlocal.utils.torch_private import build_storage_sharing_memo
 
-# Attribute of a module that has the hook of `guard_loading`.
+# Attribute of a module that has the hook of `register_quantized_load_hook`.
 _IS_GUARDED = "_fedlocal_guards_loading"
 
 
@@ -46,16 +46,18 @@ def find_8_bit_states(model: nn.Module) -> dict[str, Any]:
     }
 
 
-def list_held_tensors(parameter: Tensor) -> list[Tensor]:
+def list_quantization_tensors(parameter: Tensor) -> list[Tensor]:
     """Return a quantized parameter and the tensors in its attributes."""
     values = [one for one in vars(parameter).values() if not isinstance(one, nn.Module)]
     return [parameter, *(one for one in iterate_values(values) if isinstance(one, Tensor))]
 
 
-def alias_quantized(tensors: Iterable[Any]) -> dict[Any, Any]:
+def make_quantized_memo(tensors: Iterable[Any]) -> dict[Any, Any]:
     """Return a `deepcopy` memo that shares the memory of the quantized ones among `tensors`."""
     parameters = [*filter(is_quantized, tensors)]
-    memo = share_storages(held for one in parameters for held in list_held_tensors(one))
+    memo = build_storage_sharing_memo(
+        held for one in parameters for held in list_quantization_tensors(one)
+    )
     for parameter in parameters:
         alias = memo[id(parameter)] = parameter.data.as_subclass(type(parameter))
         for key, value in vars(parameter).items():
@@ -74,9 +76,9 @@ def prepare_quantized(model: nn.Module) -> nn.Module:
         if hasattr(layer, "support_avx512bf16_for_cpu"):
             # An evaluation would repack the weight in a format that has no backward pass.
             layer.support_avx512bf16_for_cpu = False
-        guard_loading(layer)
+        register_quantized_load_hook(layer)
         # This hook precedes that of bitsandbytes, which refuses an averaged `weight_format`.
-        guard_loading(model)
+        register_quantized_load_hook(model)
     return model
 
 
@@ -90,7 +92,7 @@ def _move_scales(layer: Any) -> None:
         layer.state.SCB = layer.state.SCB.to(layer.weight.device)
 
 
-def guard_loading(module: nn.Module) -> None:
+def register_quantized_load_hook(module: nn.Module) -> None:
     """Let a module load a `state_dict` that repeats or omits its quantized entries.
 
     Without this hook, a 4-bit layer refuses its own `state_dict`, and so does an 8-bit layer that
@@ -101,7 +103,7 @@ def guard_loading(module: nn.Module) -> None:
         module.register_load_state_dict_pre_hook(_skip_quantized)
 
 
-def omit_quantized(model: nn.Module) -> dict[str, Any]:
+def get_state_without_quantized(model: nn.Module) -> dict[str, Any]:
     """Return a model's `state_dict` without the codes and scales of its quantized layers."""
     entries = model.state_dict()
     for name, layer in find_quantized_layers(model).items():
@@ -120,17 +122,17 @@ def _list_quantized_entries(layer: nn.Module) -> Iterator[tuple[str, Tensor]]:
 def _skip_quantized(module: nn.Module, entries: dict[str, Any], prefix: str, *_: Any) -> None:
     """Pre-hook of `load_state_dict` that keeps the weights of all quantized layers unchanged."""
     for name, layer in find_quantized_layers(module).items():
-        _skip_entries(layer, entries, prefix + f"{name}.".lstrip("."))
+        _skip_layer_entries(layer, entries, prefix + f"{name}.".lstrip("."))
 
 
-def _skip_entries(layer: nn.Module, entries: dict[str, Any], prefix: str) -> None:
+def _skip_layer_entries(layer: nn.Module, entries: dict[str, Any], prefix: str) -> None:
     """Replace one layer's quantized entries in a `state_dict` with the layer's current weight.
 
     Raises:
         HookError: An entry differs from the layer's current value.
     """
     for key, current in _list_quantized_entries(layer):
-        if not _is_repeated(entries.pop(prefix + key, current), current):
+        if not _is_unchanged(entries.pop(prefix + key, current), current):
             raise HookError(
                 f"load_state_dict got other values for {prefix}{key}, but a quantized layer cannot"
                 " change; load only the trained tensors, or build the model from that base"
@@ -138,7 +140,7 @@ def _skip_entries(layer: nn.Module, entries: dict[str, Any], prefix: str) -> Non
     entries[f"{prefix}weight"] = layer.weight
 
 
-def _is_repeated(loaded: Tensor, current: Tensor) -> bool:
+def _is_unchanged(loaded: Tensor, current: Tensor) -> bool:
     """Return whether a loaded tensor equals the current one, up to the rounding of averaging."""
     loaded = loaded.detach().to(current.device)
     if loaded.is_set_to(current) or loaded.equal(current):

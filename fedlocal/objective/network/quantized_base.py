@@ -3,7 +3,11 @@
 from torch import nn
 
 from fedlocal.objective.network.frozen import sum_bits
-from fedlocal.objective.network.quantized import find_8_bit_states, is_quantized, list_held_tensors
+from fedlocal.objective.network.quantized import (
+    find_8_bit_states,
+    is_quantized,
+    list_quantization_tensors,
+)
 from fedlocal.utils.hook_error import HookError
 
 
@@ -41,7 +45,7 @@ class QuantizedBase:
 
     def _compute_checksums(self, name: str) -> list[int]:
         """Return checksums of the codes and scales of the quantized parameter `name`."""
-        tensors = list_held_tensors(self._module.get_parameter(name))
+        tensors = list_quantization_tensors(self._module.get_parameter(name))
         layer = self._module.get_submodule(name.rpartition(".")[0])
         tensors += [one.SCB for one in find_8_bit_states(layer).values() if one.SCB is not None]
         return [sum_bits(one.detach()) for one in tensors]

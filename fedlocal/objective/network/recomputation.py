@@ -23,7 +23,9 @@ class RecomputingForward(ForwardWrapper):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the layer; its activations are kept only if it writes to a key-value cache."""
         forward = self.__wrapped__
-        has_cache = any(_derives_from(one, "Cache") for one in (*args, *kwargs.values()))
+        has_cache = any(
+            _is_transformers_instance(one, "Cache") for one in (*args, *kwargs.values())
+        )
         if has_cache or not torch.is_grad_enabled():
             return forward(*args, **kwargs)
         replay = prepare_replay()
@@ -40,7 +42,7 @@ class RecomputingForward(ForwardWrapper):
 
 def enable_recomputation(model: nn.Module) -> bool:
     """Turn on gradient checkpointing in place; return whether the model has layers for it."""
-    layers = [*_find_layers(model)]
+    layers = [*_find_checkpointable_layers(model)]
     for layer in layers:
         if RecomputingForward.find(layer) is None:
             RecomputingForward(layer).install()
@@ -55,16 +57,16 @@ def disable_caches(model: nn.Module) -> None:
             config.use_cache = False
 
 
-def _find_layers(module: nn.Module) -> Iterator[nn.Module]:
+def _find_checkpointable_layers(module: nn.Module) -> Iterator[nn.Module]:
     """Yield the outermost modules that Transformers marks for checkpointing."""
-    if _derives_from(module, "GradientCheckpointingLayer"):
+    if _is_transformers_instance(module, "GradientCheckpointingLayer"):
         yield module
         return
     for child in module.children():
-        yield from _find_layers(child)
+        yield from _find_checkpointable_layers(child)
 
 
-def _derives_from(value: Any, name: str) -> bool:
+def _is_transformers_instance(value: Any, name: str) -> bool:
     """Return whether a value is an instance of the Transformers class `name`, without imports."""
     bases = type(value).__mro__
     return any(one.__name__ == name and one.__module__.startswith("transformers.") for one in bases)

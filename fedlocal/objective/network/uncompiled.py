@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 # Attribute of a compiled module that holds the original module; the prefix of its tensor names.
-INSIDE = "_orig_mod"
+ORIGINAL_MODULE_ATTRIBUTE = "_orig_mod"
 
 
 class Uncompiled(nn.Module):
@@ -16,23 +16,23 @@ class Uncompiled(nn.Module):
 
     def __init__(self, inside: nn.Module) -> None:
         super().__init__()
-        self.add_module(INSIDE, inside)
+        self.add_module(ORIGINAL_MODULE_ATTRIBUTE, inside)
         self.training = inside.training
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the module inside."""
-        return getattr(self, INSIDE)(*args, **kwargs)
+        return getattr(self, ORIGINAL_MODULE_ATTRIBUTE)(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
-        if name == INSIDE or name.startswith("__"):
+        if name == ORIGINAL_MODULE_ATTRIBUTE or name.startswith("__"):
             return super().__getattr__(name)
-        return getattr(super().__getattr__(INSIDE), name)
+        return getattr(super().__getattr__(ORIGINAL_MODULE_ATTRIBUTE), name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name == INSIDE or name in vars(self):
+        if name == ORIGINAL_MODULE_ATTRIBUTE or name in vars(self):
             super().__setattr__(name, value)
         else:
-            setattr(getattr(self, INSIDE), name, value)
+            setattr(getattr(self, ORIGINAL_MODULE_ATTRIBUTE), name, value)
 
 
 def unwrap_compiled(model: nn.Module) -> nn.Module:
@@ -41,9 +41,9 @@ def unwrap_compiled(model: nn.Module) -> nn.Module:
     for name, child in [*model.named_modules(remove_duplicate=False)]:
         if name and "." not in name and (plain := unwrap_compiled(child)) is not child:
             model.add_module(name, plain)
-    return Uncompiled(getattr(model, INSIDE)) if is_compiled(model) else model
+    return Uncompiled(getattr(model, ORIGINAL_MODULE_ATTRIBUTE)) if is_compiled(model) else model
 
 
 def is_compiled(module: nn.Module) -> bool:
     """Return whether `torch.compile` made the module; importing its class takes seconds."""
-    return type(module).__name__ == "OptimizedModule" and hasattr(module, INSIDE)
+    return type(module).__name__ == "OptimizedModule" and hasattr(module, ORIGINAL_MODULE_ATTRIBUTE)

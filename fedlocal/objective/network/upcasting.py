@@ -22,14 +22,21 @@ from fedlocal.objective.network.forward_wrapper import ForwardWrapper
 _BLOCK_ON_CPU = 1 << 21
 _BLOCK_ON_GPU = 1 << 25
 # Functions that read a tensor's attributes or some of its elements, and so need no converted copy.
-_SELECTING = {
+_ACCESSOR_NAMES = {
     "__get__", "__set__", "__getitem__", "__hash__", "__len__", "data_ptr", "detach", "dim",
     "is_contiguous", "is_floating_point", "numel", "requires_grad_", "size", "stride",
 }  # fmt: skip
 # Functions that write to their first argument, in addition to those with names such as `mul_`.
-_WRITING = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__idiv__", "__itruediv__"}
+_IN_PLACE_NAMES = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__idiv__", "__itruediv__"}
 # Functions with such names that change no value.
-_KEEPING = {"detach_", "requires_grad_", "squeeze_", "t_", "transpose_", "unsqueeze_"}
+_VALUE_PRESERVING_NAMES = {
+    "detach_",
+    "requires_grad_",
+    "squeeze_",
+    "t_",
+    "transpose_",
+    "unsqueeze_",
+}
 # Attribute of a converted tensor that the model takes for a view of a stored parameter.
 _IS_VIEW = "stands_for_stored_view"
 _thread = threading.local()
@@ -116,13 +123,13 @@ def upcast_parameters(storage: torch.dtype, dtype: torch.dtype) -> Iterator[None
         return
     try:
         _thread.dtypes = storage, dtype
-        with _Upcasting(storage, dtype):
+        with _UpcastingMode(storage, dtype):
             yield
     finally:
         _thread.dtypes = before
 
 
-class _Upcasting(TorchFunctionMode):
+class _UpcastingMode(TorchFunctionMode):
     """Torch function mode that upcasts parameters from the dtype `storage` to `dtype` on use."""
 
     def __init__(self, storage: torch.dtype, dtype: torch.dtype) -> None:
@@ -149,7 +156,9 @@ class _Upcasting(TorchFunctionMode):
         if _is_accessor(function, keywords):
             result = function(*args, **keywords)
             is_part = isinstance(result, Tensor) and result.dtype == self._storage
-            return self._upcast_slice(result, _is_view(function, args)) if is_part else result
+            return (
+                self._upcast_slice(result, _is_view_access(function, args)) if is_part else result
+            )
         if function is F.linear and not keywords and self._is_frozen_matrix(args[1]):
             return self._apply_linear(*args)
         if function is torch.addmm and not keywords and self._is_frozen_matrix(args[2]):
@@ -195,11 +204,13 @@ def _find_written_argument(function: Any, args: Any, kwargs: dict[str, Any]) -> 
     if function is F.embedding and kwargs.get("max_norm") is not None:
         return args[1]
     name = getattr(function, "__name__", "")
-    is_in_place = name.endswith("_") and not name.endswith("__") and name not in _KEEPING
-    return args[0] if args and (is_in_place or name in _WRITING) else kwargs.get("out")
+    is_in_place = (
+        name.endswith("_") and not name.endswith("__") and name not in _VALUE_PRESERVING_NAMES
+    )
+    return args[0] if args and (is_in_place or name in _IN_PLACE_NAMES) else kwargs.get("out")
 
 
-def _is_view(function: Any, args: Any) -> bool:
+def _is_view_access(function: Any, args: Any) -> bool:
     """Return whether an indexing or attribute access returns a view and not a copy."""
     index = args[1] if len(args) > 1 and isinstance(args[1], tuple) else args[1:]
     return function is not F.embedding and not any(isinstance(one, Tensor | list) for one in index)
@@ -209,7 +220,7 @@ def _is_accessor(function: Any, kwargs: dict[str, Any]) -> bool:
     """Return whether a function only accesses a tensor's attributes or some of its elements."""
     if function is F.embedding:
         return kwargs.get("max_norm") is None
-    return getattr(function, "__name__", "") in _SELECTING
+    return getattr(function, "__name__", "") in _ACCESSOR_NAMES
 
 
 class _BlockwiseLinear(torch.autograd.Function):

@@ -7,9 +7,13 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import NOT_IN_PLACE
+from fedlocal.objective.checks.dry_run import IN_PLACE_ADVICE
 from fedlocal.objective.layout import ModelTensors, is_resized
-from fedlocal.objective.network.attributes import list_assigned, omit_metric_state, read_attributes
+from fedlocal.objective.network.attributes import (
+    list_changed_attributes,
+    omit_metric_state,
+    read_attributes,
+)
 from fedlocal.objective.network.frozen import (
     count_frozen_bytes,
     find_frozen,
@@ -19,7 +23,7 @@ from fedlocal.objective.network.frozen import (
 from fedlocal.utils.run_warnings import warn
 
 # Attribute of a run's training model that holds its `Writes`; copies of the model keep it.
-_ATTRIBUTE = "_fedlocal_writes"
+_WRITES_ATTRIBUTE = "_fedlocal_writes"
 # Bytes of frozen parameters up to which a watched gradient compares all of them.
 _WATCHED_BYTES = 16 << 20
 
@@ -67,12 +71,12 @@ _NO_WRITES = Writes()
 
 def get_writes(model: nn.Module) -> Writes:
     """Return the stored record of what a model modifies in training; empty if there is none."""
-    return vars(model).get(_ATTRIBUTE, _NO_WRITES)
+    return vars(model).get(_WRITES_ATTRIBUTE, _NO_WRITES)
 
 
 def set_writes(model: nn.Module, writes: Writes) -> None:
     """Store on a model the record of what it modifies in training."""
-    vars(model)[_ATTRIBUTE] = writes
+    vars(model)[_WRITES_ATTRIBUTE] = writes
 
 
 @contextmanager
@@ -93,7 +97,7 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
     current = tensors.get_current()
     for name, checksum in sums.items():
         if sum_bits(current[name].detach()) != checksum:
-            raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
+            raise ValueError(f"forward writes to the parameter {name}{IN_PLACE_ADVICE}")
     for name, before in buffers.items():
         after = current.get(name, before)
         if not is_resized(before, after) and not are_identical(after, before):
@@ -121,11 +125,11 @@ def watch_attributes(model: nn.Module) -> Iterator[None]:
     if any(torch.is_tensor(a) and torch.is_tensor(b) and is_resized(a, b) for a, b in pairs):
         # A cache has grown.
         return
-    for path in omit_metric_state(model, list_assigned(before, after)):
+    for path in omit_metric_state(model, list_changed_attributes(before, after)):
         # A recurrent layer keeps the parameters of each call in a list.
         if strip_subscripts(path) not in writes.exempt and "_flat_weight" not in path:
             writes.exempt.add(strip_subscripts(path))
-            warn_of_attribute(path)
+            warn_of_stateful_attribute(path)
 
 
 def strip_subscripts(path: str) -> str:
@@ -133,7 +137,7 @@ def strip_subscripts(path: str) -> str:
     return path.partition("[")[0]
 
 
-def warn_of_attribute(path: str) -> None:
+def warn_of_stateful_attribute(path: str) -> None:
     """Warn that the model keeps state in a Python attribute."""
     warn(
         f"forward changes the attribute {strip_subscripts(path)}, so clients train eagerly and one"
@@ -144,7 +148,7 @@ def warn_of_attribute(path: str) -> None:
     )
 
 
-def store_assigned(views: Mapping[str, Tensor], current: Mapping[str, Tensor]) -> None:
+def copy_reassigned_parameters(views: Mapping[str, Tensor], current: Mapping[str, Tensor]) -> None:
     """Copy parameters whose `.data` was reassigned back into the flat parameter vectors.
 
     Args:

@@ -1,6 +1,6 @@
 """Derive the random numbers in a user's model, such as dropout masks, from a key.
 
-A mini-batch gradient has a key per client, round and step. Under `Keyed(key)` dropout, `torch.rand`
+A mini-batch gradient has a key per client, round and step. Under `KeyedRandomMode(key)` dropout, `torch.rand`
 and the others are functions of (key, number of the call, element), so that a run has the same bits
 in every runtime, for any grouping of clients, and after a resume.
 """
@@ -16,22 +16,22 @@ from typing import Any, Self
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from fedlocal.objective.randomness.random_ops import COMPOSED, DRAWS
-from fedlocal.objective.randomness.random_stream import Stream, TrimmedStream
+from fedlocal.objective.randomness.random_ops import COMPOSITE_FUNCTIONS, KEYED_FUNCTIONS
+from fedlocal.objective.randomness.random_stream import KeyedStream, TrimmedStream
 from fedlocal.objective.randomness.seeded_random import mark_replayed_draws, refuse_generator
 
 
 class _ActiveModes(threading.local):
-    """The `Keyed` modes that a thread has entered."""
+    """The `KeyedRandomMode` modes that a thread has entered."""
 
     def __init__(self) -> None:
-        self.stack: list[Keyed] = []
+        self.stack: list[KeyedRandomMode] = []
 
 
 _active = _ActiveModes()
 
 
-class Keyed(TorchFunctionMode):
+class KeyedRandomMode(TorchFunctionMode):
     """Torch function mode in which all random numbers are derived from a key.
 
     Args:
@@ -42,7 +42,7 @@ class Keyed(TorchFunctionMode):
 
     def __init__(self, key: Tensor, trimmed: tuple[int, int] | None = None) -> None:
         super().__init__()
-        self._stream = Stream(key) if trimmed is None else TrimmedStream(key, *trimmed)
+        self._stream = KeyedStream(key) if trimmed is None else TrimmedStream(key, *trimmed)
 
     def __enter__(self) -> Self:
         _active.stack.append(self)
@@ -63,10 +63,10 @@ class Keyed(TorchFunctionMode):
     ) -> Any:
         """Replace random functions; call all other functions unchanged."""
         keywords = kwargs or {}
-        if function in COMPOSED:
+        if function in COMPOSITE_FUNCTIONS:
             with self:
                 return _copy_without_override_check(function)(*args, **keywords)
-        draw = DRAWS.get(function)
+        draw = KEYED_FUNCTIONS.get(function)
         if draw is None:
             return function(*args, **keywords)
         if keywords.pop("generator", None) is not None:

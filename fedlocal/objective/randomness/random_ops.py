@@ -11,10 +11,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedlocal.objective.randomness.random_stream import Shape, Stream, choose_sampling_dtype
+from fedlocal.objective.randomness.random_stream import KeyedStream, Shape, choose_sampling_dtype
 
 
-def _dropout(stream: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
+def _dropout(
+    stream: KeyedStream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False
+):
     """Implement `F.dropout` on a keyed random stream."""
     return _apply_dropout(stream, input, p, training, inplace, tuple(input.shape))
 
@@ -22,7 +24,9 @@ def _dropout(stream: Stream, input: Tensor, p: float = 0.5, training: bool = Tru
 def _make_feature_dropout(batched_dims: int) -> Callable[..., Tensor]:
     """Return dropout of whole channels, for inputs [N, C, ...] of `batched_dims` dimensions."""
 
-    def draw(stream: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
+    def draw(
+        stream: KeyedStream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False
+    ):
         shape = _get_channel_mask_shape(input, batched_dims)
         return _apply_dropout(stream, input, p, training, inplace, shape)
 
@@ -36,7 +40,7 @@ def _get_channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
 
 
 def _apply_dropout(
-    stream: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
+    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
 ) -> Tensor:
     """Apply dropout with a mask of this `shape`, which is broadcast over `x`."""
     _check_probability(p)
@@ -47,16 +51,18 @@ def _apply_dropout(
 
 
 # SELU saturates at this value: -scale * alpha.
-SATURATED = -1.7580993408473766
+SELU_SATURATION = -1.7580993408473766
 
 
-def _alpha_dropout(stream: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
+def _alpha_dropout(
+    stream: KeyedStream, input: Tensor, p: float = 0.5, training=False, inplace=False
+):
     """Implement `F.alpha_dropout` on a keyed random stream."""
     return _apply_alpha_dropout(stream, input, p, training, inplace, tuple(input.shape))
 
 
 def _feature_alpha_dropout(
-    stream: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False
+    stream: KeyedStream, input: Tensor, p: float = 0.5, training=False, inplace=False
 ):
     """Implement `F.feature_alpha_dropout` on a keyed random stream."""
     shape = _get_channel_mask_shape(input, input.dim())
@@ -64,7 +70,7 @@ def _feature_alpha_dropout(
 
 
 def _apply_alpha_dropout(
-    stream: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
+    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
 ):
     """Apply the dropout that keeps mean and variance of self-normalizing networks.
 
@@ -75,13 +81,13 @@ def _apply_alpha_dropout(
     if not training or p == 0:
         return x
     kept = stream.draw_keep_mask(x, p, shape)
-    a = 0.0 if p == 1 else ((1 - p) * (1 + p * SATURATED**2)) ** -0.5
-    result = a * (x * kept + SATURATED * (1 - kept)) - a * SATURATED * p
+    a = 0.0 if p == 1 else ((1 - p) * (1 + p * SELU_SATURATION**2)) ** -0.5
+    result = a * (x * kept + SELU_SATURATION * (1 - kept)) - a * SELU_SATURATION * p
     return x.copy_(result) if inplace else result
 
 
-def _attention(
-    stream: Stream,
+def _compute_attention(
+    stream: KeyedStream,
     query: Tensor,
     key: Tensor,
     value: Tensor,
@@ -118,27 +124,27 @@ def _attention(
     return _dropout(stream, weights, dropout_p) @ value
 
 
-def _rand(stream: Stream, *size: Any, **options: Any) -> Tensor:
+def _rand(stream: KeyedStream, *size: Any, **options: Any) -> Tensor:
     """Implement `torch.rand` on a keyed random stream."""
     shape, dtype = _parse_shape_and_dtype(size, options)
     return stream.uniform(shape, dtype)
 
 
-def _randn(stream: Stream, *size: Any, **options: Any) -> Tensor:
+def _randn(stream: KeyedStream, *size: Any, **options: Any) -> Tensor:
     """Implement `torch.randn` on a keyed random stream."""
     shape, dtype = _parse_shape_and_dtype(size, options)
     return stream.normal(shape, dtype)
 
 
 def _rand_like(
-    stream: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
+    stream: KeyedStream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
 ) -> Tensor:
     """Implement `torch.rand_like` on a keyed random stream."""
     return stream.uniform(tuple(input.shape), dtype or input.dtype)
 
 
 def _randn_like(
-    stream: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
+    stream: KeyedStream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
 ) -> Tensor:
     """Implement `torch.randn_like` on a keyed random stream."""
     return stream.normal(tuple(input.shape), dtype or input.dtype)
@@ -157,7 +163,7 @@ def _is_int(value: Any) -> bool:
 
 
 def _randint(
-    stream: Stream, *args: Any, low: int = 0, dtype: torch.dtype | None = None, **kwargs: Any
+    stream: KeyedStream, *args: Any, low: int = 0, dtype: torch.dtype | None = None, **kwargs: Any
 ):
     """Implement `torch.randint` on a keyed random stream."""
     names = ("high", "size") if len(args) + len(kwargs.keys() & {"high", "size"}) < 3 else ()
@@ -167,7 +173,7 @@ def _randint(
     return (stream.draw_bits(shape) % (kwargs["high"] - low) + low).to(dtype or torch.int64)
 
 
-def _bernoulli(stream: Stream, input: Tensor, p: float | None = None) -> Tensor:
+def _bernoulli(stream: KeyedStream, input: Tensor, p: float | None = None) -> Tensor:
     """Implement `torch.bernoulli` on a keyed random stream."""
     probability = input if p is None else p
     return (stream.uniform(tuple(input.shape), torch.float32) < probability).to(input.dtype)
@@ -180,7 +186,7 @@ def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
     the stream, the tensor, and the method's arguments.
     """
 
-    def fill(stream: Stream, tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+    def fill(stream: KeyedStream, tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         dtype = tensor.dtype if tensor.is_floating_point() else torch.float32
         values = draw(
             lambda: stream.uniform(tuple(tensor.shape), dtype), stream, tensor, *args, **kwargs
@@ -190,14 +196,14 @@ def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
     return fill
 
 
-def _uniform_(draw_uniform, stream, tensor, low=0.0, high=1.0, **kwargs):
+def _draw_uniform_values(draw_uniform, stream, tensor, low=0.0, high=1.0, **kwargs):
     """Return the values with which `Tensor.uniform_` fills a tensor."""
     low = kwargs.get("from", low)
     high = kwargs.get("to", high)
     return low + (high - low) * draw_uniform()
 
 
-def _exponential_(draw_uniform, stream, tensor, lambd=1.0):
+def _draw_exponential_values(draw_uniform, stream, tensor, lambd=1.0):
     """Return the values with which `Tensor.exponential_` fills a tensor."""
     dtype = choose_sampling_dtype(tensor.dtype)
     # Never 0, since gumbel_softmax takes the logarithm.
@@ -211,9 +217,9 @@ def _make_per_client_factory(function: Any) -> Callable[..., Tensor]:
 
 
 # Functions of torch, written in Python, that draw random numbers inside.
-COMPOSED = {F.multi_head_attention_forward, F.gumbel_softmax}
-# The keyed replacement of each function; it takes a `Stream` before the original arguments.
-DRAWS: dict[Any, Callable[..., Any]] = {
+COMPOSITE_FUNCTIONS = {F.multi_head_attention_forward, F.gumbel_softmax}
+# The keyed replacement of each function; it takes a `KeyedStream` before the original arguments.
+KEYED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
     F.dropout: _dropout,
     torch.dropout: _dropout,
     F.dropout1d: _make_feature_dropout(3),
@@ -221,7 +227,7 @@ DRAWS: dict[Any, Callable[..., Any]] = {
     F.dropout3d: _make_feature_dropout(5),
     F.alpha_dropout: _alpha_dropout,
     F.feature_alpha_dropout: _feature_alpha_dropout,
-    F.scaled_dot_product_attention: _attention,
+    F.scaled_dot_product_attention: _compute_attention,
     torch.rand: _rand,
     torch.randn: _randn,
     torch.rand_like: _rand_like,
@@ -230,11 +236,11 @@ DRAWS: dict[Any, Callable[..., Any]] = {
     torch.bernoulli: _bernoulli,
     Tensor.bernoulli: _bernoulli,
     Tensor.bernoulli_: _make_fill_method(lambda draw_uniform, stream, t, p=0.5: draw_uniform() < p),
-    Tensor.uniform_: _make_fill_method(_uniform_),
+    Tensor.uniform_: _make_fill_method(_draw_uniform_values),
     Tensor.normal_: _make_fill_method(
         lambda _, stream, t, mean=0.0, std=1.0: stream.normal(t.shape, t.dtype) * std + mean
     ),
-    Tensor.exponential_: _make_fill_method(_exponential_),
+    Tensor.exponential_: _make_fill_method(_draw_exponential_values),
     torch.empty: _make_per_client_factory(torch.empty),
     Tensor.new_empty: _make_per_client_factory(Tensor.new_empty),
 }
@@ -242,7 +248,7 @@ DRAWS: dict[Any, Callable[..., Any]] = {
 
 def is_keyed(function: Any) -> bool:
     """Return whether a random function of torch has a keyed implementation."""
-    return function in DRAWS or function in COMPOSED
+    return function in KEYED_FUNCTIONS or function in COMPOSITE_FUNCTIONS
 
 
 def _check_probability(p: float) -> None:

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from fedlocal.objective.randomness.keyed_random import Keyed
+from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.vectors.trees import Tree, is_absent
@@ -39,5 +39,5 @@ def select_random_source(
     if is_absent(key):
         return nullcontext()
     if trimming is None or inputs is None or inputs.shape[1] not in trimming.lengths:
-        return seed_generators(key) if unkeyed else Keyed(key)
-    return Keyed(key, (inputs.shape[1], trimming.context))
+        return seed_generators(key) if unkeyed else KeyedRandomMode(key)
+    return KeyedRandomMode(key, (inputs.shape[1], trimming.context))

@@ -10,7 +10,7 @@ GOLDEN = 0x9E3779B97F4A7C15 - (1 << 64)
 Shape = tuple[int, ...]
 
 
-class Stream:
+class KeyedStream:
     """Random number stream that is derived from a key; every call returns new numbers.
 
     The key is used only in integer tensor operations, because `torch.vmap` batches it over clients.
@@ -67,7 +67,7 @@ class Stream:
         return torch.arange(math.prod(shape), device=self._key.device).reshape(shape)
 
 
-class TrimmedStream(Stream):
+class TrimmedStream(KeyedStream):
     """A stream that gives trimmed sequences the random numbers of the untrimmed sequences.
 
     An axis runs over positions if its size is a multiple of `length`; it may merge batch and
@@ -80,7 +80,7 @@ class TrimmedStream(Stream):
         context: Length of the untrimmed sequences.
 
     >>> key = torch.tensor(1)
-    >>> torch.equal(TrimmedStream(key, 3, 8).draw_bits((2, 3, 4)), Stream(key).draw_bits((2, 8, 4))[:, :3])
+    >>> torch.equal(TrimmedStream(key, 3, 8).draw_bits((2, 3, 4)), KeyedStream(key).draw_bits((2, 8, 4))[:, :3])
     True
     """
 

@@ -69,7 +69,7 @@ def _set_rng_state(device: torch.device, state: Tensor) -> None:
         module.set_rng_state(state, device)
 
 
-class DrawingFunctions(TorchFunctionMode):
+class RandomFunctionLog(TorchFunctionMode):
     """Records the functions of torch that draw from its generators inside the context.
 
     Attributes:
@@ -94,7 +94,7 @@ class DrawingFunctions(TorchFunctionMode):
         return outcome
 
 
-class DrawingOperations(OperationMode):
+class RandomOperationLog(OperationMode):
     """Notes whether an operation draws from torch's generators inside the context.
 
     It sees the backward pass too, where activation checkpointing draws and restores the generators.

@@ -4,17 +4,17 @@ from dataclasses import replace
 from typing import Literal
 
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.evidence import Evidence
-from fedlocal.objective.scoring.loss_probe import LossProbe, are_equal, is_lower
+from fedlocal.objective.scoring.evidence import ScoringEvidence
+from fedlocal.objective.scoring.loss_probe import LossProbe, are_losses_equal, is_loss_lower
 from fedlocal.objective.scoring.settings import Scoring
 
 # The kind of output that a loss takes. A distance, such as the squared error, takes "numbers".
-Argument = Literal["logits", "probabilities", "numbers", "unknown"]
+LossInputKind = Literal["logits", "probabilities", "numbers", "unknown"]
 # A probability near 0 that bfloat16 can subtract from 1.
-_SMALL = 2.0**-7
+_SMALL_PROBABILITY = 2.0**-7
 
 
-def infer_binary(settings: Scoring, evidence: Evidence, lowest: int) -> Decision:
+def infer_binary(settings: Scoring, evidence: ScoringEvidence, lowest: int) -> Decision:
     """Infer how to score a model that has one output for each binary label.
 
     Args:
@@ -52,7 +52,7 @@ def infer_binary(settings: Scoring, evidence: Evidence, lowest: int) -> Decision
     return decision
 
 
-def infer_loss_input(evidence: Evidence, lowest: int) -> Argument:
+def infer_loss_input(evidence: ScoringEvidence, lowest: int) -> LossInputKind:
     """Infer whether a binary loss expects logits, probabilities or plain numbers.
 
     `lowest` is the negative label, 0 or -1; the positive label is 1.
@@ -62,14 +62,14 @@ def infer_loss_input(evidence: Evidence, lowest: int) -> Argument:
     def cost(negative: float, positive: float) -> float:
         return probe.compute_alternating((negative, positive), (lowest, 1))
 
-    right = cost(_SMALL, 1 - _SMALL)
-    wrong = cost(1 - _SMALL, _SMALL)
-    if not is_lower(right, wrong):
+    right = cost(_SMALL_PROBABILITY, 1 - _SMALL_PROBABILITY)
+    wrong = cost(1 - _SMALL_PROBABILITY, _SMALL_PROBABILITY)
+    if not is_loss_lower(right, wrong):
         return "unknown"
     # The logarithm of a probability makes the loss of a positive far steeper near 0.
-    missed = cost(_SMALL, _SMALL)
-    slope = (missed - cost(_SMALL, 2 * _SMALL)) / _SMALL
-    if is_lower(right, missed) and slope > 6 * (missed - right):
+    missed = cost(_SMALL_PROBABILITY, _SMALL_PROBABILITY)
+    slope = (missed - cost(_SMALL_PROBABILITY, 2 * _SMALL_PROBABILITY)) / _SMALL_PROBABILITY
+    if is_loss_lower(right, missed) and slope > 6 * (missed - right):
         return "probabilities"
     if lowest == 0 and _is_distance_loss(probe):
         return "numbers"
@@ -77,22 +77,22 @@ def infer_loss_input(evidence: Evidence, lowest: int) -> Argument:
         # As logits, 0 and 1 are too close for the loss to fall to a small part of its value.
         return "logits" if 0 < 0.05 * wrong < right else "probabilities"
     if is_neutral_score(probe, 0.0, lowest):
-        overshoots = lowest < 0 and is_lower(cost(-1, 1), cost(-1.25, 1.25))
+        overshoots = lowest < 0 and is_loss_lower(cost(-1, 1), cost(-1.25, 1.25))
         return "numbers" if overshoots else "logits"
-    if is_lower(cost(-0.25, 1), cost(0, 1)):
-        return "logits" if is_lower(cost(0, 0.25), cost(0, 0)) else "unknown"
-    return "numbers" if is_lower(cost(0, 1), cost(-0.25, 1)) else "unknown"
+    if is_loss_lower(cost(-0.25, 1), cost(0, 1)):
+        return "logits" if is_loss_lower(cost(0, 0.25), cost(0, 0)) else "unknown"
+    return "numbers" if is_loss_lower(cost(0, 1), cost(-0.25, 1)) else "unknown"
 
 
 def is_neutral_score(probe: LossProbe, score: float, lowest: int = 0) -> bool:
     """Return whether an output has the same loss for the negative label `lowest` and for 1."""
     scores = (score, score)
     negative = probe.compute_alternating(scores, (lowest, lowest))
-    return are_equal(negative, probe.compute_alternating(scores, (1, 1)))
+    return are_losses_equal(negative, probe.compute_alternating(scores, (1, 1)))
 
 
 def _is_distance_loss(probe: LossProbe) -> bool:
     """Return whether errors of equal size cost the same for the labels 0 and 1."""
     negative = probe.compute_alternating((0.25, 0.25), (0, 0))
     positive = probe.compute_alternating((0.75, 0.75), (1, 1))
-    return are_equal(negative, positive) and is_neutral_score(probe, 0.5)
+    return are_losses_equal(negative, positive) and is_neutral_score(probe, 0.5)

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from fedlocal.objective.accuracy import PROBABILITY_THRESHOLD, Rule
+from fedlocal.objective.accuracy import PROBABILITY_THRESHOLD, PredictionRule
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.scoring.settings import Scoring, describe_scoring
 
@@ -39,12 +39,12 @@ class Decision:
         return self.scoring.task not in (None, "regression")
 
     @property
-    def rule(self) -> Rule | None:
+    def rule(self) -> PredictionRule | None:
         """The rule that converts outputs into classes; None without classes."""
         if not self.has_classes:
             return None
         threshold = PROBABILITY_THRESHOLD if self.scoring.outputs == "probabilities" else 0.0
-        return Rule(self.axis, threshold, self.scoring.ignore_index, self.lowest)
+        return PredictionRule(self.axis, threshold, self.scoring.ignore_index, self.lowest)
 
     def add_conflict(self, warning: str) -> "Decision":
         """Return a copy with a warning appended to `conflicts`."""
@@ -60,7 +60,7 @@ class Decision:
 
 
 # The decision of a run that has seen no output of its model; each evaluation infers the scoring.
-OPEN = Decision(is_open=True)
+OPEN_DECISION = Decision(is_open=True)
 
 
 class ScoredSet(Evaluated):

@@ -3,12 +3,12 @@
 from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.scoring.binary import infer_loss_input, is_neutral_score
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.evidence import Evidence, has_integer_values
-from fedlocal.objective.scoring.multiclass import order_axes
+from fedlocal.objective.scoring.evidence import ScoringEvidence, has_integer_values
+from fedlocal.objective.scoring.multiclass import rank_class_axes
 from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise, remove_axis
 
 
-def differs_from_0_7(decision: Decision, evidence: Evidence) -> bool:
+def is_scored_differently_in_0_7(decision: Decision, evidence: ScoringEvidence) -> bool:
     """Return whether fedlocal 0.7 and earlier scored these outputs and targets differently."""
     output = tuple(evidence.output.shape)
     targets = tuple(evidence.targets.shape)
@@ -24,7 +24,7 @@ def differs_from_0_7(decision: Decision, evidence: Evidence) -> bool:
         return True
     if rule.axis is not None:
         # They took logits, with integer labels that lack the usual class axis.
-        usual = order_axes(evidence, find_class_axes(output, targets))[0]
+        usual = rank_class_axes(evidence, find_class_axes(output, targets))[0]
         is_usual = rule.axis == usual and remove_axis(output, usual) == targets
         return are_floats or not is_usual or rule.threshold > 0
     has_columns = len(targets) == 2 and targets[1] > 1

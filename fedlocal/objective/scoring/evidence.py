@@ -7,13 +7,13 @@ from functools import cached_property
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import KEY
+from fedlocal.objective.checks.dry_run import TRIAL_SEED
 from fedlocal.objective.checks.trial_memory import suppress_failure
 from fedlocal.objective.scoring.loss_probe import LossProbe
 from fedlocal.vectors.trial_noise import draw_noise
 
 # Steps by which all trained parameters are moved. The small ones keep a deep network finite.
-_STEPS = (2.0, -2.0, 0.05, -0.05)
+_PERTURBATION_STEPS = (2.0, -2.0, 0.05, -0.05)
 # A model may add a small number to its probabilities.
 _TOLERANCE = 1e-3
 _TOLERANCE_OF_16_BITS = 0.02
@@ -22,7 +22,7 @@ _EXTREMES = 3
 
 
 @dataclass(frozen=True, eq=False)
-class Evidence:
+class ScoringEvidence:
     """Observations of a model, its loss and the targets, from which the scoring is inferred.
 
     Attributes:
@@ -123,8 +123,8 @@ def compute_perturbed_outputs(model: nn.Module, compute: Callable[[], Tensor]) -
     """
     outputs = []
     position = 0.0
-    for step in _STEPS:
-        generator = torch.Generator().manual_seed(KEY)
+    for step in _PERTURBATION_STEPS:
+        generator = torch.Generator().manual_seed(TRIAL_SEED)
         for parameter in model.parameters():
             if parameter.requires_grad:
                 parameter += draw_noise(parameter, generator).sgn_().mul_(step - position)

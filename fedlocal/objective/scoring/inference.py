@@ -9,7 +9,11 @@ from torch import Tensor
 from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.scoring.binary import infer_binary, infer_loss_input
 from fedlocal.objective.scoring.decision import Decision, ScoredSet, apply_decision
-from fedlocal.objective.scoring.evidence import Evidence, has_integer_values, is_in_unit_range
+from fedlocal.objective.scoring.evidence import (
+    ScoringEvidence,
+    has_integer_values,
+    is_in_unit_range,
+)
 from fedlocal.objective.scoring.multiclass import (
     applies_softmax,
     are_one_hot,
@@ -29,23 +33,23 @@ def interpret_outputs(
     A method's hooks may score a model that the run could not try, or one of another form. These
     tensors are then used to infer the scoring.
     """
-    if decision.is_open or not _fits_shapes(decision, output, targets):
+    if decision.is_open or not _is_shape_compatible(decision, output, targets):
         settings = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
-        evidence = Evidence(
+        evidence = ScoringEvidence(
             output, targets, loss, compute_perturbed=list, read_targets=lambda: [targets]
         )
         decision = infer_scoring(settings, evidence)
     return apply_decision(decision, output, targets)
 
 
-def _fits_shapes(decision: Decision, output: Tensor, targets: Tensor) -> bool:
+def _is_shape_compatible(decision: Decision, output: Tensor, targets: Tensor) -> bool:
     """Return whether a scoring decision applies to outputs and targets of these shapes."""
     if decision.axis is not None:
         return decision.axis in find_class_axes(output.shape, targets.shape)
     return decision.scoring.task is None or is_elementwise(output.shape, targets.shape)
 
 
-def infer_scoring(settings: Scoring, evidence: Evidence) -> Decision:
+def infer_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     """Complete the user's scoring settings, and record a warning for contradicting evidence.
 
     Raises:
@@ -58,13 +62,13 @@ def infer_scoring(settings: Scoring, evidence: Evidence) -> Decision:
         if settings.task != "multiclass" or axes:
             decision = _infer_elementwise(settings, evidence, axes)
             return _add_range_conflict(decision, settings, evidence)
-    elif axes := [axis for axis in axes if _admits_classes(settings, output[axis])]:
+    elif axes := [axis for axis in axes if _is_class_count_allowed(settings, output[axis])]:
         return _add_range_conflict(infer_from_labels(settings, evidence, axes), settings, evidence)
     if settings.task == "regression" and evidence.targets.is_floating_point():
         # Outputs such as quantiles have no R².
         return Decision(Scoring(ignore_index=settings.ignore_index))
     if settings.task is None:
-        return _decline_shapes(settings, evidence)
+        return _decline_unmatched_shapes(settings, evidence)
     needed = "for each class" if settings.task == "multiclass" else "for each target"
     raise ValueError(
         f"scoring.task={settings.task} needs one output {needed}, but a batch has outputs"
@@ -72,7 +76,7 @@ def infer_scoring(settings: Scoring, evidence: Evidence) -> Decision:
     )
 
 
-def _decline_shapes(settings: Scoring, evidence: Evidence) -> Decision:
+def _decline_unmatched_shapes(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     """Return a decision without accuracy or R², for shapes that match no task.
 
     It has a warning if the targets may be labels, or the user has set a scoring option.
@@ -87,12 +91,12 @@ def _decline_shapes(settings: Scoring, evidence: Evidence) -> Decision:
     )
 
 
-def _admits_classes(settings: Scoring, count: int) -> bool:
+def _is_class_count_allowed(settings: Scoring, count: int) -> bool:
     """Return whether the user's `scoring.task` allows a class axis of `count` classes."""
     return settings.task in (None, "multiclass") or (settings.task == "binary" and count == 2)
 
 
-def _infer_elementwise(settings: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
+def _infer_elementwise(settings: Scoring, evidence: ScoringEvidence, axes: list[int]) -> Decision:
     """Infer the scoring for one output per target; `axes` may hold one-hot classes."""
     if evidence.output.is_complex() or evidence.targets.is_complex():
         return Decision(Scoring("regression"))
@@ -128,9 +132,11 @@ def _infer_elementwise(settings: Scoring, evidence: Evidence, axes: list[int]) -
     return decision
 
 
-def _infer_one_hot(settings: Scoring, evidence: Evidence, axes: list[int]) -> Decision | None:
+def _infer_one_hot(
+    settings: Scoring, evidence: ScoringEvidence, axes: list[int]
+) -> Decision | None:
     """Infer the scoring for mutually exclusive classes along one of the `axes`; else None."""
-    axes = [axis for axis in axes if _admits_classes(settings, evidence.output.shape[axis])]
+    axes = [axis for axis in axes if _is_class_count_allowed(settings, evidence.output.shape[axis])]
     normalized = [
         one for one in axes if evidence.is_normalized(one) or applies_softmax(evidence, one)
     ]
@@ -155,7 +161,7 @@ def _infer_one_hot(settings: Scoring, evidence: Evidence, axes: list[int]) -> De
     )
 
 
-def _find_ignored_targets(evidence: Evidence) -> list[int]:
+def _find_ignored_targets(evidence: ScoringEvidence) -> list[int]:
     """Return the target values at which the outputs do not change the loss."""
     probe = evidence.probe
     values = evidence.values
@@ -183,7 +189,9 @@ def _find_ignored_targets(evidence: Evidence) -> list[int]:
     return [] if len(ignored) > 2 else ignored
 
 
-def _add_range_conflict(decision: Decision, settings: Scoring, evidence: Evidence) -> Decision:
+def _add_range_conflict(
+    decision: Decision, settings: Scoring, evidence: ScoringEvidence
+) -> Decision:
     """Add a conflict if declared probabilities leave [0, 1]; least squares may overshoot."""
     if settings.outputs != "probabilities" or evidence.is_bounded:
         return decision

@@ -12,7 +12,7 @@ from math import isclose, isfinite, nan
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import KEY, deep_copy
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, deep_copy
 from fedlocal.objective.checks.trial_memory import suppress_failure
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.scoring.shapes import remove_axis
@@ -21,9 +21,9 @@ from fedlocal.utils.run_warnings import suppress_warnings
 from fedlocal.vectors.global_rng import seed_globals
 from fedlocal.vectors.trial_noise import draw_noise
 
-# Examples in a probe, unless the output of one has more than `_LARGE` elements.
+# Examples in a probe, unless the output of one has more than `_LARGE_OUTPUT_SIZE` elements.
 _EXAMPLES = 8
-_LARGE = 1 << 18
+_LARGE_OUTPUT_SIZE = 1 << 18
 
 
 class LossProbe:
@@ -36,7 +36,7 @@ class LossProbe:
 
     def __init__(self, loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> None:
         """Take shapes, dtypes and the device from a real batch."""
-        count = _EXAMPLES if output[:1].numel() <= _LARGE else 2
+        count = _EXAMPLES if output[:1].numel() <= _LARGE_OUTPUT_SIZE else 2
         self.output_shape = (count, *output.shape[1:])
         self.target_shape = (count, *targets.shape[1:])
         self._loss = loss
@@ -51,8 +51,8 @@ class LossProbe:
         with (
             suppress_failure(),
             suppress_warnings(),
-            seed_globals(KEY),
-            seed_generators(torch.tensor(KEY, device="cpu"), output.device),
+            seed_globals(TRIAL_SEED),
+            seed_generators(torch.tensor(TRIAL_SEED, device="cpu"), output.device),
         ):
             return float(call_widened(self._copy_loss(), output.contiguous(), targets.contiguous()))
         return nan
@@ -80,14 +80,14 @@ class LossProbe:
 
     def draw_output(self, seed: int = 0) -> Tensor:
         """Return reproducible random outputs between 0.1 and 0.5."""
-        generator = torch.Generator().manual_seed(KEY + seed)
+        generator = torch.Generator().manual_seed(TRIAL_SEED + seed)
         like = torch.empty(self.output_shape, device="cpu")
         # With few digits, sums are exact in bfloat16.
         return draw_noise(like, generator, is_uniform=True).mul_(12).round_().add_(20).div_(64)
 
     def draw_labels(self, classes: Tensor, axis: int) -> Tensor:
         """Return labels among these classes, in the output's shape without its class axis."""
-        generator = torch.Generator().manual_seed(KEY)
+        generator = torch.Generator().manual_seed(TRIAL_SEED)
         shape = remove_axis(self.output_shape, axis)
         return classes[torch.randint(len(classes), shape, generator=generator, device="cpu")].long()
 
@@ -129,16 +129,16 @@ class LossProbe:
         output = self.draw_output()
         shifts = self.draw_output(seed=1).narrow(axis, 0, 1)
         loss = self.compute(output, targets)
-        if are_equal(loss, self.compute(2 * output, targets)):
+        if are_losses_equal(loss, self.compute(2 * output, targets)):
             return False
-        return are_equal(loss, self.compute(output + shifts, targets))
+        return are_losses_equal(loss, self.compute(output + shifts, targets))
 
 
-def are_equal(first: float, second: float) -> bool:
+def are_losses_equal(first: float, second: float) -> bool:
     """Return whether two losses are finite, and equal up to rounding."""
     return isfinite(first) and isclose(first, second, rel_tol=1e-5)
 
 
-def is_lower(first: float, second: float) -> bool:
+def is_loss_lower(first: float, second: float) -> bool:
     """Return whether a loss is below another by more than rounding."""
-    return first < second and not are_equal(first, second)
+    return first < second and not are_losses_equal(first, second)

@@ -8,7 +8,7 @@ import numpy as np
 
 from fedlocal.objective.accuracy import select_counted_classes, select_counted_scores
 from fedlocal.objective.metrics import (
-    NO_TARGET,
+    NO_TARGET_REASON,
     BalancedAccuracy,
     Evaluated,
     MacroF1,
@@ -58,7 +58,7 @@ class MetricCounts:
         if not self._is_defined:
             return nan
         if not true.any():
-            raise Undefined(NO_TARGET)
+            raise Undefined(NO_TARGET_REASON)
         if isinstance(metric, TopK):
             check_top_k(metric.k, len(true))
             return self._in_top[metric.k] / int(true.sum())

@@ -10,8 +10,8 @@ from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
 from fedlocal.objective.class_criteria import Classes
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.evidence import Evidence, has_integer_values, sums_to_one
-from fedlocal.objective.scoring.loss_probe import is_lower
+from fedlocal.objective.scoring.evidence import ScoringEvidence, has_integer_values, sums_to_one
+from fedlocal.objective.scoring.loss_probe import is_loss_lower
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.objective.scoring.shapes import remove_axis
 from fedlocal.objective.steps.target_weights import has_known_weights
@@ -20,9 +20,9 @@ from fedlocal.objective.steps.target_weights import has_known_weights
 _CERTAINTY = 0.875
 
 
-def infer_from_labels(settings: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
+def infer_from_labels(settings: Scoring, evidence: ScoringEvidence, axes: list[int]) -> Decision:
     """Infer the scoring for class-index targets; `axes` are the output's candidate class axes."""
-    axes = order_axes(evidence, axes)
+    axes = rank_class_axes(evidence, axes)
     declared = get_ignore_index(evidence.loss)
     if has_known_weights(evidence.loss) or isinstance(evidence.loss, Classes):
         return _build_decision(settings, evidence, axes[0], declared)
@@ -48,24 +48,24 @@ def infer_from_labels(settings: Scoring, evidence: Evidence, axes: list[int]) ->
     return _add_ignore_index_conflict(decision, settings, evidence, ignored)
 
 
-def infer_from_one_hot(settings: Scoring, evidence: Evidence, axis: int) -> Decision:
+def infer_from_one_hot(settings: Scoring, evidence: ScoringEvidence, axis: int) -> Decision:
     """Infer the scoring for one-hot targets whose classes lie along `axis`."""
     return replace(_build_decision(settings, evidence, axis, None), is_one_hot=True)
 
 
-def order_axes(evidence: Evidence, axes: list[int]) -> list[int]:
+def rank_class_axes(evidence: ScoringEvidence, axes: list[int]) -> list[int]:
     """Put the likely class axis first: the last for our cross-entropy, and axis 1 for torch's."""
     loss = evidence.loss
     is_last = unwrap_partial(loss) is cross_entropy or getattr(loss, "class_dim", None) == -1
     return sorted(axes, reverse=is_last)
 
 
-def are_one_hot(evidence: Evidence, axis: int) -> bool:
+def are_one_hot(evidence: ScoringEvidence, axis: int) -> bool:
     """Return whether the targets sum to 1 along an axis."""
     return all(sums_to_one(sample, axis) for sample in evidence.target_samples)
 
 
-def applies_softmax(evidence: Evidence, axis: int) -> bool:
+def applies_softmax(evidence: ScoringEvidence, axis: int) -> bool:
     """Return whether the loss normalizes the outputs along an axis."""
     probe = evidence.probe
     if probe.output_shape != probe.target_shape:
@@ -75,7 +75,7 @@ def applies_softmax(evidence: Evidence, axis: int) -> bool:
 
 
 def _build_decision(
-    settings: Scoring, evidence: Evidence, axis: int, ignored: int | None
+    settings: Scoring, evidence: ScoringEvidence, axis: int, ignored: int | None
 ) -> Decision:
     """Build the scoring for a known class axis, inferring logits or probabilities.
 
@@ -98,7 +98,7 @@ def _build_decision(
     )
 
 
-def _decline_scoring(settings: Scoring, evidence: Evidence) -> Decision:
+def _decline_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     """Return a decision without accuracy or R², which warns that the outputs match no task."""
     return Decision(Scoring(ignore_index=settings.ignore_index)).add_conflict(
         "there is neither an accuracy nor an R2, because the outputs"
@@ -108,14 +108,14 @@ def _decline_scoring(settings: Scoring, evidence: Evidence) -> Decision:
     )
 
 
-def _list_classes(evidence: Evidence, axis: int) -> Tensor:
+def _list_classes(evidence: ScoringEvidence, axis: int) -> Tensor:
     """Return the classes that occur among the targets; class 0 if none does."""
     values = evidence.values
     classes = values[(values >= 0) & (values < evidence.output.shape[axis])]
     return classes if len(classes) else values.new_zeros(1)
 
 
-def _probe_correct_outputs(evidence: Evidence, axis: int) -> float:
+def _probe_correct_outputs(evidence: ScoringEvidence, axis: int) -> float:
     """Return the loss of correct predictions; inf unless shifted ones have a higher loss."""
     probe = evidence.probe
     labels = probe.draw_labels(_list_classes(evidence, axis), axis)
@@ -125,7 +125,7 @@ def _probe_correct_outputs(evidence: Evidence, axis: int) -> float:
         mistakes += [labels.roll(-1, 1), labels.transpose(1, -1).reshape(labels.shape)]
     correct_loss = probe.compute(probe.encode_labels(labels, axis, _CERTAINTY), labels)
     is_best = all(
-        is_lower(
+        is_loss_lower(
             correct_loss, probe.compute(probe.encode_labels(mistake, axis, _CERTAINTY), labels)
         )
         for mistake in mistakes
@@ -134,7 +134,7 @@ def _probe_correct_outputs(evidence: Evidence, axis: int) -> float:
     return correct_loss if is_best else inf
 
 
-def _find_ignored_targets(evidence: Evidence, axis: int) -> list[int]:
+def _find_ignored_targets(evidence: ScoringEvidence, axis: int) -> list[int]:
     """Return the target values at which the outputs do not change the loss."""
     probe = evidence.probe
     classes = _list_classes(evidence, axis)
@@ -159,7 +159,7 @@ def _find_ignored_targets(evidence: Evidence, axis: int) -> list[int]:
 
 
 def _choose_ignore_index(
-    evidence: Evidence, axis: int, ignored: list[int], declared: int | None
+    evidence: ScoringEvidence, axis: int, ignored: list[int], declared: int | None
 ) -> int | None:
     """Choose `ignore_index`; prefer a valid class, since metrics skip other values anyway.
 
@@ -172,7 +172,7 @@ def _choose_ignore_index(
 
 
 def _add_ignore_index_conflict(
-    decision: Decision, settings: Scoring, evidence: Evidence, ignored: list[int]
+    decision: Decision, settings: Scoring, evidence: ScoringEvidence, ignored: list[int]
 ) -> Decision:
     """Add a conflict if the loss and the metrics may leave out different targets."""
     assert decision.axis is not None

@@ -7,15 +7,19 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.evidence import Evidence, has_integer_values, is_in_unit_range
-from fedlocal.objective.scoring.loss_probe import is_lower
+from fedlocal.objective.scoring.evidence import (
+    ScoringEvidence,
+    has_integer_values,
+    is_in_unit_range,
+)
+from fedlocal.objective.scoring.loss_probe import is_loss_lower
 from fedlocal.objective.scoring.settings import Scoring
 
 # Keeps logarithms finite.
 _SMALL = 1e-3
 
 
-def infer_regression(settings: Scoring, evidence: Evidence, values: Tensor) -> Decision:
+def infer_regression(settings: Scoring, evidence: ScoringEvidence, values: Tensor) -> Decision:
     """Infer the scoring for targets that are not labels; `values` are the distinct targets."""
     regression = Decision(replace(settings, task="regression"))
     probe = evidence.probe
@@ -39,7 +43,7 @@ def infer_regression(settings: Scoring, evidence: Evidence, values: Tensor) -> D
 
     def is_better(output: Tensor) -> bool:
         output = output.clamp(_SMALL, 1 - _SMALL) if evidence.is_bounded else output
-        return is_lower(probe.compute(output, targets), exact)
+        return is_loss_lower(probe.compute(output, targets), exact)
 
     if is_in_unit_range(values) and is_better(targets.logit(_SMALL)):
         return decline_soft_labels(settings)

@@ -13,7 +13,9 @@ def is_elementwise(output: Shape, targets: Shape) -> bool:
     """
     if output[:1] != targets[:1] or prod(output) != prod(targets):
         return False
-    return 2 in (len(output), len(targets)) or _squeeze(output) == _squeeze(targets)
+    return 2 in (len(output), len(targets)) or _squeeze_example_shape(
+        output
+    ) == _squeeze_example_shape(targets)
 
 
 def find_class_axes(output: Shape, targets: Shape) -> list[int]:
@@ -27,7 +29,11 @@ def find_class_axes(output: Shape, targets: Shape) -> list[int]:
     axes = [axis for axis in sorted({1, len(output) - 1}) if output[axis] > 1]
     if output == targets:
         return axes
-    return [axis for axis in axes if _squeeze(remove_axis(output, axis)) == _squeeze(targets)]
+    return [
+        axis
+        for axis in axes
+        if _squeeze_example_shape(remove_axis(output, axis)) == _squeeze_example_shape(targets)
+    ]
 
 
 def remove_axis(shape: Shape, axis: int) -> Shape:
@@ -35,6 +41,6 @@ def remove_axis(shape: Shape, axis: int) -> Shape:
     return (*shape[:axis], *shape[axis + 1 :])
 
 
-def _squeeze(shape: Shape) -> Shape:
+def _squeeze_example_shape(shape: Shape) -> Shape:
     """Return a shape without its batch axis and without axes of size 1."""
     return tuple(size for size in shape[1:] if size != 1)

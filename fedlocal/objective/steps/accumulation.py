@@ -7,17 +7,17 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, StepGradient
-from fedlocal.objective.randomness.random_stream import Stream
+from fedlocal.objective.randomness.random_stream import KeyedStream
 from fedlocal.objective.widening import widen_to_float32
-from fedlocal.vectors.trees import Tree, is_absent, leaves, like, take, tree_map
+from fedlocal.vectors.trees import Tree, is_absent, leaves, take, tree_map, unflatten_like
 
 # With gradient accumulation, a batch of more tokens than this is read one micro-batch at a time.
 _TOKENS_AT_ONCE = 1 << 20
 # A batch of up to this many times `micro_batch` examples is not split into micro-batches.
-_UNSPLIT = 16
+_MAX_UNSPLIT_FACTOR = 16
 
 
-class Divisible(NamedTuple):
+class MicroBatchSource(NamedTuple):
     """The examples of a batch, which can be read one micro-batch at a time.
 
     Attributes:
@@ -33,7 +33,7 @@ class Divisible(NamedTuple):
 
 def needs_micro_batches(examples: int, micro_batch: int | None) -> bool:
     """Return whether a batch of this size is split into parts of `micro_batch` examples."""
-    return micro_batch is not None and examples > _UNSPLIT * micro_batch
+    return micro_batch is not None and examples > _MAX_UNSPLIT_FACTOR * micro_batch
 
 
 def count_micro_batches(examples: int, accumulate: int, micro_batch: int | None) -> int:
@@ -57,7 +57,7 @@ def iterate_token_blocks(batch: Batch, rows: slice, context: int) -> Iterator[tu
 
 def accumulate_gradients(
     gradient: Callable[[Tensor, Tensor, Batch], StepGradient],
-    examples: Divisible,
+    examples: MicroBatchSource,
     batch: Batch,
     parts: int,
 ) -> StepGradient:
@@ -71,7 +71,7 @@ def accumulate_gradients(
     """
     parts = min(parts, examples.size)
     # With a single key, dropout would drop the same units in every micro-batch.
-    keys = () if is_absent(batch.key) else Stream(batch.key).draw_bits((parts,))
+    keys = () if is_absent(batch.key) else KeyedStream(batch.key).draw_bits((parts,))
 
     total_count = examples.weight(slice(None))
     dtypes = list[torch.dtype]()
@@ -89,7 +89,7 @@ def accumulate_gradients(
     total = compute_weighted(*first)
     for part in others:
         total = tree_map(torch.add, total, compute_weighted(*part))
-    return like(total, map(Tensor.to, leaves(total), dtypes))
+    return unflatten_like(total, map(Tensor.to, leaves(total), dtypes))
 
 
 def split_evenly(count: int, parts: int) -> Iterator[slice]:

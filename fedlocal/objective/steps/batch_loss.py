@@ -18,13 +18,13 @@ from fedlocal.objective.loss_context import (
     ForwardPass,
     LossContext,
     OtherModel,
-    layers_of,
+    record_layers,
 )
 from fedlocal.objective.network.attributes import restore_attributes
 from fedlocal.objective.network.forward import Task, call_model, read_batch
 from fedlocal.objective.network.writes import (
+    copy_reassigned_parameters,
     get_writes,
-    store_assigned,
     watch_attributes,
     watch_constants,
 )
@@ -41,7 +41,7 @@ from fedlocal.objective.steps.differentiation import (
 from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.objective.widening import call_widened
-from fedlocal.utils.torch_private import in_transform
+from fedlocal.utils.torch_private import is_in_func_transform
 from fedlocal.vectors.trees import Tree, is_absent, is_present, leaves, tree_map
 
 
@@ -98,7 +98,9 @@ class BatchLoss:
 
         Such a gradient stores modified parameters in the vectors that it is given.
         """
-        return get_writes(self.model).needs_watch and not in_transform() and not is_traced(x)
+        return (
+            get_writes(self.model).needs_watch and not is_in_func_transform() and not is_traced(x)
+        )
 
     def _differentiate(self, point: Point, rest: Tree) -> StepGradient:
         """Compute the gradient by autograd, or by `torch.func` under vmap.
@@ -109,7 +111,7 @@ class BatchLoss:
         """
         if self.parts > 1:
             return self._differentiate_in_micro_batches(point, *rest[1:])
-        is_wrapped = in_transform() and any(map(is_transformed, leaves((point, rest))))
+        is_wrapped = is_in_func_transform() and any(map(is_transformed, leaves((point, rest))))
         gradient = differentiate_by_transform if is_wrapped else differentiate_by_autograd
         if not self.seeds_generators:
             return gradient(self._compute_seeded_loss, point, rest)
@@ -141,7 +143,7 @@ class BatchLoss:
             grad = self._differentiate(point, rest)
         current = self._tensors.get_current()
         penalized = tree_map(torch.clone, point) if self.l2 else ()
-        store_assigned(self.layout.trained(*point), current)
+        copy_reassigned_parameters(self.layout.trained(*point), current)
         if self.l2:
             grad = add_l2_gradient(grad, self.l2, tree_map(torch.sub, point, penalized))
         if get_writes(self.model).backward_buffers:
@@ -188,7 +190,7 @@ class BatchLoss:
         if is_bf16 or torch.is_autocast_enabled(device):
             # Each weight is cast once per call, so autocast's cache would only take memory.
             autocast = torch.autocast(device, torch.bfloat16, enabled=is_bf16, cache_enabled=False)
-        recording = layers_of(self.model) if observed else nullcontext({})
+        recording = record_layers(self.model) if observed else nullcontext({})
         with recording as layers, autocast:
             output, targets = call_model(self.task, self.model, batch)
         return ForwardPass(output.to(x.dtype) if is_bf16 else output, layers), targets

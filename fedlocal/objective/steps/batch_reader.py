@@ -15,12 +15,12 @@ from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
 from fedlocal.objective.gradients import Batch
 from fedlocal.objective.steps.accumulation import (
-    Divisible,
+    MicroBatchSource,
     has_many_tokens,
     iterate_token_blocks,
     needs_micro_batches,
 )
-from fedlocal.objective.steps.target_weights import target_weights
+from fedlocal.objective.steps.target_weights import compute_target_weights
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.vectors.trees import Tree, is_absent
 
@@ -94,22 +94,22 @@ class BatchReader:
             return False
         return has_many_tokens(len(batch.indices), self.y.shape[1])
 
-    def split_examples(self, inputs: Tensor, targets: Tensor, mask: Tree) -> Divisible:
+    def split_examples(self, inputs: Tensor, targets: Tensor, mask: Tree) -> MicroBatchSource:
         """Prepare examples that are already in memory for gradient accumulation."""
         counts = self._count_per_example(targets, mask)
-        return Divisible(
+        return MicroBatchSource(
             size=len(inputs),
             read=lambda rows: (inputs[rows], targets[rows]),
             weight=lambda rows: counts[rows].sum(),
         )
 
-    def split_lazily(self, batch: Batch) -> Divisible:
+    def split_lazily(self, batch: Batch) -> MicroBatchSource:
         """Prepare a batch for gradient accumulation that reads one micro-batch at a time."""
 
         def read(rows: slice) -> tuple[Tensor, Tensor]:
             return self.read(Batch(batch.indices[rows]))
 
-        return Divisible(len(batch.indices), read, partial(self._count_in_blocks, batch))
+        return MicroBatchSource(len(batch.indices), read, partial(self._count_in_blocks, batch))
 
     def count_targets(self, batch: Batch) -> Tensor:
         """Return the divisor of a batch's mean loss: the total weight of its targets, []."""
@@ -127,7 +127,7 @@ class BatchReader:
 
     def _count_per_example(self, targets: Tensor, mask: Tree) -> Tensor:
         """Return the total weight of each example's targets, [B]; 0 for padding examples."""
-        each = target_weights(self.loss, targets).reshape(len(targets), -1).sum(1)
+        each = compute_target_weights(self.loss, targets).reshape(len(targets), -1).sum(1)
         return each if is_absent(mask) else each * mask
 
 

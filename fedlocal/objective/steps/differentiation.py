@@ -9,8 +9,8 @@ from torch.func import debug_unwrap, grad_and_value
 
 from fedlocal.objective.gradients import StepGradient
 from fedlocal.utils.torch_private import is_fake_tensor
-from fedlocal.vectors.lengths import length
-from fedlocal.vectors.trees import Tree, is_absent, leaves, like, tree_map
+from fedlocal.vectors.lengths import l2_norm
+from fedlocal.vectors.trees import Tree, is_absent, leaves, tree_map, unflatten_like
 
 # Parameters with respect to which a gradient is taken: shared [P], and personal [Q] or ().
 Point = tuple[Tensor, Tree]
@@ -39,12 +39,12 @@ def differentiate_by_transform(
     """
 
     def call_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
-        return loss_fn(like(point, at), *like(rest, others))
+        return loss_fn(unflatten_like(point, at), *unflatten_like(rest, others))
 
     # The arguments are flat, because torch.func would traverse nested tuples at every call.
     differentiate = grad_and_value(call_flat, has_aux=True)
     grads, (_, (loss, buffers)) = differentiate(tuple(leaves(point)), *leaves(rest))
-    shared, personal = like(point, grads)
+    shared, personal = unflatten_like(point, grads)
     return StepGradient(shared, personal, loss, buffers)
 
 
@@ -70,7 +70,7 @@ def differentiate_by_autograd(
         grads = [
             torch.zeros_like(t) if g is None else g for g, t in zip(grads, leaves(at), strict=True)
         ]
-    shared, personal = like(point, grads)
+    shared, personal = unflatten_like(point, grads)
     return StepGradient(shared, personal, loss, buffers)
 
 
@@ -101,5 +101,5 @@ def clip_to_norm(grad: Tensor, norm: float) -> Tensor:
     >>> clip_to_norm(torch.tensor([3.0, 4.0]), 1.0), clip_to_norm(torch.zeros(2), 1.0)
     (tensor([0.6000, 0.8000]), tensor([0., 0.]))
     """
-    grad_norm = length(grad)
+    grad_norm = l2_norm(grad)
     return grad * torch.where(grad_norm.isinf(), torch.nan, torch.clamp(norm / grad_norm, max=1.0))

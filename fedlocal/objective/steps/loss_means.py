@@ -15,7 +15,7 @@ _DIVISIONS = ("div", "div_", "divide", "true_divide", "__truediv__", "__itruediv
 _GUARDS = ("clamp", "clamp_min", "clip", "max", "maximum", "where", "float", "to")
 
 
-class Mean(NamedTuple):
+class MeanTerm(NamedTuple):
     """A mean that is computed within a loss.
 
     Attributes:
@@ -44,7 +44,7 @@ class MeanTracker(TorchFunctionMode):
         self._sums = WeakIdKeyDictionary()
         self._guarded_zeros = WeakIdKeyDictionary()
 
-    def get_means(self, loss: Tensor) -> list[Mean]:
+    def get_means(self, loss: Tensor) -> list[MeanTerm]:
         """Return the means on which a loss depends."""
         return self._means.get(loss) or []
 
@@ -80,11 +80,11 @@ class MeanTracker(TorchFunctionMode):
             means = [*earlier.values()]
             if result.dim() == 0 and name in _DIVISIONS and len(args) > 1:
                 factor = float(self._find_divisor(func, args, kwargs))
-                means = [Mean(mean.value, mean.divisor * factor) for mean in means]
+                means = [MeanTerm(mean.value, mean.divisor * factor) for mean in means]
             self._means[result] = means
         elif result.dim() == 0 and tensors:
             if (divisor := self._find_divisor(func, args, kwargs)) is not None:
-                self._means[result] = [Mean(result.detach().clone(), float(divisor))]
+                self._means[result] = [MeanTerm(result.detach().clone(), float(divisor))]
 
     def _is_zero(self, tensor: Tensor) -> bool:
         """Return whether a tensor is a scalar 0, or was 0 before a guard such as `clamp`."""

@@ -15,15 +15,15 @@ from torch import Tensor
 
 from fedlocal.data.lazy.structures import is_array, map_arrays, map_fields
 from fedlocal.objective.steps.accumulation import split_evenly
-from fedlocal.objective.steps.loss_means import Mean, MeanTracker
+from fedlocal.objective.steps.loss_means import MeanTerm, MeanTracker
 from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.run_warnings import get_logger, log_once
 
 log = get_logger(__name__)
 
-REMEDY = "; remove accumulate, and lower batch_size to save memory"
+ACCUMULATE_ADVICE = "; remove accumulate, and lower batch_size to save memory"
 # Python scalars: a list of them is split like a tensor, and a single one is passed on unchanged.
-_PLAIN = str | bytes | int | float | None
+_SCALAR_TYPES = str | bytes | int | float | None
 
 
 def backward_in_micro_batches(
@@ -41,7 +41,7 @@ def backward_in_micro_batches(
         HookError: The batch cannot be split, or no weights give the loss of the whole batch.
     """
     size = _count_examples(batch)
-    means = list[list[Mean]]()
+    means = list[list[MeanTerm]]()
     sums = list[list[Tensor]]()
     losses = list[Tensor]()
     loss = torch.zeros(())
@@ -66,7 +66,7 @@ def backward_in_micro_batches(
         loss = loss.detach()
     _check_divisors(means)
     _check_sums(sums)
-    _warn_of_hidden_zero([part[0] for part in means if part], size)
+    _warn_of_empty_micro_batch([part[0] for part in means if part], size)
     for tensor in trained:
         if tensor.grad is not None:
             tensor.grad.div_(total)
@@ -80,7 +80,7 @@ def _count_examples(batch: Any) -> int:
     if len(sizes) != 1:
         raise HookError(
             "accumulate splits the first dimension of a batch's entries, but their lengths are"
-            f" {sorted(sizes)}{REMEDY}"
+            f" {sorted(sizes)}{ACCUMULATE_ADVICE}"
         )
     return sizes.pop()
 
@@ -89,24 +89,26 @@ def _map_columns(function: Callable[[Any], Any], batch: Any) -> Any:
     """Apply a function to each array of a batch, and to each list of strings or numbers."""
 
     def map_entry(value: Any) -> Any:
-        if isinstance(value, _PLAIN) or (is_array(value) and not value.ndim):
+        if isinstance(value, _SCALAR_TYPES) or (is_array(value) and not value.ndim):
             return value
-        if is_array(value) or _is_plain_column(value):
+        if is_array(value) or _is_scalar_list(value):
             return function(value)
         if is_dataclass(type(value)):
             return map_fields(partial(_map_columns, function), value)
-        raise HookError(f"accumulate cannot split a batch with a {type(value).__name__}{REMEDY}")
+        raise HookError(
+            f"accumulate cannot split a batch with a {type(value).__name__}{ACCUMULATE_ADVICE}"
+        )
 
-    return map_arrays(map_entry, batch, _is_plain_column)
+    return map_arrays(map_entry, batch, _is_scalar_list)
 
 
-def _is_plain_column(value: Any) -> bool:
+def _is_scalar_list(value: Any) -> bool:
     """Return whether a value is a non-empty list or tuple of strings, numbers or None."""
     is_filled = isinstance(value, tuple | list) and len(value) > 0
-    return is_filled and all(isinstance(one, _PLAIN) for one in value)
+    return is_filled and all(isinstance(one, _SCALAR_TYPES) for one in value)
 
 
-def _check_divisors(means: Sequence[Sequence[Mean]]) -> None:
+def _check_divisors(means: Sequence[Sequence[MeanTerm]]) -> None:
     """Raise HookError if the mean terms of the loss need different micro-batch weights.
 
     `means` holds the terms of each micro-batch.
@@ -117,7 +119,7 @@ def _check_divisors(means: Sequence[Sequence[Mean]]) -> None:
         divisors = [[mean.divisor for mean in part] for part in means]
         raise HookError(
             "accumulate needs one weight for each micro-batch, but their losses combine means over"
-            f" {divisors} targets (a penalty on parameters must be the last term){REMEDY}"
+            f" {divisors} targets (a penalty on parameters must be the last term){ACCUMULATE_ADVICE}"
         )
 
 
@@ -127,11 +129,11 @@ def _check_sums(sums: Sequence[Sequence[Tensor]]) -> None:
         if not all(first.isclose(other, equal_nan=True) for other in others):
             raise HookError(
                 "accumulate needs a loss that is a mean, but one term is a sum over the batch;"
-                f" divide that term by its number of targets{REMEDY.replace(';', ', or')}"
+                f" divide that term by its number of targets{ACCUMULATE_ADVICE.replace(';', ', or')}"
             )
 
 
-def _warn_of_hidden_zero(means: Sequence[Mean], examples: int) -> None:
+def _warn_of_empty_micro_batch(means: Sequence[MeanTerm], examples: int) -> None:
     """Warn of a micro-batch that seems to have no target, although its loss has divided by 1."""
     has_mask = sum(mean.divisor for mean in means) != examples
     if has_mask and any(mean.divisor == 1 and not mean.value for mean in means):
@@ -142,7 +144,7 @@ def _warn_of_hidden_zero(means: Sequence[Mean], examples: int) -> None:
         )
 
 
-def _has_compatible_divisors(term: Sequence[Mean], first: Sequence[Mean]) -> bool:
+def _has_compatible_divisors(term: Sequence[MeanTerm], first: Sequence[MeanTerm]) -> bool:
     """Return whether a loss term is constant, or its divisors are proportional to the first's.
 
     Both arguments hold one term's mean in each micro-batch.

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
-from fedlocal.objective.randomness.random_stream import Stream
-from fedlocal.vectors.lengths import length
+from fedlocal.objective.randomness.random_stream import KeyedStream
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import Tree, is_absent, leaves, map_rows
 
 
@@ -53,7 +53,7 @@ class PrivateGradients:
             l2: Factor of the l2 term. That term reads no example, and is added after the noise.
             is_random: Whether the model or the loss draws random numbers.
         """
-        stream = Stream(batch.key)
+        stream = KeyedStream(batch.key)
 
         def compute_one(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor, Tensor]:
             single = Batch(batch.indices, key=key if is_random else ())
@@ -71,7 +71,7 @@ class PrivateGradients:
             shared, personal, loss / get_expected_batch_size(batch.drawn), own.buffers
         )
 
-    def compute_noisy_mean(self, rows: Tensor, drawn: Tensor, stream: Stream) -> Tensor:
+    def compute_noisy_mean(self, rows: Tensor, drawn: Tensor, stream: KeyedStream) -> Tensor:
         """Clip and sum per-example gradients, add noise, and divide by the expected size, [P].
 
         Args:
@@ -79,7 +79,7 @@ class PrivateGradients:
             drawn: Actual and expected batch size, [2]; the batch consists of the first rows.
             stream: Source of the noise.
         """
-        norms = length(rows)
+        norms = l2_norm(rows)
         is_counted = is_in_batch(rows, drawn) & norms.isfinite()
         # The scale is exactly 1 for a gradient whose norm is at most `clip`.
         scales = torch.where(is_counted, self.clip / norms.clamp(min=self.clip), 0.0)

@@ -18,7 +18,7 @@ from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.trees import is_absent
 
 
-class Allowance:
+class StepAllowance:
     """Counter of the steps that a site has charged to its privacy budget and not yet taken."""
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class SiteGradients(PrivateGradients):
     rate: float
     reader: BatchReader = field(repr=False)
     rows: IntArray = field(repr=False)
-    allowance: Allowance | None = field(default=None, repr=False)
+    allowance: StepAllowance | None = field(default=None, repr=False)
 
     def draw_gradient(
         self,

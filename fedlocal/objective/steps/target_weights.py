@@ -8,27 +8,27 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal.objective.accuracy import get_ignore_index
-from fedlocal.objective.class_criteria import NLL, NOTHING, Classes, CrossEntropy
+from fedlocal.objective.class_criteria import NLL, TORCH_IGNORE_INDEX, Classes, CrossEntropy
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.utils.torch_private import has_forward_hook
 
-_FUNCTIONS = (cross_entropy, F.cross_entropy, F.nll_loss)
-_CLASSES = (CrossEntropy, NLL, nn.CrossEntropyLoss, nn.NLLLoss)
+_CROSS_ENTROPY_FUNCTIONS = (cross_entropy, F.cross_entropy, F.nll_loss)
+_CROSS_ENTROPY_CLASSES = (CrossEntropy, NLL, nn.CrossEntropyLoss, nn.NLLLoss)
 
 
 def has_known_weights(loss: Any) -> bool:
     """Return whether a loss is a standard cross-entropy, whose weighting of targets is known."""
-    if type(loss) in _CLASSES:
+    if type(loss) in _CROSS_ENTROPY_CLASSES:
         return not has_forward_hook(loss)
-    return any(loss is function for function in _FUNCTIONS)
+    return any(loss is function for function in _CROSS_ENTROPY_FUNCTIONS)
 
 
 def is_mean_over_tokens(loss: Any, targets: Tensor) -> bool:
     """Return whether each example has several class targets, and the loss is their plain mean."""
     if targets.dim() < 2 or targets.is_floating_point():
         return False
-    if type(loss) not in _CLASSES:
-        return any(loss is function for function in _FUNCTIONS)
+    if type(loss) not in _CROSS_ENTROPY_CLASSES:
+        return any(loss is function for function in _CROSS_ENTROPY_FUNCTIONS)
     return not [*loss.buffers()] and getattr(loss, "reduction", "mean") == "mean"
 
 
@@ -44,27 +44,27 @@ def find_padding_target(loss: Any, targets: Tensor) -> int | None:
     if not is_mean_over_tokens(loss, targets) or loss is cross_entropy:
         return None
     if not isinstance(loss, nn.Module):
-        return NOTHING
+        return TORCH_IGNORE_INDEX
     # Balanced class weights are not in a buffer yet.
     weighted = isinstance(loss, Classes) and getattr(loss, "class_weights", None) is not None
     return None if weighted or has_forward_hook(loss) else get_ignore_index(loss)
 
 
-def target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
+def compute_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
     """Return the weight of each target, [n, ...]: 0 if it is ignored, else its class weight or 1.
 
     A loss without an `ignore_index` is assumed to ignore -100, as torch's losses do.
 
-    >>> target_weights(nn.CrossEntropyLoss(torch.tensor([1.0, 3.0])), torch.tensor([1, -100, 0]))
+    >>> compute_target_weights(nn.CrossEntropyLoss(torch.tensor([1.0, 3.0])), torch.tensor([1, -100, 0]))
     tensor([3., 0., 1.])
     """
     if targets.is_floating_point() or targets.dtype == torch.bool:
         return torch.ones_like(targets, dtype=torch.bool)
     if isinstance(loss, Classes) and (weights := loss.weight_of(targets)) is not None:
-        return weights * (targets.long() != NOTHING)
+        return weights * (targets.long() != TORCH_IGNORE_INDEX)
     ignored = get_ignore_index(loss)
     class_weights = _get_class_weights(loss)
-    is_counted = targets.long() != (NOTHING if ignored is None else ignored)
+    is_counted = targets.long() != (TORCH_IGNORE_INDEX if ignored is None else ignored)
     return is_counted if class_weights is None else class_weights[targets * is_counted] * is_counted
 
 

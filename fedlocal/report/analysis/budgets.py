@@ -20,7 +20,7 @@ def has_missed_budget(run: FinishedRun) -> bool:
     return spent_fraction is not None and round(abs(spent_fraction - 1), 9) > TOLERANCE
 
 
-def note_budgets(runs: list[FinishedRun]) -> list[str]:
+def list_budget_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a note for each cost budget, with the percentage of it that its runs spent."""
     notes = list[str]()
     for budget in filter(None, dict.fromkeys(map(read_budget, runs))):

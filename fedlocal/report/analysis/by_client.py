@@ -10,25 +10,25 @@ from typing import Any
 import numpy as np
 
 from fedlocal.report.analysis.classifier import (
-    BINS,
-    IN_A_BIN,
-    OF_TWO_CLASSES,
-    RATES,
+    BINARY_SCORES,
+    FALSE_POSITIVE_RATES,
+    MAX_BINS,
+    MIN_BIN_SIZE,
     SCORES,
-    Tested,
+    LabeledPredictions,
 )
 from fedlocal.report.analysis.comparable import has_held_out_clients
-from fedlocal.report.analysis.series import COSTS, REGION_COSTS, Series, is_evaluation
+from fedlocal.report.analysis.series import COSTS, REGION_COSTS, Series, is_evaluation_metric
 from fedlocal.report.overrides import NAME, get_resolved_value, is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.runs.results.predictions_file import MOST_CLIENTS, Predictions, load_predictions
+from fedlocal.runs.results.predictions_file import MAX_LISTED_CLIENTS, Predictions, load_predictions
 from fedlocal.utils.run_layout import PREDICTIONS
 
 CLIENT = "client"
-ALL = "all"
+ALL_CLIENTS = "all"
 # Summary key that selects predictions: (owner of the model, client or None for all clients).
-PART = "predictions of"
-NORMAL = NormalDist().inv_cdf(0.975)
+PREDICTION_SELECTOR = "predictions of"
+Z_95 = NormalDist().inv_cdf(0.975)
 
 
 def read_run_predictions(run: FinishedRun) -> Predictions | None:
@@ -54,7 +54,7 @@ def list_prediction_metrics(groups: Sequence[Group]) -> tuple[str, ...]:
     return ("accuracy",) if stored else ()
 
 
-def predicted_value(run: FinishedRun, metric: str) -> float:
+def compute_prediction_metric(run: FinishedRun, metric: str) -> float:
     """Compute a metric from the stored predictions of a run; nan if it is undefined."""
     return _pool_predictions([run]).compute_score(metric)
 
@@ -82,9 +82,11 @@ def _split_group(group: Group, include_local_models: bool) -> Iterator[Group]:
     if (predictions := _find_first_predictions(group)) is None:
         return
     names = predictions.names.tolist()
-    clients_by_label = {name: name for name in names if len(names) <= MOST_CLIENTS}
+    clients_by_label = {name: name for name in names if len(names) <= MAX_LISTED_CLIENTS}
     if len(names) > 1:
-        clients_by_label[ALL if ALL not in clients_by_label else f"{ALL} clients"] = None
+        clients_by_label[
+            ALL_CLIENTS if ALL_CLIENTS not in clients_by_label else f"{ALL_CLIENTS} clients"
+        ] = None
     for owner in predictions.owners.tolist() if include_local_models else [""]:
         method = {"strategy": get_resolved_value(group.runs[0], "strategy")} | group.settings
         if owner:
@@ -105,8 +107,10 @@ def _restrict_run_to_client(run: FinishedRun, owner: str, client: str | None) ->
         client: The client whose test examples are scored; None for all clients.
     """
     costs = COSTS | REGION_COSTS
-    summary = {k: v for k, v in run.summary.items() if not is_evaluation(k) and k not in costs}
-    summary |= {PART: (owner, client), "divergence": "diverged" * run.diverged}
+    summary = {
+        k: v for k, v in run.summary.items() if not is_evaluation_metric(k) and k not in costs
+    }
+    summary |= {PREDICTION_SELECTOR: (owner, client), "divergence": "diverged" * run.diverged}
     return run._replace(history=[], summary=summary)
 
 
@@ -115,22 +119,22 @@ def _find_first_predictions(group: Group) -> Predictions | None:
     return next(filter(None, map(read_run_predictions, group.runs)), None)
 
 
-def _pool_predictions(runs: Sequence[FinishedRun]) -> Tested:
+def _pool_predictions(runs: Sequence[FinishedRun]) -> LabeledPredictions:
     """Concatenate the predictions of these runs; the result is empty if a run has none."""
-    parts = list[Tested]()
+    parts = list[LabeledPredictions]()
     for run in runs:
         stored = read_run_predictions(run)
-        owner, client = run.summary.get(PART, ("", None))
+        owner, client = run.summary.get(PREDICTION_SELECTOR, ("", None))
         if stored is None or owner not in stored.owners:
-            return Tested(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))
+            return LabeledPredictions(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))
         model = stored.owners.tolist().index(owner)
         rows = slice(None) if client is None else (stored.names == client)[stored.client]
         logit = stored.logit[model, rows] if len(stored.logit) else np.zeros(0)
-        parts.append(Tested(stored.target[rows], stored.predicted[model, rows], logit))
-    return Tested(*map(np.concatenate, zip(*parts, strict=True)))
+        parts.append(LabeledPredictions(stored.target[rows], stored.predicted[model, rows], logit))
+    return LabeledPredictions(*map(np.concatenate, zip(*parts, strict=True)))
 
 
-def pool_folds_by_seed(group: Group) -> list[Tested]:
+def pool_folds_by_seed(group: Group) -> list[LabeledPredictions]:
     """Return the predictions of each seed, pooled over the folds."""
     seeds = dict.fromkeys(run.seed for run in group.runs)
     return [_pool_predictions([run for run in group.runs if run.seed == seed]) for seed in seeds]
@@ -140,10 +144,10 @@ def compute_group_scores(group: Group) -> dict[str, Any]:
     """Return the scores of a group, each a mean over its seeds, with the interval of the AUC."""
     per_seed = pool_folds_by_seed(group)
     row: dict[str, Any] = {"examples": round(np.mean([len(one.target) for one in per_seed]))}
-    for name in ("accuracy", *OF_TWO_CLASSES):
+    for name in ("accuracy", *BINARY_SCORES):
         row[name] = float(np.mean([one.compute_score(name) for one in per_seed]))
         if name == "auc":
-            half_width = NORMAL * sqrt(np.mean([one.compute_auc()[1] for one in per_seed]))
+            half_width = Z_95 * sqrt(np.mean([one.compute_auc()[1] for one in per_seed]))
             bounds = np.clip([row[name] - half_width, row[name] + half_width], 0, 1).tolist()
             row["auc_low"], row["auc_high"] = (nan, nan) if isnan(half_width) else bounds
     return row
@@ -157,10 +161,13 @@ def compute_classifier_curve(group: Group, kind: str) -> Series:
     if kind == "roc":
         # Every ROC curve starts at the origin.
         points = np.array(
-            [[np.r_[0, RATES], np.r_[0, one.compute_roc_curve()]] for one in per_seed]
+            [
+                [np.r_[0, FALSE_POSITIVE_RATES], np.r_[0, one.compute_roc_curve()]]
+                for one in per_seed
+            ]
         )
     else:
-        bins = max(2, min(BINS, min(len(one.target) for one in per_seed) // IN_A_BIN))
+        bins = max(2, min(MAX_BINS, min(len(one.target) for one in per_seed) // MIN_BIN_SIZE))
         points = np.array([one.compute_calibration_curve(bins) for one in per_seed])
     deviation = points[:, 1].std(0, ddof=1).tolist() if len(per_seed) > 1 else []
     return Series(points[:, 0].mean(0).tolist(), points[:, 1].mean(0).tolist(), deviation)

@@ -11,18 +11,18 @@ import numpy as np
 
 from fedlocal.runs.results.predictions_file import NO_CLASS
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.logistic_fit import compute_likelihood_sums, fit_by_newton, probabilities
+from fedlocal.utils.logistic_fit import compute_likelihood_sums, fit_by_newton, sigmoid
 
-OF_TWO_CLASSES = ("auc", "sensitivity", "specificity", "brier", "calibration_slope")
-SCORES = ("accuracy", *OF_TWO_CLASSES)
+BINARY_SCORES = ("auc", "sensitivity", "specificity", "brier", "calibration_slope")
+SCORES = ("accuracy", *BINARY_SCORES)
 # Values of 1 - specificity at which curves are averaged.
-RATES = np.linspace(0, 1, 201)
+FALSE_POSITIVE_RATES = np.linspace(0, 1, 201)
 # Maximum number of bins of a calibration curve, and minimum number of examples per bin.
-BINS = 10
-IN_A_BIN = 25
+MAX_BINS = 10
+MIN_BIN_SIZE = 25
 
 
-class Tested(NamedTuple):
+class LabeledPredictions(NamedTuple):
     """A classifier's predictions on n test examples, with their true labels.
 
     Attributes:
@@ -53,7 +53,7 @@ class Tested(NamedTuple):
         if name in ("sensitivity", "specificity"):
             is_correct = is_correct[self.target == (name == "sensitivity")]
         if name == "brier":
-            return float(np.mean((probabilities(self.logit) - self.target) ** 2))
+            return float(np.mean((sigmoid(self.logit) - self.target) ** 2))
         if name == "auc":
             return self.compute_auc()[0]
         if name == "calibration_slope":
@@ -74,18 +74,18 @@ class Tested(NamedTuple):
         return float(above.mean()), float(variance)
 
     def compute_roc_curve(self) -> FloatArray:
-        """Return the sensitivity at each of `RATES`."""
+        """Return the sensitivity at each of `FALSE_POSITIVE_RATES`."""
         from sklearn.metrics import roc_curve
 
         rates, sensitivities, _ = roc_curve(self.target, self.logit)
-        return np.interp(RATES, rates, sensitivities)
+        return np.interp(FALSE_POSITIVE_RATES, rates, sensitivities)
 
     def compute_calibration_curve(self, bins: int) -> FloatArray:
         """Return mean probability and observed rate of class 1 in equal-sized bins, [2, bins]."""
         # Tied examples share their outcomes, or their order would decide which bin gets class 1.
         _, ties, counts = np.unique(self.logit, return_inverse=True, return_counts=True)
         outcomes = (np.bincount(ties, self.target) / counts)[ties]
-        class_probabilities = probabilities(self.logit)
+        class_probabilities = sigmoid(self.logit)
         parts = np.array_split(np.argsort(self.logit, kind="stable"), bins)
         return np.array(
             [[values[part].mean() for part in parts] for values in (class_probabilities, outcomes)]

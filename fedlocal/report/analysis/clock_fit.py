@@ -10,7 +10,7 @@ import numpy as np
 from scipy.optimize import least_squares, nnls
 
 from fedlocal.report.analysis.retimed import read_ledger
-from fedlocal.report.analysis.series import is_evaluation
+from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.runs import FinishedRun
 from fedlocal.rounds.clock.fitted import FittedClock
 from fedlocal.rounds.clock.workload import (
@@ -32,7 +32,7 @@ MIN_VARIATION = 0.05
 MAX_BANDWIDTH = 1e12
 
 
-class Measurement(NamedTuple):
+class RunTiming(NamedTuple):
     """The measured round time of a distributed or deployed run.
 
     Attributes:
@@ -52,7 +52,7 @@ class Measurement(NamedTuple):
     seconds: float
 
 
-def measure_run(run: FinishedRun) -> Measurement:
+def measure_run(run: FinishedRun) -> RunTiming:
     """Measure the mean wall time of a run's training-only rounds, without outliers.
 
     Raises:
@@ -75,10 +75,10 @@ def measure_run(run: FinishedRun) -> Measurement:
     limit = OUTLIER_FACTOR * np.median(seconds[usable])
     usable = [index for index in usable if seconds[index] <= limit]
     loads = [count_load(workload, records[index], runtime, processes) for index in usable]
-    return Measurement(run.label, runtime, processes, workload, loads, fmean(seconds[usable]))
+    return RunTiming(run.label, runtime, processes, workload, loads, fmean(seconds[usable]))
 
 
-def predict_round(clock: FittedClock, run: Measurement) -> float:
+def predict_round_seconds(clock: FittedClock, run: RunTiming) -> float:
     """Return the clock's prediction of a run's mean seconds per round.
 
     Raises:
@@ -92,27 +92,27 @@ def predict_round(clock: FittedClock, run: Measurement) -> float:
     return fmean(map(clock.bind(run.workload).predict_seconds, run.loads))
 
 
-def fit_clock(runs: list[Measurement]) -> FittedClock:
+def fit_clock(runs: list[RunTiming]) -> FittedClock:
     """Fit a clock by minimizing the squared relative error of the runs' mean round times.
 
     Raises:
         ValueError: The runs have different setups, or cannot determine a term.
     """
-    _check_setups(runs)
+    _check_same_setup(runs)
     compressors = sorted({kind for run in runs for load in run.loads for kind in load.encodings})
-    quantities = np.array([_average_quantities(run, compressors) for run in runs])
+    quantities = np.array([_build_design_row(run, compressors) for run in runs])
     scales = np.maximum(quantities.max(0), 1)
     # Overlap hides either the steps or the bytes. The other runs are linear in all terms.
     is_linear = np.array([not any(load.early_bytes for load in run.loads) for run in runs])
     design = quantities * is_linear[:, None] / scales
-    if missing := [*_list_missing_runs(design, compressors, runs)]:
+    if missing := [*_suggest_missing_runs(design, compressors, runs)]:
         raise ValueError(f"these runs cannot determine the clock; add {'; and '.join(missing)}")
     measured = np.array([run.seconds for run in runs])
     longest_run = max(runs, key=_average_steps)
 
     def compute_errors(scaled_terms: FloatArray) -> FloatArray:
         clock = _create_clock(longest_run, compressors, scaled_terms / scales)
-        return np.array([predict_round(clock, run) for run in runs]) / measured - 1
+        return np.array([predict_round_seconds(clock, run) for run in runs]) / measured - 1
 
     start, _ = nnls(design / measured[:, None], np.ones(len(runs)))
     solution = least_squares(compute_errors, start, bounds=(0, np.inf), method="dogbox")
@@ -135,20 +135,20 @@ def _find_runtime(summary: dict[str, Any]) -> tuple[str, int]:
 def _is_training_only_round(row: dict[str, Any]) -> bool:
     """Return whether a metrics row is of a round without evaluation, warm-up or checks."""
     is_evaluated = any(
-        row[key] is not None for key in row if key == "train_loss" or is_evaluation(key)
+        row[key] is not None for key in row if key == "train_loss" or is_evaluation_metric(key)
     )
     return not is_evaluated and find_checked_round(row["round"]) != row["round"]
 
 
-def _describe_processes(setup: Measurement | FittedClock) -> str:
+def _describe_processes(setup: RunTiming | FittedClock) -> str:
     """Return the number of sites or ranks as text for messages."""
     return f"{setup.processes} {PROCESS_NAMES[setup.runtime]}"
 
 
-def _check_setups(runs: list[Measurement]) -> None:
+def _check_same_setup(runs: list[RunTiming]) -> None:
     """Raise ValueError unless all runs have the same processes, model and batch size."""
 
-    def describe(run: Measurement) -> tuple[str, ...]:
+    def describe(run: RunTiming) -> tuple[str, ...]:
         return _describe_processes(run), run.workload.model, f"batch_size={run.workload.batch_size}"
 
     for run in runs:
@@ -160,12 +160,12 @@ def _check_setups(runs: list[Measurement]) -> None:
                 )
 
 
-def _average_steps(run: Measurement) -> float:
+def _average_steps(run: RunTiming) -> float:
     """Return the mean number of local steps per round in a run's busiest process."""
     return fmean(load.steps for load in run.loads)
 
 
-def _average_quantities(run: Measurement, compressors: list[str]) -> list[float]:
+def _build_design_row(run: RunTiming, compressors: list[str]) -> list[float]:
     """Return a run's row of the design matrix: mean encodings, exchanges, bytes and steps.
 
     There is one count of encodings for each compressor in `compressors`. The order is that of the
@@ -179,9 +179,7 @@ def _average_quantities(run: Measurement, compressors: list[str]) -> list[float]
     ]
 
 
-def _create_clock(
-    run: Measurement, compressors: list[str], coefficients: FloatArray
-) -> FittedClock:
+def _create_clock(run: RunTiming, compressors: list[str], coefficients: FloatArray) -> FittedClock:
     """Create a clock for the setup of `run` from fitted coefficients.
 
     `coefficients` holds the seconds per encoding for each compressor in `compressors`,
@@ -202,8 +200,8 @@ def _create_clock(
     )
 
 
-def _list_missing_runs(
-    design: FloatArray, compressors: list[str], runs: list[Measurement]
+def _suggest_missing_runs(
+    design: FloatArray, compressors: list[str], runs: list[RunTiming]
 ) -> Iterator[str]:
     """Yield a suggestion of a further run for each coefficient that the runs cannot determine.
 

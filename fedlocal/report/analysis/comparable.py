@@ -13,10 +13,10 @@ from fedlocal.report.overrides import get_resolved_value, is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.run_layout import PERSONAL
 
-ON_ALL_DATA = re.compile("(best_)?(test|validation)_.*")
-OF_CLIENTS = "client_accuracy_mean"
+GLOBAL_METRIC_PATTERN = re.compile("(best_)?(test|validation)_.*")
+CLIENT_ACCURACY = "client_accuracy_mean"
 # Summary key that holds a run's validation metrics when the report hides them.
-LEFT_OUT = "left out"
+HIDDEN_METRICS = "left out"
 
 
 def choose_accuracy_metric(groups: list[Group]) -> str:
@@ -27,7 +27,7 @@ def choose_accuracy_metric(groups: list[Group]) -> str:
     global_count = sum(not _has_personal_parameters(run) for run in runs)
     per_client_count = sum(map(_has_client_accuracy, runs))
     has_personal = global_count < len(runs) and per_client_count
-    return OF_CLIENTS if has_personal and per_client_count >= global_count else "test_accuracy"
+    return CLIENT_ACCURACY if has_personal and per_client_count >= global_count else "test_accuracy"
 
 
 def has_held_out_clients(runs: Sequence[FinishedRun]) -> bool:
@@ -49,7 +49,7 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     advice = (
         "by_client.md has each model's result on the held-out client"
         if has_held_out_clients(runs)
-        else f"compare {OF_CLIENTS}"
+        else f"compare {CLIENT_ACCURACY}"
     )
     notes = [
         f"test_* and validation_*{left_out} are means over the clients' models, each evaluated on"
@@ -57,10 +57,8 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     ]
     lacking = [run.label for run in runs if not _has_client_accuracy(run)]
     if lacking and not has_held_out_clients(runs):
-        some_lack = (
-            f"{len(lacking)} of {len(runs)} runs lack {OF_CLIENTS}, the first is run {lacking[0]}"
-        )
-        problem = f"no run has {OF_CLIENTS}" if len(lacking) == len(runs) else some_lack
+        some_lack = f"{len(lacking)} of {len(runs)} runs lack {CLIENT_ACCURACY}, the first is run {lacking[0]}"
+        problem = f"no run has {CLIENT_ACCURACY}" if len(lacking) == len(runs) else some_lack
         notes.append(f"{problem}; evaluate.clients=true measures it")
     if left_out:
         pairs = zip(runs, personal, strict=True)
@@ -104,7 +102,7 @@ def _has_personal_parameters(run: FinishedRun) -> bool:
 
 
 def _has_client_accuracy(run: FinishedRun) -> bool:
-    return any(row.get(OF_CLIENTS) is not None for row in run.history)
+    return any(row.get(CLIENT_ACCURACY) is not None for row in run.history)
 
 
 def _hide_global_metrics(run: FinishedRun) -> FinishedRun:
@@ -116,11 +114,13 @@ def _hide_global_metrics(run: FinishedRun) -> FinishedRun:
     )
     *history, summary = (
         {
-            key: None if key in training_keys or ON_ALL_DATA.fullmatch(key) else value
+            key: None if key in training_keys or GLOBAL_METRIC_PATTERN.fullmatch(key) else value
             for key, value in row.items()
         }
         for row in rows
     )
     # Tuning may still use the validation metrics to choose among the runs of one method.
-    summary[LEFT_OUT] = {key: run.summary[key] for key in summary if key.startswith("validation_")}
+    summary[HIDDEN_METRICS] = {
+        key: run.summary[key] for key in summary if key.startswith("validation_")
+    }
     return run._replace(history=history, summary=summary)

@@ -11,26 +11,26 @@ from typing import NamedTuple
 from fedlocal.config.baselines import BASELINES, is_algorithm_key, is_optimizer_key
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (
-    ADDED,
     NAME,
+    REPORT_KEYS,
     UNFINISHED,
     get_resolved_value,
-    is_determined,
+    is_determined_by_key,
     list_varied_keys,
-    overrides,
+    parse_run_overrides,
 )
-from fedlocal.report.printing import Names
+from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
 
 Settings = dict[str, str]
 
 # Config groups and keys that determine which client holds which examples.
-OF_DATA = ("dataset", "partition", "K", "client")
+DATA_KEYS = ("dataset", "partition", "K", "client")
 # Conditions that only `--compare` makes a part of the method, wherever they were set.
-FIXED = (*OF_DATA, "attack", "participation", "availability", "faults", "privacy")
+FIXED_CONDITIONS = (*DATA_KEYS, "attack", "participation", "availability", "faults", "privacy")
 # All conditions; a run's name or `per_strategy` makes one of the further ones a part of the method.
 CONDITIONS = (
-    *FIXED,
+    *FIXED_CONDITIONS,
     "H",
     "steps",
     "rounds",
@@ -39,10 +39,10 @@ CONDITIONS = (
     "clock",
     "deadline",
     "repeat",
-    *ADDED,
+    *REPORT_KEYS,
 )
 # Config groups of schedules that only some methods have. Every method has `rate`.
-OF_SOME_METHODS = ("outer_rate", "period")
+OPTIONAL_SCHEDULES = ("outer_rate", "period")
 
 
 class ComparisonKeys(NamedTuple):
@@ -132,14 +132,14 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
         if _get_root_key(key) in CONDITIONS or is_fixed_condition(key):
             return False
         sources = compared
-        if is_schedule(rows, key):
+        if is_schedule_key(rows, key):
             sources = [one for one in compared if _get_root_key(one) == _get_root_key(key)]
-        return any(is_determined([*rows], key, one) for one in sources)
+        return any(is_determined_by_key([*rows], key, one) for one in sources)
 
     method_keys = sorted(filter(is_method_key, keys), key=lambda key: key not in (NAME, *compared))
     lr_keys = [key for key in keys if key not in method_keys and _is_learning_rate(key)]
     others = [key for key in keys if key not in (*method_keys, *lr_keys)]
-    if lr_keys and not is_crossed(rows, ComparisonKeys(method_keys, others), lr_keys):
+    if lr_keys and not is_grid_with_methods(rows, ComparisonKeys(method_keys, others), lr_keys):
         return ComparisonKeys([*method_keys, *lr_keys], others)
     return ComparisonKeys(method_keys, [key for key in keys if key not in method_keys])
 
@@ -169,21 +169,23 @@ def is_determined_by_keys(rows: Sequence[Settings], key: str, others: Sequence[s
     return len(with_key) == len(without_key)
 
 
-def is_schedule(rows: Sequence[Settings], key: str) -> bool:
+def is_schedule_key(rows: Sequence[Settings], key: str) -> bool:
     """Return whether a key sets a schedule of the learning rate, outer learning rate or period.
 
     For the last two, the rows must have different values; merely lacking a schedule does not count.
     """
-    if _get_root_key(key) in OF_SOME_METHODS:
+    if _get_root_key(key) in OPTIONAL_SCHEDULES:
         return not _is_learning_rate(key) and len({row[key] for row in rows} - {""}) > 1
     return _get_root_key(key) == "rate" and not _is_learning_rate(key)
 
 
 def note_unequal_schedules(rows: Sequence[Settings], comparison_keys: ComparisonKeys) -> list[str]:
     """Return a note if methods are not compared because their schedules differ."""
-    for key in (key for key in comparison_keys.conditions if is_schedule(rows, key)):
-        others = [one for one in comparison_keys.conditions if not is_schedule(rows, one)]
-        if not is_crossed(rows, ComparisonKeys(comparison_keys.method_keys, others), [key]):
+    for key in (key for key in comparison_keys.conditions if is_schedule_key(rows, key)):
+        others = [one for one in comparison_keys.conditions if not is_schedule_key(rows, one)]
+        if not is_grid_with_methods(
+            rows, ComparisonKeys(comparison_keys.method_keys, others), [key]
+        ):
             first = comparison_keys.method_keys[0]
             return [
                 f"runs with different schedules ({key}) are not compared, since a schedule can"
@@ -204,7 +206,7 @@ def _is_learning_rate(key: str) -> bool:
     return key.rpartition(".")[2] == "lr"
 
 
-def is_crossed(
+def is_grid_with_methods(
     rows: Sequence[Settings], comparison_keys: ComparisonKeys, keys: Sequence[str]
 ) -> bool:
     """Return whether the values of `keys` form a grid with the methods, perhaps with gaps.
@@ -233,12 +235,12 @@ def get_row_values(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:
 
 def is_data_key(key: str) -> bool:
     """Return whether a key determines which client holds which examples."""
-    return _get_root_key(key) in OF_DATA
+    return _get_root_key(key) in DATA_KEYS
 
 
 def is_fixed_condition(key: str) -> bool:
-    """Return whether a key belongs to one of the `FIXED` conditions, or limits participation."""
-    return _get_root_key(key) in FIXED or key in ("sampling.bound", "sampling.clients")
+    """Return whether a key belongs to one of the `FIXED_CONDITIONS` conditions, or limits participation."""
+    return _get_root_key(key) in FIXED_CONDITIONS or key in ("sampling.bound", "sampling.clients")
 
 
 def repeat_shared_groups(groups: list[Group]) -> list[Group]:
@@ -246,7 +248,7 @@ def repeat_shared_groups(groups: list[Group]) -> list[Group]:
 
     These are the runs of a method that does not read H, and baselines in a sweep over attacks etc.
     """
-    unread_keys = [_find_unread_keys(group) for group in groups]
+    unread_keys = [_find_ignored_keys(group) for group in groups]
     by_settings: dict[tuple[str, ...], Group] = {}
     for group, keys in zip(groups, unread_keys, strict=True):
         others = (
@@ -266,7 +268,7 @@ def repeat_shared_groups(groups: list[Group]) -> list[Group]:
     return [*by_settings.values()]
 
 
-def describe_shared_groups(groups: list[Group], names: Names) -> list[str]:
+def describe_shared_groups(groups: list[Group], names: DisplayNames) -> list[str]:
     """Return notes on the runs that `repeat_shared_groups` shows in several rows of a table."""
     first_settings: dict[int, Settings] = {}
     notes = dict[str, None]()
@@ -279,12 +281,12 @@ def describe_shared_groups(groups: list[Group], names: Names) -> list[str]:
     return [*notes]
 
 
-def _find_unread_keys(group: Group) -> list[str]:
+def _find_ignored_keys(group: Group) -> list[str]:
     """Return the swept keys that have no effect on the runs of a group."""
     run = group.runs[0]
     unread = _intersect_keys(["H"], run.summary.get("used", ()))
     if get_resolved_value(run, "strategy") in BASELINES:
-        left_out = (key for key in group.settings if key not in overrides(run))
+        left_out = (key for key in group.settings if key not in parse_run_overrides(run))
         # A baseline run with one optimizer cannot represent the baseline with another.
         left_out = (key for key in left_out if not is_optimizer_key(key))
         unread += [

@@ -4,19 +4,19 @@ from collections.abc import Sequence
 
 from fedlocal.report.method_names import STRATEGY, TARGET
 from fedlocal.report.overrides import get_resolved_value
-from fedlocal.report.printing import Names
+from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import FinishedRun
 
 # In the papers, the workers all-reduce or all-gather their compressed messages.
-_VARIANTS = ("cser", "demo", "power_sgd", "sparse_loco")
+_DENSE_BROADCAST_STRATEGIES = ("cser", "demo", "power_sgd", "sparse_loco")
 
 
-def note_dense_broadcast(runs: Sequence[FinishedRun], names: Names) -> list[str]:
+def note_dense_broadcast(runs: Sequence[FinishedRun], names: DisplayNames) -> list[str]:
     """Return a note if a run's method broadcasts a model where its paper has no server."""
     methods = dict.fromkeys(
         names.format_value(STRATEGY, get_resolved_value(run, STRATEGY))
         for run in runs
-        if _is_variant(run)
+        if _is_dense_broadcast_variant(run)
     )
     if not methods:
         return []
@@ -27,8 +27,8 @@ def note_dense_broadcast(runs: Sequence[FinishedRun], names: Names) -> list[str]
     ]
 
 
-def _is_variant(run: FinishedRun) -> bool:
+def _is_dense_broadcast_variant(run: FinishedRun) -> bool:
     """Return whether a run uses a server-based variant of an algorithm published without one."""
     # A result from Python has no target, only the name that was passed to `save`.
     path = get_resolved_value(run, TARGET) or f"strategies.{get_resolved_value(run, STRATEGY)}"
-    return path.startswith("strategies.") and path.rpartition(".")[2] in _VARIANTS
+    return path.startswith("strategies.") and path.rpartition(".")[2] in _DENSE_BROADCAST_STRATEGIES

@@ -7,28 +7,43 @@ from typing import NamedTuple
 import numpy as np
 
 from fedlocal.report.analysis.budgets import has_budget, has_missed_budget
-from fedlocal.report.analysis.by_client import list_prediction_metrics, predicted_value
+from fedlocal.report.analysis.by_client import compute_prediction_metric, list_prediction_metrics
 from fedlocal.report.analysis.comparable import choose_accuracy_metric, has_held_out_clients
-from fedlocal.report.analysis.series import collect_final_value_names, last_value, mean
-from fedlocal.report.analysis.target import COSTS, find_first_row_at_target, get_target_metric
-from fedlocal.report.analysis.uncertainty import Sample
+from fedlocal.report.analysis.series import (
+    collect_final_value_names,
+    compute_rounded_mean,
+    get_last_value,
+)
+from fedlocal.report.analysis.target import (
+    COST_READERS,
+    find_first_row_at_target,
+    get_target_metric,
+)
+from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.rounds.directions import DECLARED, infer_direction
+from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_direction
 from fedlocal.utils.checks import did_you_mean
 
 # Columns with the cost of the target, and their keys in `target.COSTS`.
-TO_TARGET = {"rounds": "rounds", "steps": "local_steps", "bytes": "bytes", "seconds": "seconds"}
+TARGET_COST_COLUMNS = {
+    "rounds": "rounds",
+    "steps": "local_steps",
+    "bytes": "bytes",
+    "seconds": "seconds",
+}
 # Papers on fairness report these; the variance is the square of the deviation.
-OF_CLIENTS = tuple(f"client_accuracy_{kind}" for kind in ("mean", "std", "worst10", "best10"))
+CLIENT_ACCURACY_METRICS = tuple(
+    f"client_accuracy_{kind}" for kind in ("mean", "std", "worst10", "best10")
+)
 
 
-class Finals(NamedTuple):
+class FinalResults(NamedTuple):
     """The final metrics and the costs to a target of all groups, as columns of a table.
 
     Attributes:
         groups: Groups of runs that differ only in seed and fold.
-        target: Target whose costs are the columns of `TO_TARGET`; None without any.
+        target: Target whose costs are the columns of `TARGET_COST_COLUMNS`; None without any.
     """
 
     groups: list[Group]
@@ -37,7 +52,7 @@ class Finals(NamedTuple):
     @property
     def metrics(self) -> list[str]:
         """Names of all available metrics and costs."""
-        costs = [] if self.target is None else TO_TARGET
+        costs = [] if self.target is None else TARGET_COST_COLUMNS
         logged = collect_final_value_names(self.groups)
         from_predictions = list_prediction_metrics(self.groups)
         return [*dict.fromkeys([*logged, *from_predictions, *costs])]
@@ -47,16 +62,18 @@ class Finals(NamedTuple):
         """The default columns for model quality: the accuracies, or else a loss."""
         metrics = collect_final_value_names(self.groups)
         is_held_out = has_held_out_clients([run for group in self.groups for run in group.runs])
-        client_metrics = () if is_held_out else OF_CLIENTS
+        client_metrics = () if is_held_out else CLIENT_ACCURACY_METRICS
         accuracies = dict.fromkeys([choose_accuracy_metric(self.groups), *client_metrics])
         losses = [key for key in ("train_loss", "local_loss") if key in metrics]
         return [key for key in accuracies if key in metrics] or losses[:1]
 
     def is_cost_to_target(self, metric: str) -> bool:
         """Return whether a column is a cost to the target, and not a run metric of that name."""
-        return metric in TO_TARGET and metric not in collect_final_value_names(self.groups)
+        return metric in TARGET_COST_COLUMNS and metric not in collect_final_value_names(
+            self.groups
+        )
 
-    def summarize_metric(self, metric: str, option: str = "--columns") -> list[Sample]:
+    def summarize_metric(self, metric: str, option: str = "--columns") -> list[MetricSample]:
         """Return each group's statistics of a metric; `option` names the flag for error messages.
 
         Raises:
@@ -66,34 +83,37 @@ class Finals(NamedTuple):
             raise ValueError(f"{option} must be among {', '.join(metrics)}, got {metric}")
         if self.is_cost_to_target(metric):
             return [
-                self._summarize_cost_to_target(group, TO_TARGET[metric]) for group in self.groups
+                self._summarize_cost_to_target(group, TARGET_COST_COLUMNS[metric])
+                for group in self.groups
             ]
         read_value = (
-            last_value if metric in collect_final_value_names(self.groups) else predicted_value
+            get_last_value
+            if metric in collect_final_value_names(self.groups)
+            else compute_prediction_metric
         )
         return [_summarize_final_metric(one, metric, read_value) for one in self.groups]
 
-    def _summarize_cost_to_target(self, group: Group, key: str) -> Sample:
+    def _summarize_cost_to_target(self, group: Group, key: str) -> MetricSample:
         """Summarize a group's cost to the target; if a run misses it, count those that reach it."""
         assert self.target is not None
         column = get_target_metric(self.target, self.groups)
         rows = [find_first_row_at_target(run, column, self.target) for run in group.runs]
-        costs = [None if row is None else COSTS[key](row) for row in rows]
-        sample = _sample(group, [nan if cost is None else cost for cost in costs])
+        costs = [None if row is None else COST_READERS[key](row) for row in rows]
+        sample = _summarize_values(group, [nan if cost is None else cost for cost in costs])
         reached = sum(row is not None for row in rows)
         measured = any(row.get(column) is not None for run in group.runs for row in run.history)
         text = f"{reached} of {group.size}" if measured and reached < group.size else ""
         return sample._replace(text=text)
 
 
-def direction(metric: str, groups: Sequence[Group] = ()) -> int:
+def get_metric_direction(metric: str, groups: Sequence[Group] = ()) -> int:
     """Return 1 if larger values are better, -1 if smaller ones are, and 0 if that is unknown.
 
     The direction that the runs have stored takes precedence over the metric's name. A standard
     deviation over clients has no direction: it is smallest if all clients are equally bad. Nor have
     the bytes that a run really exchanged, which depend on its runtime and its restarts.
     """
-    stored = (run.summary.get(DECLARED, {}) for group in groups for run in group.runs)
+    stored = (run.summary.get(DIRECTIONS_KEY, {}) for group in groups for run in group.runs)
     declared = {each.get(metric.removeprefix("best_")) for each in stored} - {None}
     is_count = metric in ("exchanged_bytes", "exchanged_from_round") and not any(
         metric in row for group in groups for run in group.runs for row in run.history
@@ -121,7 +141,9 @@ def declare_directions(
         metric.removeprefix("best_"): metric in maximize for metric in (*maximize, *minimize)
     }
     return [
-        run._replace(summary=run.summary | {DECLARED: run.summary.get(DECLARED, {}) | directions})
+        run._replace(
+            summary=run.summary | {DIRECTIONS_KEY: run.summary.get(DIRECTIONS_KEY, {}) | directions}
+        )
         for run in runs
     ]
 
@@ -136,22 +158,22 @@ def explain_unknown_direction(metric: str) -> str:
 
 def _summarize_final_metric(
     group: Group, metric: str, read: Callable[[FinishedRun, str], float]
-) -> Sample:
+) -> MetricSample:
     """Summarize a final metric over a group's runs; `read` returns the value of one run."""
-    sample = _sample(group, [read(run, metric) for run in group.runs])
+    sample = _summarize_values(group, [read(run, metric) for run in group.runs])
     # The column of a budget shows only how far the last round has passed it.
     if has_budget(group, metric) or any(map(has_missed_budget, group.runs)):
         return sample._replace(is_rankable=False)
     return sample
 
 
-def _sample(group: Group, values: Sequence[float]) -> Sample:
-    """Summarize one value per run as the group's `Sample`."""
+def _summarize_values(group: Group, values: Sequence[float]) -> MetricSample:
+    """Summarize one value per run as the group's `MetricSample`."""
     diverged = any(run.diverged for run in group.runs)
     with np.errstate(invalid="ignore"):
-        average = mean(values)
+        average = compute_rounded_mean(values)
         deviation = float(np.std(values, ddof=1)) if group.size > 1 else 0.0
-    return Sample(
+    return MetricSample(
         average,
         deviation,
         group.size,

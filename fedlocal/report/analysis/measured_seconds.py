@@ -6,7 +6,7 @@ from fedlocal.runs.record.record import load_record
 from fedlocal.utils.run_layout import ORIGIN
 
 
-def describe_time(runs: list[FinishedRun]) -> str:
+def describe_time_kind(runs: list[FinishedRun]) -> str:
     """Return "simulated", "measured" or "measured or simulated" for the runs' `sim_seconds`."""
     timed = [run for run in runs if run.summary.get("sim_seconds") is not None]
     kinds = {"measured" if has_measured_seconds(run) else "simulated" for run in timed}

@@ -14,12 +14,21 @@ from fedlocal.utils.run_layout import LEDGER
 
 UNKNOWN = "unknown"
 UNGROUPED = "all alike"
-EXAMPLES = "examples per step"
+EXAMPLES_PER_STEP = "examples per step"
 TOTAL_STEPS = "local steps of all clients"
 # Most parameter groups that a note lists for a method.
-_LISTED = 3
+_MAX_LISTED = 3
 # Groups whose options and keys are compared as they are.
-_GROUPS = ("model", "loss", "augment", "sampling", "deadline", "clock", "uplink", "downlink")
+_COMPARED_GROUPS = (
+    "model",
+    "loss",
+    "augment",
+    "sampling",
+    "deadline",
+    "clock",
+    "uplink",
+    "downlink",
+)
 # Each aspect of a protocol, with the keys and groups whose columns show it.
 ASPECTS = {
     "client optimizer": ("inner", "strategy.momentum", "strategy.nesterov"),
@@ -31,8 +40,8 @@ ASPECTS = {
     "schedule": ("rate",),
     "clipping": ("clip_norm",),
     "client weights": ("strategy.weights", "mixing.weights"),
-    **{key: (key,) for key in ("batch_size", "batch_order", *_GROUPS)},
-    EXAMPLES: ("batch_size",),
+    **{key: (key,) for key in ("batch_size", "batch_order", *_COMPARED_GROUPS)},
+    EXAMPLES_PER_STEP: ("batch_size",),
     "H": ("H", "period", "strategy.period"),
     "local steps": (),
     TOTAL_STEPS: ("K", "participation", "sampling", "availability", "deadline", "faults"),
@@ -41,10 +50,10 @@ ASPECTS = {
 }
 # For runs without the entry `protocol`: methods whose `momentum` is not that of the local steps,
 # and methods that weight all clients equally without having the key `weights`.
-_OTHER_MOMENTUM = (
+_NONLOCAL_MOMENTUM_STRATEGIES = (
     "anytime_minibatch bmuf demo marina mime overlap_local_sgd power_sgd qg_dsgdm scaffnew scallion"
 ).split()
-_UNIFORM = "feddyn fedsmoo fedspeed fedvarp mifa scaffold vrl_sgd".split()
+_UNIFORM_WEIGHT_STRATEGIES = "feddyn fedsmoo fedspeed fedvarp mifa scaffold vrl_sgd".split()
 
 
 def read_protocol(run: FinishedRun) -> dict[str, str]:
@@ -80,13 +89,13 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
         "optimizer state": "" if optimizer in ("SGD", UNKNOWN) else optimizer_state,
         "weight decay": format_setting_value(protocol.get("weight_decay", UNKNOWN) or "none"),
         "parameter groups": _describe_parameter_groups(protocol),
-        **_describe_rates(run),
+        **_describe_learning_rate(run),
         "clipping": format_setting_value(protocol.get("clip_norm", UNKNOWN) or "none"),
         "client weights": client_weights if has_weights else "",
         "batch_size": get_resolved_value(run, "batch_size"),
         "batch_order": get_resolved_value(run, "batch_order"),
-        EXAMPLES: _read_examples_per_step(run),
-        **{group: format_setting_value(choices.get(group)) for group in _GROUPS},
+        EXAMPLES_PER_STEP: _read_examples_per_step(run),
+        **{group: format_setting_value(choices.get(group)) for group in _COMPARED_GROUPS},
         **{
             k: get_resolved_value(run, k) or "default" * bool(choices) for k in ("sampling", "loss")
         },
@@ -97,14 +106,14 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
         "budget": str(read_budget(run) or "none"),
         **{
             f"{group}.{key} of {choices[group]}": value or "none"
-            for group in filter(choices.get, _GROUPS)
-            for key, value in flatten_to_text(_get_group(run, group)).items()
+            for group in filter(choices.get, _COMPARED_GROUPS)
+            for key, value in flatten_to_text(_get_config_group(run, group)).items()
             if not key.endswith(("_", "seed"))
         },
     }
 
 
-def list_columns(aspect: str) -> tuple[str, ...]:
+def get_aspect_keys(aspect: str) -> tuple[str, ...]:
     """Return the config keys whose table columns reveal an aspect of the training protocol."""
     return ASPECTS.get(aspect, (aspect.split()[0],))
 
@@ -115,8 +124,8 @@ def _describe_parameter_groups(protocol: dict[str, Any]) -> str:
     if not isinstance(groups, list):
         # Earlier versions did not record groups, and an unknown optimizer is named anyway.
         return UNKNOWN if groups is None and "optimizer" in protocol else ""
-    more = [f"{len(groups) - _LISTED} more"] * (len(groups) > _LISTED)
-    return " and ".join([*map(str, groups[:_LISTED]), *more]) or UNGROUPED
+    more = [f"{len(groups) - _MAX_LISTED} more"] * (len(groups) > _MAX_LISTED)
+    return " and ".join([*map(str, groups[:_MAX_LISTED]), *more]) or UNGROUPED
 
 
 def _read_examples_per_step(run: FinishedRun) -> str:
@@ -147,7 +156,7 @@ def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
         return np.zeros(0, np.int64)
 
 
-def _describe_rates(run: FinishedRun) -> dict[str, str]:
+def _describe_learning_rate(run: FinishedRun) -> dict[str, str]:
     """Return the learning rate and its schedule, from the settings or else from the column `lr`."""
     if "choices" not in run.summary:
         rates = [f"{row['lr']:.4g}" for row in run.history if row.get("lr") is not None]
@@ -155,7 +164,7 @@ def _describe_rates(run: FinishedRun) -> dict[str, str]:
         return {"learning rate": rates[0] if schedule == "constant" else "", "schedule": schedule}
     settings = [
         f"{key}={value}"
-        for key, value in flatten_to_text(_get_group(run, "rate")).items()
+        for key, value in flatten_to_text(_get_config_group(run, "rate")).items()
         if value not in ("", "0", "false") and not key.endswith(("_", "lr"))
         if not (key.endswith("rounds") and value == get_resolved_value(run, "rounds"))
     ]
@@ -166,8 +175,8 @@ def _describe_rates(run: FinishedRun) -> dict[str, str]:
 
 def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
     """Infer the summary entry `protocol` from the config; {} unless the strategy is built in."""
-    strategy = _get_group(run, "strategy")
-    inner = _get_group(run, "inner")
+    strategy = _get_config_group(run, "strategy")
+    inner = _get_config_group(run, "inner")
     package, _, name = str(strategy.get("_target_")).partition(".")
     if package != "strategies" or name not in read_strategy_spellings():
         return {}
@@ -176,9 +185,9 @@ def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
     protocol["parameter_groups"] = ["weight_decay=0"] if is_grouped else []
     protocol["clip_norm"] = run.summary["config"].get("clip_norm")
     if get_resolved_value(run, "mixing") not in ("", "none"):
-        weights = _get_group(run, "mixing").get("weights")
+        weights = _get_config_group(run, "mixing").get("weights")
     else:
-        weights = strategy.get("weights", "uniform" * (name in _UNIFORM))
+        weights = strategy.get("weights", "uniform" * (name in _UNIFORM_WEIGHT_STRATEGIES))
     if weights and get_resolved_value(run, "privacy") in ("", "none"):
         protocol["weights"] = weights
     default_optimizer = "SGD"
@@ -188,12 +197,14 @@ def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
     names = {"": default_optimizer, "sgd": "SGD", "adam": "Adam", "adamw": "AdamW", "muon": "Muon"}
     protocol["optimizer"] = names.get(choice, choice)
     for key in ("momentum", "nesterov"):
-        strategy_value = strategy.get(f"local_{key}" if name in _OTHER_MOMENTUM else key)
+        strategy_value = strategy.get(
+            f"local_{key}" if name in _NONLOCAL_MOMENTUM_STRATEGIES else key
+        )
         protocol[key] = inner.get(key) or strategy_value
     return protocol
 
 
-def _get_group(run: FinishedRun, name: str) -> dict[str, Any]:
+def _get_config_group(run: FinishedRun, name: str) -> dict[str, Any]:
     """Return a top-level section of a run's config; {} if it is missing."""
     group = run.summary.get("config", {}).get(name)
     return group if isinstance(group, dict) else {}

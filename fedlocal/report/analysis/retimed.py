@@ -16,15 +16,15 @@ from fedlocal.rounds.clock.workload import read_workload
 from fedlocal.rounds.ledger import Ledger, load_ledger
 from fedlocal.runs.results.retimed import replay
 from fedlocal.utils.checksums import check_unchanged
-from fedlocal.utils.formats import with_present_targets
+from fedlocal.utils.formats import update_target_paths
 from fedlocal.utils.reading import check_npz
 from fedlocal.utils.run_layout import LEDGER
 
-GROUP = "clock."
+CLOCK_PREFIX = "clock."
 # Relative tolerance between the stored seconds and a replay of the ledger with the original clock.
 TOLERANCE = 1e-6
-CLOCKS = {f"{clocks.__name__}.{name}" for name in clocks.__all__}
-FITTED = f"{clocks.__name__}.read_clock"
+BUILT_IN_CLOCKS = {f"{clocks.__name__}.{name}" for name in clocks.__all__}
+FITTED_CLOCK_TARGET = f"{clocks.__name__}.read_clock"
 
 
 class RetimedRuns(NamedTuple):
@@ -61,14 +61,16 @@ def retime_runs(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns
     reasons = {run.label: _find_retiming_obstacle(run, changes) for run in runs}
     left_out = {label: reason for label, reason in reasons.items() if reason}
     if len(left_out) == len(runs):
-        raise ValueError(f"no run can be timed under another clock: {describe_reasons(left_out)}")
+        raise ValueError(
+            f"no run can be timed under another clock: {format_skip_reasons(left_out)}"
+        )
     return RetimedRuns(
         [_clear_seconds(run) if reasons[run.label] else _retime_run(run, changes) for run in runs],
         left_out,
     )
 
 
-def describe_reasons(reasons: dict[str, str]) -> str:
+def format_skip_reasons(reasons: dict[str, str]) -> str:
     """Format {run label: reason} as one line that lists each reason with its runs."""
     labels: dict[str, list[str]] = {}
     for label, reason in reasons.items():
@@ -76,9 +78,11 @@ def describe_reasons(reasons: dict[str, str]) -> str:
     return "; ".join(f"{reason} (in {', '.join(names)})" for reason, names in labels.items())
 
 
-def list_extrapolations(runs: list[FinishedRun]) -> list[str]:
+def list_extrapolation_warnings(runs: list[FinishedRun]) -> list[str]:
     """Return a warning wherever a fitted clock was applied to a workload it was not fitted to."""
-    fitted = (run for run in runs if run.summary["config"]["clock"].get("_target_") == FITTED)
+    fitted = (
+        run for run in runs if run.summary["config"]["clock"].get("_target_") == FITTED_CLOCK_TARGET
+    )
     notes = set[str]()
     for run in fitted:
         clock = read_clock(run.summary["config"]["clock"]["path"])
@@ -112,7 +116,7 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
     if reason:
         return reason
     if "path" in changes:
-        return _find_fitting_obstacle(run, changes)
+        return _find_fitted_clock_obstacle(run, changes)
     try:
         replayed = _replay_ledger(run, _build_clock(run, {}))
     except Exception as error:
@@ -128,7 +132,7 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
     return ""
 
 
-def _find_fitting_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
+def _find_fitted_clock_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
     """Return why a fitted clock cannot time a run, or ""; the original clock is not needed."""
     try:
         _replay_ledger(run, _build_clock(run, changes))
@@ -144,7 +148,7 @@ def _retime_run(run: FinishedRun, changes: dict[str, Any]) -> FinishedRun:
     config = run.summary["config"]
     summary = run.summary | {
         "sim_seconds": times[-1],
-        "config": config | {"clock": _change_settings(run, changes)},
+        "config": config | {"clock": _build_clock_config(run, changes)},
         "overrides": _merge_overrides(run, changes),
     }
     if "path" in changes:
@@ -163,15 +167,17 @@ def _merge_overrides(run: FinishedRun, changes: dict[str, Any]) -> list[str]:
     unchanged = [
         override
         for override in run.summary.get("overrides", [])
-        if override.lstrip("+").split("=")[0] not in {GROUP + key for key in changes}
+        if override.lstrip("+").split("=")[0] not in {CLOCK_PREFIX + key for key in changes}
     ]
     if "path" in changes:
         unchanged = [
             override
             for override in unchanged
-            if not override.lstrip("+").startswith((GROUP, "clock="))
+            if not override.lstrip("+").startswith((CLOCK_PREFIX, "clock="))
         ]
-    return unchanged + [f"{GROUP}{key}={value}" for key, value in flatten_to_text(changes).items()]
+    return unchanged + [
+        f"{CLOCK_PREFIX}{key}={value}" for key, value in flatten_to_text(changes).items()
+    ]
 
 
 def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
@@ -179,22 +185,24 @@ def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[
     return replay(read_ledger(run), clock, run.summary["seed"])
 
 
-def _change_settings(run: FinishedRun, changes: dict[str, Any]) -> dict[str, Any]:
+def _build_clock_config(run: FinishedRun, changes: dict[str, Any]) -> dict[str, Any]:
     """Return the run's clock config with `changes` applied; a `path` selects a fitted clock."""
-    return ({"_target_": FITTED} if "path" in changes else run.summary["config"]["clock"]) | changes
+    return (
+        {"_target_": FITTED_CLOCK_TARGET} if "path" in changes else run.summary["config"]["clock"]
+    ) | changes
 
 
 def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
     """Build the run's clock with `changes` applied; raise ValueError unless it is built in."""
-    clock = with_present_targets(_change_settings(run, changes))
-    if clock.get("_target_") == FITTED:
+    clock = update_target_paths(_build_clock_config(run, changes))
+    if clock.get("_target_") == FITTED_CLOCK_TARGET:
         _check_fitted_changes(changes)
         fitted = read_clock(clock["path"], clock.get("bandwidth_bytes"))
         return fitted.bind(read_workload(run.summary))
     if clock.get("_target_") == f"{clocks.__name__}.Clock":
         # `RegionClock` is equivalent, and also accepts the settings of the regions' links.
         clock["_target_"] = f"{clocks.__name__}.RegionClock"
-    custom_targets = [name for name in _find_targets(clock) if name not in CLOCKS]
+    custom_targets = [name for name in _find_targets(clock) if name not in BUILT_IN_CLOCKS]
     if custom_targets:
         # The run folder may be untrusted.
         raise ValueError(

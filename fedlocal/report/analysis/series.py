@@ -77,22 +77,22 @@ REGION_COSTS = {
     "region_uplink_bytes": "regions' bytes up",
     "region_downlink_bytes": "regions' bytes down",
 }
-NO_METRIC = (*COSTS, *REGION_COSTS, "wall_seconds", "tokens")
+NON_METRIC_COLUMNS = (*COSTS, *REGION_COSTS, "wall_seconds", "tokens")
 
 
 # Evaluation metrics that tables show. Client metrics appear as mean, deviation and deciles.
-EVALUATED = re.compile(
+EVALUATION_PATTERN = re.compile(
     "(best_)?(test|validation)_.*|attack_success|epsilon|client_.*_(mean|std|p10|p90|worst10|best10)"
 )
 
 
-def is_evaluation(key: str) -> bool:
+def is_evaluation_metric(key: str) -> bool:
     """Return whether a column name is an evaluation metric that result tables show."""
-    return EVALUATED.fullmatch(key) is not None
+    return EVALUATION_PATTERN.fullmatch(key) is not None
 
 
 # Caption on how `Series` treats runs that end early.
-KEPT = "a run that ended early keeps its last value"
+EARLY_END_NOTE = "a run that ended early keeps its last value"
 
 
 class Series(NamedTuple):
@@ -114,7 +114,7 @@ class Series(NamedTuple):
     deviation: list[float]
 
 
-def series(group: Group, metric: str, axis: Axis) -> Series:
+def compute_series(group: Group, metric: str, axis: Axis) -> Series:
     """Compute a group's curve; it is empty where no round has a value from all seeds."""
     points = [_read_curve_points(run, metric, axis) for run in group.runs]
     if not all(points):
@@ -169,7 +169,7 @@ def has_early_ending_seed(groups: Sequence[Group]) -> bool:
     return any(len(group_lengths) > 1 for group_lengths in lengths)
 
 
-def last_value(run: FinishedRun, metric: str) -> float:
+def get_last_value(run: FinishedRun, metric: str) -> float:
     """Return a run's last logged value of a metric, else that of its summary, else nan.
 
     The `best_*` metrics exist only in the summary.
@@ -179,10 +179,12 @@ def last_value(run: FinishedRun, metric: str) -> float:
 
 
 def summarize_last_values(group: Group, metric: str) -> tuple[float, float]:
-    """Return the mean and standard deviation of `last_value`; the latter is 0 for one run."""
-    last_values = [last_value(run, metric) for run in group.runs]
+    """Return the mean and standard deviation of `get_last_value`; the latter is 0 for one run."""
+    last_values = [get_last_value(run, metric) for run in group.runs]
     with np.errstate(invalid="ignore"):
-        return mean(last_values), float(np.std(last_values, ddof=1)) if group.size > 1 else 0.0
+        return compute_rounded_mean(last_values), float(
+            np.std(last_values, ddof=1)
+        ) if group.size > 1 else 0.0
 
 
 def describe_repeats(groups: Sequence[Group]) -> str:
@@ -201,7 +203,7 @@ def describe_repeats(groups: Sequence[Group]) -> str:
 def describe_bands(groups: Sequence[Group]) -> str:
     """Return a caption that explains the lines and bands; "" for single finished runs."""
     repeats = describe_repeats(groups)
-    early_end_note = f"; {KEPT}" * has_early_ending_seed(groups)
+    early_end_note = f"; {EARLY_END_NOTE}" * has_early_ending_seed(groups)
     bands = (
         repeats and f"lines: means over {repeats}; bands: ± one standard deviation{early_end_note}"
     )
@@ -211,12 +213,12 @@ def describe_bands(groups: Sequence[Group]) -> str:
     return bands
 
 
-def mean(values: Sequence[float] | FloatArray) -> float:
+def compute_rounded_mean(values: Sequence[float] | FloatArray) -> float:
     """Return the mean rounded to 15 significant digits, to hide the effect of summation order.
 
     Equal means are then equal in tables, too.
 
-    >>> mean([0.1, 0.2, 0.3])
+    >>> compute_rounded_mean([0.1, 0.2, 0.3])
     0.2
     """
     return float(f"{np.mean(values):.15g}")
@@ -227,7 +229,7 @@ def collect_metric_names(groups: list[Group]) -> dict[str, str]:
     rows = [row for group in groups for run in group.runs for row in run.history]
     logged = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
     standard = [key for key in METRICS if key in logged]
-    others = [key for key in logged if key not in METRICS and key not in NO_METRIC]
+    others = [key for key in logged if key not in METRICS and key not in NON_METRIC_COLUMNS]
     return {key: METRICS.get(key, key.replace("_", " ")) for key in (*standard, *others)}
 
 
@@ -235,7 +237,9 @@ def collect_final_value_names(groups: list[Group]) -> dict[str, str]:
     """Return {key: display name} for all final values: metrics, costs and best evaluations."""
     summary_items = (item for group in groups for run in group.runs for item in run.summary.items())
     best = [
-        k for k, value in summary_items if (is_evaluation(k) or k == "tokens") and value is not None
+        k
+        for k, value in summary_items
+        if (is_evaluation_metric(k) or k == "tokens") and value is not None
     ]
     return (
         {key: key.replace("_", " ") for key in best}

@@ -4,21 +4,21 @@ from collections.abc import Iterator, Sequence
 
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.analysis.comparison_keys import Settings, get_row_values
-from fedlocal.report.analysis.series import is_evaluation
+from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.analysis.unequal import abridge_list
 from fedlocal.report.overrides import (
-    ADDED,
+    REPORT_KEYS,
     get_resolved_value,
-    is_determined,
+    is_determined_by_key,
     is_unfinished,
     list_override_keys,
-    overrides,
+    parse_run_overrides,
 )
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.hydra_records import read_hydra_record
 
 # Keys and groups that name, time, evaluate or execute a run, and are not meant to change weights.
-_NOT_OF_TRAINING = (
+_NON_TRAINING_KEYS = (
     "name",
     "tracking",
     "checkpoint",
@@ -26,7 +26,7 @@ _NOT_OF_TRAINING = (
     "baselines",
     "hydra",
     PER_STRATEGY,
-    *ADDED,
+    *REPORT_KEYS,
     "clock",
     "evaluate",
     "goal",
@@ -49,7 +49,7 @@ def note_missing_keys(runs: list[FinishedRun]) -> list[str]:
         f"{', '.join(options)} did not get {key}"
         for key in dict.fromkeys([*override_keys, *_list_dropped_keys(runs)])
         if "." in key and not key.endswith("_") and key not in per_strategy
-        if (options := _list_options_without(runs, key, override_keys))
+        if (options := _list_options_without_key(runs, key, override_keys))
     ]
     return [f"Not every option has every key: {'; '.join(parts)}."] if parts else []
 
@@ -66,7 +66,7 @@ def _list_dropped_keys(runs: list[FinishedRun]) -> Iterator[str]:
         yield from record.get("hydra", {}).get("runtime", {}).get("dropped_keys", ())
 
 
-def _list_options_without(
+def _list_options_without_key(
     runs: list[FinishedRun], key: str, override_keys: Sequence[str]
 ) -> list[str]:
     """Return the config options that lack `key`, each as "group=option".
@@ -82,7 +82,9 @@ def _list_options_without(
     # An option may select that of another group, as a strategy selects its uplink.
     for group in root_groups or override_keys:
         chosen = (run for run in lacking if group in run.summary.get("choices", ()))
-        options = [get_resolved_value(run, group) for run in chosen if group in overrides(run)]
+        options = [
+            get_resolved_value(run, group) for run in chosen if group in parse_run_overrides(run)
+        ]
         if options and {get_resolved_value(run, group) for run in having}.isdisjoint(options):
             return [f"{group}={option}" for option in dict.fromkeys(options)]
     return []
@@ -104,36 +106,40 @@ def note_identical_weights(runs: list[FinishedRun]) -> list[str]:
     """Return one note on the swept keys whose values gave identical final weights."""
     runs = [run for run in runs if run.summary.get("params_sha256")]
     runs = [run for run in runs if not run.diverged and not is_unfinished(run)]
-    if len({*map(_identify_weights, runs)}) == len(runs):
+    if len({*map(_fingerprint_models, runs)}) == len(runs):
         return []
     keys = [key for key in list_override_keys(runs) if not key.endswith("_")]
     varied = [key for key in keys if len({get_resolved_value(run, key) for run in runs}) > 1]
     parts = [
         part
         for key in varied
-        if key.partition(".")[0] not in _NOT_OF_TRAINING
-        for part in _describe_ties([run for run in runs if _has_key(run, key)], key, varied)
+        if key.partition(".")[0] not in _NON_TRAINING_KEYS
+        for part in _describe_equivalent_values(
+            [run for run in runs if _has_key(run, key)], key, varied
+        )
     ]
     return [f"The final weights are identical for {'; '.join(parts)}."] if parts else []
 
 
-def _identify_weights(run: FinishedRun) -> str:
+def _fingerprint_models(run: FinishedRun) -> str:
     """Return a fingerprint of a run's models: the global model's digest and the final metrics.
 
     The metrics reveal differences between personalized models, which the digest does not cover.
     """
-    scores = {key: value for key, value in run.summary.items() if is_evaluation(key)}
+    scores = {key: value for key, value in run.summary.items() if is_evaluation_metric(key)}
     return f"{run.summary['params_sha256']} {sorted(scores.items())}"
 
 
-def _describe_ties(runs: list[FinishedRun], key: str, varied: Sequence[str]) -> Iterator[str]:
+def _describe_equivalent_values(
+    runs: list[FinishedRun], key: str, varied: Sequence[str]
+) -> Iterator[str]:
     """Yield each set of a key's values that gave identical weights in otherwise equal runs."""
     rows = [{one: get_resolved_value(run, one) for one in varied} for run in runs]
-    others = [one for one in varied if one != "name" and not is_determined(rows, one, key)]
+    others = [one for one in varied if one != "name" and not is_determined_by_key(rows, one, key)]
     rows_by_weights: dict[tuple[str, ...], list[Settings]] = {}
     for run, row in zip(runs, rows, strict=True):
         rows_by_weights.setdefault(
-            (_identify_weights(run), *get_row_values(row, others)), []
+            (_fingerprint_models(run), *get_row_values(row, others)), []
         ).append(row)
     ties: dict[tuple[str, ...], list[Settings]] = {}
     for tied_rows in rows_by_weights.values():

@@ -14,12 +14,12 @@ from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.overrides import get_resolved_value
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.tabular.tables import means
+from fedlocal.report.tabular.tables import compute_column_statistics
 from fedlocal.rounds.cost_budget import COST_FIELDS
-from fedlocal.rounds.directions import DECLARED, infer_direction
+from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_direction
 
 Row = dict[str, Any]
-COSTS = {axis.key: axis.position for axis in AXES} | {
+COST_READERS = {axis.key: axis.position for axis in AXES} | {
     "bytes": lambda row: row["uplink_bytes"] + row["downlink_bytes"]
 }
 
@@ -73,7 +73,7 @@ def find_shared_target(groups: list[Group]) -> float | None:
     metric, target, mode = goals.pop()
     if not target or metric == choose_accuracy_metric(groups):
         return float(target) if target else None
-    declared = runs[0].summary.get(DECLARED, {}).get(metric, infer_direction(metric))
+    declared = runs[0].summary.get(DIRECTIONS_KEY, {}).get(metric, infer_direction(metric))
     # A budget of privacy or of a cost is not a target to reach.
     is_budget = metric in ("epsilon", *COST_FIELDS)
     if goals or is_budget or not all(metric in run.history[0] for run in runs):
@@ -105,7 +105,7 @@ def check_target(target: float) -> float:
     return target
 
 
-def tabulate_target(groups: list[Group], target: float) -> pd.DataFrame:
+def tabulate_target_costs(groups: list[Group], target: float) -> pd.DataFrame:
     """Return a row per group: n, the number of seeds that reach the target, and their mean costs.
 
     Costs are those up to the end of the first evaluated round with the target; None unless all
@@ -118,7 +118,7 @@ def tabulate_target(groups: list[Group], target: float) -> pd.DataFrame:
 
 
 def _build_target_row(group: Group, metric: str, target: float) -> Row:
-    """Return one group's row of the time-to-accuracy table; see `tabulate_target`."""
+    """Return one group's row of the time-to-accuracy table; see `tabulate_target_costs`."""
     rows = [
         row
         for run in group.runs
@@ -126,9 +126,13 @@ def _build_target_row(group: Group, metric: str, target: float) -> Row:
     ]
     # Averaging only the seeds that reach the target would favor a method that often misses it.
     counted = rows if len(rows) == group.size else []
-    costs = means({key: [cost(row) for row in counted] for key, cost in COSTS.items()})
+    costs = compute_column_statistics(
+        {key: [cost(row) for row in counted] for key, cost in COST_READERS.items()}
+    )
     # The number of rounds may be a setting, too.
-    settings = {f"given {key}" if key in COSTS else key: v for key, v in group.settings.items()}
+    settings = {
+        f"given {key}" if key in COST_READERS else key: v for key, v in group.settings.items()
+    }
     measured = any(row.get(metric) is not None for run in group.runs for row in run.history)
     reached = len(rows) if measured else None
     if isinstance(target, MetricTarget):

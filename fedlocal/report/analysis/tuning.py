@@ -7,20 +7,20 @@ from typing import NamedTuple
 import numpy as np
 
 from fedlocal.report.analysis.budgets import has_missed_budget
-from fedlocal.report.analysis.comparable import LEFT_OUT
+from fedlocal.report.analysis.comparable import HIDDEN_METRICS
 from fedlocal.report.analysis.comparison_keys import Settings, get_row_values
-from fedlocal.report.analysis.final_metrics import direction, explain_unknown_direction
-from fedlocal.report.analysis.series import collect_final_value_names, last_value
-from fedlocal.report.overrides import labels
+from fedlocal.report.analysis.final_metrics import explain_unknown_direction, get_metric_direction
+from fedlocal.report.analysis.series import collect_final_value_names, get_last_value
+from fedlocal.report.overrides import build_labels
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.groups import select_finished
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.utils.escaping import is_number
 
-USUAL = ("validation_accuracy", "validation_loss")
+DEFAULT_SELECTION_METRICS = ("validation_accuracy", "validation_loss")
 
 
-class Tuned(NamedTuple):
+class TuningResult(NamedTuple):
     """The result of selecting the best hyperparameter values for each method and condition.
 
     Attributes:
@@ -42,7 +42,9 @@ class Tuned(NamedTuple):
         return [group._replace(settings=group.settings | chosen) for group, chosen in pairs]
 
 
-def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None = None) -> Tuned:
+def select_best_values(
+    groups: list[Group], keys: Sequence[str], by: str | None = None
+) -> TuningResult:
     """Select the best values of the hyperparameters `keys` by the mean of `by` over seeds.
 
     The selection is separate for each combination of the other settings. It is also separate for
@@ -61,15 +63,17 @@ def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None 
         raise ValueError(
             f"--best must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
-    by = _choose_metric(groups, by)
+    by = _choose_selection_metric(groups, by)
     others = [key for key in groups[0].settings if key not in keys]
     candidate_sets: dict[tuple[str, ...], list[Group]] = {}
     for group in groups:
         candidate_sets.setdefault(get_row_values(group.settings, others), []).append(group)
     rows = [dict(zip(others, values, strict=True)) for values in candidate_sets]
-    tuned = Tuned([], [], by, notes)
+    tuned = TuningResult([], [], by, notes)
     edges = list[str]()
-    for label, row, candidates in zip(labels(rows), rows, candidate_sets.values(), strict=True):
+    for label, row, candidates in zip(
+        build_labels(rows), rows, candidate_sets.values(), strict=True
+    ):
         folds = sorted({run.repeat.fold for group in candidates for run in group.runs})
         best = {fold: _select_best_group(candidates, fold, by) for fold in folds}
         runs = [run for fold, group in best.items() for run in _select_fold(group, fold)]
@@ -107,27 +111,29 @@ def is_test_metric(metric: str) -> bool:
     return "test_" in metric or "client_" in metric
 
 
-def _choose_metric(groups: list[Group], by: str | None) -> str:
+def _choose_selection_metric(groups: list[Group], by: str | None) -> str:
     """Return the metric for model selection: `by`, or by default a validation metric.
 
     Raises:
         ValueError: A run lacks the metric, or it is unknown whether larger values are better.
     """
     metrics = collect_final_value_names(groups)
-    by = by or next((key for key in USUAL if key in metrics), USUAL[0])
+    by = by or next(
+        (key for key in DEFAULT_SELECTION_METRICS if key in metrics), DEFAULT_SELECTION_METRICS[0]
+    )
     lacking = [
         run.label
         for group in groups
         for run in group.runs
-        if not run.diverged and not isfinite(_value(run, by))
+        if not run.diverged and not isfinite(_get_selection_value(run, by))
     ]
     if lacking and by.startswith("validation_"):
         raise ValueError(
             f"--by {by}: run {lacking[0]} has none; dataset.validation_fraction=0.1 gives runs a"
             " validation set"
         )
-    if lacking or not direction(by, groups):
-        usable = ", ".join(key for key in metrics if direction(key, groups))
+    if lacking or not get_metric_direction(by, groups):
+        usable = ", ".join(key for key in metrics if get_metric_direction(key, groups))
         raise ValueError(
             "--by must be a metric that all runs have and for which higher or lower is better,"
             f" {usable}; got {by}" + f". {explain_unknown_direction(by)}" * (not lacking)
@@ -145,18 +151,20 @@ def _select_best_group(groups: list[Group], fold: int, metric: str) -> Group:
         if any(run.diverged for run in runs):
             return False, False, 0.0
         values = [
-            _value(run, metric) for run in runs if run.seed in common_seeds or not common_seeds
+            _get_selection_value(run, metric)
+            for run in runs
+            if run.seed in common_seeds or not common_seeds
         ]
         is_near_budget = not any(map(has_missed_budget, runs))
-        return True, is_near_budget, direction(metric, groups) * float(np.mean(values))
+        return True, is_near_budget, get_metric_direction(metric, groups) * float(np.mean(values))
 
     return max(candidates, key=lambda rival: rank_runs(rival[1]))[0]
 
 
-def _value(run: FinishedRun, metric: str) -> float:
+def _get_selection_value(run: FinishedRun, metric: str) -> float:
     """Return a run's final selection metric, even if the report hides that metric."""
-    hidden = run.summary.get(LEFT_OUT, {}).get(metric)
-    return last_value(run, metric) if hidden is None else hidden
+    hidden = run.summary.get(HIDDEN_METRICS, {}).get(metric)
+    return get_last_value(run, metric) if hidden is None else hidden
 
 
 def _select_fold(group: Group, fold: int) -> list[FinishedRun]:

@@ -14,16 +14,16 @@ import numpy as np
 from fedlocal.report.runs import Repeat
 from fedlocal.utils.arrays import FloatArray
 
-LEVEL = 0.05
-# With fewer pairs, the p-value of the sign-flip test cannot fall below `LEVEL`.
-FEWEST = 6
+SIGNIFICANCE_LEVEL = 0.05
+# With fewer pairs, the p-value of the sign-flip test cannot fall below `SIGNIFICANCE_LEVEL`.
+MIN_PAIRS = 6
 # Number of random sign flips for more than 16 pairs; up to 16, the test is exact.
-DRAWN = 99_999
+RESAMPLES = 99_999
 # Relative error that rounding to float32 leaves between two differences.
 _ROUNDING = 2**-22
 
 
-class Sample(NamedTuple):
+class MetricSample(NamedTuple):
     """Statistics of one metric over the seeds and folds of one configuration.
 
     Attributes:
@@ -62,7 +62,7 @@ class Difference(NamedTuple):
     high: float = nan
 
 
-def compute_paired_differences(a: Sample, b: Sample) -> FloatArray:
+def compute_paired_differences(a: MetricSample, b: MetricSample) -> FloatArray:
     """Return a - b for each seed that both have; over folds, its mean in each fold."""
     by_pair: dict[int | None, list[float]] = {}
     for repeat in sorted(a.values.keys() & b.values.keys()):
@@ -72,7 +72,7 @@ def compute_paired_differences(a: Sample, b: Sample) -> FloatArray:
     return np.array([np.mean(some) for some in by_pair.values()], dtype=np.float64)
 
 
-def compare_paired(a: Sample, b: Sample) -> Difference:
+def compare_paired(a: MetricSample, b: MetricSample) -> Difference:
     """Return the mean difference and its t interval of 95 %.
 
     Over folds, whose training examples overlap, its variance is s² (1 / n + `overlap`).
@@ -82,7 +82,7 @@ def compare_paired(a: Sample, b: Sample) -> Difference:
     count = len(differences)
     mean = float(differences.mean()) if count else nan
     if count < 2 or (
-        count < FEWEST and _has_tied_differences(differences, max(abs(a.mean), abs(b.mean)))
+        count < MIN_PAIRS and _has_tied_differences(differences, max(abs(a.mean), abs(b.mean)))
     ):
         return Difference(count, mean)
     half_width = _compute_t_quantile(count - 1) * sqrt(
@@ -99,7 +99,7 @@ def _has_tied_differences(differences: FloatArray, scale: float) -> bool:
     )
 
 
-def is_indistinguishable(a: Sample, b: Sample) -> bool:
+def is_indistinguishable(a: MetricSample, b: MetricSample) -> bool:
     """Return whether the interval of the difference includes 0; False without an interval.
 
     Without a paired interval, Welch's interval is used.
@@ -123,11 +123,16 @@ def compute_sign_flip_p_value(differences: FloatArray) -> float:
     """
     from scipy.stats import permutation_test
 
-    if len(differences) < FEWEST or not np.isfinite(differences).all():
+    if len(differences) < MIN_PAIRS or not np.isfinite(differences).all():
         return nan
     # SciPy enumerates all sign flips if there are at most `n_resamples`.
     test = permutation_test(
-        (differences,), np.mean, permutation_type="samples", n_resamples=DRAWN, batch=10_000, rng=0
+        (differences,),
+        np.mean,
+        permutation_type="samples",
+        n_resamples=RESAMPLES,
+        batch=10_000,
+        rng=0,
     )
     return float(test.pvalue)
 
@@ -150,11 +155,11 @@ def count_required_pairs(comparisons: int) -> int:
     >>> [count_required_pairs(count) for count in (1, 2, 4, 9)]
     [6, 7, 8, 9]
     """
-    return ceil(log2(2 * comparisons / LEVEL))
+    return ceil(log2(2 * comparisons / SIGNIFICANCE_LEVEL))
 
 
 def _compute_t_quantile(degrees_of_freedom: float) -> float:
     """Return the critical value of Student's t for a two-sided 95 % interval."""
     from scipy.special import stdtrit
 
-    return float(stdtrit(degrees_of_freedom, 1 - LEVEL / 2))
+    return float(stdtrit(degrees_of_freedom, 1 - SIGNIFICANCE_LEVEL / 2))

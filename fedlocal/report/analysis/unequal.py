@@ -4,27 +4,27 @@ from collections.abc import Iterable, Sequence
 
 from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
-    is_crossed,
     is_fixed_condition,
+    is_grid_with_methods,
 )
 from fedlocal.report.analysis.protocols import (
-    EXAMPLES,
+    EXAMPLES_PER_STEP,
     TOTAL_STEPS,
     UNGROUPED,
     UNKNOWN,
-    list_columns,
+    get_aspect_keys,
     read_protocol,
 )
-from fedlocal.report.printing import Names
+from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
 from fedlocal.utils.escaping import is_number
 
 # Most conditions, values of an aspect, and methods for each value that a note lists.
-_LISTED = 4
+_MAX_LISTED = 4
 
 
-def note_conditions(
-    groups: list[Group], comparison_keys: ComparisonKeys, names: Names
+def note_unequal_conditions(
+    groups: list[Group], comparison_keys: ComparisonKeys, names: DisplayNames
 ) -> list[str]:
     """Return a note if methods ran under different conditions and so are not compared."""
     rows = [group.settings for group in groups]
@@ -32,16 +32,20 @@ def note_conditions(
     keys = [
         key
         for key in filter(is_fixed_condition, comparison_keys.conditions)
-        if not is_crossed(rows, ComparisonKeys(comparison_keys.method_keys[:1], []), [key])
+        if not is_grid_with_methods(
+            rows, ComparisonKeys(comparison_keys.method_keys[:1], []), [key]
+        )
     ]
     parts = [
-        f"{key}: {_list_values(methods, (row[key] or 'none' for row in rows))}"
-        for key in keys[:_LISTED]
+        f"{key}: {_format_values_with_methods(methods, (row[key] or 'none' for row in rows))}"
+        for key in keys[:_MAX_LISTED]
     ]
     return [f"Rows are not compared where they differ in {'; '.join(parts)}."] if parts else []
 
 
-def note_protocols(groups: list[Group], comparison_keys: ComparisonKeys, names: Names) -> list[str]:
+def note_unequal_protocols(
+    groups: list[Group], comparison_keys: ComparisonKeys, names: DisplayNames
+) -> list[str]:
     """Return notes on differences in the methods' training protocols that no column shows."""
     rows = [group.settings for group in groups]
     blocks = [block for block in comparison_keys.group_by_condition(rows) if len(block) > 1]
@@ -52,9 +56,9 @@ def note_protocols(groups: list[Group], comparison_keys: ComparisonKeys, names: 
     }
     parts: dict[str, list[str]] = {"also differ": [], "may differ": []}
     for aspect in _list_aspects(protocols.values()):
-        keys = list_columns(aspect)
+        keys = get_aspect_keys(aspect)
         values = {index: protocol.get(aspect, "") for index, protocol in protocols.items()}
-        if aspect == EXAMPLES and all(
+        if aspect == EXAMPLES_PER_STEP and all(
             values[index] == protocols[index]["batch_size"] for index in values
         ):
             continue
@@ -77,7 +81,7 @@ def note_protocols(groups: list[Group], comparison_keys: ComparisonKeys, names: 
             differs = any(map(_has_differing_values, value_sets))
             if any(len(one - {"", UNKNOWN}) > 1 for one in value_sets):
                 verb = "also differ"
-            text = _list_values(
+            text = _format_values_with_methods(
                 [methods[index] for index in block], (values[index] for index in block)
             )
             first_conditions.setdefault(
@@ -123,12 +127,12 @@ def _format_range(values: set[str]) -> str:
     return " or ".join(sorted(values))
 
 
-def _list_values(methods: Sequence[str], values: Iterable[str]) -> str:
+def _format_values_with_methods(methods: Sequence[str], values: Iterable[str]) -> str:
     """Format each distinct nonempty value, followed by the methods that have it.
 
-    >>> _list_values("ABC", ["1", "2", "1"])
+    >>> _format_values_with_methods("ABC", ["1", "2", "1"])
     '1 (A, C), 2 (B)'
-    >>> _list_values("ABCDE", "11211")
+    >>> _format_values_with_methods("ABCDE", "11211")
     '2 (C), otherwise 1'
     """
     by_value: dict[str, list[str]] = {}
@@ -138,7 +142,7 @@ def _list_values(methods: Sequence[str], values: Iterable[str]) -> str:
         value: f"{value} ({abridge_list(names)})" for value, names in by_value.items() if value
     }
     most_common = max(by_value, key=lambda value: len(by_value[value]))
-    if len(by_value[most_common]) >= _LISTED and "" not in by_value:
+    if len(by_value[most_common]) >= _MAX_LISTED and "" not in by_value:
         del texts[most_common]
         return f"{abridge_list([*texts.values()])}, otherwise {most_common}"
     return abridge_list([*texts.values()])
@@ -146,6 +150,6 @@ def _list_values(methods: Sequence[str], values: Iterable[str]) -> str:
 
 def abridge_list(texts: list[str]) -> str:
     """Join texts with commas; a long list is cut off and ends in "and N more"."""
-    if len(texts) <= _LISTED:
+    if len(texts) <= _MAX_LISTED:
         return ", ".join(texts)
-    return f"{', '.join(texts[: _LISTED - 1])} and {len(texts) - _LISTED + 1} more"
+    return f"{', '.join(texts[: _MAX_LISTED - 1])} and {len(texts) - _MAX_LISTED + 1} more"

@@ -12,10 +12,10 @@ def note_update_shares(runs: list[FinishedRun]) -> list[str]:
     return [
         f"shares of the updates in run {run.label}: {', '.join(shares)}"
         for run in runs
-        if has_measured_seconds(run) and (shares := _list_shares(run))
+        if has_measured_seconds(run) and (shares := _describe_site_update_shares(run))
     ]
 
 
-def _list_shares(run: FinishedRun) -> list[str]:
+def _describe_site_update_shares(run: FinishedRun) -> list[str]:
     sites = [site for site in run.summary.get("sites", ()) if "update_share" in site]
     return [f"site {site['name']} sent {100 * site['update_share']:.3g}%" for site in sites]

@@ -8,9 +8,9 @@ from typing import Any
 from fedlocal.report.analysis.series import Series
 
 # Ratio of the last loss to the smallest first loss that counts as divergence, as in `guard.loss`.
-TOO_HIGH = 100
+DIVERGENCE_RATIO = 100
 # Inches that a tick label needs along each axis, including spacing.
-ROOM = {"x": 0.55, "y": 0.3}
+TICK_INCHES = {"x": 0.55, "y": 0.3}
 SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
@@ -21,7 +21,7 @@ def limit_loss_axis(plot: Any, curves: Sequence[Series]) -> None:
     """
     edges = [zip(one.mean, *compute_band_edges(one), strict=True) for one in curves]
     lines = [points for one in edges if (points := [p for p in one if isfinite(p[0])])]
-    highest = TOO_HIGH * max(1.0, min((points[0][0] for points in lines), default=1.0))
+    highest = DIVERGENCE_RATIO * max(1.0, min((points[0][0] for points in lines), default=1.0))
     in_view = [point for points in lines if points[-1][0] <= highest for point in points]
     if in_view and any(points[-1][0] > highest for points in lines):
         plot.dataLim.intervaly = (
@@ -65,7 +65,7 @@ def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: fl
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
     axis = getattr(plot, f"{name}axis")
-    max_ticks = max(2, int(inches / ROOM[name]))
+    max_ticks = max(2, int(inches / TICK_INCHES[name]))
     low, high = getattr(plot.dataLim, f"interval{name}")
     if not has_wide_range([value for value in values if value <= high], wide):
         plot.set(**{f"{name}scale": "linear"})
@@ -90,7 +90,7 @@ def set_value_ticks(plot: Any, values: Sequence[float], inches: float) -> None:
     """Put the x ticks at the sorted `values`, if their labels fit on an axis `inches` long."""
     positions = [log10(value) if plot.get_xscale() == "log" else value for value in values]
     gaps = [after - before for before, after in pairwise(positions)]
-    if gaps and min(gaps) * inches >= ROOM["x"] * sum(gaps):
+    if gaps and min(gaps) * inches >= TICK_INCHES["x"] * sum(gaps):
         plot.set_xticks(values, [format_tick(value) for value in values])
         plot.set_xticks([], minor=True)
 

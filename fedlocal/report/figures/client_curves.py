@@ -8,18 +8,18 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from fedlocal.report.figures.lines import COLOURS, add_legend, choose_line_style, save_picture
-from fedlocal.report.overrides import describe_usual_values
-from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.figures.lines import COLOR_COUNT, add_legend, choose_line_style, save_png
+from fedlocal.report.overrides import describe_majority_values
+from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import Group
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.reading import explain_parse_errors, read_text
 from fedlocal.utils.run_layout import CLIENT_SCORES
 
 # The first of these columns with any value is drawn, both before and after any fine-tuning.
-DRAWN = ("accuracy", "loss")
-TUNED = "tuned_"
-TENTH = 0.1
+PLOTTED_METRICS = ("accuracy", "loss")
+TUNED_PREFIX = "tuned_"
+WORST_DECILE = 0.1
 
 
 def has_client_scores(groups: list[Group]) -> bool:
@@ -27,7 +27,9 @@ def has_client_scores(groups: list[Group]) -> bool:
     return any((run.folder / CLIENT_SCORES).exists() for group in groups for run in group.runs)
 
 
-def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
+def draw_client_distribution(
+    groups: list[Group], path: Path, names: DisplayNames = DEFAULT_NAMES
+) -> None:
     """Draw a curve per group: the fraction of clients whose result is no better than x.
 
     The clients of all seeds are pooled. A dotted line marks the worst tenth.
@@ -37,33 +39,37 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
     groups = names.relabel_groups(groups)
     tables = [(group, _read_group_scores(group)) for group in groups]
     tables = [(group, table) for group, table in tables if len(table)]
-    available = (name for name in DRAWN if any(len(_values(t, name)) for _, t in tables))
-    column = next(available, DRAWN[0])
+    available = (
+        name
+        for name in PLOTTED_METRICS
+        if any(len(_get_defined_values(t, name)) for _, t in tables)
+    )
+    column = next(available, PLOTTED_METRICS[0])
     figure = Figure(figsize=(6.0, 4.0), layout="constrained")
     plot: Any = figure.subplots()
     # A group's fine-tuned line has the same color and a different dash pattern.
-    tuned_offset = COLOURS * ceil(len(tables) / COLOURS)
+    tuned_offset = COLOR_COUNT * ceil(len(tables) / COLOR_COUNT)
     lines: dict[str, Any] = {}
     for number, (group, table) in enumerate(tables):
         kinds = {
             column: (group.label, 0),
-            TUNED + column: (f"{group.label}, fine-tuned", tuned_offset),
+            TUNED_PREFIX + column: (f"{group.label}, fine-tuned", tuned_offset),
         }
         for name, (label, style_offset) in kinds.items():
-            values = names.get_display_factor(column) * _values(table, name)
+            values = names.get_display_factor(column) * _get_defined_values(table, name)
             if len(values):
                 curve = compute_ecdf(values, column == "loss")
                 style = choose_line_style(number + style_offset)
                 (lines[label],) = plot.step(*curve, where="post", **style)
-    plot.axhline(TENTH, color="grey", linestyle=":", linewidth=1)
+    plot.axhline(WORST_DECILE, color="grey", linestyle=":", linewidth=1)
     label = names.add_unit(column, f"{column} on a client's own test examples")
     plot.set(xlabel=label, ylabel="share of clients")
     if column == "loss":
         plot.invert_xaxis()
     plot.grid(alpha=0.3)
-    majority_note = describe_usual_values([group.settings for group in groups])
+    majority_note = describe_majority_values([group.settings for group in groups])
     add_legend(figure, list(lines.values()), list(lines), majority_note)
-    save_picture(figure, path)
+    save_png(figure, path)
 
 
 def compute_ecdf(values: FloatArray, losses: bool = False) -> tuple[FloatArray, FloatArray]:
@@ -76,7 +82,7 @@ def compute_ecdf(values: FloatArray, losses: bool = False) -> tuple[FloatArray, 
     return ordered, np.arange(1, len(values) + 1) / len(values)
 
 
-def _values(table: pd.DataFrame, column: str) -> FloatArray:
+def _get_defined_values(table: pd.DataFrame, column: str) -> FloatArray:
     """Return the non-NaN values of a column; an empty array if the column is missing."""
     values = np.array(table[column] if column in table else [], dtype=float)
     return values[~np.isnan(values)]

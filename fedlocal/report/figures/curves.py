@@ -4,15 +4,15 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
-from fedlocal.report.analysis.measured_seconds import describe_time
+from fedlocal.report.analysis.measured_seconds import describe_time_kind
 from fedlocal.report.analysis.series import (
     AXES,
     METRICS,
     Series,
     collect_metric_names,
+    compute_series,
     describe_bands,
     scale_series,
-    series,
 )
 from fedlocal.report.figures.axes import (
     compute_band_edges,
@@ -21,23 +21,25 @@ from fedlocal.report.figures.axes import (
     set_scale,
 )
 from fedlocal.report.figures.lines import (
-    USUAL,
-    Design,
-    Styles,
+    DEFAULT_FIGURE_OPTIONS,
+    FigureOptions,
+    FigureStyles,
     add_style_legend,
     assign_line_styles,
-    save_picture,
+    save_png,
 )
-from fedlocal.report.figures.panels import figure_of, plot_of
-from fedlocal.report.printing import Names
+from fedlocal.report.figures.panels import build_metric_plot, render_figure
+from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
 
 # Width and height of a plot in inches.
-WIDE = 3.8
-HIGH = 3.0
+PLOT_WIDTH = 3.8
+PLOT_HEIGHT = 3.0
 
 
-def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
+def draw_training_curves(
+    groups: list[Group], path: Path, design: FigureOptions = DEFAULT_FIGURE_OPTIONS
+) -> None:
     """Save a figure of all groups' loss and accuracy against rounds, steps, bytes and time.
 
     If the groups need several panels, the figure shows only accuracy against local steps.
@@ -49,22 +51,24 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
     metrics = [key for key in preferred if key in metric_names] or ["local_loss"]
     # Keep a name for the local loss: a run whose nodes never answered has no metric.
     metric_names = {"local_loss": METRICS["local_loss"]} | metric_names
-    design = design._replace(panels=(), width=2.5 * WIDE)
+    design = design._replace(panels=(), width=2.5 * PLOT_WIDTH)
     styles = assign_line_styles([group.settings for group in groups], design)
     if len(styles.panels) > 1:
-        plot = plot_of(groups, metrics[-1], "local_steps", design.names)
-        save_picture(figure_of(plot, design), path)
+        plot = build_metric_plot(groups, metrics[-1], "local_steps", design.names)
+        save_png(render_figure(plot, design), path)
         return
-    figure = Figure(figsize=(WIDE * len(AXES), HIGH * len(metrics) + 0.6))
+    figure = Figure(figsize=(PLOT_WIDTH * len(AXES), PLOT_HEIGHT * len(metrics) + 0.6))
     grid: Any = figure.subplots(len(metrics), len(AXES), squeeze=False, sharex="col", sharey="row")
     for plots, key in zip(grid, metrics, strict=True):
         plots[0].set_ylabel(design.names.add_unit(key, metric_names[key]))
         factor = design.names.get_display_factor(key)
         for plot, axis in zip(plots, AXES, strict=True):
-            curves = [scale_series(series(group, key, axis), factor) for group in groups]
+            curves = [scale_series(compute_series(group, key, axis), factor) for group in groups]
             _draw_series(plot, curves, styles, key)
     # The figure of a single run has no report, and thus the default design.
-    names = Names(time_kind=describe_time([run for group in groups for run in group.runs]))
+    names = DisplayNames(
+        time_kind=describe_time_kind([run for group in groups for run in group.runs])
+    )
     for plot, axis in zip(grid[-1], AXES, strict=True):
         plot.set_xlabel(names.apply_time_kind(axis.label))
     lines = zip(styles.line_styles, grid[0][0].get_lines(), strict=True)
@@ -73,7 +77,7 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
     figure.subplots_adjust(
         **_compute_margins(figure, left=0.95, right=0.15, top=0.1, bottom=0.55 + legend_height)
     )
-    save_picture(figure, path)
+    save_png(figure, path)
 
 
 def _compute_margins(figure: Any, **inches: float) -> dict[str, float]:
@@ -92,7 +96,7 @@ def _compute_margins(figure: Any, **inches: float) -> dict[str, float]:
     }
 
 
-def _draw_series(plot: Any, curves: list[Series], styles: Styles, metric: str) -> None:
+def _draw_series(plot: Any, curves: list[Series], styles: FigureStyles, metric: str) -> None:
     """Draw each curve of a metric with its deviation band, and choose the axis scales."""
     for style, curve in zip(styles.line_styles, curves, strict=True):
         line_kwargs = styles.build_line_kwargs(style, len(curve.x))
@@ -102,7 +106,9 @@ def _draw_series(plot: Any, curves: list[Series], styles: Styles, metric: str) -
         )
     plot.grid(alpha=0.3)
     # Use a logarithmic scale if the shortest run would otherwise be squeezed against the edge.
-    set_scale(plot, "x", [curve.x[-1] for curve in curves if curve.x], 8, WIDE - 0.6)
+    set_scale(plot, "x", [curve.x[-1] for curve in curves if curve.x], 8, PLOT_WIDTH - 0.6)
     if "loss" in metric:
         limit_loss_axis(plot, curves)
-        set_scale(plot, "y", [value for curve in curves for value in curve.mean], 3, HIGH - 0.3)
+        set_scale(
+            plot, "y", [value for curve in curves for value in curve.mean], 3, PLOT_HEIGHT - 0.3
+        )

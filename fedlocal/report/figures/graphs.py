@@ -13,7 +13,7 @@ from fedlocal.slots.mixing import Graph, as_graph, describe
 MAX_NODES = 100
 
 
-class GraphPicture(NamedTuple):
+class GraphLayout(NamedTuple):
     """The layout of a communication graph for drawing, with its nodes on a circle.
 
     Attributes:
@@ -36,7 +36,7 @@ class GraphPicture(NamedTuple):
     groups: list[str]
 
 
-class Graphs(NamedTuple):
+class CommunicationGraphs(NamedTuple):
     """The communication graphs that a report's decentralized runs used.
 
     Attributes:
@@ -44,11 +44,11 @@ class Graphs(NamedTuple):
         errors: Reasons why a group's graph could not be built, by the group's label.
     """
 
-    layouts: list[GraphPicture]
+    layouts: list[GraphLayout]
     errors: dict[str, str]
 
 
-def rebuild_graphs(groups: list[Group]) -> Graphs:
+def rebuild_graphs(groups: list[Group]) -> CommunicationGraphs:
     """Rebuild the communication graphs of the decentralized groups from their configurations."""
     labels_by_graph: dict[tuple[Graph, int, int], list[str]] = {}
     errors: dict[str, str] = {}
@@ -62,16 +62,18 @@ def rebuild_graphs(groups: list[Group]) -> Graphs:
             graph = as_graph(strategy["graph"])
             auxiliary = strategy.get("auxiliary", 0)
             nodes = config["K"] + auxiliary
-            _check_nodes(graph, nodes)
+            _check_node_count(graph, nodes)
         except Exception as error:
             # A matrix's file may be missing.
             errors[group.label] = format_error_line(error)
             continue
         labels_by_graph.setdefault((graph, nodes, auxiliary), []).append(group.label)
-    return Graphs([_lay_out_graph(*key, labels) for key, labels in labels_by_graph.items()], errors)
+    return CommunicationGraphs(
+        [_lay_out_graph(*key, labels) for key, labels in labels_by_graph.items()], errors
+    )
 
 
-def _check_nodes(graph: Graph, nodes: int) -> None:
+def _check_node_count(graph: Graph, nodes: int) -> None:
     """Raise ValueError if there are too many nodes to draw, or the graph has another number."""
     if nodes > MAX_NODES:
         raise ValueError(f"it has {nodes} nodes, and at most {MAX_NODES} are drawn")
@@ -79,10 +81,8 @@ def _check_nodes(graph: Graph, nodes: int) -> None:
     graph.matrix(0, nodes)
 
 
-def _lay_out_graph(
-    graph: Graph, node_count: int, auxiliary: int, groups: list[str]
-) -> GraphPicture:
-    """Place the nodes on a circle and collect the links of all rounds; see `GraphPicture`."""
+def _lay_out_graph(graph: Graph, node_count: int, auxiliary: int, groups: list[str]) -> GraphLayout:
+    """Place the nodes on a circle and collect the links of all rounds; see `GraphLayout`."""
     round_links = [graph.links(t, node_count) for t in range(graph.rounds(node_count))]
     links = np.any(round_links, axis=0)
     directed = bool((links != links.T).any())
@@ -90,7 +90,7 @@ def _lay_out_graph(
     # From the top, clockwise.
     angles = np.pi / 2 - 2 * np.pi * np.arange(node_count) / node_count
     positions = np.stack([np.cos(angles), np.sin(angles)], axis=1)
-    return GraphPicture(
+    return GraphLayout(
         describe(graph, node_count),
         positions,
         pairs,

@@ -7,25 +7,25 @@ from typing import Any, NamedTuple
 
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.comparison_keys import find_per_method_keys, get_row_values
-from fedlocal.report.figures.lines import save_picture, wrap_label
+from fedlocal.report.figures.lines import save_png, wrap_label
 from fedlocal.report.overrides import shorten_keys
-from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import Group
 from fedlocal.report.selection.groups import list_varied_settings
-from fedlocal.report.tabular.tables import means, result
+from fedlocal.report.tabular.tables import compute_column_statistics, get_final_metric
 
 # Default keys of the rows and columns, if both vary.
-USUAL = ("K", "H")
+DEFAULT_AXIS_KEYS = ("K", "H")
 # Size limits: a search over real numbers would give an unreadable cell or map per run.
 MAX_SIDE = 40
 MAX_MAPS = 40
-IN_A_ROW = 4
+MAPS_PER_ROW = 4
 # Maximum characters per line in row and column labels.
-ROW = 50
-COLUMN = 12
+ROW_LABEL_CHARS = 50
+COLUMN_LABEL_CHARS = 12
 # Character width and line height in inches.
-WIDE = 0.09
-HIGH = 0.18
+CHAR_WIDTH = 0.09
+LINE_HEIGHT = 0.18
 
 
 class Cell(NamedTuple):
@@ -76,21 +76,21 @@ def choose_heat_map_keys(groups: list[Group], requested: str | None) -> tuple[st
     """
     keys = list_varied_settings(groups)
     if requested is not None:
-        return _parse_keys(requested, keys)
+        return _parse_axis_keys(requested, keys)
     per_method = _find_per_cell_keys(groups, ())
     keys = [key for key in keys if key not in per_method]
     if len(keys) < 2:
         return None
-    if all(key in keys for key in USUAL):
-        return USUAL
+    if all(key in keys for key in DEFAULT_AXIS_KEYS):
+        return DEFAULT_AXIS_KEYS
     count = {key: len({group.settings[key] for group in groups}) for key in keys}
     most_varied = sorted(keys, key=lambda key: -count[key])[:2]
     first, second = sorted(most_varied, key=keys.index)
     return first, second
 
 
-def heat_maps(
-    groups: list[Group], keys: tuple[str, str], metric: str, names: Names = PLAIN
+def build_heat_maps(
+    groups: list[Group], keys: tuple[str, str], metric: str, names: DisplayNames = DEFAULT_NAMES
 ) -> list[HeatMap]:
     """Build a heat map of `metric` over two `keys` for each combination of the other settings."""
     titles = names.format_labels(_select_other_settings(groups, keys))
@@ -103,7 +103,8 @@ def heat_maps(
     for title in dict.fromkeys(titles):
         map_groups = [group for group, other in zip(groups, titles, strict=True) if other == title]
         cell_by_values = {
-            get_row_values(one.settings, keys): _cell(one, metric, names) for one in map_groups
+            get_row_values(one.settings, keys): _build_cell(one, metric, names)
+            for one in map_groups
         }
         cells = [[cell_by_values.get((row, column)) for column in columns] for row in rows]
         parts = [title] * (len(set(titles)) > 1) + [f"each with its own {per_method}"] * bool(
@@ -163,11 +164,13 @@ def choose_default_metric(groups: list[Group]) -> str:
     """Return the first final metric that is defined: accuracy, train loss, clients' loss."""
     runs = [run for group in groups for run in group.runs]
     metrics = choose_accuracy_metric(groups), "train_loss", "local_loss"
-    defined = (key for key in metrics if any(result(run, key) is not None for run in runs))
+    defined = (
+        key for key in metrics if any(get_final_metric(run, key) is not None for run in runs)
+    )
     return next(defined, "train_loss")
 
 
-def _parse_keys(text: str, keys: list[str]) -> tuple[str, str]:
+def _parse_axis_keys(text: str, keys: list[str]) -> tuple[str, str]:
     """Parse `--heat` into (row key, column key); raise ValueError unless both are in `keys`."""
     full_keys = {short: key for key, short in shorten_keys(keys).items()} | {
         key: key for key in keys
@@ -181,9 +184,11 @@ def _parse_keys(text: str, keys: list[str]) -> tuple[str, str]:
     return requested[0], requested[1]
 
 
-def _cell(group: Group, metric: str, names: Names) -> Cell | None:
+def _build_cell(group: Group, metric: str, names: DisplayNames) -> Cell | None:
     """Build the cell with a group's mean final metric; None if a run lacks the metric."""
-    value = means({"": [result(run, metric) for run in group.runs]})[""]
+    value = compute_column_statistics({"": [get_final_metric(run, metric) for run in group.runs]})[
+        ""
+    ]
     if value is None:
         return None
     value *= names.get_display_factor(metric)
@@ -204,24 +209,24 @@ def choose_color_map(sign: int) -> str:
     return "viridis_r" if sign < 0 else "viridis"
 
 
-def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> None:
+def draw_heat_maps(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> None:
     """Draw the maps with one color scale; cells without a run stay empty.
 
     `sign` is the direction of the metric: -1 if smaller values are better.
     """
     from matplotlib.figure import Figure
 
-    columns = min(IN_A_ROW, len(maps))
+    columns = min(MAPS_PER_ROW, len(maps))
     rows = ceil(len(maps) / columns)
     # All maps have the same rows and columns.
     row_label_width, row_label_height = _estimate_text_size(
-        [wrap_label(name, ROW) for name in maps[0].rows]
+        [wrap_label(name, ROW_LABEL_CHARS) for name in maps[0].rows]
     )
     column_width, column_label_height = _estimate_text_size(
-        [wrap_label(name, COLUMN) for name in maps[0].columns]
+        [wrap_label(name, COLUMN_LABEL_CHARS) for name in maps[0].columns]
     )
     width = max(3.2, 1.2 + row_label_width + max(0.7, column_width + 0.15) * len(maps[0].columns))
-    titles = [wrap_label(one.title, int(width / WIDE)) for one in maps]
+    titles = [wrap_label(one.title, int(width / CHAR_WIDTH)) for one in maps]
     title_height = _estimate_text_size(titles)[1]
     height = max(
         2.4,
@@ -242,13 +247,15 @@ def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> No
     for plot, title in zip(grid.flat, titles, strict=False):
         plot.set_title(title, fontsize="small")
     figure.colorbar(images[0], ax=grid, label=metric, shrink=0.8)
-    save_picture(figure, path)
+    save_png(figure, path)
 
 
 def _estimate_text_size(texts: list[str]) -> tuple[float, float]:
     """Estimate the maximum width and height of the texts in inches."""
     lines = [text.split("\n") for text in texts]
-    return WIDE * max(len(one) for some in lines for one in some), HIGH * max(map(len, lines))
+    return CHAR_WIDTH * max(len(one) for some in lines for one in some), LINE_HEIGHT * max(
+        map(len, lines)
+    )
 
 
 def _draw_map(plot: Any, heat_map: HeatMap, low: float, high: float, sign: int) -> Any:
@@ -259,9 +266,12 @@ def _draw_map(plot: Any, heat_map: HeatMap, low: float, high: float, sign: int) 
     values = [[cell.value if cell else float("nan") for cell in row] for row in heat_map.cells]
     image = plot.imshow(values, cmap=choose_color_map(sign), vmin=low, vmax=high, aspect="auto")
     plot.set_xticks(
-        range(len(heat_map.columns)), [wrap_label(name, COLUMN) for name in heat_map.columns]
+        range(len(heat_map.columns)),
+        [wrap_label(name, COLUMN_LABEL_CHARS) for name in heat_map.columns],
     )
-    plot.set_yticks(range(len(heat_map.rows)), [wrap_label(name, ROW) for name in heat_map.rows])
+    plot.set_yticks(
+        range(len(heat_map.rows)), [wrap_label(name, ROW_LABEL_CHARS) for name in heat_map.rows]
+    )
     plot.set(xlabel=wrap_label(heat_map.column_key), ylabel=wrap_label(heat_map.row_key))
     for i, row in enumerate(heat_map.cells):
         for j, cell in enumerate(row):

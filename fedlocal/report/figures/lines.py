@@ -14,8 +14,8 @@ from fedlocal.report.analysis.comparison_keys import (
     split_comparison_keys,
 )
 from fedlocal.report.analysis.series import Series
-from fedlocal.report.overrides import describe_usual_values
-from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.overrides import describe_majority_values
+from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.utils import escaping
 
 # These colors remain distinguishable under the common color vision deficiencies.
@@ -32,32 +32,32 @@ PALETTE = (
     "#717581",
     "#92dadd",
 )
-COLOURS = len(PALETTE)
+COLOR_COUNT = len(PALETTE)
 DASHES = ("-", "--", ":", "-.", (0, (5, 1, 1, 1, 1, 1)))
 # With more colors than this, each color also gets a marker.
-PLAIN_COLOURS = 3
+MAX_UNMARKED_COLORS = 3
 MARKERS = "osv^D<>PXh"
-# A plot with more than `LINES` lines is split into at most `PANELS` panels.
-LINES = 10
-PANELS = 24
+# A plot with more than `MAX_LINES` lines is split into at most `MAX_PANELS` panels.
+MAX_LINES = 10
+MAX_PANELS = 24
 # Suffix for the label of a line that is entirely out of view.
-DIVERGED = " (diverged)"
+DIVERGED_SUFFIX = " (diverged)"
 # Characters of a line in a legend; longer labels wrap to the next line.
-LONGEST = 90
+MAX_LABEL_CHARS = 90
 # Characters in an inch at a font size of one point.
-PER_INCH = 130
+CHARS_PER_INCH = 130
 # Width in characters of a legend handle plus the space between columns.
-BESIDE = 10
-PAD = 0.1
+HANDLE_CHARS = 10
+LEGEND_PADDING = 0.1
 # Width of all lines of a figure for a paper, in points.
-PAPER_WIDTH = 1.3
+PAPER_LINE_WIDTH = 1.3
 DPI = 110
 # Larger figures need gigabytes of memory, and longer ones are refused by matplotlib.
-PIXELS = 1e8
-LONGEST_SIDE = 6e4
+MAX_PIXELS = 1e8
+MAX_SIDE_PIXELS = 6e4
 
 
-class Design(NamedTuple):
+class FigureOptions(NamedTuple):
     """The user's options for a figure.
 
     Attributes:
@@ -69,14 +69,14 @@ class Design(NamedTuple):
 
     panels: Sequence[str] = ()
     width: float = 7.0
-    names: Names = PLAIN
+    names: DisplayNames = DEFAULT_NAMES
     compared: Sequence[str] = ()
 
 
-USUAL = Design()
+DEFAULT_FIGURE_OPTIONS = FigureOptions()
 
 
-class Style(NamedTuple):
+class LineStyle(NamedTuple):
     """The appearance and panel of one line in a figure.
 
     Attributes:
@@ -90,45 +90,47 @@ class Style(NamedTuple):
     panel: str = ""
 
 
-class Styles(NamedTuple):
+class FigureStyles(NamedTuple):
     """The styles of all lines of a figure, with the labels for its legend and panels.
 
     Attributes:
         line_styles: Style of each line.
-        color_labels: Label of each color; beyond `COLOURS`, colors repeat with other dashes.
+        color_labels: Label of each color; beyond `COLOR_COUNT`, colors repeat with other dashes.
         dash_labels: Label of each dash pattern; [""] if dashes encode no setting.
         panels: Titles of the panels.
         columns: Panels per row if two or more settings have panels; else 0.
         majority_note: Legend note on the values that the labels omit; "" for none.
     """
 
-    line_styles: list[Style]
+    line_styles: list[LineStyle]
     color_labels: list[str]
     dash_labels: list[str]
     panels: list[str]
     columns: int = 0
     majority_note: str = ""
 
-    def format_label(self, style: Style) -> str:
+    def format_label(self, style: LineStyle) -> str:
         """Return the label of a line within its panel."""
         return ", ".join(
             filter(None, [self.color_labels[style.color], self.dash_labels[style.dashes]])
         )
 
     def build_line_kwargs(
-        self, style: Style, points: int = 0, for_paper: bool = False
+        self, style: LineStyle, points: int = 0, for_paper: bool = False
     ) -> dict[str, Any]:
         """Return matplotlib's arguments for a line with this number of points.
 
         For a paper all lines are equally wide, and markers distinguish them in grayscale.
         """
         count = len(self.color_labels)
-        arguments = choose_line_style(style.color + COLOURS * style.dashes)
-        arguments["linewidth"] = PAPER_WIDTH if for_paper else choose_line_width(style.color, count)
-        if count > (1 if for_paper else PLAIN_COLOURS):
+        arguments = choose_line_style(style.color + COLOR_COUNT * style.dashes)
+        arguments["linewidth"] = (
+            PAPER_LINE_WIDTH if for_paper else choose_line_width(style.color, count)
+        )
+        if count > (1 if for_paper else MAX_UNMARKED_COLORS):
             every = max(1, points // 5)
             marks = every * style.color // count, every
-            arguments |= {"marker": MARKERS[style.color % COLOURS], "markevery": marks}
+            arguments |= {"marker": MARKERS[style.color % COLOR_COUNT], "markevery": marks}
         # A line of one point would not be seen.
         return ({"marker": "."} if points == 1 else {}) | arguments | {"markersize": 4}
 
@@ -136,14 +138,16 @@ class Styles(NamedTuple):
 def choose_line_style(index: int) -> dict[str, Any]:
     """Return matplotlib's color and linestyle of the nth line: ten colors per dash pattern."""
     return {
-        "color": PALETTE[index % COLOURS],
-        "linestyle": DASHES[index // COLOURS % len(DASHES)],
+        "color": PALETTE[index % COLOR_COUNT],
+        "linestyle": DASHES[index // COLOR_COUNT % len(DASHES)],
     }
 
 
 def assign_line_styles(
-    rows: Sequence[Settings], design: Design = USUAL, max_panels: int = PANELS
-) -> Styles:
+    rows: Sequence[Settings],
+    design: FigureOptions = DEFAULT_FIGURE_OPTIONS,
+    max_panels: int = MAX_PANELS,
+) -> FigureStyles:
     """Return the style of each line: colors for the method, dashes and panels for the rest.
 
     If there are too few colors or dash patterns for that, each line of a panel gets the next color.
@@ -174,7 +178,7 @@ def assign_line_styles(
         dash_keys = dash_keys[1:]
     for key in sorted(reversed(dash_keys), key=lambda key: not is_data_key(key)):
         line_count = _count_combinations(rows, color_keys + dash_keys)
-        is_crowded = line_count > LINES or _count_combinations(rows, dash_keys) > len(DASHES)
+        is_crowded = line_count > MAX_LINES or _count_combinations(rows, dash_keys) > len(DASHES)
         # Runs that do not form a grid would get one panel each.
         if is_crowded and _count_combinations(rows, [*panels, key]) <= min(
             max_panels, len(rows) // 2
@@ -184,16 +188,16 @@ def assign_line_styles(
     color_count = _count_combinations(rows, color_keys)
     dash_count = _count_combinations(rows, dash_keys)
     is_grid = 2 * _count_combinations(rows, color_keys + dash_keys) > color_count * dash_count
-    if color_count > COLOURS or dash_count > len(DASHES) or not is_grid:
+    if color_count > COLOR_COUNT or dash_count > len(DASHES) or not is_grid:
         color_keys = color_keys + dash_keys
         dash_keys = []
     colors, color_settings = _index_combinations(rows, color_keys)
     dashes, dash_settings = _index_combinations(rows, dash_keys)
     line_styles = [
-        Style(color, dash, names.format_settings(row, panels))
+        LineStyle(color, dash, names.format_settings(row, panels))
         for color, dash, row in zip(colors, dashes, rows, strict=True)
     ]
-    return Styles(
+    return FigureStyles(
         line_styles,
         names.format_labels(color_settings) if color_keys else [""],
         [names.format_settings(row, dash_keys) for row in dash_settings],
@@ -202,7 +206,7 @@ def assign_line_styles(
             for block in ComparisonKeys([], panels).group_by_condition(rows)
         ],
         _count_combinations(rows, panels[-1:]) if len(panels) > 1 else 0,
-        describe_usual_values(color_settings),
+        describe_majority_values(color_settings),
     )
 
 
@@ -224,7 +228,9 @@ def _index_combinations(
     return indices, [dict(zip(keys, values, strict=True)) for values in numbers]
 
 
-def list_notes(styles: Styles, visibility: Mapping[Style, bool], note: str = "") -> list[str]:
+def list_caption_notes(
+    styles: FigureStyles, visibility: Mapping[LineStyle, bool], note: str = ""
+) -> list[str]:
     """Return the sentences of a figure's caption; see `add_style_legend` for the arguments."""
     marked = _find_diverged_colors(styles, visibility)
     hidden = [
@@ -238,7 +244,7 @@ def list_notes(styles: Styles, visibility: Mapping[Style, bool], note: str = "")
     ]
 
 
-def describe_hidden_lines(styles: Styles, curves: Sequence[Series]) -> str:
+def describe_hidden_lines(styles: FigureStyles, curves: Sequence[Series]) -> str:
     """Return a note that names lines which coincide and so hide each other; "" if none do."""
     names: dict[tuple[str, ...], list[str]] = {}
     for style, curve in zip(styles.line_styles, curves, strict=True):
@@ -253,10 +259,14 @@ def describe_hidden_lines(styles: Styles, curves: Sequence[Series]) -> str:
     if not groups:
         return ""
     text = "; ".join(groups)
-    return f"lines that coincide: {text}" if len(text) <= 2 * LONGEST else "many lines coincide"
+    return (
+        f"lines that coincide: {text}"
+        if len(text) <= 2 * MAX_LABEL_CHARS
+        else "many lines coincide"
+    )
 
 
-def _find_diverged_colors(styles: Styles, visibility: Mapping[Style, bool]) -> set[int]:
+def _find_diverged_colors(styles: FigureStyles, visibility: Mapping[LineStyle, bool]) -> set[int]:
     """Return the colors of the legend that have no line in view."""
     in_view = {style.color for style, is_visible in visibility.items() if is_visible}
     return {style.color for style in visibility if len(styles.color_labels) > 1} - in_view
@@ -264,8 +274,8 @@ def _find_diverged_colors(styles: Styles, visibility: Mapping[Style, bool]) -> s
 
 def add_style_legend(
     figure: Any,
-    styles: Styles,
-    visibility: Mapping[Style, bool],
+    styles: FigureStyles,
+    visibility: Mapping[LineStyle, bool],
     note: str = "",
     for_paper: bool = False,
 ) -> float:
@@ -276,7 +286,7 @@ def add_style_legend(
         styles: Styles of all lines.
         visibility: For each drawn line, whether any part of it is in view.
         note: Caption that explains the lines and bands.
-        for_paper: Whether the sentences of `list_notes` are left to the paper's caption.
+        for_paper: Whether the sentences of `list_caption_notes` are left to the paper's caption.
 
     Returns:
         Height of the legend in inches, by which the figure has grown.
@@ -287,18 +297,18 @@ def add_style_legend(
     diverged = _find_diverged_colors(styles, visibility)
     if len(styles.color_labels) > 1:
         for color in sorted({style.color for style in visibility}):
-            line_kwargs = styles.build_line_kwargs(Style(color), for_paper=for_paper) | {
+            line_kwargs = styles.build_line_kwargs(LineStyle(color), for_paper=for_paper) | {
                 "markevery": None
             }
             entries.append(
-                (line_kwargs, styles.color_labels[color] + DIVERGED * (color in diverged))
+                (line_kwargs, styles.color_labels[color] + DIVERGED_SUFFIX * (color in diverged))
             )
     if len(styles.dash_labels) > 1:
         for dashes in sorted({style.dashes for style in visibility}):
             entries.append(
                 ({"color": "black", "linestyle": DASHES[dashes]}, styles.dash_labels[dashes])
             )
-    title = "" if for_paper else "\n".join(list_notes(styles, visibility, note))
+    title = "" if for_paper else "\n".join(list_caption_notes(styles, visibility, note))
     if not entries and not title:
         return 0.0
     lines = [Line2D([], [], **line_kwargs) for line_kwargs, _ in entries]
@@ -310,17 +320,17 @@ def choose_line_width(index: int, line_count: int) -> float:
     return 1.2 + min(0.6, 1.2 / line_count) * (line_count - 1 - index)
 
 
-def save_picture(figure: Any, path: Path) -> None:
+def save_png(figure: Any, path: Path) -> None:
     """Write a .png file; a very large figure gets fewer pixels per inch."""
     width, height = figure.get_size_inches()
-    dpi = min(DPI, (PIXELS / (width * height)) ** 0.5, LONGEST_SIDE / max(width, height))
+    dpi = min(DPI, (MAX_PIXELS / (width * height)) ** 0.5, MAX_SIDE_PIXELS / max(width, height))
     figure.savefig(path, dpi=dpi)
 
 
-def wrap_label(label: str, max_length: int = LONGEST) -> str:
+def wrap_label(label: str, max_length: int = MAX_LABEL_CHARS) -> str:
     """Return a label for matplotlib, wrapped to a maximum line length."""
-    lines = wrap(escaping.visible(label), max_length, break_on_hyphens=False)
-    return "\n".join(map(escaping.figure, lines))
+    lines = wrap(escaping.escape_controls(label), max_length, break_on_hyphens=False)
+    return "\n".join(map(escaping.escape_matplotlib, lines))
 
 
 def add_legend(figure: Any, lines: Sequence[Any], labels: Sequence[str], title: str = "") -> float:
@@ -340,15 +350,15 @@ def add_legend(figure: Any, lines: Sequence[Any], labels: Sequence[str], title: 
     # Constrained layout keeps this place free.
     place = "outside lower center" if figure.get_layout_engine() else "lower center"
     width, height = figure.get_size_inches()
-    max_chars = int(width * PER_INCH / rcParams["font.size"])
-    texts = [wrap_label(label, min(LONGEST, max_chars)) for label in labels]
+    max_chars = int(width * CHARS_PER_INCH / rcParams["font.size"])
+    texts = [wrap_label(label, min(MAX_LABEL_CHARS, max_chars)) for label in labels]
     longest = max(len(line) for text in texts or [" "] for line in text.splitlines() or [""])
     title = "\n".join(wrap_label(line, max_chars) for line in title.splitlines())
-    rows = ceil(len(texts) / max(1, max_chars // (longest + BESIDE)))
+    rows = ceil(len(texts) / max(1, max_chars // (longest + HANDLE_CHARS)))
     legend = figure.legend(
         lines, texts, loc=place, ncols=ceil(len(texts) / rows) if rows else 1, title=title or None,
         fontsize="small", title_fontsize="small", frameon=False, handlelength=2.6,
     )  # fmt: skip
-    legend_height = legend.get_window_extent().height / figure.dpi + 2 * PAD
+    legend_height = legend.get_window_extent().height / figure.dpi + 2 * LEGEND_PADDING
     figure.set_size_inches(width, height + legend_height)
     return legend_height

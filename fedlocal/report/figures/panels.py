@@ -19,10 +19,10 @@ from fedlocal.report.analysis.series import (
     collect_cost_names,
     collect_final_value_names,
     collect_metric_names,
+    compute_series,
     describe_bands,
     describe_repeats,
     scale_series,
-    series,
     summarize_last_values,
 )
 from fedlocal.report.figures.axes import (
@@ -33,17 +33,17 @@ from fedlocal.report.figures.axes import (
     set_value_ticks,
 )
 from fedlocal.report.figures.lines import (
-    LINES,
-    USUAL,
-    Design,
+    DEFAULT_FIGURE_OPTIONS,
+    MAX_LINES,
+    FigureOptions,
     add_style_legend,
     assign_line_styles,
     describe_hidden_lines,
-    list_notes,
+    list_caption_notes,
     wrap_label,
 )
-from fedlocal.report.overrides import labels, list_varied_keys
-from fedlocal.report.printing import PLAIN, Names
+from fedlocal.report.overrides import build_labels, list_varied_keys
+from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import Group
 
 if TYPE_CHECKING:
@@ -51,16 +51,16 @@ if TYPE_CHECKING:
 
 FORMATS = ("svg", "pdf", "png")
 # Curves of a classifier, with the names of their axes.
-OF_CLASSIFIER = {
+CLASSIFIER_CURVES = {
     "roc": ("1 - specificity", "sensitivity"),
     "calibration": ("predicted probability", "observed share"),
 }
 # Minimum panel width, and width of the y-axis labels, in inches.
-NARROWEST = 1.3
+MIN_PANEL_WIDTH = 1.3
 MARGIN = 0.6
 # Font sizes in points for page-wide and column-wide figures.
-LARGE = 9
-SMALL = 8
+LARGE_FONT = 9
+SMALL_FONT = 8
 
 
 class Curve(NamedTuple):
@@ -97,8 +97,12 @@ class Plot(NamedTuple):
     is_loss: bool = False
 
 
-def draw_groups(
-    groups: list[Group], path: Path, metric: str, axis: str, design: Design = USUAL
+def draw_paper_figure(
+    groups: list[Group],
+    path: Path,
+    metric: str,
+    axis: str,
+    design: FigureOptions = DEFAULT_FIGURE_OPTIONS,
 ) -> list[str]:
     """Draw a figure for a paper: a metric against an axis or a setting, or a classifier's curves.
 
@@ -109,22 +113,24 @@ def draw_groups(
     Raises:
         ValueError: No run has the metric, or an option does not fit.
     """
-    if metric in OF_CLASSIFIER and metric not in collect_metric_names(groups):
+    if metric in CLASSIFIER_CURVES and metric not in collect_metric_names(groups):
         plot = build_classifier_plot(groups, metric)
         needed = "curve (it needs examples of both classes)"
         design = add_client_panels(plot, design)
     else:
-        plot = plot_of(groups, metric, axis, design.names)
+        plot = build_metric_plot(groups, metric, axis, design.names)
         needed = f"{metric} and {axis}" if axis in {one.key for one in OTHER_AXES} else metric
     caption = "; ".join(draw_panels(plot, path, design, for_paper=True))
-    names = labels([curve.settings for curve in plot.curves])
+    names = build_labels([curve.settings for curve in plot.curves])
     is_drawn = [any(map(isfinite, curve.series.mean)) for curve in plot.curves]
     missing = "; ".join(name for name, shown in zip(names, is_drawn, strict=True) if not shown)
     note = f"{path.name} leaves out the lines without a finite {needed}: {missing}"
     return [f"for the caption of {path.name}: {caption}"] * bool(caption) + [note] * bool(missing)
 
 
-def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> Plot:
+def build_metric_plot(
+    groups: list[Group], metric: str, x: str, names: DisplayNames = DEFAULT_NAMES
+) -> Plot:
     """Build the curves and axis labels of a figure of `metric` against `x`.
 
     Args:
@@ -151,14 +157,14 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     is_loss = "loss" in metric
     if x in axes:
         curves = [
-            Curve(group.settings, scale_series(series(group, metric, axes[x]), factor))
+            Curve(group.settings, scale_series(compute_series(group, metric, axes[x]), factor))
             for group in groups
         ]
         x_label = names.custom_labels.get(x, names.apply_time_kind(axes[x].label))
         return Plot(curves, x_label, y_label, False, note, is_loss=is_loss)
     varied = list_varied_keys([group.settings for group in groups])
     numeric_keys = [
-        key for key in varied if all(_is_number(group.settings[key]) for group in groups)
+        key for key in varied if all(_is_finite_number(group.settings[key]) for group in groups)
     ]
     if x not in numeric_keys:
         hint = ""
@@ -176,7 +182,7 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     for settings, group in zip(lines, groups, strict=True):
         moments = summarize_last_values(group, metric)
         # The cost of such a run says only when it was cut off.
-        if is_cost and _is_cut_off(group):
+        if is_cost and _has_unsuccessful_run(group):
             moments = (nan, nan)
             missed_note = "no point where a run missed its target or diverged"
         rows.append((settings, float(settings[x]), *moments))
@@ -188,7 +194,7 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     return Plot(curves, names.format_keys([x])[x], y_label, True, note, is_loss=is_loss)
 
 
-def _is_cut_off(group: Group) -> bool:
+def _has_unsuccessful_run(group: Group) -> bool:
     """Return whether a run of the group diverged or missed its goal."""
     # Imported here, so that a plain run draws its curves without loading pandas.
     from fedlocal.report.analysis.target import has_missed_goal
@@ -204,7 +210,7 @@ def _find_tuned_keys(rows: list[dict[str, str]], x: str) -> list[str]:
 
 
 def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
-    """Return ROC or calibration curves; also per client if there are at most `LINES` groups.
+    """Return ROC or calibration curves; also per client if there are at most `MAX_LINES` groups.
 
     Raises:
         ValueError: No run has predictions of two classes.
@@ -212,7 +218,7 @@ def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
     if "auc" not in list_prediction_metrics(groups):
         raise ValueError(f"--y {kind} needs runs on two classes with a predictions.npz")
     parts = split_by_client(groups, include_local_models=False)
-    if len(groups) > LINES:
+    if len(groups) > MAX_LINES:
         # The last part of each group has all of its clients.
         parts = [
             part
@@ -223,10 +229,10 @@ def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
     seeds = [group._replace(runs=(*{r.seed: r for r in group.runs}.values(),)) for group in groups]
     note = "the test examples of the folds together" * ("folds" in describe_repeats(groups))
     note = "; ".join(filter(None, [note, describe_bands(seeds)]))
-    return Plot(curves, *OF_CLASSIFIER[kind], kind != "roc", note, is_unit_square=True)
+    return Plot(curves, *CLASSIFIER_CURVES[kind], kind != "roc", note, is_unit_square=True)
 
 
-def add_client_panels(plot: Plot, design: Design) -> Design:
+def add_client_panels(plot: Plot, design: FigureOptions) -> FigureOptions:
     """Return the figure options with a panel per client, if the plot has several clients."""
     several = len({curve.settings[CLIENT] for curve in plot.curves}) > 1
     return design._replace(panels=[*dict.fromkeys([*design.panels, *[CLIENT] * several])])
@@ -249,7 +255,7 @@ def join_points(rows: list[tuple[dict[str, str], float, float, float]], key: str
     ]
 
 
-def _is_number(text: str) -> bool:
+def _is_finite_number(text: str) -> bool:
     try:
         return isfinite(float(text))
     except ValueError:
@@ -257,7 +263,7 @@ def _is_number(text: str) -> bool:
 
 
 def draw_panels(
-    plot: Plot, path: Path, design: Design = USUAL, for_paper: bool = False
+    plot: Plot, path: Path, design: FigureOptions = DEFAULT_FIGURE_OPTIONS, for_paper: bool = False
 ) -> list[str]:
     """Draw a figure into a file that ends in .svg, .pdf or .png.
 
@@ -279,7 +285,7 @@ def draw_panels(
     return notes
 
 
-def figure_of(plot: Plot, design: Design = USUAL) -> "Figure":
+def render_figure(plot: Plot, design: FigureOptions = DEFAULT_FIGURE_OPTIONS) -> "Figure":
     """Render a plot as a matplotlib figure whose panels share their axes.
 
     An axis is logarithmic if its values are far apart, as the bytes with and without compression.
@@ -287,21 +293,23 @@ def figure_of(plot: Plot, design: Design = USUAL) -> "Figure":
     return _build_figure(plot, design, for_paper=False)[0]
 
 
-def _build_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figure", list[str]]:
+def _build_figure(plot: Plot, design: FigureOptions, for_paper: bool) -> tuple["Figure", list[str]]:
     """Return (figure, caption sentences), drawn in a font size that suits the figure's width."""
     from matplotlib import rc_context
 
-    with rc_context({"font.size": LARGE if design.width > 5 else SMALL}):
+    with rc_context({"font.size": LARGE_FONT if design.width > 5 else SMALL_FONT}):
         return _lay_out_figure(plot, design, for_paper)
 
 
-def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figure", list[str]]:
+def _lay_out_figure(
+    plot: Plot, design: FigureOptions, for_paper: bool
+) -> tuple["Figure", list[str]]:
     """Draw the panels, curves and legend; return (figure, caption sentences)."""
     from matplotlib.figure import Figure
 
     styles = assign_line_styles([curve.settings for curve in plot.curves], design)
     titles = styles.panels
-    max_columns = int((design.width - MARGIN) / NARROWEST)
+    max_columns = int((design.width - MARGIN) / MIN_PANEL_WIDTH)
     columns = choose_column_count(len(titles), styles.columns, max_columns)
     rows = ceil(len(titles) / columns)
     width = (design.width - MARGIN) / columns
@@ -336,7 +344,7 @@ def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figur
     hidden = describe_hidden_lines(styles, [curve.series for curve in plot.curves])
     note = "; ".join(filter(None, [plot.note, hidden]))
     add_style_legend(figure, styles, visibility, note, for_paper)
-    return figure, list_notes(styles, visibility, note)
+    return figure, list_caption_notes(styles, visibility, note)
 
 
 def choose_column_count(panels: int, preferred: int, limit: int) -> int:

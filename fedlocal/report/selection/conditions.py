@@ -16,7 +16,7 @@ from fedlocal.report.overrides import NAME, flatten_to_text, get_resolved_value,
 from fedlocal.report.runs import FinishedRun
 
 # Keys that locate or load the same data, or that other parts of a report handle.
-_IGNORED = (
+_IGNORED_KEYS = (
     "dataset.root",
     "dataset.download",
     "dataset.stream",
@@ -26,10 +26,10 @@ _IGNORED = (
     "privacy.rounds",
 )
 # Groups that are absent from a configuration unless they are chosen.
-_OPTIONAL = ("attack", "availability", "privacy")
+_OPTIONAL_GROUPS = ("attack", "availability", "privacy")
 
 
-def expose_conditions(
+def add_condition_overrides(
     runs: list[FinishedRun], compared: Sequence[str]
 ) -> tuple[list[FinishedRun], list[str]]:
     """Add the experimental conditions in which runs differ to their overrides, for display.
@@ -63,7 +63,11 @@ def _find_hidden_keys(runs: list[FinishedRun], override_keys: Sequence[str]) -> 
     for key in sorted({key for row in conditions for key in row}, key=lambda k: ("." in k, k)):
         if key in shown or (has_same_data and key in ("dataset.path", "dataset.reading")):
             continue
-        related = [one for one in shown if _get_group(one) in (_get_group(key), *_list_causes(key))]
+        related = [
+            one
+            for one in shown
+            if _get_root_key(one) in (_get_root_key(key), *_list_default_sources(key))
+        ]
         # A run lacks the keys of other options, and those of later versions.
         having = [(run, row) for run, row in zip(runs, conditions, strict=True) if key in row]
         if key.endswith(".seed") and all(row[key] == str(run.seed) for run, row in having):
@@ -76,16 +80,16 @@ def _find_hidden_keys(runs: list[FinishedRun], override_keys: Sequence[str]) -> 
 
 def _read_conditions(run: FinishedRun) -> Settings:
     """Return a run's experimental conditions (data, attack, privacy etc.) as {key: text}."""
-    values = dict.fromkeys(_OPTIONAL, "none") | flatten_to_text(run.summary["config"])
+    values = dict.fromkeys(_OPTIONAL_GROUPS, "none") | flatten_to_text(run.summary["config"])
     values |= {group: str(option) for group, option in run.summary["choices"].items() if option}
-    return {k: v for k, v in values.items() if is_fixed_condition(k) and k not in _IGNORED}
+    return {k: v for k, v in values.items() if is_fixed_condition(k) and k not in _IGNORED_KEYS}
 
 
-def _get_group(key: str) -> str:
+def _get_root_key(key: str) -> str:
     return key.partition(".")[0]
 
 
-def _list_causes(key: str) -> tuple[str, ...]:
+def _list_default_sources(key: str) -> tuple[str, ...]:
     """Return the other keys and groups from which the default of a key may follow."""
     return ("dataset", "partition", "K") if is_data_key(key) else ()
 

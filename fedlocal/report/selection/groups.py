@@ -6,28 +6,28 @@ import pandas as pd
 
 from fedlocal.config.rounding import round_override
 from fedlocal.report.overrides import (
+    build_labels,
     flatten_to_text,
     get_resolved_value,
     is_unfinished,
-    labels,
     list_override_keys,
     list_varied_keys,
-    overrides,
+    parse_run_overrides,
 )
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.lengths import is_unused_privacy_rounds
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.flat_config import is_gpu_selection
-from fedlocal.utils.formats import FORMER_CLIENT_TESTS
+from fedlocal.utils.formats import LEGACY_CLIENT_TESTS_KEY
 
 # Neither the destination of metrics nor checkpoints change a run's numbers.
-IRRELEVANT = ("seed", "tracking", "checkpoint", "baselines", "model.adapter_only")
+NON_GROUPING_KEYS = ("seed", "tracking", "checkpoint", "baselines", "model.adapter_only")
 FOLD = "dataset.fold"
 # Runs that differ in these keys use different examples, so their metrics are not comparable.
-OF_DATA = ("dataset", "dataset._target_", "dataset.path")
+DATASET_KEYS = ("dataset", "dataset._target_", "dataset.path")
 
 
-def select(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun]:
+def filter_runs(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun]:
     """Return the runs that match the settings of `--only`.
 
     Args:
@@ -58,7 +58,7 @@ def select(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun]:
 
 def note_mixed_datasets(runs: list[FinishedRun]) -> list[str]:
     """Return a note if the runs use several datasets, with advice on selecting one."""
-    for key in OF_DATA:
+    for key in DATASET_KEYS:
         counts = Counter(get_resolved_value(run, key) for run in runs)
         if len(counts) > 1:
             sets = ", ".join(f"{value or 'none'} ({count})" for value, count in counts.items())
@@ -101,7 +101,7 @@ def note_selection_privacy_cost(runs: list[FinishedRun]) -> list[str]:
     for run in (_add_privacy_cost_so_far(run, runs) for run in runs):
         report = run.summary.get("privacy") or {}
         if report.get("epsilon") is not None:
-            data = *(get_resolved_value(run, key) for key in OF_DATA), report["neighbours"]
+            data = *(get_resolved_value(run, key) for key in DATASET_KEYS), report["neighbours"]
             compared.setdefault(data, []).append(run)
     return [_describe_selection_cost(group) for group in compared.values() if len(group) > 1]
 
@@ -194,14 +194,14 @@ def group_runs(runs: list[FinishedRun]) -> list[Group]:
     repetitions form further groups, distinguished by a setting `repeat`. Runs that differ in
     settings that they do not read, and in nothing else, count once.
     """
-    runs = _merge_gpus(_drop_duplicate_runs(runs))
+    runs = _unify_gpu_devices(_drop_duplicate_runs(runs))
     numbers = _assign_group_numbers(runs)
     members = [
         tuple(sorted((runs[at] for at in rows), key=lambda run: run.repeat))
         for rows in numbers.groupby(numbers).groups.values()
     ]
     settings = _list_group_settings(runs, numbers)
-    names = labels(settings)
+    names = build_labels(settings)
     if len(members) == 1:
         names = [members[0][0].label if len(members[0]) == 1 else "all seeds"]
     return [Group(*one) for one in zip(names, settings, members, strict=True)]
@@ -223,19 +223,21 @@ def _drop_duplicate_runs(runs: list[FinishedRun]) -> list[FinishedRun]:
     distinct = list[FinishedRun]()
     for run in runs:
         unread = {
-            key: text for key, text in overrides(run).items() if key in run.summary.get("used", ())
+            key: text
+            for key, text in parse_run_overrides(run).items()
+            if key in run.summary.get("used", ())
         }
         identity = (
             str(run.repeat),
             str(run.summary.get("params_sha256")),
-            str(_select_relevant_settings(run)),
+            str(_select_grouping_settings(run)),
         )
         if first_unread.setdefault(identity, unread) == unread:
             distinct.append(run)
     return distinct
 
 
-def _merge_gpus(runs: list[FinishedRun]) -> list[FinishedRun]:
+def _unify_gpu_devices(runs: list[FinishedRun]) -> list[FinishedRun]:
     """Give runs on several GPUs one `device`, unless some of them differ in nothing else.
 
     The jobs of a sweep that was resumed on another GPU then stay in their groups.
@@ -250,7 +252,7 @@ def _merge_gpus(runs: list[FinishedRun]) -> list[FinishedRun]:
     ]
 
     def count_distinct(some: list[FinishedRun]) -> int:
-        return len({(run.repeat, *sorted(_select_relevant_settings(run).items())) for run in some})
+        return len({(run.repeat, *sorted(_select_grouping_settings(run).items())) for run in some})
 
     return merged if count_distinct(merged) == count_distinct(runs) else runs
 
@@ -258,7 +260,7 @@ def _merge_gpus(runs: list[FinishedRun]) -> list[FinishedRun]:
 def _assign_group_numbers(runs: list[FinishedRun]) -> pd.Series:
     """Return each run's group index; the runs of a group differ only in seed and fold."""
     seeds = pd.Series([run.seed for run in runs])
-    configs = pd.DataFrame([_select_relevant_settings(run) for run in runs], index=seeds.index)
+    configs = pd.DataFrame([_select_grouping_settings(run) for run in runs], index=seeds.index)
     seed_keys = [key for key in configs if key.split(".")[-1] == "seed"]
     shared = configs.drop(columns=seed_keys)
     # A data or component seed that equals the run's seed does not distinguish groups.
@@ -277,7 +279,9 @@ def _assign_group_numbers(runs: list[FinishedRun]) -> pd.Series:
 
 def _list_group_settings(runs: list[FinishedRun], group_ids: pd.Series) -> list[dict[str, str]]:
     """Return each group's overridden settings, plus any needed to tell the groups apart."""
-    keys = [key for key in list_override_keys(runs) if all(_is_relevant(key, run) for run in runs)]
+    keys = [
+        key for key in list_override_keys(runs) if all(_is_grouping_key(key, run) for run in runs)
+    ]
     run_settings = [{key: get_resolved_value(run, key) for key in keys} for run in runs]
     values = pd.DataFrame(run_settings, index=group_ids.index)
     for key in (key for key in keys if key.endswith(".seed")):
@@ -290,7 +294,7 @@ def _list_group_settings(runs: list[FinishedRun], group_ids: pd.Series) -> list[
     settings = _select_common_columns(values, group_ids)
     if _count_distinct_rows(settings) < len(settings):
         configs = pd.DataFrame(
-            [_select_relevant_settings(run) for run in runs], index=group_ids.index
+            [_select_grouping_settings(run) for run in runs], index=group_ids.index
         ).fillna("")
         settings = _add_distinguishing_columns(settings, _select_common_columns(configs, group_ids))
     if _count_distinct_rows(settings) < len(settings):
@@ -327,17 +331,21 @@ def _number_rows(rows: pd.DataFrame) -> pd.Series:
     return rows.groupby(keys, sort=False, dropna=False).ngroup()
 
 
-def _select_relevant_settings(run: FinishedRun) -> dict[str, str]:
+def _select_grouping_settings(run: FinishedRun) -> dict[str, str]:
     """Return the settings by which a run is grouped, as {dotted key: text}."""
-    values = flatten_to_text(run.summary["config"]) if "config" in run.summary else overrides(run)
-    return {key: value for key, value in values.items() if _is_relevant(key, run)}
+    values = (
+        flatten_to_text(run.summary["config"])
+        if "config" in run.summary
+        else parse_run_overrides(run)
+    )
+    return {key: value for key, value in values.items() if _is_grouping_key(key, run)}
 
 
-def _is_relevant(key: str, run: FinishedRun) -> bool:
+def _is_grouping_key(key: str, run: FinishedRun) -> bool:
     """Return whether a config key separates groups, unlike seed, fold or logging settings."""
     # In a sweep of an earlier version, only the jobs that finish today store the second key.
-    if is_unused_privacy_rounds(run, key) or key == f"partition.{FORMER_CLIENT_TESTS}":
+    if is_unused_privacy_rounds(run, key) or key == f"partition.{LEGACY_CLIENT_TESTS_KEY}":
         return False
     # A user's loader may have a `fold` setting unrelated to fedlocal's cross-validation.
-    is_relevant = key not in IRRELEVANT and key.split(".")[0] not in IRRELEVANT
+    is_relevant = key not in NON_GROUPING_KEYS and key.split(".")[0] not in NON_GROUPING_KEYS
     return is_relevant and (key != FOLD or run.repeat.fold < 0)

@@ -1,6 +1,6 @@
 """Fill in settings added after a run was stored, so that old and new runs group together.
 
-An added setting's default is the earlier behavior. The exceptions are `FORMER_SETTINGS`.
+An added setting's default is the earlier behavior. The exceptions are `LEGACY_SETTINGS`.
 """
 
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from fedlocal.utils.formats import BROUGHT, LATER_DEFAULTS
+from fedlocal.utils.formats import LATER_DEFAULTS, LEGACY_SETTING_NAMES
 
 
 def fill_missing_defaults(config: dict[str, Any], summary: Mapping[str, Any]) -> dict[str, Any]:
@@ -39,5 +39,7 @@ def _read_option_defaults(group: str, option: str) -> dict[str, Any]:
     return {
         key: value
         for key, value in (group_config if "_target_" in group_config else {}).items()
-        if key not in (*BROUGHT, "defaults") and value != "???" and "${" not in str(value)
+        if key not in (*LEGACY_SETTING_NAMES, "defaults")
+        and value != "???"
+        and "${" not in str(value)
     }

@@ -16,23 +16,32 @@ from fedlocal.report.overrides import (
     flatten_to_text,
     format_setting_value,
     get_resolved_value,
-    overrides,
+    parse_run_overrides,
 )
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.hydra_records import read_hydra_record
 from fedlocal.utils.flat_config import flatten
 
-LENGTHS = ("rounds", "steps")
-EVERY = "evaluate.every"
-_OF_ROUNDS = "${rounds}"
+LENGTH_KEYS = ("rounds", "steps")
+EVALUATE_EVERY = "evaluate.every"
+_ROUNDS_FORMULA = "${rounds}"
 _REFERS_TO_LENGTH = re.compile(r"\$\{(rounds|steps)}")
 # Settings that an extended run computes again, and that do not change its training.
-_RENEWED = (*LENGTHS, "evaluate", "checkpoint", "goal", "tracking", "callbacks", "name", "spill")
+_RECOMPUTED_KEYS = (
+    *LENGTH_KEYS,
+    "evaluate",
+    "checkpoint",
+    "goal",
+    "tracking",
+    "callbacks",
+    "name",
+    "spill",
+)
 # Keys that are the number of rounds by default, for folders without Hydra's records.
-_USUAL = ("rate.rounds", "rate.rate.rounds", "outer_rate.rounds", "privacy.rounds")
+_DEFAULT_ROUNDS_KEYS = ("rate.rounds", "rate.rate.rounds", "outer_rate.rounds", "privacy.rounds")
 
 
-class Schedule(NamedTuple):
+class OriginalSchedule(NamedTuple):
     """The schedule settings that an extended run kept from its original length.
 
     Attributes:
@@ -53,7 +62,7 @@ def separate_by_schedule_length(
         The runs, with the setting `scheduled_for` if it differs; the compared keys, where that
         setting replaces a kept one; and notes.
     """
-    schedules = [_find_kept_schedule(run) for run in runs]
+    schedules = [_find_original_schedule(run) for run in runs]
     kept_keys = {key for one in schedules for key in one.settings}
     # Comparing strategies does not imply comparing the schedules inside them.
     prefixes = tuple(f"{key}." for key in compared if key != "strategy")
@@ -112,13 +121,13 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
     note = (
         "runs that stopped at their goal are compared, although the limits on their length differ"
     )
-    intervals = dict.fromkeys(get_resolved_value(run, EVERY) for run in runs)
+    intervals = dict.fromkeys(get_resolved_value(run, EVALUATE_EVERY) for run in runs)
     if len(intervals) > 1:
-        note += f"; they checked the goal every {' or '.join(intervals)} rounds ({EVERY})"
+        note += f"; they checked the goal every {' or '.join(intervals)} rounds ({EVALUATE_EVERY})"
     return uncapped, [note]
 
 
-def _find_kept_schedule(run: FinishedRun) -> Schedule:
+def _find_original_schedule(run: FinishedRun) -> OriginalSchedule:
     """Return the settings derived from a run's original length, if its length has changed."""
     original_overrides = read_hydra_record(run.folder, "overrides")
     if original_overrides is not None:
@@ -127,21 +136,24 @@ def _find_kept_schedule(run: FinishedRun) -> Schedule:
         )
         # An override that refers to another setting is stored with its value.
         if original_length == _get_length_overrides(run) or "${" in str(original_length):
-            return Schedule({})
+            return OriginalSchedule({})
     rounds = get_resolved_value(run, "rounds")
     settings = {
         key: value
         for key, formula in _find_length_formulas(run).items()
-        if (value := get_resolved_value(run, key)) and (formula != _OF_ROUNDS or value != rounds)
+        if (value := get_resolved_value(run, key))
+        and (formula != _ROUNDS_FORMULA or value != rounds)
     }
     if not settings or not rounds:
-        return Schedule({})
+        return OriginalSchedule({})
     config = read_hydra_record(run.folder, "config") or {"rounds": next(iter(settings.values()))}
     unit = "steps" if "steps" in str(config.get("rounds")) else "rounds"
     length = format_setting_value(config.get(unit))
     if length == get_resolved_value(run, unit):
-        return Schedule({})
-    return Schedule(settings, f"{length} {unit}" if length.isdecimal() else "the default length")
+        return OriginalSchedule({})
+    return OriginalSchedule(
+        settings, f"{length} {unit}" if length.isdecimal() else "the default length"
+    )
 
 
 def _find_length_formulas(run: FinishedRun) -> dict[str, str]:
@@ -149,9 +161,11 @@ def _find_length_formulas(run: FinishedRun) -> dict[str, str]:
     formulas = _read_length_formulas(run.folder)
     if formulas is None:
         default_keys = (
-            key for key in _USUAL if get_resolved_value(run, key) and key not in overrides(run)
+            key
+            for key in _DEFAULT_ROUNDS_KEYS
+            if get_resolved_value(run, key) and key not in parse_run_overrides(run)
         )
-        formulas = dict.fromkeys(default_keys, _OF_ROUNDS)
+        formulas = dict.fromkeys(default_keys, _ROUNDS_FORMULA)
     return {
         key: formula for key, formula in formulas.items() if not is_unused_privacy_rounds(run, key)
     }
@@ -169,13 +183,13 @@ def _read_length_formulas(folder: Path) -> dict[str, str] | None:
     return {
         key: str(value)
         for key, value in flatten(config).items()
-        if key.partition(".")[0] not in _RENEWED and _REFERS_TO_LENGTH.search(str(value))
+        if key.partition(".")[0] not in _RECOMPUTED_KEYS and _REFERS_TO_LENGTH.search(str(value))
     }
 
 
 def _get_length_overrides(run: FinishedRun) -> tuple[str | None, ...]:
     """Return the run's overrides of (`rounds`, `steps`), each None if it was not given."""
-    return tuple(map(overrides(run).get, LENGTHS))
+    return tuple(map(parse_run_overrides(run).get, LENGTH_KEYS))
 
 
 def _has_stopped_at_goal(run: FinishedRun) -> bool:
@@ -189,7 +203,9 @@ def _has_stopped_at_goal(run: FinishedRun) -> bool:
 
 def _has_ended_within_limit(run: FinishedRun, other: FinishedRun) -> bool:
     """Return whether a run would have ended in the same round under the cap of another one."""
-    key, column = ("rounds", "round") if "rounds" in overrides(other) else ("steps", "local_steps")
+    key, column = (
+        ("rounds", "round") if "rounds" in parse_run_overrides(other) else ("steps", "local_steps")
+    )
     cap = get_resolved_value(other, key)
     return cap.isdecimal() and run.history[-1][column] <= int(cap)
 
@@ -197,17 +213,21 @@ def _has_ended_within_limit(run: FinishedRun, other: FinishedRun) -> bool:
 def _remove_round_limit(run: FinishedRun) -> FinishedRun:
     """Return a copy of a run without `rounds`, `steps` and the default evaluation interval."""
     config: dict[str, Any] = run.summary.get("config", {})
-    config = {key: value for key, value in config.items() if key not in LENGTHS}
-    if EVERY not in overrides(run) and isinstance(config.get("evaluate"), dict):
+    config = {key: value for key, value in config.items() if key not in LENGTH_KEYS}
+    if EVALUATE_EVERY not in parse_run_overrides(run) and isinstance(config.get("evaluate"), dict):
         config["evaluate"] = config["evaluate"] | {"every": None}
-    remaining = [f"{key}={value}" for key, value in overrides(run).items() if key not in LENGTHS]
+    remaining = [
+        f"{key}={value}"
+        for key, value in parse_run_overrides(run).items()
+        if key not in LENGTH_KEYS
+    ]
     changes = {"overrides": remaining} | ({"config": config} if "config" in run.summary else {})
     return run._replace(summary=run.summary | changes)
 
 
 def _count_distinct_configs(runs: list[FinishedRun]) -> int:
     def serialize_settings(run: FinishedRun) -> str:
-        values = flatten_to_text(run.summary.get("config", {})) | overrides(run)
+        values = flatten_to_text(run.summary.get("config", {})) | parse_run_overrides(run)
         return str(sorted(one for one in values.items() if not one[0].startswith("checkpoint.")))
 
     return len({*map(serialize_settings, runs)})

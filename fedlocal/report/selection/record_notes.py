@@ -10,15 +10,21 @@ from fedlocal.runs.record.comparison import (
     compare_settings,
     join_differences,
 )
-from fedlocal.runs.record.record import ARRAY, INITIAL_MODEL, VARIABLE, RunRecord, load_record
+from fedlocal.runs.record.record import (
+    ARRAY_PREFIX,
+    INITIAL_MODEL,
+    VARIABLE_PREFIX,
+    RunRecord,
+    load_record,
+)
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ORIGIN
 
 _Records = Mapping[Path, RunRecord]
 # Number of runs that a note names on each side.
-_SHOWN = 12
+_MAX_LISTED_RUNS = 12
 # Endings of the entries that may follow the seed, as arrays may.
-_SEEDED = "seed", "attack.clients", INITIAL_MODEL
+_SEED_DEPENDENT_SUFFIXES = "seed", "attack.clients", INITIAL_MODEL
 
 
 def list_record_notes(groups: list[Group]) -> list[str]:
@@ -28,13 +34,13 @@ def list_record_notes(groups: list[Group]) -> list[str]:
     recorded = [run for run in runs if run.folder in records]
     pooled = _find_pooled_mismatches(groups, records)
     notes = [
-        f"means pool {_name_runs(firsts)} with {_name_runs(others)}, which differ in"
-        f" {_name_entries(entries, [*firsts, *others], records)}"
+        f"means pool {_format_run_labels(firsts)} with {_format_run_labels(others)}, which differ in"
+        f" {_format_entry_names(entries, [*firsts, *others], records)}"
         for entries, (firsts, others) in pooled.items()
     ]
-    notes += _note_compared_files(recorded, records, {name for one in pooled for name in one})
-    notes += _note_resumed(recorded, records)
-    return notes + _note_unrecorded(groups, records)
+    notes += _note_differing_files(recorded, records, {name for one in pooled for name in one})
+    notes += _note_edits_before_resume(recorded, records)
+    return notes + _note_mixed_legacy_code(groups, records)
 
 
 def _find_pooled_mismatches(
@@ -66,13 +72,15 @@ def _list_differences(first: FinishedRun, other: FinishedRun, records: _Records)
         entries += [
             path for path in layers if path in first_record.layers or path in other_record.layers
         ]
-        return tuple(name for name in entries if not name.startswith(VARIABLE))
+        return tuple(name for name in entries if not name.startswith(VARIABLE_PREFIX))
     changes = layers | compare_settings(first_record, other_record)
-    entries += [key for key, change in changes.items() if not change.startswith(ARRAY)]
-    return tuple(name for name in entries if not name.lower().rstrip("']").endswith(_SEEDED))
+    entries += [key for key, change in changes.items() if not change.startswith(ARRAY_PREFIX)]
+    return tuple(
+        name for name in entries if not name.lower().rstrip("']").endswith(_SEED_DEPENDENT_SUFFIXES)
+    )
 
 
-def _note_compared_files(
+def _note_differing_files(
     runs: list[FinishedRun], records: _Records, reported: set[str]
 ) -> Iterator[str]:
     """Yield a note for each source file that differs between runs and is not in `reported`."""
@@ -84,21 +92,21 @@ def _note_compared_files(
     for name, versions in versions_by_file.items():
         firsts, *later = versions.values()
         if others := [run for some in later for run in some]:
-            entry = _name_entries([name], [*firsts, *others], records)
-            yield f"{_name_runs(firsts)} and {_name_runs(others)} differ in {entry}"
+            entry = _format_entry_names([name], [*firsts, *others], records)
+            yield f"{_format_run_labels(firsts)} and {_format_run_labels(others)} differ in {entry}"
 
 
-def _note_resumed(runs: list[FinishedRun], records: _Records) -> Iterator[str]:
+def _note_edits_before_resume(runs: list[FinishedRun], records: _Records) -> Iterator[str]:
     """Yield notes on the runs that were resumed after their code had changed."""
     resumed = dict[tuple[str, ...], list[FinishedRun]]()
     for run in runs:
         resumed.setdefault(tuple(records[run.folder].edits), []).append(run)
     for entries in filter(None, resumed):
-        changed = _name_entries(entries, resumed[entries], records)
-        yield f"{_name_runs(resumed[entries])} resumed after a change of {changed}"
+        changed = _format_entry_names(entries, resumed[entries], records)
+        yield f"{_format_run_labels(resumed[entries])} resumed after a change of {changed}"
 
 
-def _note_unrecorded(groups: list[Group], records: _Records) -> list[str]:
+def _note_mixed_legacy_code(groups: list[Group], records: _Records) -> list[str]:
     """Return a note on groups that mix code versions and include legacy runs without a record.
 
     Such runs store only one digest of all their code.
@@ -112,15 +120,15 @@ def _note_unrecorded(groups: list[Group], records: _Records) -> list[str]:
     return [f"these are means over runs of different code: {'; '.join(mixed)}"] if mixed else []
 
 
-def _name_entries(entries: Iterable[str], runs: list[FinishedRun], records: _Records) -> str:
+def _format_entry_names(entries: Iterable[str], runs: list[FinishedRun], records: _Records) -> str:
     """Join the names of differing record entries; only count them if a run is private."""
     if any(records[run.folder].is_private for run in runs):
         return f"{format_count(len([*entries]), 'item')} of a private record"
     return join_differences([*entries])
 
 
-def _name_runs(runs: list[FinishedRun]) -> str:
+def _format_run_labels(runs: list[FinishedRun]) -> str:
     """Format the labels of runs for a note, such as "runs 0, 1"; a long list is cut off."""
-    labels = ", ".join(run.label for run in runs[:_SHOWN])
-    more = f" and {len(runs) - _SHOWN} more" * (len(runs) > _SHOWN)
+    labels = ", ".join(run.label for run in runs[:_MAX_LISTED_RUNS])
+    more = f" and {len(runs) - _MAX_LISTED_RUNS} more" * (len(runs) > _MAX_LISTED_RUNS)
     return f"{'run' if len(runs) == 1 else 'runs'} {labels}{more}"

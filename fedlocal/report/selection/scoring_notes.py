@@ -2,7 +2,7 @@
 
 from fedlocal.report.overrides import get_resolved_value
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.selection.groups import OF_DATA
+from fedlocal.report.selection.groups import DATASET_KEYS
 
 
 def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
@@ -16,17 +16,19 @@ def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
     ]
     first_runs: dict[tuple[str, ...], FinishedRun] = {}
     for run in (run for run in scored if run.summary["scoring"].get("task")):
-        other = first_runs.setdefault(tuple(get_resolved_value(run, key) for key in OF_DATA), run)
-        if _describe_scores(run) != _describe_scores(other):
+        other = first_runs.setdefault(
+            tuple(get_resolved_value(run, key) for key in DATASET_KEYS), run
+        )
+        if _describe_scored_targets(run) != _describe_scored_targets(other):
             difference = (
-                f"run {other.label} scores {_describe_scores(other)}, and run {run.label}"
-                f" {_describe_scores(run)}; to compare them, give all runs the same scoring"
+                f"run {other.label} scores {_describe_scored_targets(other)}, and run {run.label}"
+                f" {_describe_scored_targets(run)}; to compare them, give all runs the same scoring"
             )
             return [*changes, difference]
     return changes
 
 
-def _describe_scores(run: FinishedRun) -> str:
+def _describe_scored_targets(run: FinishedRun) -> str:
     """Describe the kind of target that a run scores, such as "classes", and any ignored value.
 
     The number of logits is omitted, since one logit and two logits give comparable scores.

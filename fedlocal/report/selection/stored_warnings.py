@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import WARNINGS
-from fedlocal.utils.run_warnings import LOGGED
+from fedlocal.utils.run_warnings import LOG_CATEGORY
 from fedlocal.utils.secret_files import is_private
 from fedlocal.utils.warnings_file import read_warnings
 
@@ -34,6 +34,6 @@ def _describe_warnings(run: FinishedRun) -> list[str]:
             f"{format_count(len(messages), 'warning')}, which a private run keeps in {WARNINGS}"
         ]
     return [
-        ("" if category == LOGGED else f"{category}: ") + text
+        ("" if category == LOG_CATEGORY else f"{category}: ") + text
         for text, category in messages.items()
     ]

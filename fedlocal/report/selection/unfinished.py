@@ -7,12 +7,12 @@ from typing import Any
 from fedlocal.report.overrides import UNFINISHED, add_setting, is_unfinished
 from fedlocal.report.runs import (
     FinishedRun,
+    build_run_labels,
     find_folders,
-    labels_of,
+    note_unfinished_runs,
     parse_rows,
     read_run,
     read_runs,
-    unfinished_notes,
     upgrade_summary_settings,
 )
 from fedlocal.report.selection.hydra_records import read_hydra_record
@@ -44,13 +44,13 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
             if len(run_folders) == 1:
                 raise
             notes.append(f"not finished, and left out: {error}")
-    notes += unfinished_notes(without_rounds)
+    notes += note_unfinished_runs(without_rounds)
     if not unfinished:
         return read_runs(folders), notes
     shown = [one for one in run_folders if one in unfinished or (one / SUMMARY).exists()]
     runs = [
         unfinished[one]._replace(label=label) if one in unfinished else read_run(one, label)
-        for one, label in zip(shown, labels_of(shown), strict=True)
+        for one, label in zip(shown, build_run_labels(shown), strict=True)
     ]
     first = next(filter(is_unfinished, runs))
     more = f" and {len(unfinished) - 1} more" * (len(unfinished) > 1)

@@ -8,7 +8,7 @@ import pandas as pd
 from fedlocal.report.analysis.by_client import compute_group_scores
 from fedlocal.report.analysis.classifier import SCORES
 from fedlocal.report.analysis.comparison_keys import split_comparison_keys
-from fedlocal.report.printing import Names
+from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
 from fedlocal.report.tabular.paper_table import Column, assemble_table, build_setting_columns
 from fedlocal.report.tabular.tables import write_csv
@@ -21,7 +21,9 @@ NOTES = (
 )
 
 
-def write_client_table(groups: list[Group], names: Names, into: Path, notes: list[str]) -> None:
+def write_client_table(
+    groups: list[Group], names: DisplayNames, into: Path, notes: list[str]
+) -> None:
     """Write by_client.csv, .md and .tex from the per-client groups of `split_by_client`."""
     rows = [group.settings for group in groups]
     comparison_keys = split_comparison_keys(rows)
@@ -37,7 +39,7 @@ def write_client_table(groups: list[Group], names: Names, into: Path, notes: lis
     columns.append(Column("n", [str(one["examples"]) for one in scores], no_bold))
     for metric in SCORES:
         if not all(isnan(one[metric]) for one in scores):
-            texts = [_text(one, metric, names.get_display_factor(metric)) for one in scores]
+            texts = [_format_score(one, metric, names.get_display_factor(metric)) for one in scores]
             columns.append(
                 Column(names.add_unit(metric, names.format_metric(metric)), texts, no_bold)
             )
@@ -47,7 +49,7 @@ def write_client_table(groups: list[Group], names: Names, into: Path, notes: lis
         table.write(into / f"by_client.{kind}")
 
 
-def _text(scores: dict[str, float], metric: str, factor: int) -> str:
+def _format_score(scores: dict[str, float], metric: str, factor: int) -> str:
     """Format a score for the table, and the AUC with its interval; "-" for nan."""
     if isnan(scores[metric]):
         return "-"

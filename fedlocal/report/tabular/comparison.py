@@ -13,19 +13,19 @@ from fedlocal.report.analysis.comparison_keys import (
     describe_shared_groups,
     get_row_values,
 )
-from fedlocal.report.analysis.final_metrics import Finals, direction
+from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
 from fedlocal.report.analysis.uncertainty import (
-    FEWEST,
-    LEVEL,
+    MIN_PAIRS,
+    SIGNIFICANCE_LEVEL,
     Difference,
-    Sample,
+    MetricSample,
     apply_holm_correction,
     compare_paired,
     compute_paired_differences,
     compute_sign_flip_p_value,
     count_required_pairs,
 )
-from fedlocal.report.printing import PLAIN, Names, format_interval_columns
+from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames, format_interval_columns
 from fedlocal.report.tabular.paper_table import (
     Column,
     PaperTable,
@@ -36,12 +36,14 @@ from fedlocal.report.tabular.paper_table import (
 )
 from fedlocal.report.tabular.tables import write_csv
 
-OF_SEEDS = "a - b: mean difference over pairs of runs with the same seed, with its 95% t interval."
-OF_FOLDS = (
+SEEDS_NOTE = (
+    "a - b: mean difference over pairs of runs with the same seed, with its 95% t interval."
+)
+FOLDS_NOTE = (
     "a - b: mean difference over folds, with its 95% t interval, widened because the folds'"
     " training examples overlap (Nadeau and Bengio)."
 )
-OF_P = (
+P_VALUE_NOTE = (
     "p: two-sided sign-flip permutation test, Holm-corrected over the comparisons within one"
     " experimental condition."
 )
@@ -69,8 +71,8 @@ class Comparison(NamedTuple):
     required_pairs: int
 
 
-def compare(
-    finals: Finals, metrics: Sequence[str], keys: ComparisonKeys, against: str | None = None
+def compare_methods(
+    finals: FinalResults, metrics: Sequence[str], keys: ComparisonKeys, against: str | None = None
 ) -> list[Comparison]:
     """Compare the methods with a baseline or the best method, for each metric and condition.
 
@@ -90,7 +92,7 @@ def compare(
     comparisons: list[Comparison] = []
     for metric in metrics:
         results = finals.summarize_metric(metric)
-        sign = direction(metric, finals.groups)
+        sign = get_metric_direction(metric, finals.groups)
         for block in blocks:
             if against is None:
                 best = block[find_best_index([results[at] for at in block], sign) or 0]
@@ -121,7 +123,7 @@ def _find_baseline_row(
     against: str, block: list[int], rows: list[Settings], keys: ComparisonKeys
 ) -> int:
     """Return the baseline's row index in a condition, matched by full name or else first value."""
-    names = {at: _name(rows[at], keys) for at in block}
+    names = {at: _format_method_name(rows[at], keys) for at in block}
     matches = [at for at in block if names[at] == against]
     matches = matches or [at for at in block if rows[at][keys.method_keys[0]] == against]
     if len(matches) != 1:
@@ -136,11 +138,11 @@ def _find_baseline_row(
 
 
 def _compare_pairs(
-    metric: str, pairs: list[tuple[int, int]], rows: list[Settings], results: list[Sample]
+    metric: str, pairs: list[tuple[int, int]], rows: list[Settings], results: list[MetricSample]
 ) -> list[Comparison]:
     """Return the comparisons of one condition, given the row indices of each pair (a, b)."""
 
-    def get_comparable_result(at: int) -> Sample:
+    def get_comparable_result(at: int) -> MetricSample:
         # The costs of a diverged run are meaningless.
         one = results[at]
         return one if one.is_rankable else one._replace(values=dict.fromkeys(one.values, nan))
@@ -160,7 +162,10 @@ def _compare_pairs(
 
 
 def build_comparison_table(
-    comparisons: Sequence[Comparison], finals: Finals, keys: ComparisonKeys, names: Names = PLAIN
+    comparisons: Sequence[Comparison],
+    finals: FinalResults,
+    keys: ComparisonKeys,
+    names: DisplayNames = DEFAULT_NAMES,
 ) -> PaperTable:
     """Return the table of comparisons; a difference is bold if its interval excludes 0."""
     no_bold = [False] * len(comparisons)
@@ -192,11 +197,11 @@ def build_comparison_table(
         Column("95% interval", [*intervals], no_bold),
     ]
     notes = [f"Shown: {headings[0]}."] * (len(metrics) == 1)
-    notes += [OF_SEEDS if comparisons[0].required_pairs else OF_FOLDS]
+    notes += [SEEDS_NOTE if comparisons[0].required_pairs else FOLDS_NOTE]
     notes += ["Bold: the interval does not include 0."] * any(is_significant)
     if not all(isnan(one.p) for one in comparisons):
         columns.append(Column("p", [_format_p_value(one.p) for one in comparisons], no_bold))
-        notes.append(OF_P)
+        notes.append(P_VALUE_NOTE)
     notes += _describe_limitations(comparisons) + describe_shared_groups(finals.groups, names)
     return assemble_table(columns)._replace(notes=notes)
 
@@ -211,15 +216,15 @@ def write_comparison(
         table.write(into / f"comparison.{kind}")
 
 
-def _name(row: Settings, keys: ComparisonKeys) -> str:
+def _format_method_name(row: Settings, keys: ComparisonKeys) -> str:
     """Name a compared method by the value of its first key, followed by its other settings."""
     first, *others = keys.method_keys
     return " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
 
 
 def _build_csv_row(comparison: Comparison, keys: ComparisonKeys) -> dict[str, Any]:
-    a = _name(comparison.a, keys)
-    b = _name(comparison.b, keys)
+    a = _format_method_name(comparison.a, keys)
+    b = _format_method_name(comparison.b, keys)
     numbers = comparison.interval._asdict() | {
         "p": comparison.p,
         "p_uncorrected": comparison.p_uncorrected,
@@ -247,7 +252,7 @@ def _describe_limitations(comparisons: Sequence[Comparison]) -> list[str]:
     if required := [
         one.required_pairs for one in comparisons if one.interval.pairs < one.required_pairs
     ]:
-        notes.append(f"A p below {LEVEL} needs {max(required)} seeds or more.")
+        notes.append(f"A p below {SIGNIFICANCE_LEVEL} needs {max(required)} seeds or more.")
     if not all(isfinite(one.interval.difference) for one in comparisons):
         notes.append(
             "A difference is undefined if the methods have no common seed, or if a run has no"
@@ -255,5 +260,5 @@ def _describe_limitations(comparisons: Sequence[Comparison]) -> list[str]:
         )
     intervals = (one.interval for one in comparisons)
     if any(one.pairs > 1 and isfinite(one.difference) and isnan(one.low) for one in intervals):
-        notes.append(f"Fewer than {FEWEST} pairs with equal differences give no interval.")
+        notes.append(f"Fewer than {MIN_PAIRS} pairs with equal differences give no interval.")
     return notes

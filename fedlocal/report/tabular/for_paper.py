@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from fedlocal.report.analysis.by_client import CLIENT, list_prediction_metrics, split_by_client
 from fedlocal.report.analysis.comparison_keys import ComparisonKeys, split_comparison_keys
-from fedlocal.report.analysis.final_metrics import Finals
+from fedlocal.report.analysis.final_metrics import FinalResults
 from fedlocal.report.analysis.series import REGION_COSTS, collect_cost_names
 from fedlocal.report.analysis.tuning import is_test_metric
 from fedlocal.report.overrides import SCHEDULED_FOR
@@ -16,7 +16,7 @@ from fedlocal.report.selection.groups import select_finished
 from fedlocal.report.tabular.comparison import (
     Comparison,
     build_comparison_table,
-    compare,
+    compare_methods,
     write_comparison,
 )
 from fedlocal.report.tabular.paper_table import PaperTable, build_sweep_table, check_table_suffix
@@ -25,7 +25,7 @@ from fedlocal.report.tabular.published import find_published_metrics
 COSTS = ("uplink_bytes", "downlink_bytes", "sim_seconds")
 
 
-class Paper(NamedTuple):
+class PaperTables(NamedTuple):
     """The publication-ready tables of a report.
 
     Attributes:
@@ -54,7 +54,7 @@ def build_paper_tables(
     columns: Sequence[str] = (),
     across: Sequence[str] = (),
     against: str | None = None,
-) -> Paper:
+) -> PaperTables:
     """Build the table of results and, with `--compare`, the table of pairwise differences.
 
     Args:
@@ -70,11 +70,13 @@ def build_paper_tables(
     groups = report.displayed_groups
     design = report.figure_options
     tuned = report.tuning
-    scores = [*dict.fromkeys([*find_published_metrics(groups), *Finals(groups).default_metrics])]
+    scores = [
+        *dict.fromkeys([*find_published_metrics(groups), *FinalResults(groups).default_metrics])
+    ]
     if CLIENT in across and CLIENT not in groups[0].settings:
         groups = _build_client_groups(groups, columns)
         scores = ["auc" if "auc" in list_prediction_metrics(groups) else "accuracy"]
-    finals = Finals(groups, report.target)
+    finals = FinalResults(groups, report.target)
     rows = [group.settings for group in groups]
     comparison_keys = split_comparison_keys(rows, design.compared)
     region_costs = [key for key in REGION_COSTS if key in collect_cost_names(groups)]
@@ -106,11 +108,11 @@ def build_paper_tables(
         notes += [biased] * is_test_metric(tuned.metric)
     # The privacy cost of a choice counts the runs that `--best` has left out, too.
     notes += report.run_table_notes
-    paper = Paper(results._replace(notes=[*results.notes, *notes]), comparison_keys)
+    paper = PaperTables(results._replace(notes=[*results.notes, *notes]), comparison_keys)
     if not design.compared:
         return paper
     finals = finals._replace(groups=select_finished(groups))
-    differences = compare(finals, columns or scores[:1], comparison_keys, against)
+    differences = compare_methods(finals, columns or scores[:1], comparison_keys, against)
     table = build_comparison_table(differences, finals, comparison_keys, design.names)
     table = table._replace(notes=[*table.notes, *notes])
     return paper._replace(differences=differences, comparison=table)

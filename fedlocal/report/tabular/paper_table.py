@@ -14,33 +14,36 @@ from fedlocal.report.analysis.comparison_keys import (
     get_row_values,
     split_comparison_keys,
 )
-from fedlocal.report.analysis.final_metrics import Finals, direction
+from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
 from fedlocal.report.analysis.series import describe_repeats
 from fedlocal.report.analysis.target import MetricTarget, get_target_metric
-from fedlocal.report.analysis.uncertainty import Sample, is_indistinguishable
-from fedlocal.report.printing import PLAIN, Names, column
+from fedlocal.report.analysis.uncertainty import MetricSample, is_indistinguishable
+from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames, format_mean_column
 from fedlocal.report.tabular.tables import to_latex, to_latex_comments, to_markdown
 
 # (unit, size, minimum): a column uses the first unit in which its largest value is >= minimum.
-OF_BYTES = (("GB", 1e9, 1), ("MB", 1e6, 1), ("kB", 1e3, 1), ("B", 1.0, 0))
-OF_TIME = (("hours", 3600.0, 3), ("minutes", 60.0, 5), ("seconds", 1.0, 0))
+BYTE_UNITS = (("GB", 1e9, 1), ("MB", 1e6, 1), ("kB", 1e3, 1), ("B", 1.0, 0))
+TIME_UNITS = (("hours", 3600.0, 3), ("minutes", 60.0, 5), ("seconds", 1.0, 0))
 UNITS = {
-    "uplink_bytes": ("{} up", OF_BYTES),
-    "downlink_bytes": ("{} down", OF_BYTES),
-    "region_uplink_bytes": ("regions' {} up", OF_BYTES),
-    "region_downlink_bytes": ("regions' {} down", OF_BYTES),
-    "bytes_to_target": ("{} to target", OF_BYTES),
-    "sim_seconds": ("simulated {}", OF_TIME),
+    "uplink_bytes": ("{} up", BYTE_UNITS),
+    "downlink_bytes": ("{} down", BYTE_UNITS),
+    "region_uplink_bytes": ("regions' {} up", BYTE_UNITS),
+    "region_downlink_bytes": ("regions' {} down", BYTE_UNITS),
+    "bytes_to_target": ("{} to target", BYTE_UNITS),
+    "sim_seconds": ("simulated {}", TIME_UNITS),
 }
-OF_TARGET = {"bytes": ("{}", OF_BYTES), "seconds": ("simulated {}", OF_TIME)}
+TARGET_COST_UNITS = {"bytes": ("{}", BYTE_UNITS), "seconds": ("simulated {}", TIME_UNITS)}
 # LaTeX tables with more columns than this get narrower column spacing.
-ROOMY = 8
-BOLD = (
+MAX_SPACED_COLUMNS = 8
+BOLD_NOTE = (
     "Bold: the best mean{}, every mean that is not significantly worse (the 95% confidence interval"
     " of the difference includes 0), and every mean in between."
 )
 # Columns that share their unit, so that they can be compared.
-PAIRED = ({"uplink_bytes", "downlink_bytes"}, {"region_uplink_bytes", "region_downlink_bytes"})
+SHARED_UNIT_COLUMNS = (
+    {"uplink_bytes", "downlink_bytes"},
+    {"region_uplink_bytes", "region_downlink_bytes"},
+)
 
 
 class PaperTable(NamedTuple):
@@ -67,7 +70,7 @@ class PaperTable(NamedTuple):
     def to_latex(self) -> str:
         """Return the table as a tabular with booktabs rules; its notes are comments."""
         table = to_latex(self.texts, self.is_bold, self.breaks, for_print=True)
-        if len(self.texts.columns) > ROOMY:
+        if len(self.texts.columns) > MAX_SPACED_COLUMNS:
             table = f"{{\\setlength{{\\tabcolsep}}{{3pt}}\n{table}}}\n"
         return to_latex_comments(self.notes) + table
 
@@ -98,7 +101,7 @@ def check_table_suffix(file: Path) -> None:
         raise ValueError(f"a table is a file ending in .md or .tex, got {file.name}")
 
 
-def paper_table(
+def build_table_from_means(
     settings: Sequence[Mapping[str, str]],
     results: Mapping[str, Sequence[tuple[float, ...]]],
     unranked: Sequence[str] = (),
@@ -112,11 +115,15 @@ def paper_table(
     """
     rows = [dict(row) for row in settings]
     blocks = split_comparison_keys(rows).group_by_condition(rows)
-    samples = {key: [Sample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
-    signs = {key: 0 if key in unranked else direction(key) for key in samples}
+    samples = {key: [MetricSample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
+    signs = {key: 0 if key in unranked else get_metric_direction(key) for key in samples}
     columns = [
         _build_result_column(
-            choose_heading_and_unit(key, some, PLAIN), signs[key], some, blocks, key in UNITS
+            choose_heading_and_unit(key, some, DEFAULT_NAMES),
+            signs[key],
+            some,
+            blocks,
+            key in UNITS,
         )
         for key, some in samples.items()
     ]
@@ -125,11 +132,11 @@ def paper_table(
 
 
 def build_sweep_table(
-    finals: Finals,
+    finals: FinalResults,
     metrics: Sequence[str],
     keys: ComparisonKeys,
     across: Sequence[str] = (),
-    names: Names = PLAIN,
+    names: DisplayNames = DEFAULT_NAMES,
 ) -> PaperTable:
     """Build the table of a sweep's final results, with each condition's best in bold.
 
@@ -168,7 +175,7 @@ def build_sweep_table(
     )
     notes = []
     for metric in metrics:
-        sign = direction(metric, finals.groups)
+        sign = get_metric_direction(metric, finals.groups)
         unit = choose_unit(finals, metric, metrics, names)
         is_cost = metric in UNITS or finals.is_cost_to_target(metric)
         full_column = _build_result_column(
@@ -197,7 +204,7 @@ def build_sweep_table(
 
 
 def build_setting_columns(
-    rows: Sequence[Settings], keys: Sequence[str], names: Names
+    rows: Sequence[Settings], keys: Sequence[str], names: DisplayNames
 ) -> list[Column]:
     """Return a column for each of some settings, except those that a method's name implies."""
     rows = names.merge_method_keys([{key: row[key] for key in keys} for row in rows])
@@ -218,13 +225,15 @@ def assemble_table(columns: Sequence[Column], breaks: Sequence[int] = ()) -> Pap
 
 
 def choose_unit(
-    finals: Finals, metric: str, metrics: Sequence[str], names: Names
+    finals: FinalResults, metric: str, metrics: Sequence[str], names: DisplayNames
 ) -> tuple[str, float]:
     """Return (heading, divisor for the values) of `metric` in a table that shows `metrics`.
 
     Uplink and downlink bytes share a unit.
     """
-    same_unit = next((pair & {*metrics} for pair in PAIRED if metric in pair), {metric})
+    same_unit = next(
+        (pair & {*metrics} for pair in SHARED_UNIT_COLUMNS if metric in pair), {metric}
+    )
     samples = [sample for key in same_unit for sample in finals.summarize_metric(key)]
     if (target := finals.target) is None or not finals.is_cost_to_target(metric):
         return choose_heading_and_unit(metric, samples, names)
@@ -236,7 +245,7 @@ def choose_unit(
 
 
 def choose_heading_and_unit(
-    metric: str, samples: Sequence[Sample], names: Names, target: str = ""
+    metric: str, samples: Sequence[MetricSample], names: DisplayNames, target: str = ""
 ) -> tuple[str, float]:
     """Return (heading with a unit that suits the values, divisor that converts to that unit).
 
@@ -244,7 +253,7 @@ def choose_heading_and_unit(
     """
     heading = names.add_unit(metric, names.format_metric(metric))
     divisor = 1 / names.get_display_factor(metric)
-    template, units = (OF_TARGET if target else UNITS).get(metric, ("", ()))
+    template, units = (TARGET_COST_UNITS if target else UNITS).get(metric, ("", ()))
     largest = max((one.mean for one in samples if isfinite(one.mean)), default=0.0)
     if units:
         unit, divisor, _ = next(one for one in units if largest >= one[1] * one[2])
@@ -257,7 +266,7 @@ def choose_heading_and_unit(
     return heading + (f" to {target}" if target else ""), divisor
 
 
-def find_best_index(samples: Sequence[Sample], sign: int) -> int | None:
+def find_best_index(samples: Sequence[MetricSample], sign: int) -> int | None:
     """Return the index of the best mean; None if no sample is eligible, or `sign` is 0."""
     eligible = [at for at, one in enumerate(samples) if one.is_rankable and isfinite(one.mean)]
     return max(eligible, key=lambda at: sign * samples[at].mean) if eligible and sign else None
@@ -266,7 +275,7 @@ def find_best_index(samples: Sequence[Sample], sign: int) -> int | None:
 def _build_result_column(
     unit: tuple[str, float],
     sign: int,
-    samples: Sequence[Sample],
+    samples: Sequence[MetricSample],
     blocks: Sequence[Sequence[int]],
     is_cost: bool,
 ) -> Column:
@@ -281,7 +290,7 @@ def _build_result_column(
     """
     heading, size = unit
     deviations = [one.deviation or (0.0 if one.size > 1 else nan) for one in samples]
-    numbers = column(
+    numbers = format_mean_column(
         [(one.mean / size, x / size) for one, x in zip(samples, deviations, strict=True)]
     )
     if is_cost:
@@ -295,7 +304,9 @@ def _build_result_column(
     return Column(heading, [one.text or n for one, n in zip(samples, numbers, strict=True)], best)
 
 
-def _find_bold_rows(samples: Sequence[Sample], printed: Sequence[str], sign: int) -> list[int]:
+def _find_bold_rows(
+    samples: Sequence[MetricSample], printed: Sequence[str], sign: int
+) -> list[int]:
     """Return the indices from the best mean down to the last that is not significantly worse.
 
     `printed` holds the formatted means, and `sign` is -1 if smaller values are better. The list is
@@ -317,7 +328,11 @@ def _find_bold_rows(samples: Sequence[Sample], printed: Sequence[str], sign: int
 
 
 def _list_table_notes(
-    finals: Finals, metrics: Sequence[str], keys: ComparisonKeys, names: Names, table: PaperTable
+    finals: FinalResults,
+    metrics: Sequence[str],
+    keys: ComparisonKeys,
+    names: DisplayNames,
+    table: PaperTable,
 ) -> list[str]:
     """Return footnotes that explain ±, bold type, missed targets and repeated rows."""
     groups = finals.groups
@@ -327,7 +342,7 @@ def _list_table_notes(
     if table.is_bold.any(axis=None):
         conditions = " and ".join(names.format_keys(keys.conditions).values())
         within = f" for each {conditions}" if conditions else ""
-        notes.append(BOLD.format(within) if repeats else f"Bold: the best value{within}.")
+        notes.append(BOLD_NOTE.format(within) if repeats else f"Bold: the best value{within}.")
     costs = [
         one
         for key in metrics

@@ -10,10 +10,10 @@ import numpy as np
 import pandas as pd
 
 from fedlocal._compat.recipes_v5 import CHANGED_IN, INCOMPARABLE_RECIPES
-from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.analysis.final_metrics import get_metric_direction
 from fedlocal.report.analysis.series import collect_final_value_names
 from fedlocal.report.overrides import format_setting_value, get_resolved_value, list_varied_keys
-from fedlocal.report.printing import Names
+from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.paper_table import PaperTable
 from fedlocal.report.tabular.tables import write_csv
@@ -23,7 +23,7 @@ from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import SUMMARY
 
 
-class Comparison(NamedTuple):
+class PublishedComparison(NamedTuple):
     """The runs of one configuration, paired with the published result that they reproduce.
 
     Attributes:
@@ -55,13 +55,13 @@ class Comparison(NamedTuple):
         return nan if is_other else self.mean - self.result.value
 
 
-def compare_with_published(groups: Sequence[Group]) -> list[Comparison]:
+def compare_with_published(groups: Sequence[Group]) -> list[PublishedComparison]:
     """Return a comparison for each published result of each group.
 
     Raises:
         ValueError: The record in a run's summary is damaged.
     """
-    comparisons = list[Comparison]()
+    comparisons = list[PublishedComparison]()
     for group in groups:
         if (run := next((run for run in group.runs if PUBLISHED in run.summary), None)) is None:
             continue
@@ -72,9 +72,9 @@ def compare_with_published(groups: Sequence[Group]) -> list[Comparison]:
             for key in ("changed", "deviations", "incomparable"):
                 record[key] = [*map(str, record[key])]
         for result in results:
-            sign = direction(result.metric, [group]) or 1
-            values = [statistic(run, result, sign) for run in group.runs]
-            comparisons.append(Comparison(group, result, values, record))
+            sign = get_metric_direction(result.metric, [group]) or 1
+            values = [compute_run_statistic(run, result, sign) for run in group.runs]
+            comparisons.append(PublishedComparison(group, result, values, record))
     return comparisons
 
 
@@ -84,7 +84,7 @@ def find_published_metrics(groups: list[Group]) -> list[str]:
     return [metric for metric in metrics if metric in collect_final_value_names(groups)]
 
 
-def statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float:
+def compute_run_statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float:
     """Compute a run's counterpart of a published result; nan if the run has none.
 
     Args:
@@ -110,9 +110,11 @@ def statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float
     return values[-1]
 
 
-def build_published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTable:
+def build_published_table(
+    comparisons: Sequence[PublishedComparison], names: DisplayNames
+) -> PaperTable:
     """Return the table for reading, with the sources and known deviations as notes."""
-    settings = _settings(comparisons)
+    settings = _list_row_settings(comparisons)
     heads = names.format_keys([*settings[0]])
     precisions = _count_decimals([one.result for one in comparisons])
     rows = [
@@ -140,7 +142,9 @@ def build_published_table(comparisons: Sequence[Comparison], names: Names) -> Pa
     )
 
 
-def write_published(comparisons: Sequence[Comparison], names: Names, into: Path) -> None:
+def write_published(
+    comparisons: Sequence[PublishedComparison], names: DisplayNames, into: Path
+) -> None:
     """Write published.md and published.tex, and published.csv with full precision."""
     for kind in ("md", "tex"):
         build_published_table(comparisons, names).write(into / f"{PUBLISHED}.{kind}")
@@ -152,7 +156,7 @@ def write_published(comparisons: Sequence[Comparison], names: Names, into: Path)
         | {"difference": one.difference, "changed": " ".join(one.record["changed"])}
         | {"npz_test_examples": one.record.get("npz_test_examples")}
         | {"incomparable": " ".join(one.record["incomparable"])}
-        for row, one in zip(_settings(comparisons), comparisons, strict=True)
+        for row, one in zip(_list_row_settings(comparisons), comparisons, strict=True)
     ]
     defined = [{k: None if x is not None and x != x else x for k, x in r.items()} for r in rows]
     write_csv(pd.DataFrame(defined, dtype=object), into / f"{PUBLISHED}.csv")
@@ -170,7 +174,7 @@ def _find_legacy_deviations(run: FinishedRun) -> list[str]:
     return []
 
 
-def _settings(comparisons: Sequence[Comparison]) -> list[dict[str, str]]:
+def _list_row_settings(comparisons: Sequence[PublishedComparison]) -> list[dict[str, str]]:
     """Return the method of each row, and the settings that differ between the rows."""
     keys = list_varied_keys([one.group.settings for one in comparisons])
     return [
@@ -185,7 +189,7 @@ def _is_percent(result: PublishedResult) -> bool:
     return "accuracy" in result.metric and result.statistic != "rounds_to_target"
 
 
-def _describe_statistic(result: PublishedResult, names: Names) -> str:
+def _describe_statistic(result: PublishedResult, names: DisplayNames) -> str:
     """Describe what a published value measures, such as "best test accuracy (%)"."""
     metric = names.format_metric(result.metric)
     if result.statistic == "rounds_to_target":
@@ -211,7 +215,7 @@ def _format_mean(mean: float, std: float | None, digits: int) -> str:
     return f"{mean:.{digits}f}" + ("" if std is None or isnan(std) else f" ± {std:.{digits}f}")
 
 
-def _format_our_result(comparison: Comparison, digits: int) -> str:
+def _format_our_result(comparison: PublishedComparison, digits: int) -> str:
     """Format the runs' mean and deviation, or the reason why they have no value."""
     if not isnan(comparison.mean):
         return _format_mean(comparison.mean, comparison.std, digits)
@@ -223,7 +227,7 @@ def _format_our_result(comparison: Comparison, digits: int) -> str:
     return "-"
 
 
-def _format_difference(comparison: Comparison, digits: int) -> str:
+def _format_difference(comparison: PublishedComparison, digits: int) -> str:
     """Format the runs' mean minus the published value, or why the two are not comparable."""
     if comparison.record["changed"]:
         return f"changed: {', '.join(comparison.record['changed'])}"
@@ -232,7 +236,7 @@ def _format_difference(comparison: Comparison, digits: int) -> str:
     return "-" if isnan(comparison.difference) else f"{comparison.difference:+z.{digits}f}"
 
 
-def _list_table_notes(comparisons: Sequence[Comparison]) -> list[str]:
+def _list_table_notes(comparisons: Sequence[PublishedComparison]) -> list[str]:
     """Return footnotes on the sources, and on deviations from the published protocols."""
     sizes = (one.record.get("npz_test_examples") for one in comparisons)
     notes = [

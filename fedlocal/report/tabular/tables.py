@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from fedlocal.report.analysis.series import REGION_COSTS, is_evaluation
+from fedlocal.report.analysis.series import REGION_COSTS, is_evaluation_metric
 from fedlocal.report.method_names import STRATEGY, TARGET
 from fedlocal.report.overrides import (
     NAME,
@@ -20,11 +20,17 @@ from fedlocal.report.overrides import (
     get_resolved_value,
     list_override_keys,
 )
-from fedlocal.report.printing import VARIANT, Names, column
+from fedlocal.report.printing import VARIANT_KEY, DisplayNames, format_mean_column
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.utils.escaping import csv_cell, is_number, latex, markdown, visible
+from fedlocal.utils.escaping import (
+    escape_controls,
+    escape_csv_cell,
+    escape_latex,
+    escape_markdown,
+    is_number,
+)
 
-RESULTS = (
+RESULT_COLUMNS = (
     "round",
     "local_steps",
     "train_loss",
@@ -35,9 +41,9 @@ RESULTS = (
     "sim_seconds",
     "wall_seconds",
 )
-DEVIATION = "_std"
+STD_SUFFIX = "_std"
 # Headings of up to this many characters are never wrapped.
-NARROWEST = 14
+MIN_HEADING_WIDTH = 14
 
 
 def tabulate_runs(runs: list[FinishedRun]) -> pd.DataFrame:
@@ -50,7 +56,7 @@ def tabulate_runs(runs: list[FinishedRun]) -> pd.DataFrame:
     rows = [
         {"run": run.label}
         | {key: get_resolved_value(run, key) for key in keys}
-        | {key: result(run, key) for key in results}
+        | {key: get_final_metric(run, key) for key in results}
         for run in runs
     ]
     return pd.DataFrame(rows, dtype=object)
@@ -60,8 +66,10 @@ def tabulate_groups(groups: list[Group]) -> pd.DataFrame:
     """Return a row per group: its settings, its seeds, and each result with its deviation."""
     results = list_result_columns([run for group in groups for run in group.runs])
     rows = [
-        {**group.settings, "n": group.size, "seeds": seeds(group)}
-        | means({key: [result(run, key) for run in group.runs] for key in results})
+        {**group.settings, "n": group.size, "seeds": format_seeds(group)}
+        | compute_column_statistics(
+            {key: [get_final_metric(run, key) for run in group.runs] for key in results}
+        )
         for group in groups
     ]
     return pd.DataFrame(rows, dtype=object)
@@ -75,28 +83,28 @@ def list_result_columns(runs: list[FinishedRun]) -> tuple[str, ...]:
     """
     available = dict.fromkeys(key for run in runs for row in run.history[-1:] for key in row)
     available |= dict.fromkeys(key for run in runs for key in run.summary)
-    further = [key for key in available if key not in RESULTS and is_evaluation(key)]
+    further = [key for key in available if key not in RESULT_COLUMNS and is_evaluation_metric(key)]
     objective = ("train_objective",) * ("train_objective" in available)
-    columns = (*RESULTS[:3], *objective, *RESULTS[3:5], *further, *RESULTS[5:])
-    evaluated = any(result(run, key) is not None for run in runs for key in columns[2:-4])
+    columns = (*RESULT_COLUMNS[:3], *objective, *RESULT_COLUMNS[3:5], *further, *RESULT_COLUMNS[5:])
+    evaluated = any(get_final_metric(run, key) is not None for run in runs for key in columns[2:-4])
     columns = (*columns[:-2], *(key for key in REGION_COSTS if key in available), *columns[-2:])
     first = ("tokens",) * ("tokens" in available) + ("local_loss",) * (not evaluated)
     return (*columns[:2], *first, *columns[2:])
 
 
-def result(run: FinishedRun, key: str) -> Any:
+def get_final_metric(run: FinishedRun, key: str) -> Any:
     """Return a run's final metric; None where it is undefined, nan where the run diverged."""
     value = run.summary.get(key)
     defined = any(row.get(key) is not None for row in run.history)
     return nan if value is None and defined else value
 
 
-def means(columns: dict[str, list[Any]]) -> dict[str, float | None]:
+def compute_column_statistics(columns: dict[str, list[Any]]) -> dict[str, float | None]:
     """Compute mean and sample standard deviation of each column; None where a value is missing.
 
     Both are rounded to six significant digits, but keep all digits before the decimal point.
 
-    >>> means({"loss": [1.0, 4.0], "acc": [0.5, None]})
+    >>> compute_column_statistics({"loss": [1.0, 4.0], "acc": [0.5, None]})
     {'loss': 2.5, 'loss_std': 2.12132, 'acc': None, 'acc_std': None}
     """
     row: dict[str, float | None] = {}
@@ -107,7 +115,7 @@ def means(columns: dict[str, list[Any]]) -> dict[str, float | None]:
         numbers = np.where(np.isfinite(numbers), numbers, nan)
         row[key] = _round_value(np.mean(numbers)) if defined else None
         several = defined and len(numbers) > 1
-        row[key + DEVIATION] = _round_value(numbers.std(ddof=1)) if several else None
+        row[key + STD_SUFFIX] = _round_value(numbers.std(ddof=1)) if several else None
     return row
 
 
@@ -116,14 +124,14 @@ def _round_value(value: float | np.floating[Any]) -> float:
     return float(f"{value:.0f}" if abs(value) >= 1e6 else f"{value:.6g}")
 
 
-def seeds(group: Group) -> str:
+def format_seeds(group: Group) -> str:
     """Return the seeds of a group's runs, separated by spaces."""
     return " ".join(dict.fromkeys(str(run.summary.get("seed", "")) for run in group.runs)).strip()
 
 
-def apply_names(table: pd.DataFrame, names: Names) -> pd.DataFrame:
+def apply_display_names(table: pd.DataFrame, names: DisplayNames) -> pd.DataFrame:
     """Return a table of runs or groups with the display names of methods, and displayed units."""
-    keys = [key for key in (STRATEGY, TARGET, VARIANT, NAME) if key in table]
+    keys = [key for key in (STRATEGY, TARGET, VARIANT_KEY, NAME) if key in table]
     settings = [{key: str(row[key]) for key in keys} for row in table.to_dict("records")]
     rows = names.merge_method_keys(settings)
     columns: dict[str, list[Any]] = {
@@ -139,19 +147,21 @@ def apply_names(table: pd.DataFrame, names: Names) -> pd.DataFrame:
     return shown.assign(**{key: pd.Series(cells, dtype=object) for key, cells in columns.items()})
 
 
-def mark_units(texts: pd.DataFrame, names: Names) -> pd.DataFrame:
+def mark_units(texts: pd.DataFrame, names: DisplayNames) -> pd.DataFrame:
     """Return a table whose headings mark the metrics that are in percent."""
     return texts.rename(columns=lambda key: names.add_unit(key, key))
 
 
 def format_table(table: pd.DataFrame) -> pd.DataFrame:
     """Return the nonempty columns as text, each mean with its deviation; see `printing.column`."""
-    deviations = [key for key in table if key.removesuffix(DEVIATION) in table.columns.drop(key)]
+    deviations = [key for key in table if key.removesuffix(STD_SUFFIX) in table.columns.drop(key)]
     text = table.drop(columns=deviations).map(format_cell)
     for key in deviations:
-        means = table[key.removesuffix(DEVIATION)]
+        means = table[key.removesuffix(STD_SUFFIX)]
         pairs = zip(means, table[key], strict=True)
-        texts = column([(nan if x is None else x, nan if one is None else one) for x, one in pairs])
+        texts = format_mean_column(
+            [(nan if x is None else x, nan if one is None else one) for x, one in pairs]
+        )
         text[means.name] = [
             format_cell(x) if t == "-" else t for x, t in zip(means, texts, strict=True)
         ]
@@ -177,8 +187,8 @@ def write_csv(table: pd.DataFrame, path: Path) -> None:
     exact = table.map(
         lambda value: format_setting_value(value) if isinstance(value, int | float) else value
     )
-    exact = exact.map(lambda value: csv_cell(value) if isinstance(value, str) else value)
-    exact.rename(columns=csv_cell).to_csv(path, index=False)
+    exact = exact.map(lambda value: escape_csv_cell(value) if isinstance(value, str) else value)
+    exact.rename(columns=escape_csv_cell).to_csv(path, index=False)
 
 
 def write_table(
@@ -200,7 +210,7 @@ def write_table(
 
 def to_latex_comments(notes: Sequence[str]) -> str:
     """Return the notes of a table as LaTeX comments."""
-    return "".join(f"% {visible(note)}\n" for note in notes)
+    return "".join(f"% {escape_controls(note)}\n" for note in notes)
 
 
 def to_markdown(
@@ -213,12 +223,12 @@ def to_markdown(
         bold: Whether each of them is bold; None for no bold text.
         notes: Sentences below the table.
     """
-    plain = table.map(markdown)
+    plain = table.map(escape_markdown)
     if bold is not None:
         plain = plain.where(~bold, "**" + plain + "**")
     alignments = ["right" if is_numeric(texts) else "left" for _, texts in table.items()]
-    plain = plain.rename(columns=markdown)
-    footnotes = "".join(f"\n{markdown(note)}\n" for note in notes)
+    plain = plain.rename(columns=escape_markdown)
+    footnotes = "".join(f"\n{escape_markdown(note)}\n" for note in notes)
     return (
         plain.to_markdown(index=False, disable_numparse=True, colalign=alignments)
         + "\n"
@@ -241,14 +251,14 @@ def to_latex(
         for_print: Whether wide headings take several lines, and numbers have minus signs.
     """
     alignments = "".join("r" if is_numeric(texts) else "l" for _, texts in table.items())
-    cells = table.map(latex)
+    cells = table.map(escape_latex)
     for name, alignment in zip(table, alignments, strict=True):
         if for_print and alignment == "r":
             cells[name] = cells[name].str.replace(r"(?<![\w.])-(?=\d)", "$-$", regex=True)
     heads = [
-        _wrap_heading(str(name), max(NARROWEST, *map(len, texts)), alignment)
+        _wrap_heading(str(name), max(MIN_HEADING_WIDTH, *map(len, texts)), alignment)
         if for_print
-        else latex(str(name))
+        else escape_latex(str(name))
         for (name, texts), alignment in zip(table.items(), alignments, strict=True)
     ]
     if bold is not None:
@@ -265,7 +275,7 @@ def _wrap_heading(heading: str, width: int, alignment: str) -> str:
     """Return a LaTeX heading, split at commas and wrapped if it exceeds `width` characters."""
     parts = heading.strip().split(", ") if len(heading) > width else [heading]
     options = {"break_long_words": False, "break_on_hyphens": False}
-    lines = [latex(line) for part in parts for line in wrap(part, width, **options)]  # type: ignore[arg-type]
+    lines = [escape_latex(line) for part in parts for line in wrap(part, width, **options)]  # type: ignore[arg-type]
     if len(lines) <= 1:
-        return latex(heading)
+        return escape_latex(heading)
     return f"\\shortstack[{alignment}]{{" + " \\\\ ".join(lines) + "}"

@@ -6,9 +6,13 @@ from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.figures.graphs import rebuild_graphs
 from fedlocal.report.report import Report
 from fedlocal.report.tabular.published import build_published_table
-from fedlocal.report.webpage.page_charts import as_json, build_graph_charts, build_partition_charts
+from fedlocal.report.webpage.page_charts import (
+    build_graph_charts,
+    build_partition_charts,
+    charts_to_json,
+)
 from fedlocal.report.webpage.page_curves import (
-    BAND,
+    BAND_CAPTION,
     build_curve_charts,
     build_line_styles,
     choose_initial_charts,
@@ -16,13 +20,13 @@ from fedlocal.report.webpage.page_curves import (
 )
 from fedlocal.report.webpage.page_tables import (
     render_heat_tables,
+    render_result_table,
     render_target_tables,
     render_text_table,
-    result_table,
 )
-from fedlocal.utils.escaping import html
+from fedlocal.utils.escaping import escape_html
 
-PARTS = Path(__file__).with_name("page")
+TEMPLATE_FOLDER = Path(__file__).with_name("page")
 
 
 def check_plotly() -> None:
@@ -43,14 +47,14 @@ def write_page(report: Report, path: Path) -> None:
     from plotly.offline import get_plotlyjs
 
     templates = Environment(
-        loader=FileSystemLoader(PARTS),
+        loader=FileSystemLoader(TEMPLATE_FOLDER),
         autoescape=True,
-        finalize=lambda value: html(value) if type(value) is str else value,
+        finalize=lambda value: escape_html(value) if type(value) is str else value,
         undefined=StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    templates.filters["json"] = as_json
+    templates.filters["json"] = charts_to_json
     names = report.figure_options.names
     groups = names.relabel_groups(report.groups)
     graphs = rebuild_graphs(groups)
@@ -84,11 +88,11 @@ def write_page(report: Report, path: Path) -> None:
         ),
         curves=curves,
         first=choose_initial_charts(report.groups, curves),
-        band=BAND if any(group.size > 1 for group in report.groups) else "",
+        band=BAND_CAPTION if any(group.size > 1 for group in report.groups) else "",
         heat=render_heat_tables(report),
         partitions=build_partition_charts(report.runs),
         graphs=build_graph_charts(graphs.layouts),
-        results=result_table(report.group_table, shared_keys, "groups", names),
-        single=result_table(report.run_table, shared_keys, "runs", names),
+        results=render_result_table(report.group_table, shared_keys, "groups", names),
+        single=render_result_table(report.run_table, shared_keys, "runs", names),
     )
     path.write_text(page, encoding="utf-8")

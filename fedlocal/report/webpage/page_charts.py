@@ -7,17 +7,17 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from fedlocal.report.figures.graphs import GraphPicture
+from fedlocal.report.figures.graphs import GraphLayout
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.webpage.partition_summary import (
-    MAX_PICTURES,
+    MAX_PARTITIONS,
     PartitionSummary,
     read_class_names,
     summarize_partitions,
 )
-from fedlocal.utils.escaping import html, visible
+from fedlocal.utils.escaping import escape_controls, escape_html
 
-GRID = {
+AXIS_LAYOUT = {
     "gridcolor": "#e6e8eb",
     "zeroline": False,
     "ticks": "outside",
@@ -35,9 +35,9 @@ LAYOUT = {
     "showlegend": False,
 }
 # More arrowheads or node labels than these are unreadable.
-MAX_HEADS = 300
-MAX_NAMES = 60
-GAP = (
+MAX_ARROWHEADS = 300
+MAX_NODE_LABELS = 60
+SPECTRAL_GAP_NOTE = (
     "The spectral gap is the fraction of the nodes' disagreement that one gossip round"
     " removes: 1 means all of it, 0 means none."
 )
@@ -59,13 +59,13 @@ class Chart(NamedTuple):
     caption: str = ""
 
 
-def as_json(charts: Sequence[Chart]) -> Any:
+def charts_to_json(charts: Sequence[Chart]) -> Any:
     """Return the charts as JSON, escaped so that no text can close the page's script element."""
     from markupsafe import Markup
     from plotly.io import to_json
 
     figures = [
-        {"data": one.data, "layout": LAYOUT | one.layout, "caption": visible(one.caption)}
+        {"data": one.data, "layout": LAYOUT | one.layout, "caption": escape_controls(one.caption)}
         for one in charts
     ]
     return Markup(f"[{','.join(str(to_json(one, validate=False)) for one in figures)}]")
@@ -79,21 +79,21 @@ def pack_numbers(values: ArrayLike) -> dict[str, str]:
 def build_partition_charts(runs: list[FinishedRun]) -> list[Chart]:
     """Return charts of the clients' example counts and overlap for each distinct partition."""
     summaries = summarize_partitions(runs)
-    omitted = len(summaries) - MAX_PICTURES
+    omitted = len(summaries) - MAX_PARTITIONS
     note = f" {omitted} further partitions are left out of this page." if omitted > 0 else ""
     return [
         chart
-        for folder, one in [*summaries.items()][:MAX_PICTURES]
-        for chart in _chart_partition(one, read_class_names(folder), note)
+        for folder, one in [*summaries.items()][:MAX_PARTITIONS]
+        for chart in _build_charts_for_partition(one, read_class_names(folder), note)
     ]
 
 
-def build_graph_charts(pictures: list[GraphPicture]) -> list[Chart]:
+def build_graph_charts(pictures: list[GraphLayout]) -> list[Chart]:
     """Return a chart of each communication graph, with its nodes on a circle."""
-    return [_chart_graph(one) for one in pictures]
+    return [_build_graph_chart(one) for one in pictures]
 
 
-def _chart_partition(
+def _build_charts_for_partition(
     partition: PartitionSummary, classes: Sequence[str], caption_suffix: str
 ) -> list[Chart]:
     """Return a chart of one partition's example counts and, if clients overlap, of the overlap."""
@@ -109,10 +109,10 @@ def _chart_partition(
     prefix = f"{partition.label}: " if partition.label else ""
     if partition.counts.shape[1] == 1:
         bars = {"type": "bar", "x": partition.clients, "y": partition.counts[:, 0]}
-        layout = {"xaxis": clients, "yaxis": GRID | {"title": {"text": "examples"}}}
+        layout = {"xaxis": clients, "yaxis": AXIS_LAYOUT | {"title": {"text": "examples"}}}
         charts = [Chart(f"{prefix}examples of each client", [bars], layout, caption)]
     else:
-        counts = _cells(partition.counts, "Blues", "examples", 200) | {
+        counts = _build_heat_map_trace(partition.counts, "Blues", "examples", 200) | {
             "y": partition.clients,
             "reversescale": True,
             "hovertemplate": "client %{y}, class %{x}: %{z} examples<extra></extra>",
@@ -120,12 +120,12 @@ def _chart_partition(
         x_axis = _build_integer_axis("class", count := partition.counts.shape[1])
         # The last classes may have no training example, and so no column.
         if len({*classes[:count]}) == count:
-            counts["x"] = [str(html(name)) for name in classes[:count]]
+            counts["x"] = [str(escape_html(name)) for name in classes[:count]]
             x_axis = {"title": x_axis["title"], "type": "category", "automargin": True}
         layout = {"xaxis": x_axis, "yaxis": y_axis}
         charts = [Chart(f"{prefix}examples of each class", [counts], layout, caption)]
     if partition.overlap is not None:
-        shares = _cells(partition.overlap.round(3), "Viridis", "share", 144) | {
+        shares = _build_heat_map_trace(partition.overlap.round(3), "Viridis", "share", 144) | {
             "x": partition.clients,
             "y": partition.clients,
             "zmax": 1,
@@ -138,7 +138,9 @@ def _chart_partition(
     return charts
 
 
-def _cells(values: np.ndarray, color_scale: str, unit: str, max_labeled: int) -> dict[str, Any]:
+def _build_heat_map_trace(
+    values: np.ndarray, color_scale: str, unit: str, max_labeled: int
+) -> dict[str, Any]:
     """Return a plotly heat map trace; with at most `max_labeled` cells, each shows its value."""
     return {
         "type": "heatmap",
@@ -157,14 +159,14 @@ def _build_integer_axis(name: str, count: int) -> dict[str, Any]:
     return {"title": {"text": name}, "tickformat": "d", **hidden, **steps}
 
 
-def _chart_graph(graph: GraphPicture) -> Chart:
+def _build_graph_chart(graph: GraphLayout) -> Chart:
     """Return the chart of one communication graph, with arrowheads if it is directed."""
     ends = graph.nodes[graph.links]
     senders = ends[:, 0]
     receivers = ends[:, 1]
     # A nan point separates the line segments of one trace.
     lines = np.stack([senders, receivers, np.full_like(senders, np.nan)], axis=1).reshape(-1, 2)
-    has_many_links = len(ends) > MAX_HEADS
+    has_many_links = len(ends) > MAX_ARROWHEADS
     links = _build_scatter_trace(
         lines, mode="lines", line={"color": "#8b949e", "width": 0.5 if has_many_links else 1.3}
     )
@@ -181,7 +183,7 @@ def _chart_graph(graph: GraphPicture) -> Chart:
         )
     count = len(graph.nodes)
     clients = count - graph.auxiliary_count
-    has_labels = count <= MAX_NAMES
+    has_labels = count <= MAX_NODE_LABELS
     colors = ["#1f77b4"] * clients + ["#d62728"] * graph.auxiliary_count
     data.append(
         _build_scatter_trace(graph.nodes, mode="markers+text" if has_labels else "markers")
@@ -195,7 +197,7 @@ def _chart_graph(graph: GraphPicture) -> Chart:
     hidden = {"visible": False, "range": [-1.15, 1.15]}
     layout = {"xaxis": hidden, "yaxis": hidden | {"scaleanchor": "x"}, "height": 460}
     users = "Used by " + "; ".join(graph.groups) if len(graph.groups) > 1 else ""
-    caption = ". ".join(filter(None, (graph.title, graph.note, users, GAP)))
+    caption = ". ".join(filter(None, (graph.title, graph.note, users, SPECTRAL_GAP_NOTE)))
     return Chart(graph.title, data, layout, caption)
 
 

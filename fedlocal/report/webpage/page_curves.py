@@ -9,43 +9,43 @@ import numpy as np
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.series import (
     AXES,
-    KEPT,
+    EARLY_END_NOTE,
     Axis,
     Series,
     collect_metric_names,
+    compute_series,
     scale_series,
-    series,
 )
 from fedlocal.report.figures.axes import has_wide_range
 from fedlocal.report.figures.lines import (
-    COLOURS,
+    COLOR_COUNT,
+    DEFAULT_FIGURE_OPTIONS,
     PALETTE,
-    USUAL,
-    Design,
-    Style,
+    FigureOptions,
+    LineStyle,
     assign_line_styles,
     choose_line_width,
 )
-from fedlocal.report.printing import Names
+from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
-from fedlocal.report.webpage.page_charts import GRID, Chart, pack_numbers
-from fedlocal.utils.escaping import html, visible
+from fedlocal.report.webpage.page_charts import AXIS_LAYOUT, Chart, pack_numbers
+from fedlocal.utils.escaping import escape_controls, escape_html
 
 # Panels per row, few enough to fit a phone screen, and the height of a row in pixels.
-COLUMNS = 2
-HIGH = 190
+PANELS_PER_ROW = 2
+ROW_HEIGHT = 190
 # More points cannot be seen, and make the page slow.
 MAX_POINTS = 500
 # The dash patterns of curves.png, in the notation of plotly and SVG.
 DASHES = ("solid", "8px,4px", "2px,3px", "8px,3px,2px,3px", "10px,2px,2px,2px,2px,2px")
-BAND = (
+BAND_CAPTION = (
     "Line: mean over the n seeds of a configuration, at the rounds in which every seed has a"
     " value, plotted at the seeds' mean position on the x axis; band: one standard deviation (of"
-    f" the sample, n - 1) to either side. A line ends where a seed diverges; {KEPT}."
+    f" the sample, n - 1) to either side. A line ends where a seed diverges; {EARLY_END_NOTE}."
 )
 
 
-class Line(NamedTuple):
+class CurveStyle(NamedTuple):
     """The appearance of one group's curves in the HTML report.
 
     Attributes:
@@ -63,26 +63,30 @@ class Line(NamedTuple):
     panel: tuple[int, str] = (0, "")
 
 
-def build_line_styles(groups: list[Group], design: Design = USUAL) -> list[Line]:
+def build_line_styles(
+    groups: list[Group], design: FigureOptions = DEFAULT_FIGURE_OPTIONS
+) -> list[CurveStyle]:
     """Return the line style of each group, matching that in curves.png."""
     styles = assign_line_styles([group.settings for group in groups], design._replace(panels=()))
 
-    def build_line(group: Group, style: Style) -> Line:
-        dashes = DASHES[(style.dashes + style.color // COLOURS) % len(DASHES)]
+    def build_line(group: Group, style: LineStyle) -> CurveStyle:
+        dashes = DASHES[(style.dashes + style.color // COLOR_COUNT) % len(DASHES)]
         width = choose_line_width(style.color, len(styles.color_labels))
         panel = styles.panels.index(style.panel), style.panel
         name = styles.format_label(style) or group.label
-        return Line(name, PALETTE[style.color % COLOURS], dashes, width, panel)
+        return CurveStyle(name, PALETTE[style.color % COLOR_COUNT], dashes, width, panel)
 
     return [*map(build_line, groups, styles.line_styles)]
 
 
-def list_legend_entries(lines: list[Line]) -> list[Line]:
+def list_legend_entries(lines: list[CurveStyle]) -> list[CurveStyle]:
     """Return the legend entries; each represents the matching line in every panel."""
-    return [*dict.fromkeys(Line(*line[:-1]) for line in lines)]
+    return [*dict.fromkeys(CurveStyle(*line[:-1]) for line in lines)]
 
 
-def build_curve_charts(groups: list[Group], design: Design = USUAL) -> list[Chart]:
+def build_curve_charts(
+    groups: list[Group], design: FigureOptions = DEFAULT_FIGURE_OPTIONS
+) -> list[Chart]:
     """Return a chart for each metric and axis that some group has values of."""
     lines = build_line_styles(groups, design)
     charts = (
@@ -104,22 +108,27 @@ def choose_initial_charts(groups: list[Group], charts: list[Chart]) -> list[int]
         for key in (choose_accuracy_metric(groups), "train_loss", "local_loss")
         if key in metric_names
     ]
-    names = [_name(metric_names[key], AXES[1]) for key in wanted[:2]]
+    names = [_format_chart_name(metric_names[key], AXES[1]) for key in wanted[:2]]
     indices = {chart.name: index for index, chart in enumerate(charts)}
     return [indices[name] for name in names if name in indices] or [0]
 
 
-def _name(metric: str, axis: Axis) -> str:
+def _format_chart_name(metric: str, axis: Axis) -> str:
     return f"{metric} against {axis.label}"
 
 
 def _build_chart(
-    groups: list[Group], lines: list[Line], metric: str, label: str, axis: Axis, names: Names
+    groups: list[Group],
+    lines: list[CurveStyle],
+    metric: str,
+    label: str,
+    axis: Axis,
+    names: DisplayNames,
 ) -> Chart:
     """Build the chart of `metric`, displayed as `label`, against `axis`, with a line per group."""
     axis = axis._replace(label=names.apply_time_kind(axis.label))
     curves = [
-        scale_series(series(group, metric, axis), names.get_display_factor(metric))
+        scale_series(compute_series(group, metric, axis), names.get_display_factor(metric))
         for group in groups
     ]
     values = [value for curve in curves for value in curve.mean]
@@ -132,11 +141,11 @@ def _build_chart(
     entries = {line: str(number) for number, line in enumerate(list_legend_entries(lines))}
     for curve, line in zip(curves, lines, strict=True):
         axes = {f"{name}axis": name + _format_axis_suffix(line.panel[0]) for name in "xy"}
-        placement = {"legendgroup": entries[Line(*line[:-1])]} | axes
+        placement = {"legendgroup": entries[CurveStyle(*line[:-1])]} | axes
         if curve.x:
             data += [trace | placement for trace in _build_traces(curve, line, floor)]
     x, y = (
-        GRID | {"title": {"text": html(text)}, "type": "log" if log else "linear"}
+        AXIS_LAYOUT | {"title": {"text": escape_html(text)}, "type": "log" if log else "linear"}
         for text, log in ((axis.label, log_x), (names.add_unit(metric, label), log_y))
     )
     is_subsampled = any(len(curve.x) > MAX_POINTS for curve in curves)
@@ -146,25 +155,35 @@ def _build_chart(
         else ""
     )
     layout = _lay_out_panels(panels, x, y) if len(panels) > 1 else {"xaxis": x, "yaxis": y}
-    return Chart(_name(label, axis), data, layout, caption)
+    return Chart(_format_chart_name(label, axis), data, layout, caption)
 
 
 def _lay_out_panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> dict[str, Any]:
     """Return the plotly layout of panels that share the axes `x` and `y` and zoom together."""
-    rows = ceil(len(titles) / COLUMNS)
-    grid = {"rows": rows, "columns": COLUMNS, "pattern": "independent", "xgap": 0.12, "ygap": 0.35}
-    layout: dict[str, Any] = {"grid": grid, "height": 80 + HIGH * rows, "annotations": []}
+    rows = ceil(len(titles) / PANELS_PER_ROW)
+    grid = {
+        "rows": rows,
+        "columns": PANELS_PER_ROW,
+        "pattern": "independent",
+        "xgap": 0.12,
+        "ygap": 0.35,
+    }
+    layout: dict[str, Any] = {"grid": grid, "height": 80 + ROW_HEIGHT * rows, "annotations": []}
     for index, title in enumerate(titles):
         n = _format_axis_suffix(index)
-        is_left = index % COLUMNS == 0
-        is_bottom = index >= len(titles) - COLUMNS
+        is_left = index % PANELS_PER_ROW == 0
+        is_bottom = index >= len(titles) - PANELS_PER_ROW
         layout[f"xaxis{n}"] = (
             x | {"matches": "x", "nticks": 3} | ({} if is_bottom else {"title": {}})
         )
         layout[f"yaxis{n}"] = y | {"matches": "y"} | ({} if is_left else {"title": {}})
         layout[f"yaxis{n}"]["showticklabels"] = is_left
         above = {"xref": f"x{n} domain", "yref": f"y{n} domain", "x": 0.5, "y": 1}
-        text = {"text": html(visible(title)), "font": {"size": 11}, "showarrow": False}
+        text = {
+            "text": escape_html(escape_controls(title)),
+            "font": {"size": 11},
+            "showarrow": False,
+        }
         layout["annotations"].append(above | text | {"yanchor": "bottom"})
     return layout
 
@@ -174,7 +193,7 @@ def _format_axis_suffix(panel: int) -> str:
     return str(panel + 1) if panel else ""
 
 
-def _build_traces(curve: Series, line: Line, floor: float) -> list[dict[str, Any]]:
+def _build_traces(curve: Series, line: CurveStyle, floor: float) -> list[dict[str, Any]]:
     """Return the plotly traces of a curve: any deviation band, clipped at `floor`, and the mean."""
     indices = np.linspace(0, len(curve.x) - 1, min(len(curve.x), MAX_POINTS)).round().astype(int)
     x = np.array(curve.x)[indices]
@@ -183,7 +202,7 @@ def _build_traces(curve: Series, line: Line, floor: float) -> list[dict[str, Any
         "type": "scatter",
         "x": pack_numbers(x),
         "y": pack_numbers(mean),
-        "name": "<br>".join(map(html, wrap(visible(line.name), 40))),
+        "name": "<br>".join(map(escape_html, wrap(escape_controls(line.name), 40))),
         # A line of one point would not be seen.
         "mode": "lines+markers" if len(x) < 20 else "lines",
         "line": {"color": line.colour, "dash": line.dash, "width": 1.2 * line.width},

@@ -7,42 +7,48 @@ import pandas as pd
 
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.comparison_keys import get_row_values, split_comparison_keys
-from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.analysis.final_metrics import get_metric_direction
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.target import (
     MetricTarget,
     choose_target_accuracy,
     get_target_metric,
-    tabulate_target,
+    tabulate_target_costs,
 )
-from fedlocal.report.figures.heat_maps import HeatMap, choose_color_map, heat_maps
+from fedlocal.report.figures.heat_maps import HeatMap, build_heat_maps, choose_color_map
 from fedlocal.report.overrides import UNFINISHED, list_varied_keys
-from fedlocal.report.printing import PLAIN, WORDS, Names, column, name_of
+from fedlocal.report.printing import (
+    DEFAULT_NAMES,
+    METRIC_LABELS,
+    DisplayNames,
+    format_mean_column,
+    get_metric_label,
+)
 from fedlocal.report.report import Report
 from fedlocal.report.tabular.tables import (
-    DEVIATION,
-    RESULTS,
-    apply_names,
+    RESULT_COLUMNS,
+    STD_SUFFIX,
+    apply_display_names,
     format_table,
     is_numeric,
 )
-from fedlocal.utils.escaping import html
+from fedlocal.utils.escaping import escape_html
 
 if TYPE_CHECKING:
     from pandas.io.formats.style import Styler
 
 MEGA = 1e6
-MEGABYTES = {
+MEGABYTE_HEADINGS = {
     "uplink_bytes": "MB up",
     "downlink_bytes": "MB down",
     "region_uplink_bytes": "regions' MB up",
     "region_downlink_bytes": "regions' MB down",
 }
 # For each fraction, cost tables show the best accuracy that this fraction of the groups reach.
-SHARES = (0.25, 0.5, 0.75, 1.0)
+GROUP_FRACTIONS = (0.25, 0.5, 0.75, 1.0)
 
 
-class Target(NamedTuple):
+class TargetCostTables(NamedTuple):
     """The time-to-accuracy section of the HTML report.
 
     Attributes:
@@ -58,8 +64,8 @@ class Target(NamedTuple):
     costs: dict[str, str]
 
 
-def result_table(
-    table: pd.DataFrame, omitted_columns: list[str], name: str, names: Names = PLAIN
+def render_result_table(
+    table: pd.DataFrame, omitted_columns: list[str], name: str, names: DisplayNames = DEFAULT_NAMES
 ) -> str:
     """Render the settings and final results of runs or groups as HTML, with bytes in MB.
 
@@ -69,17 +75,17 @@ def result_table(
         name: Identifier of the table, unique within the page.
         names: Display names and units.
     """
-    table = apply_names(table, names)
+    table = apply_display_names(table, names)
     scaled = {
         key: pd.Series([value and value / MEGA for value in table[key]], dtype=object)
-        for key in (*MEGABYTES, *(f"{key}{DEVIATION}" for key in MEGABYTES))
+        for key in (*MEGABYTE_HEADINGS, *(f"{key}{STD_SUFFIX}" for key in MEGABYTE_HEADINGS))
         if key in table
     }
     formatted = format_table(table.assign(**scaled)).drop(columns=omitted_columns, errors="ignore")
     headings = (
         names.format_keys(list(formatted))
-        | {key: names.format_metric(key) for key in WORDS}
-        | MEGABYTES
+        | {key: names.format_metric(key) for key in METRIC_LABELS}
+        | MEGABYTE_HEADINGS
     )
     # The number of rounds may be a setting, too.
     if "rounds" in formatted:
@@ -93,18 +99,20 @@ def render_text_table(texts: pd.DataFrame, name: str) -> str:
     return _style_table(texts, [*map(str, texts)], name).to_html()
 
 
-def render_target_tables(report: Report) -> Target | None:
+def render_target_tables(report: Report) -> TargetCostTables | None:
     """Render the costs of reaching the target and other accuracies; None without a target.
 
-    The other accuracies follow from `SHARES`. The settings that reach the target for
+    The other accuracies follow from `GROUP_FRACTIONS`. The settings that reach the target for
     the fewest bytes come first.
     """
     if report.target is None:
         return None
-    shares = () if isinstance(report.target, MetricTarget) else SHARES
+    shares = () if isinstance(report.target, MetricTarget) else GROUP_FRACTIONS
     automatic = (choose_target_accuracy(report.groups, share) for share in shares)
     levels = sorted({report.target, *filter(None, automatic)})
-    rows_by_level = {one: tabulate_target(report.groups, one).to_dict("records") for one in levels}
+    rows_by_level = {
+        one: tabulate_target_costs(report.groups, one).to_dict("records") for one in levels
+    }
     lower_levels = [one for one in reversed(levels) if one <= report.target]
 
     def rank_by_bytes(row: int) -> list[tuple[bool, float]]:
@@ -133,8 +141,8 @@ def render_target_tables(report: Report) -> Target | None:
         names.format_metric_value(metric, level): [rows[row] for row in order]
         for level, rows in rows_by_level.items()
     }
-    return Target(
-        name_of(metric),
+    return TargetCostTables(
+        get_metric_label(metric),
         names.format_metric_value(metric, report.target),
         report.target_reason,
         {
@@ -149,16 +157,16 @@ def render_heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
     if report.heat_map_keys is None:
         return {}
     metrics = dict.fromkeys(
-        (report.metric, choose_accuracy_metric(report.groups), "train_loss", *RESULTS)
+        (report.metric, choose_accuracy_metric(report.groups), "train_loss", *RESULT_COLUMNS)
     )
     names = report.figure_options.names
     maps = {
-        metric: heat_maps(report.heat_groups, report.heat_map_keys, metric, names)
+        metric: build_heat_maps(report.heat_groups, report.heat_map_keys, metric, names)
         for metric in metrics
     }
     return {
         names.add_unit(metric, names.format_metric(metric)): _render_heat_maps(
-            some, metric, direction(metric, report.groups)
+            some, metric, get_metric_direction(metric, report.groups)
         )
         for metric, some in maps.items()
         if metric == report.metric
@@ -180,7 +188,9 @@ def _style_table(texts: pd.DataFrame, headings: list[str], table_id: str) -> "St
         .hide(axis="index")
         .set_table_styles(numbers)
     )
-    style.format(html).format_index(lambda place: html(headings[place]), axis="columns")
+    style.format(escape_html).format_index(
+        lambda place: escape_html(headings[place]), axis="columns"
+    )
     return style
 
 
@@ -196,7 +206,7 @@ def _render_cost_table(
         key: Name of the cost, such as "bytes".
         labels: Label of each row.
         blocks: Identifier of each row's condition.
-        columns: The rows of `tabulate_target` for each formatted accuracy.
+        columns: The rows of `tabulate_target_costs` for each formatted accuracy.
     """
     texts = pd.DataFrame(
         {"setting": labels} | {level: _format_costs(rows, key) for level, rows in columns.items()}
@@ -221,8 +231,8 @@ def _format_costs(rows: list[dict[str, Any]], key: str) -> list[str]:
     A text is empty where the accuracy was not measured.
     """
     unit = MEGA if key == "bytes" else 1.0
-    values = [[nan if row[k] is None else row[k] for k in (key, key + DEVIATION)] for row in rows]
-    numbers = column([(mean / unit, deviation / unit) for mean, deviation in values])
+    values = [[nan if row[k] is None else row[k] for k in (key, key + STD_SUFFIX)] for row in rows]
+    numbers = format_mean_column([(mean / unit, deviation / unit) for mean, deviation in values])
 
     def format_cost(row: dict[str, Any], number: str) -> str:
         if row["reached"] == row["n"]:

@@ -10,16 +10,16 @@ from numpy.typing import NDArray
 
 from fedlocal.data.loaders.text.stored_vocabulary import read_vocabulary
 from fedlocal.data.tables.preparation import read_preparation
-from fedlocal.report.overrides import get_resolved_settings, labels
+from fedlocal.report.overrides import build_labels, get_resolved_settings
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.reading import read_npz
 from fedlocal.utils.run_layout import PARTITION, PREPARATION, VOCABULARY
 
 # More rows than this cannot be told apart.
 MAX_CLIENTS = 100
-MAX_PICTURES = 40
+MAX_PARTITIONS = 40
 # Top-level keys that a partition depends on; they make up its label.
-DEPENDS_ON = ("K", "seed", "partition", "dataset")
+PARTITION_KEYS = ("K", "seed", "partition", "dataset")
 
 
 class PartitionSummary(NamedTuple):
@@ -68,17 +68,20 @@ def summarize_partitions(runs: list[FinishedRun]) -> dict[Path, PartitionSummary
             run_by_digest.setdefault(run.summary.get("partition_sha256", str(run.folder)), run)
     first_runs = list(run_by_digest.values())
     settings = [get_resolved_settings(run, runs) for run in first_runs]
-    rows = [{k: v for k, v in row.items() if _is_relevant(k)} for row in settings]
-    names = labels(rows) if len(rows) > 1 else [""] * len(rows)
-    parts = {run.folder: _summary(run, name) for run, name in zip(first_runs, names, strict=True)}
+    rows = [{k: v for k, v in row.items() if _is_partition_key(k)} for row in settings]
+    names = build_labels(rows) if len(rows) > 1 else [""] * len(rows)
+    parts = {
+        run.folder: _summarize_partition(run, name)
+        for run, name in zip(first_runs, names, strict=True)
+    }
     return {folder: part for folder, part in parts.items() if part is not None}
 
 
-def _is_relevant(key: str) -> bool:
-    return key.split(".")[0].split("@")[0] in DEPENDS_ON
+def _is_partition_key(key: str) -> bool:
+    return key.split(".")[0].split("@")[0] in PARTITION_KEYS
 
 
-def _summary(run: FinishedRun, label: str) -> PartitionSummary | None:
+def _summarize_partition(run: FinishedRun, label: str) -> PartitionSummary | None:
     """Summarize a run's partition file; None if the file has no statistics."""
     path = run.folder / PARTITION
     arrays = read_npz(path)
@@ -90,7 +93,7 @@ def _summary(run: FinishedRun, label: str) -> PartitionSummary | None:
     overlap = arrays.get("overlap_matrix", np.zeros((0, 0), dtype=np.int64))
     shapes = sizes.shape, counts.shape[:1], counts.ndim, overlap.shape
     is_integer = all(array.dtype.kind in "iu" for array in (sizes, counts, overlap))
-    if not is_integer or shapes not in _shapes(sizes.size):
+    if not is_integer or shapes not in _list_valid_shapes(sizes.size):
         raise ValueError(f"{path}: sizes, label_histogram and overlap_matrix do not fit together")
     total = len(sizes)
     clients = subsample_indices(total, MAX_CLIENTS)
@@ -101,7 +104,7 @@ def _summary(run: FinishedRun, label: str) -> PartitionSummary | None:
     return PartitionSummary(label, clients, counts[clients], shared, total, copies)
 
 
-def _shapes(count: int) -> tuple[Any, ...]:
+def _list_valid_shapes(count: int) -> tuple[Any, ...]:
     """Return the valid shapes of the statistics in a partition file with `count` clients.
 
     Each entry is (shape of the sizes, first dimension of the label histogram, its number of

@@ -18,9 +18,9 @@ from fedlocal.vectors.rng import Purpose, derive_client_keys
 from fedlocal.vectors.trees import Tree
 
 # Default fraction of Byzantine clients, if neither their ids nor a fraction is given.
-USUAL_SHARE = 0.2
+DEFAULT_BYZANTINE_FRACTION = 0.2
 # Maximum number of client ids in a message.
-NAMED = 5
+MAX_LISTED_CLIENTS = 5
 log = get_logger(__name__)
 
 
@@ -74,9 +74,13 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         >>> SignFlip(clients=range(8)).names
         'clients 0, 1, 2, 3, 4 and 3 more'
         """
-        more = f" and {len(self.ids) - NAMED} more" if len(self.ids) > NAMED else ""
+        more = (
+            f" and {len(self.ids) - MAX_LISTED_CLIENTS} more"
+            if len(self.ids) > MAX_LISTED_CLIENTS
+            else ""
+        )
         noun = "clients" if len(self.ids) > 1 else "client"
-        first_ids = ", ".join(map(str, self.ids[:NAMED]))
+        first_ids = ", ".join(map(str, self.ids[:MAX_LISTED_CLIENTS]))
         return f"{noun} {first_ids}{more}"
 
     def among(self, num_clients: int, seed: int) -> Self:
@@ -95,7 +99,7 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         """
         ids = self.clients
         if ids is None:
-            share = USUAL_SHARE if self.share is None else self.share
+            share = DEFAULT_BYZANTINE_FRACTION if self.share is None else self.share
             count = max(1, round(share * num_clients)) if share else 0
             order = np.argsort(derive_client_keys(seed, Purpose.ATTACK, np.arange(num_clients), 0))
             ids = tuple(sorted(order[:count].tolist()))

@@ -11,7 +11,7 @@ from fedlocal.rounds.attacks.base import DataAttack, Overheard, UpdateAttack
 from fedlocal.slots import Guarantee
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import Tree
 
 
@@ -54,8 +54,8 @@ class LabelFlip(DataAttack):
             return x[rows], torch.where(
                 labels >= 0, (largest_label - labels.long()).to(y.dtype), labels
             )
-        check_class("source", self.source, largest_label)
-        check_class("target", self.target, largest_label)
+        check_class_exists("source", self.source, largest_label)
+        check_class_exists("target", self.target, largest_label)
         return x[rows], torch.where(labels == self.source, self.target, labels).to(y.dtype)
 
 
@@ -73,7 +73,7 @@ def find_largest_label(y: Tensor, attack: DataAttack) -> int:
     return int(y.max())
 
 
-def check_class(key: str, label: int, largest_label: int) -> None:
+def check_class_exists(key: str, label: int, largest_label: int) -> None:
     """Raise ValueError if the class in the setting `attack.<key>` exceeds the largest label."""
     if label > largest_label:
         raise ValueError(f"attack.{key} must be a class from 0 to {largest_label}, got {label}")
@@ -129,7 +129,7 @@ class Backdoor(DataAttack, UpdateAttack):
 
     def chosen(self, rows: IntArray, seed: int) -> IntArray:
         count = max(1, round(self.triggers * len(rows)))
-        rng = generator(seed, Purpose.ATTACK)
+        rng = create_generator(seed, Purpose.ATTACK)
         return np.sort(rng.choice(rows, count, replace=False))
 
     def poison(self, x: Tensor, y: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
@@ -139,7 +139,7 @@ class Backdoor(DataAttack, UpdateAttack):
                 f" [C, H, W], but an example has shape {list(x.shape[1:])}; use images (digits:"
                 " dataset.flat=false model=cnn) or another attack"
             )
-        check_class("target", self.target, find_largest_label(y, self))
+        check_class_exists("target", self.target, find_largest_label(y, self))
         return self._add_trigger(x[rows], x), torch.full_like(y[rows], self.target)
 
     def wanted(self, x: Tensor, test_x: Tensor, test_y: Tensor) -> tuple[Tensor, Tensor]:

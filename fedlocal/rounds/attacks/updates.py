@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.attacks.base import Overheard, UpdateAttack, find_client_index
-from fedlocal.slots.mixing.robust.distances import squared_distances
+from fedlocal.slots.mixing.robust.distances import compute_squared_distances
 from fedlocal.utils.checks import check_integer, check_number
-from fedlocal.vectors.lengths import length
-from fedlocal.vectors.rng import Purpose, generator, generators
+from fedlocal.vectors.lengths import l2_norm
+from fedlocal.vectors.rng import Purpose, create_generator, iter_client_generators
 from fedlocal.vectors.trees import Tree
 
 Direction = Literal["unit", "deviation", "sign"]
@@ -60,7 +60,9 @@ class Gaussian(UpdateAttack):
         check_number("attack.std", self.std, above=0)
 
     def forge(self, state: Tree, known: Overheard) -> tuple[Tensor, Tree]:
-        rngs = generators(known.seed, Purpose.ATTACK, known.ids.tolist(), known.round_index)
+        rngs = iter_client_generators(
+            known.seed, Purpose.ATTACK, known.ids.tolist(), known.round_index
+        )
         noise = np.stack([rng.standard_normal(known.own.shape[1]) for rng in rngs])
         return self.mean + self.std * torch.from_numpy(noise).to(known.own), state
 
@@ -170,7 +172,7 @@ class MinMax(UpdateAttack):
             p = -mean.sign()
         if not bool(p.any()):
             return mean.unsqueeze(0), state
-        p = p / length(p)
+        p = p / l2_norm(p)
         return (mean + _find_largest_gamma(honest, mean, p) * p).unsqueeze(0), state
 
 
@@ -180,7 +182,7 @@ def _find_largest_gamma(honest: Tensor, mean: Tensor, p: Tensor) -> Tensor:
     The distance of mean + gamma p to each of the honest updates [n, P] must not exceed the largest
     distance between two of them. Each update bounds gamma by the larger root of a quadratic.
     """
-    squared_diameter = squared_distances(honest).max().to(honest)
+    squared_diameter = compute_squared_distances(honest).max().to(honest)
     offsets = mean - honest
     projections = offsets @ p
     roots = (projections.square() + squared_diameter - offsets.square().sum(1)).clamp(min=0).sqrt()
@@ -248,12 +250,12 @@ def _step_power_iteration(state: MimicState, known: Overheard) -> MimicState:
     mean = (t * state.mean + known.honest.mean(0)) / (t + 1)
     previous_direction = state.direction
     if t == 0:
-        rng = generator(known.seed, Purpose.ATTACK, round_index=known.round_index)
+        rng = create_generator(known.seed, Purpose.ATTACK, round_index=known.round_index)
         previous_direction = torch.as_tensor(rng.standard_normal(len(mean))).to(mean)
     centered = known.honest - mean
     step = centered.T @ (centered @ previous_direction)
     # Equal clients differ in no direction.
-    step = step / length(step).clamp(min=torch.finfo(step.dtype).tiny)
+    step = step / l2_norm(step).clamp(min=torch.finfo(step.dtype).tiny)
     direction = t * state.direction + step
-    norm = length(direction).clamp(min=torch.finfo(step.dtype).tiny)
+    norm = l2_norm(direction).clamp(min=torch.finfo(step.dtype).tiny)
     return state._replace(mean=mean, direction=direction / norm)

@@ -67,7 +67,7 @@ class StoredClock(RealClock):
     is_too_short: bool = field(default=False, repr=False, compare=False)
 
 
-def is_live(clock: Clock) -> bool:
+def has_live_arrivals(clock: Clock) -> bool:
     """Return whether the sites decide the order of arrivals during the run."""
     return type(clock) is RealClock
 
@@ -89,10 +89,10 @@ def read_arrivals(path: str | Path) -> Clock:
         raise FileNotFoundError(f"no file {file}; only a run with runtime.arrivals=real writes it")
     events = parse_events(read_text(file), file)
     digest = sha256(format_events(events).encode()).hexdigest()[:16]
-    return StoredClock(digest=digest, events=tuple(events), sizes=_read_sizes(file.parent))
+    return StoredClock(digest=digest, events=tuple(events), sizes=_read_client_sizes(file.parent))
 
 
-def _read_sizes(folder: Path) -> tuple[float | None, ...]:
+def _read_client_sizes(folder: Path) -> tuple[float | None, ...]:
     """Read each client's number of examples from a run's summary; () without a summary."""
     file = folder / SUMMARY
     with explain_parse_errors(file, "the summary of a run"):

@@ -17,7 +17,7 @@ from fedlocal._compat.member_clashes import allow_clashing_fields
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.rng import Purpose, derive_client_keys, generator
+from fedlocal.vectors.rng import Purpose, create_generator, derive_client_keys
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class ShiftedExponential(Law):
             )
 
     def steps(self, count: int, client: int, round_index: int, seed: int) -> FloatArray:
-        rng = generator(seed, Purpose.COMPUTE, client, round_index)
+        rng = create_generator(seed, Purpose.COMPUTE, client, round_index)
         return self.shift + (1 - self.shift) * rng.exponential(size=count)
 
 
@@ -101,11 +101,11 @@ class Pareto(Law):
         check_number("clock.law.shape", self.shape, advice, above=1)
 
     def steps(self, count: int, client: int, round_index: int, seed: int) -> FloatArray:
-        rng = generator(seed, Purpose.COMPUTE, client, round_index)
+        rng = create_generator(seed, Purpose.COMPUTE, client, round_index)
         return (1 - 1 / self.shape) * (1 + rng.pareto(self.shape, size=count))
 
 
-NAMED = {"constant": Constant(), "exponential": ShiftedExponential(0.0)}
+LAWS_BY_NAME = {"constant": Constant(), "exponential": ShiftedExponential(0.0)}
 
 
 @dataclass(frozen=True)
@@ -143,9 +143,9 @@ class Clock:
 
     def __post_init__(self) -> None:
         """Raise ValueError for an unknown law or negative times."""
-        if not isinstance(self.law, Law) and self.law not in NAMED:
+        if not isinstance(self.law, Law) and self.law not in LAWS_BY_NAME:
             raise ValueError(
-                f"clock.law must be {' or '.join(NAMED)}, got {self.law!r}; clock=pareto,"
+                f"clock.law must be {' or '.join(LAWS_BY_NAME)}, got {self.law!r}; clock=pareto,"
                 " clock=shifted_exponential and clock=trace select distributions that have"
                 " parameters"
             )
@@ -185,9 +185,9 @@ class Clock:
         clients = np.arange(len(examples))
         if per_example is None and (not batch_size or (examples <= batch_size).all()):
             return self
-        seconds = _of(self.seconds_per_step, clients)
+        seconds = _get_client_values(self.seconds_per_step, clients)
         if per_example is not None:
-            seconds = seconds + _of(per_example, clients) * examples
+            seconds = seconds + _get_client_values(per_example, clients) * examples
         elif batch_size:
             seconds = seconds * np.maximum(1, examples / batch_size)
         # An array, as a list of many clients would be converted in every round.
@@ -257,12 +257,14 @@ class Clock:
         bandwidth = self.bandwidth_bytes
         if isinstance(latency, float) and isinstance(bandwidth, float):
             return latency + nbytes / np.float64(bandwidth)
-        return _of(latency, clients) + nbytes / _of(bandwidth, clients)
+        return _get_client_values(latency, clients) + nbytes / _get_client_values(
+            bandwidth, clients
+        )
 
     @property
     def _law(self) -> Law:
         """The distribution of step times, with a name resolved to its `Law`."""
-        return self.law if isinstance(self.law, Law) else NAMED[self.law]
+        return self.law if isinstance(self.law, Law) else LAWS_BY_NAME[self.law]
 
     def _draw_step_times(
         self, clients: IntArray, counts: IntArray, round_index: int, seed: int
@@ -282,12 +284,12 @@ class Clock:
                 " not record it"
             )
         if self.spread == 0:
-            return _of(self.seconds_per_step, clients)
+            return _get_client_values(self.seconds_per_step, clients)
         # Keys that no generator of a round uses.
         keys = derive_client_keys(seed, Purpose.COMPUTE, clients, 0)
         uniforms = ((keys >> np.uint64(12)) + 0.5) / 2.0**52
         normals = np.array([NormalDist().inv_cdf(uniform) for uniform in uniforms.tolist()])
-        return _of(self.seconds_per_step, clients) * np.exp(self.spread * normals)
+        return _get_client_values(self.seconds_per_step, clients) * np.exp(self.spread * normals)
 
 
 def combined_seconds(travel: FloatArray, compute: FloatArray, overlapped: bool) -> FloatArray:
@@ -295,7 +297,7 @@ def combined_seconds(travel: FloatArray, compute: FloatArray, overlapped: bool) 
     return np.maximum(travel, compute) if overlapped else travel + compute
 
 
-def _of(values: float | Sequence[float], clients: IntArray) -> FloatArray:
+def _get_client_values(values: float | Sequence[float], clients: IntArray) -> FloatArray:
     """Return each client's value, [S], from one number or a list that repeats cyclically."""
     array = np.array(values, dtype=np.float64, ndmin=1)
     return array[clients.astype(np.int64) % len(array)]

@@ -16,7 +16,7 @@ from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import explain_parse_errors, read_json
 
 # The keys of the file besides its format.
-_TYPES = {
+_FIELD_TYPES = {
     "runtime": str,
     "processes": int,
     "model": str,
@@ -130,7 +130,7 @@ class FittedClock(Clock):
 
 def write_clock(clock: FittedClock, path: Path) -> None:
     """Write a fitted clock as the JSON file that `read_clock` reads."""
-    entries = {"format": FORMAT} | {key: getattr(clock, key) for key in _TYPES}
+    entries = {"format": FORMAT} | {key: getattr(clock, key) for key in _FIELD_TYPES}
     write_atomically(path, json.dumps(entries, indent=2) + "\n")
 
 
@@ -154,10 +154,10 @@ def read_clock(path: str | Path, bandwidth_bytes: float | None = None) -> Fitted
         if not _has_type(number := entries.pop("format", FORMAT), int):
             raise ValueError(f"format is {number!r}")
         check_format(file, number)
-        for key, kind in _TYPES.items():
+        for key, kind in _FIELD_TYPES.items():
             if not _has_type(entries.get(key), kind):
                 raise ValueError(f"{key} is {repr(entries[key]) if key in entries else 'missing'}")
-        if unknown := entries.keys() - _TYPES.keys():
+        if unknown := entries.keys() - _FIELD_TYPES.keys():
             raise ValueError(f"the key {min(unknown)} is unknown")
         clock = FittedClock(**entries)
     return clock if bandwidth_bytes is None else replace(clock, bandwidth_bytes=bandwidth_bytes)

@@ -9,7 +9,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from fedlocal._compat.package_shadowing import HOME
+from fedlocal._compat.package_shadowing import INSTALL_ROOT
 from fedlocal.slots import Timing
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
@@ -38,4 +38,4 @@ def _is_aggregation_blocking(strategy: Strategy) -> bool:
     if (waits := Hooks(strategy).waits) is not None:
         return waits
     file = Path(getattr(sys.modules[type(strategy.mixing).__module__], "__file__", None) or "")
-    return any(HOME / package in file.parents for package in ("fedlocal", "strategies"))
+    return any(INSTALL_ROOT / package in file.parents for package in ("fedlocal", "strategies"))

@@ -9,7 +9,7 @@ from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.utils.arrays import FloatArray, IntArray
 
 # Key of the workload in a run's summary.
-WORKLOAD = "workload"
+WORKLOAD_KEY = "workload"
 # The runtimes that a clock can be fitted to, with the names of their processes.
 PROCESS_NAMES = {"distributed": "ranks", "deployed": "sites"}
 
@@ -78,7 +78,7 @@ class RoundLoad(NamedTuple):
 
 def read_workload(summary: dict[str, Any]) -> Workload:
     """Return the workload in a run's summary; raise ValueError with the reason if it has none."""
-    entry = summary.get(WORKLOAD)
+    entry = summary.get(WORKLOAD_KEY)
     if isinstance(entry, str):
         raise ValueError(entry)
     if not isinstance(entry, dict) or not entry.keys() >= {*Workload._fields}:

@@ -13,13 +13,13 @@ from torch import Tensor, nn
 
 from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.objective import Objective
-from fedlocal.objective.accuracy import Count
+from fedlocal.objective.accuracy import AccuracyCounts
 from fedlocal.objective.checks.alignment import align_tensors
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
 from fedlocal.objective.metrics import AUROC, Evaluated
-from fedlocal.objective.network.evaluation_state import copy_modules, training_mode
+from fedlocal.objective.network.evaluation_state import copy_modules, use_train_mode
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.inference import interpret_outputs
@@ -29,8 +29,8 @@ from fedlocal.objective.steps.target_weights import (
     is_mean_over_tokens,
 )
 from fedlocal.objective.widening import call_widened
-from fedlocal.rounds.evaluations.batching import compute_max_batch_size, cut_batches
-from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics, value_of
+from fedlocal.rounds.evaluations.batching import compute_max_batch_size, split_evaluation_batches
+from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, CustomMetrics, compute_metric
 from fedlocal.rounds.evaluations.scoring import (
     ClientScore,
     Examples,
@@ -48,8 +48,8 @@ from fedlocal.vectors.trees import leaves, tree_map
 
 Loss = Callable[..., Tensor]
 # The output and the targets of a batch, as the loss gets them.
-Pair = tuple[Tensor, Tensor]
-_FLATTENED = "gets one row for each target instead of one for each example"
+OutputAndTargets = tuple[Tensor, Tensor]
+_FLATTENING_EFFECT = "gets one row for each target instead of one for each example"
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class BatchScorer:
     task: Task
     loss: Loss
     decision: Decision
-    metrics: OwnMetrics
+    metrics: CustomMetrics
     place: str
     is_pooled: bool = False
 
@@ -91,15 +91,15 @@ class BatchScorer:
         _, first_targets = first
         return score._replace(values=add_perplexity(score.values, self.loss, first_targets))
 
-    def _interpret_outputs(self, pair: Pair) -> Evaluated:
+    def _interpret_outputs(self, pair: OutputAndTargets) -> Evaluated:
         """Combine a batch's outputs and targets with the rule that derives predictions."""
         return interpret_outputs(self.decision, self.loss, *pair)
 
-    def _compute_loss(self, pair: Pair) -> Tensor:
+    def _compute_loss(self, pair: OutputAndTargets) -> Tensor:
         output, targets = pair
         return call_widened(self.loss, output, targets.clone())
 
-    def _needs_accumulation(self, first_batch: Pair, num_batches: int) -> bool:
+    def _needs_accumulation(self, first_batch: OutputAndTargets, num_batches: int) -> bool:
         """Return whether to accumulate scores per batch, as all outputs may not fit in memory."""
         output, targets = first_batch
         # `forward` may have flattened the sequences.
@@ -112,11 +112,11 @@ class BatchScorer:
         is_plain = is_mean_over_tokens(self.loss, targets) and not self.metrics.metrics
         return is_plain or num_batches > compute_max_batch_size(output.numel())
 
-    def _score_in_parts(self, pairs: Iterable[Pair]) -> ClientScore:
+    def _score_in_parts(self, pairs: Iterable[OutputAndTargets]) -> ClientScore:
         """Accumulate the scores batch by batch, without holding all outputs in memory."""
         counts = MetricCounts(self.metrics.metrics.values())
 
-        def score_part(pair: Pair) -> PartScores:
+        def score_part(pair: OutputAndTargets) -> PartScores:
             part = self._interpret_outputs(pair)
             if self.metrics.metrics:
                 counts.add(part)
@@ -128,7 +128,7 @@ class BatchScorer:
             values | self.metrics.compute_all_with(counts.compute, self.place), count
         )
 
-    def _score_together(self, pairs: list[Pair]) -> ClientScore:
+    def _score_together(self, pairs: list[OutputAndTargets]) -> ClientScore:
         """Concatenate the outputs and targets of all batches, and score them at once."""
         if len({(output.shape[1:], targets.shape[1:]) for output, targets in pairs}) > 1:
             return self._score_unequal_batches(pairs)
@@ -141,7 +141,7 @@ class BatchScorer:
         states = self.metrics.compute_states(whole) if self.is_pooled else {}
         return build_client_score(add_r2(scores, whole), count, **states)
 
-    def _score_unequal_batches(self, pairs: list[Pair]) -> ClientScore:
+    def _score_unequal_batches(self, pairs: list[OutputAndTargets]) -> ClientScore:
         """Score batches of unequal shapes; a metric that ignores padding gets whole examples."""
         parts = [*map(self._interpret_outputs, pairs)]
         batches = UnequalBatches(parts)
@@ -151,7 +151,7 @@ class BatchScorer:
         )
         scores = add_r2(scores, flat)
         if scores.get("r2") is not None:
-            self.metrics.warn_of_unequal_batches("r2", _FLATTENED)
+            self.metrics.warn_of_unequal_batches("r2", _FLATTENING_EFFECT)
         states = {}
         for name in self.metrics:
             joined = self._join_for_metric(name, batches)
@@ -168,12 +168,12 @@ class BatchScorer:
         is_per_target = type(metric) is AUROC or can_compute_from_counts([metric])
         if (has_classes and is_per_target) or not flat.is_defined:
             return flat
-        if (padded := batches.pad_if_invariant(partial(value_of, metric))) is not None:
+        if (padded := batches.pad_if_invariant(partial(compute_metric, metric))) is not None:
             return padded
-        self.metrics.warn_of_unequal_batches(name, _FLATTENED)
+        self.metrics.warn_of_unequal_batches(name, _FLATTENING_EFFECT)
         return flat
 
-    def _join_losses(self, pairs: list[Pair], parts: list[Evaluated]) -> Tensor:
+    def _join_losses(self, pairs: list[OutputAndTargets], parts: list[Evaluated]) -> Tensor:
         """Return the loss of the whole set if possible, or else its mean over the batches."""
         if has_known_weights(self.loss) and getattr(self.loss, "reduction", "mean") == "mean":
             weights = [sum_target_weights(self.loss, targets) for _, targets in pairs]
@@ -205,7 +205,7 @@ def score_task(
     examples: Examples,
     batch_size: int,
     seed: int,
-    metrics: OwnMetrics = NO_METRICS,
+    metrics: CustomMetrics = NO_METRICS,
     place: str = "",
     is_pooled: bool = False,
 ) -> ClientScore:
@@ -228,7 +228,9 @@ def score_task(
     if not all(bool(one.isfinite().all()) for one in leaves((x, parts.personal))):
         return ClientScore(dict.fromkeys(("loss", *metrics), nan) | {"accuracy": None}, {})
     model = build_model(objective, x, parts)
-    batches = cut_batches(objective.task, to_example_set(objective, examples), batch_size)
+    batches = split_evaluation_batches(
+        objective.task, to_example_set(objective, examples), batch_size
+    )
     scorer = BatchScorer(
         task=objective.task,
         loss=objective.loss,
@@ -248,7 +250,7 @@ def score_task(
 def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
     """Build a model in eval mode from copies of x [P] and `parts`; frozen weights are shared."""
     model = copy_modules(objective.evaluated)
-    with training_mode(model):
+    with use_train_mode(model):
         named = objective.layout.tensors_by_name(*tree_map(torch.clone, (x, parts)))
         ModelTensors(model).assign(align_tensors(objective.model, named))
     return model
@@ -259,7 +261,7 @@ def to_example_set(objective: Objective, examples: Examples) -> ExampleSet:
     return ExampleSet(Source(*examples, objective.scale), np.arange(len(examples.x)))
 
 
-def build_client_score(scores: Scores, count: Count, /, **states: Any) -> ClientScore:
+def build_client_score(scores: Scores, count: AccuracyCounts, /, **states: Any) -> ClientScore:
     """Bundle scores with the metrics' states; `count` is stored as the state of the accuracy."""
     if count.counted:
         states["accuracy"] = count._asdict()

@@ -12,15 +12,15 @@ from torch import Tensor
 
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
-from fedlocal.objective.checks.tolerances import differ_by_rounding
+from fedlocal.objective.checks.tolerances import are_within_rounding
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.scoring.metric_counts import can_compute_from_counts
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
 from fedlocal.rounds.evaluations.batching import compute_max_batch_size
-from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
-from fedlocal.rounds.evaluations.model_outputs import compute_batch, create_evaluation_key
+from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
+from fedlocal.rounds.evaluations.model_outputs import compute_batch_output, create_evaluation_key
 
 
 def has_perplexity(objective: Objective) -> bool:
@@ -38,7 +38,7 @@ def is_token_likelihood(loss: Any, y: Tensor) -> bool:
     return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)
 
 
-def can_be_summed(objective: Objective, metrics: OwnMetrics) -> bool:
+def can_accumulate_scores(objective: Objective, metrics: CustomMetrics) -> bool:
     """Return whether the loss and metrics of a set can be accumulated over batches.
 
     Class weights and metrics are summed only in runs on token windows, whose sets may be huge.
@@ -54,18 +54,18 @@ def can_be_summed(objective: Objective, metrics: OwnMetrics) -> bool:
     return are_windows and is_mean and can_compute_from_counts(metrics.metrics.values())
 
 
-@comparable()
-def part_size(
+@use_full_precision()
+def choose_part_size(
     objective: Objective,
     x: Tensor,
     parts: LocalParts,
     inputs: Tensor,
     batch_size: int,
-    metrics: OwnMetrics,
+    metrics: CustomMetrics,
 ) -> int | None:
     """Return how many examples to score at a time, so that their outputs fit in memory.
 
-    The loss and the metrics must satisfy `can_be_summed`. None means that the set is scored whole.
+    The loss and the metrics must satisfy `can_accumulate_scores`. None means that the set is scored whole.
 
     Args:
         objective: Model and loss.
@@ -78,7 +78,7 @@ def part_size(
     if len(inputs) < 2:
         return None
     key = create_evaluation_key(objective, seed=0, like=x)
-    first_output = compute_batch(objective, x, parts, inputs[:1], key=key)
+    first_output = compute_batch_output(objective, x, parts, inputs[:1], key=key)
     size = compute_max_batch_size(first_output.numel())
     if len(inputs) <= size or first_output.dim() <= objective.y.dim():
         return None
@@ -91,7 +91,7 @@ def part_size(
         return size
     # A model's output may depend on the batch size, and this may change during a run.
     compute = partial(objective.output, x, parts, inputs[: max(size, 2)], ())
-    if first_output.isfinite().any() and not differ_by_rounding(
+    if first_output.isfinite().any() and not are_within_rounding(
         [first_output], [compute()[:1]], compute
     ):
         return None

@@ -1,12 +1,12 @@
 """Split an evaluation set into batches, for a `Strategy` or a `fedlocal.Method`.
 
 A `DataLoader` keeps its batches. Other sets are cut into batches of at most `evaluate.batch_size`
-examples and `NUMBERS` logits, unless the model's outputs depend on their batch.
+examples and `MAX_OUTPUT_ELEMENTS` logits, unless the model's outputs depend on their batch.
 """
 
 from weakref import WeakSet
 
-from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, split_rows
+from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, split_evaluation_rows
 from fedlocal.objective.network.forward import Task
 from fedlocal.utils.run_warnings import get_logger
 
@@ -14,28 +14,28 @@ log = get_logger(__name__)
 
 DEFAULT_BATCH_SIZE = 500
 # Maximum number of output elements per batch, unless a single example has more.
-NUMBERS = 1 << 24
+MAX_OUTPUT_ELEMENTS = 1 << 24
 
 _warned = WeakSet[object]()
 
 
 def compute_max_batch_size(logits: int) -> int:
     """Return how many examples with this number of logits each fit into one batch."""
-    return max(1, NUMBERS // max(1, logits))
+    return max(1, MAX_OUTPUT_ELEMENTS // max(1, logits))
 
 
-def cut_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBatches:
+def split_evaluation_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBatches:
     """Split examples into evaluation batches, limited by `batch_size` and the outputs' size."""
     size = min(batch_size, compute_max_batch_size(task.logit_count))
     batches = OrderedBatches(examples, size, task.is_rowwise)
     if not task.is_rowwise:
-        requested_batches = split_rows(examples.source.x, examples.rows, batch_size)
+        requested_batches = split_evaluation_rows(examples.source.x, examples.rows, batch_size)
         if len(requested_batches) > len(batches):
-            warn_of_whole_set(task, batch_size)
+            warn_of_ignored_batch_size(task, batch_size)
     return batches
 
 
-def warn_of_whole_set(owner: object, batch_size: int) -> None:
+def warn_of_ignored_batch_size(owner: object, batch_size: int) -> None:
     """Warn that a set is evaluated as one batch, which exceeds the user's `batch_size`.
 
     The warning appears once for each `owner`, which is the task or the objective of a run.

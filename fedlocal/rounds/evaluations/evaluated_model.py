@@ -10,19 +10,19 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.choice import choose_best_models
-from fedlocal.rounds.ranks.group import Ranks, SpansRanks
-from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState, broadcast_rows
+from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
+from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState, select_global_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion, Strategy, Timing
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
-from fedlocal.vectors.running_sums import is_large, split_row_indices
+from fedlocal.vectors.running_sums import is_too_large_to_stack, split_row_indices
 from fedlocal.vectors.shared_rows import SharedRows
-from fedlocal.vectors.stacking import summed
+from fedlocal.vectors.stacking import accumulate_rows
 from fedlocal.vectors.trees import Tree, is_absent, is_present, take, tree_map
 
 
-def consensus(sim: Simulation, state: RunState) -> Tensor:
+def compute_consensus_model(sim: Simulation, state: RunState) -> Tensor:
     """Return the consensus model [P]: the single model that represents the run in evaluations.
 
     This is the aggregation rule's output model, if the rule defines one; otherwise the shared
@@ -33,15 +33,15 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
         return output_model
     if not can_client_models_differ(sim, state):
         return state.server.anchor[0]
-    if isinstance(sim.population, SpansRanks) and has_per_client_models(sim):
+    if isinstance(sim.population, DistributedPopulation) and has_per_client_models(sim):
         return _average_over_ranks(sim, state, sim.population.ranks)
     honest = sim.honest
     size = len(sim.start)
-    if not is_large(len(honest), size):
-        return select_honest_rows(sim, client_models(sim, state)).mean(0)
-    models = lazy_client_models(sim, state)
+    if not is_too_large_to_stack(len(honest), size):
+        return select_honest_rows(sim, compute_client_models(sim, state)).mean(0)
+    models = compute_client_models_lazily(sim, state)
     parts = ((rows, models[honest[rows]]) for rows in split_row_indices(len(honest), size))
-    return summed(parts, sim.start.new_ones(len(honest))).mean(0)
+    return accumulate_rows(parts, sim.start.new_ones(len(honest))).mean(0)
 
 
 def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
@@ -62,7 +62,7 @@ def select_honest_rows(sim: Simulation, rows: Tree) -> Tree:
     return tree_map(lambda t: t[torch.from_numpy(sim.honest).to(t.device)], rows)
 
 
-def client_models(sim: Simulation, state: RunState) -> Tensor:
+def compute_client_models(sim: Simulation, state: RunState) -> Tensor:
     """Return each client's model after the last synchronization, [K, P].
 
     In an asynchronous run it is the model that each client would read next.
@@ -70,10 +70,10 @@ def client_models(sim: Simulation, state: RunState) -> Tensor:
     if sim.strategy.timing is not Timing.ASYNCHRONOUS:
         return sim.population.collect_models(sim, state)
     ids = torch.arange(len(sim.clients), device=sim.start.device)
-    return broadcast_rows(state.server.anchor, ids)
+    return select_global_models(state.server.anchor, ids)
 
 
-def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
+def compute_client_models_lazily(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     """Return each client's model, [K, P]; lazily if they are large and depend on client states."""
     strategy = sim.strategy
     count = len(sim.clients)
@@ -82,11 +82,17 @@ def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     has_all_states = (
         isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
     )
-    has_all_states = has_all_states and not isinstance(sim.population, SpansRanks)
-    if not (has_all_states and has_per_client_models(sim) and is_large(count, len(sim.start))):
-        return client_models(sim, state)
+    has_all_states = has_all_states and not isinstance(sim.population, DistributedPopulation)
+    if not (
+        has_all_states
+        and has_per_client_models(sim)
+        and is_too_large_to_stack(count, len(sim.start))
+    ):
+        return compute_client_models(sim, state)
     rows = _assign_global_models(sim, state)
-    derive_models = partial(_of_table, strategy, state.clients, state.server.anchor, rows)
+    derive_models = partial(
+        _derive_models_from_table, strategy, state.clients, state.server.anchor, rows
+    )
     return LazyRows(np.arange(count), derive_models)
 
 
@@ -108,12 +114,12 @@ def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
     )
 
 
-def _of_table(
+def _derive_models_from_table(
     strategy: Strategy, table: ClientTable, anchor: Tensor, model_indices: Tensor, ids: IntArray
 ) -> Tensor:
     """Derive the models of the clients `ids` from their stored states and the global models."""
     return derive_client_models(
-        strategy, table.take(ids), broadcast_rows(anchor, model_indices[ids])
+        strategy, table.take(ids), select_global_models(anchor, model_indices[ids])
     )
 
 
@@ -161,7 +167,7 @@ def derive_personalized_models(
 
 
 def can_client_models_differ(sim: Simulation, state: RunState) -> bool:
-    """Return whether any row of `client_models` may differ from a single broadcast model."""
+    """Return whether any row of `compute_client_models` may differ from a single broadcast model."""
     is_per_client = sim.strategy.timing is not Timing.ASYNCHRONOUS and has_per_client_models(sim)
     return len(state.server.anchor) > 1 or is_per_client
 

@@ -23,15 +23,17 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # State of a metric after one set of examples: numbers or nested lists of them, by name.
-State = dict[str, Any]
-TAKEN = ("loss", "accuracy")
+MetricState = dict[str, Any]
+RESERVED_METRIC_NAMES = ("loss", "accuracy")
 # Pattern of the warnings that torchmetrics gives when it returns 0 or 1 for an undefined value.
-UNDEFINED = ".*(meaningless|is undefined)"
-ADVICE = "a function (outputs, targets) -> number, or an object with update, compute and reset"
+UNDEFINED_WARNING_PATTERN = ".*(meaningless|is undefined)"
+ACCEPTED_METRIC_FORMS = (
+    "a function (outputs, targets) -> number, or an object with update, compute and reset"
+)
 
 
 @dataclass(frozen=True, eq=False)
-class OwnMetrics:
+class CustomMetrics:
     """The user's metrics by name, each computed on a whole set of examples.
 
     Attributes:
@@ -57,12 +59,16 @@ class OwnMetrics:
         if not isinstance(self.metrics, Mapping):
             raise ValueError(f"metrics must be a dict of metrics by name, got {self.metrics!r}")
         for name, metric in self.metrics.items():
-            if not str(name).isidentifier() or name in TAKEN or str(name).startswith("tuned_"):
+            if (
+                not str(name).isidentifier()
+                or name in RESERVED_METRIC_NAMES
+                or str(name).startswith("tuned_")
+            ):
                 raise ValueError(
                     f"metrics: the name {name!r} cannot be used; use letters, digits and"
-                    f" underscores, none of {', '.join(TAKEN)}, and no tuned_ at the start"
+                    f" underscores, none of {', '.join(RESERVED_METRIC_NAMES)}, and no tuned_ at the start"
                 )
-            _check(name, metric)
+            _check_metric(name, metric)
             if isinstance(metric, ModelMetric):
                 self.model_metrics[name] = metric
         # Copy the metrics, so that the caller's stateful objects stay unchanged.
@@ -91,11 +97,11 @@ class OwnMetrics:
         Raises:
             ValueError: A metric fails and `strict` is set.
         """
-        return self.compute_all_with(lambda metric: value_of(metric, evaluated), place)
+        return self.compute_all_with(lambda metric: compute_metric(metric, evaluated), place)
 
     def compute_one(self, name: str, evaluated: Evaluated, place: str) -> float | None:
         """Compute one metric on a set; None if it fails. `place` names the set in messages."""
-        return self._try_compute(name, lambda metric: value_of(metric, evaluated), place)
+        return self._try_compute(name, lambda metric: compute_metric(metric, evaluated), place)
 
     def warn_of_unequal_batches(self, name: str, effect: str) -> None:
         """Warn once per run that the score `name` may depend on the evaluation batches.
@@ -126,7 +132,9 @@ class OwnMetrics:
         """Names of the metrics with a state, which may be summed over clients."""
         return [name for name in self if _has_state(self.metrics[name])]
 
-    def compute_states(self, evaluated: Evaluated, only: str | None = None) -> dict[str, State]:
+    def compute_states(
+        self, evaluated: Evaluated, only: str | None = None
+    ) -> dict[str, MetricState]:
         """Compute the state of each metric whose states can be summed over sets of examples.
 
         A state is {} if the model has no prediction for an example. `only` selects one metric.
@@ -140,11 +148,11 @@ class OwnMetrics:
             # A metric without a value may have a state: a client has too few examples for it.
             with suppress(Exception):
                 if self._is_summable(name, metric, evaluated.outputs, evaluated.targets):
-                    state = _state(metric, evaluated.outputs, evaluated.targets)
+                    state = _compute_metric_state(metric, evaluated.outputs, evaluated.targets)
                     states[name] = {key: value.tolist() for key, value in state.items()}
         return states
 
-    def compute_from_states(self, name: str, states: Sequence[State]) -> float | None:
+    def compute_from_states(self, name: str, states: Sequence[MetricState]) -> float | None:
         """Compute a metric from the sum of its states over several sets; None without any."""
         if not states:
             return None
@@ -170,10 +178,10 @@ class OwnMetrics:
             targets = torch.cat([targets, targets])
         half = len(targets) // 2
         halves = [
-            _state(metric, outputs[part], targets[part])
+            _compute_metric_state(metric, outputs[part], targets[part])
             for part in (slice(half), slice(half, None))
         ]
-        is_additive = _is_state_additive(_state(metric, outputs, targets), halves)
+        is_additive = _is_state_additive(_compute_metric_state(metric, outputs, targets), halves)
         if not is_additive:
             log.warning(
                 "the metric %s cannot be summed over clients; client_%s_pooled stays empty",
@@ -204,10 +212,10 @@ class OwnMetrics:
             log.warning("%s; its cells stay empty where it fails", reason)
 
 
-NO_METRICS = OwnMetrics()
+NO_METRICS = CustomMetrics()
 
 
-def value_of(metric: Any, evaluated: Evaluated) -> float:
+def compute_metric(metric: Any, evaluated: Evaluated) -> float:
     """Compute one metric on a whole set; NaN where the model has no prediction for an example.
 
     Raises:
@@ -221,16 +229,16 @@ def value_of(metric: Any, evaluated: Evaluated) -> float:
     # Copies: a function may write to what it is given.
     outputs = evaluated.outputs.clone()
     targets = evaluated.targets.clone()
-    function = partial(_by_update, metric) if _has_state(metric) else metric
+    function = partial(_compute_stateful_metric, metric) if _has_state(metric) else metric
     result = call_widened(function, outputs, targets)
     # Regression outputs may have diverged although none is NaN.
     defined = evaluated.rule is not None or evaluated.outputs.isfinite().all()
-    if isnan(value := convert_number(result)) and defined:
+    if isnan(value := convert_metric_result(result)) and defined:
         raise Undefined("it returned nan")
     return value
 
 
-def convert_number(result: Any) -> float:
+def convert_metric_result(result: Any) -> float:
     """Return the result of a metric as a float; raise TypeError unless it is one number."""
     if isinstance(result, Tensor) and result.numel() != 1:
         raise TypeError(f"it returned a tensor {list(result.shape)}, and one number is needed")
@@ -239,12 +247,12 @@ def convert_number(result: Any) -> float:
     return float(result)
 
 
-def _by_update(metric: Any, outputs: Tensor, targets: Tensor) -> Any:
+def _compute_stateful_metric(metric: Any, outputs: Tensor, targets: Tensor) -> Any:
     """Compute a stateful metric on one set by calling `reset`, `update` and `compute`."""
     if hasattr(metric, "to"):
         metric = metric.to(outputs.device)
     with _suppress_warnings():
-        warnings.filterwarnings("error", UNDEFINED, UserWarning)
+        warnings.filterwarnings("error", UNDEFINED_WARNING_PATTERN, UserWarning)
         try:
             metric.reset()
             metric.update(outputs, targets)
@@ -261,7 +269,7 @@ def _suppress_warnings() -> Iterator[None]:
         yield
 
 
-def _state(metric: Any, outputs: Tensor, targets: Tensor) -> dict[str, Any]:
+def _compute_metric_state(metric: Any, outputs: Tensor, targets: Tensor) -> dict[str, Any]:
     """Return the state of a metric after one set; {} where it has none that can be read."""
     with _suppress_warnings():
         metric.reset()
@@ -285,7 +293,7 @@ def _has_state(metric: Any) -> bool:
     return all(callable(getattr(metric, part, None)) for part in ("update", "compute", "reset"))
 
 
-def _check(name: str, metric: Any) -> None:
+def _check_metric(name: str, metric: Any) -> None:
     """Raise ValueError unless the metric is a metric object or takes two arguments."""
     if isinstance(metric, type):
         raise ValueError(
@@ -294,11 +302,15 @@ def _check(name: str, metric: Any) -> None:
     if isinstance(metric, Metric) or _has_state(metric):
         return
     if not callable(metric):
-        raise ValueError(f"metrics: {name} is {metric!r}; it must be {ADVICE}")
+        raise ValueError(f"metrics: {name} is {metric!r}; it must be {ACCEPTED_METRIC_FORMS}")
     try:
         signature(metric).bind(nan, nan)
     except TypeError as error:
-        form = "a function (model, batches)" if isinstance(metric, ModelMetric) else ADVICE
+        form = (
+            "a function (model, batches)"
+            if isinstance(metric, ModelMetric)
+            else ACCEPTED_METRIC_FORMS
+        )
         raise ValueError(
             f"metrics: {name} must be {form}; calling it with two arguments failed: {error}"
         ) from error

@@ -13,7 +13,7 @@ from fedlocal.slots.coupled_decay import sum_coupled_decay
 from fedlocal.vectors.trees import leaves
 
 # Numbers that are squared at once, so that a large model is not copied.
-_BLOCK = 2**22
+_BLOCK_SIZE = 2**22
 
 
 def has_objective_column(sim: Simulation) -> bool:
@@ -21,7 +21,7 @@ def has_objective_column(sim: Simulation) -> bool:
 
     It does if there is an L2 term, and no extension has a column of that name.
     """
-    if not sim.once(_sum_coefficients):
+    if not sim.once(_sum_l2_coefficients):
         return False
     return not any(TRAIN_OBJECTIVE in extension.columns(sim) for extension in sim.extensions)
 
@@ -33,15 +33,15 @@ def compute_l2_term(sim: Simulation, x: Tensor, parts: LocalParts) -> float:
     # The shared vector may hold class prototypes or base layers, which no step decays.
     if not isinstance(sim.objective.in_context, NearClassMeans):
         trained += [tensor for name, tensor in spec.named(x).items() if name not in spec.held]
-    return sim.once(_sum_coefficients) / 2 * sum_squares(trained)
+    return sim.once(_sum_l2_coefficients) / 2 * sum_squares(trained)
 
 
 def sum_squares(tensors: Iterable[Tensor]) -> float:
     """Return the squared norm of all entries, computed in at least float32."""
-    blocks = (block for tensor in tensors for block in tensor.detach().flatten().split(_BLOCK))
+    blocks = (block for tensor in tensors for block in tensor.detach().flatten().split(_BLOCK_SIZE))
     return float(sum(widen_to_float32(block).abs().square().sum() for block in blocks))
 
 
-def _sum_coefficients(sim: Simulation) -> float:
+def _sum_l2_coefficients(sim: Simulation) -> float:
     """Return `model.l2` plus all weight decay that is added to the gradients."""
     return float(sim.objective.l2 + sum_coupled_decay(sim.strategy))

@@ -5,22 +5,22 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.lazy.sources import has_own_batches
+from fedlocal.data.lazy.sources import is_batched_per_dataset
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
-from fedlocal.objective.network.evaluation_state import training_mode
+from fedlocal.objective.network.evaluation_state import use_train_mode
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import (
     compute_checksums,
+    copy_sharing_frozen,
     find_changed_parameter,
-    share_frozen,
     unshare_frozen,
 )
 from fedlocal.rounds.evaluations.batch_scores import to_example_set
-from fedlocal.rounds.evaluations.batching import cut_batches
+from fedlocal.rounds.evaluations.batching import split_evaluation_batches
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
-from fedlocal.rounds.evaluations.model_outputs import outputs
+from fedlocal.rounds.evaluations.model_outputs import compute_model_outputs
 from fedlocal.rounds.evaluations.scoring import Examples, Scores
 from fedlocal.rounds.simulation import Simulation
 
@@ -43,7 +43,7 @@ def score_model_copies(
     size = sim.evaluate.batch_size
     # The default scores have warned of a set that is scored whole.
     size = size if task.is_rowwise else len(examples.x)
-    batches = cut_batches(task, to_example_set(objective, examples), size)
+    batches = split_evaluation_batches(task, to_example_set(objective, examples), size)
     load = partial(_copy_model, objective, x, parts)
     checksums = compute_checksums(objective.evaluated)
     scores = compute_model_metrics(
@@ -58,21 +58,23 @@ def score_model_copies(
 
 
 def _build_pair_task(objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor) -> Task:
-    """Build the `Task` that `cut_batches` needs for a model of plain pairs (x, y)."""
-    if not objective.separable or has_own_batches(inputs):
+    """Build the `Task` that `split_evaluation_batches` needs for a model of plain pairs (x, y)."""
+    if not objective.separable or is_batched_per_dataset(inputs):
         return Task(is_rowwise=objective.separable)
-    return Task(logit_count=outputs(objective, x, parts, inputs[:1], batch_size=1).numel())
+    return Task(
+        logit_count=compute_model_outputs(objective, x, parts, inputs[:1], batch_size=1).numel()
+    )
 
 
 def _copy_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
     """Build a model that a metric may modify, from copies of x [P] and `parts`."""
-    model = share_frozen(objective.evaluated)
+    model = copy_sharing_frozen(objective.evaluated)
     unshare_frozen(model, objective.evaluated)
     parameters = dict(model.named_parameters())
     tensors = {
         name: nn.Parameter(value.clone()) if name in parameters else value.clone()
         for name, value in objective.layout.tensors_by_name(x, parts).items()
     }
-    with training_mode(model):
+    with use_train_mode(model):
         ModelTensors(model).assign(tensors)
     return model

@@ -10,13 +10,13 @@ from torch import nn
 
 from fedlocal.objective.metrics import Undefined
 from fedlocal.objective.randomness.seeded_random import seed_generators
-from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics, convert_number
+from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics, convert_metric_result
 from fedlocal.rounds.evaluations.scoring import Scores
 from fedlocal.vectors.global_rng import seed_globals
 
 
 def compute_model_metrics(
-    metrics: OwnMetrics,
+    metrics: CustomMetrics,
     load: Callable[[], nn.Module],
     batches: Iterable[Any],
     seed: int,
@@ -46,7 +46,7 @@ def compute_model_metrics(
 
 
 def _run_model_metric(
-    metrics: OwnMetrics,
+    metrics: CustomMetrics,
     name: str,
     model: nn.Module,
     batches: Iterable[Any],
@@ -80,7 +80,7 @@ def _name_scores(name: str, result: Any, used_names: Collection[str]) -> Scores:
     {'rank_ndcg_10': 0.5}
     """
     if not isinstance(result, Mapping):
-        return {name: convert_number(result)}
+        return {name: convert_metric_result(result)}
     if not result:
         raise Undefined("it returned an empty dict")
     scores: Scores = {}
@@ -91,7 +91,7 @@ def _name_scores(name: str, result: Any, used_names: Collection[str]) -> Scores:
                 f"its key {key!r} cannot have the name {score_name}; choose another key"
             )
         try:
-            scores[score_name] = None if value is None else convert_number(value)
+            scores[score_name] = None if value is None else convert_metric_result(value)
         except TypeError as error:
             raise TypeError(f"its key {key!r} is no number; leave that key out") from error
     return scores

@@ -12,15 +12,15 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from fedlocal.data.lazy.sources import has_own_batches, split_rows
+from fedlocal.data.lazy.sources import is_batched_per_dataset, split_evaluation_rows
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.rowwise_check import ROWWISE_SUBJECT, SMALL_BATCH, restore_batch_axis
-from fedlocal.objective.checks.tolerances import are_close, differ_by_rounding
+from fedlocal.objective.checks.tolerances import are_close, are_within_rounding
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.network.evaluation_state import has_only_known_code
-from fedlocal.objective.network.frozen import share_frozen
-from fedlocal.objective.precision import comparable
-from fedlocal.rounds.evaluations.batching import warn_of_whole_set
+from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
+from fedlocal.objective.network.frozen import copy_sharing_frozen
+from fedlocal.objective.precision import use_full_precision
+from fedlocal.rounds.evaluations.batching import warn_of_ignored_batch_size
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.run_warnings import get_logger, log_once
 from fedlocal.utils.threads import run_in_threads
@@ -30,10 +30,10 @@ log = get_logger(__name__)
 
 # Images per batch and core in channels-last format; larger batches overflow the core's caches.
 # Convolutions and pooling are twice as fast in this format as in channels-first.
-PICTURES = 128
+IMAGES_PER_BATCH = 128
 
 
-def outputs(
+def compute_model_outputs(
     objective: Objective,
     x: Tensor,
     other_parts: LocalParts,
@@ -45,17 +45,19 @@ def outputs(
 
     The model has the shared parameters x [P], and the personal parameters and buffers
     `other_parts`. A `DataLoader` keeps its batches, and a model whose outputs depend on their batch
-    gets the whole set; see `split_rows`. All outputs are NaN if a parameter is not finite.
+    gets the whole set; see `split_evaluation_rows`. All outputs are NaN if a parameter is not finite.
     """
     key = create_evaluation_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
-        sample_output = compute_batch(objective, x, other_parts, inputs[:2], key)
+        sample_output = compute_batch_output(objective, x, other_parts, inputs[:2], key)
         return sample_output.new_full((len(inputs), *sample_output.shape[1:]), nan)
-    forward = partial(compute_batch, objective, x, other_parts, key=key)
+    forward = partial(compute_batch_output, objective, x, other_parts, key=key)
     _, is_random_in_eval = objective.random
     draws_per_batch = is_random_in_eval and objective.separable and len(inputs) > batch_size
-    if has_own_batches(inputs) or draws_per_batch:
-        batches = split_rows(inputs, np.arange(len(inputs)), batch_size, objective.separable)
+    if is_batched_per_dataset(inputs) or draws_per_batch:
+        batches = split_evaluation_rows(
+            inputs, np.arange(len(inputs)), batch_size, objective.separable
+        )
         keys = (key if is_absent(key) else key + number for number in range(len(batches)))
         return torch.cat([forward(inputs[rows], key=next(keys)) for rows in batches])
     joined = None
@@ -70,7 +72,7 @@ def outputs(
     if joined is not None:
         return joined
     if len(inputs) > batch_size:
-        warn_of_whole_set(objective, batch_size)
+        warn_of_ignored_batch_size(objective, batch_size)
     return forward(inputs)
 
 
@@ -89,17 +91,17 @@ def _try_channels_last(
     # Cores that share a batch wait for one another at every operation, and for long where other
     # programs run. So each core takes separate batches, unless the model has code of the user,
     # which may keep state.
-    cores = torch.get_num_threads() if has_only_known_code(objective.evaluated) else 1
+    cores = torch.get_num_threads() if has_only_builtin_layers(objective.evaluated) else 1
     cores_share_batches = cores < torch.get_num_threads()
-    size = batch_size if cores_share_batches else min(batch_size, PICTURES)
-    compute_batches = partial(_channels_last, objective, x, parts, cores)
+    size = batch_size if cores_share_batches else min(batch_size, IMAGES_PER_BATCH)
+    compute_batches = partial(_compute_channels_last, objective, x, parts, cores)
     # A model may depend on the layout, or fail.
     with suppress(RuntimeError):
         return _compute_in_batches(compute_batches, compute_reference, inputs, size)
     return None
 
 
-def compute_batch(
+def compute_batch_output(
     objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor, key: Tree
 ) -> Tensor:
     """Return the model's output on one batch, [n, ...]; `key` seeds a model that is random."""
@@ -146,18 +148,20 @@ def _compute_in_batches(
         return torch.cat(batch_outputs)
     if not are_close(reference[:count], batch_outputs[0][:count]):
         # A GPU may use TF32 for batches of one size and not for those of another.
-        with comparable():
+        with use_full_precision():
             first = compute_batches([inputs[:size]])[0]
-            if not differ_by_rounding([compute()[:count]], [first[:count]], compute):
+            if not are_within_rounding([compute()[:count]], [first[:count]], compute):
                 return None
     return torch.cat(batch_outputs)
 
 
-def _channels_last(
+def _compute_channels_last(
     objective: Objective, x: Tensor, parts: LocalParts, cores: int, batches: Sequence[Tensor]
 ) -> list[Tensor]:
     """Compute the outputs of batches of images in channels-last format, on `cores` threads."""
-    copies = [replace(objective, evaluated=share_frozen(objective.evaluated)) for _ in range(cores)]
+    copies = [
+        replace(objective, evaluated=copy_sharing_frozen(objective.evaluated)) for _ in range(cores)
+    ]
     batch_outputs: dict[int, Tensor] = {}
 
     def compute(core: int) -> None:

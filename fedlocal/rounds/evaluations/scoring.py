@@ -11,30 +11,35 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.sources import has_own_batches, split_rows
-from fedlocal.data.windows.lazy_windows import LazyWindows, subset_of
+from fedlocal.data.lazy.sources import is_batched_per_dataset, split_evaluation_rows
+from fedlocal.data.windows.lazy_windows import LazyWindows, select_subset
 from fedlocal.objective import Objective
-from fedlocal.objective.accuracy import Count, count_right
+from fedlocal.objective.accuracy import AccuracyCounts, count_correct
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import R2, Evaluated
 from fedlocal.objective.scoring.decision import ScoredSet
 from fedlocal.objective.scoring.inference import interpret_outputs
 from fedlocal.objective.scoring.metric_counts import MetricCounts
-from fedlocal.objective.steps.target_weights import target_weights
+from fedlocal.objective.steps.target_weights import compute_target_weights
 from fedlocal.objective.widening import call_widened
 from fedlocal.rounds.evaluations.batched_metrics import (
-    can_be_summed,
+    can_accumulate_scores,
+    choose_part_size,
     compute_perplexity,
     is_token_likelihood,
-    part_size,
 )
 from fedlocal.rounds.evaluations.batching import DEFAULT_BATCH_SIZE
-from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics, State, value_of
-from fedlocal.rounds.evaluations.model_outputs import create_evaluation_key, outputs
+from fedlocal.rounds.evaluations.extra_metrics import (
+    NO_METRICS,
+    CustomMetrics,
+    MetricState,
+    compute_metric,
+)
+from fedlocal.rounds.evaluations.model_outputs import compute_model_outputs, create_evaluation_key
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.device import to_float64
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 
 @dataclass(frozen=True)
@@ -88,14 +93,14 @@ class Evaluate:
         held = select_train_rows(self, held, seed)
         if len(held) == len(x):
             return Examples(x, y)
-        return Examples(subset_of(x, held), subset_of(y, held))
+        return Examples(select_subset(x, held), select_subset(y, held))
 
 
 def select_train_rows(evaluate: Evaluate, rows: IntArray, seed: int) -> IntArray:
     """Sample at most `evaluate.train_examples` of the clients' rows `rows`, for the train loss."""
     if not 0 < evaluate.train_examples < len(rows):
         return rows
-    rng = generator(seed, Purpose.EVALUATION)
+    rng = create_generator(seed, Purpose.EVALUATION)
     return np.sort(rng.choice(rows, evaluate.train_examples, replace=False))
 
 
@@ -119,18 +124,18 @@ class ClientScore(NamedTuple):
     """
 
     values: Scores
-    states: dict[str, State]
+    states: dict[str, MetricState]
 
 
 @torch.no_grad()
-def score(
+def score_model(
     objective: Objective,
     x: Tensor,
     parts: LocalParts,
     examples: Examples,
     batch_size: int,
     seed: int = 0,
-    metrics: OwnMetrics = NO_METRICS,
+    metrics: CustomMetrics = NO_METRICS,
     place: str = "",
 ) -> Scores:
     """Evaluate a model on a whole set of examples: loss, accuracy, `metrics`, r2 for regression.
@@ -156,8 +161,10 @@ def score(
     if accumulated:
         scores, _ = accumulated
         return scores
-    output = outputs(objective, x, parts, examples.x, batch_size=batch_size, seed=seed)
-    evaluated = evaluated_on(objective, output, examples.y)
+    output = compute_model_outputs(
+        objective, x, parts, examples.x, batch_size=batch_size, seed=seed
+    )
+    evaluated = interpret_model_outputs(objective, output, examples.y)
     scores, _ = score_outputs(objective, evaluated, metrics, place=place, seed=seed)
     return add_r2(scores, evaluated)
 
@@ -169,22 +176,22 @@ def score_in_parts(
     examples: Examples,
     batch_size: int,
     seed: int,
-    metrics: OwnMetrics = NO_METRICS,
+    metrics: CustomMetrics = NO_METRICS,
     place: str = "",
-) -> tuple[Scores, Count] | None:
+) -> tuple[Scores, AccuracyCounts] | None:
     """Evaluate a model on one part of a set at a time, to bound memory and to skip padding.
 
-    The arguments are those of `score`.
+    The arguments are those of `score_model`.
 
     Returns:
         The scores, and the counts of correct and of all predictions. None if the set need not be
         split, or if the loss or a metric needs all outputs at once.
     """
-    trimmed = [] if metrics.metrics else _trimmed(objective, examples)
+    trimmed = [] if metrics.metrics else _trim_padding(objective, examples)
     groups = trimmed or [examples]
-    is_summed = can_be_summed(objective, metrics)
+    is_summed = can_accumulate_scores(objective, metrics)
     sizes = [
-        part_size(objective, x, parts, group.x, batch_size, metrics) if is_summed else None
+        choose_part_size(objective, x, parts, group.x, batch_size, metrics) if is_summed else None
         for group in groups
     ]
     if not trimmed and sizes[0] is None:
@@ -194,8 +201,10 @@ def score_in_parts(
     def score_part(group: Examples, rows: slice) -> PartScores:
         # Each part draws other random numbers.
         part_seed = seed + (rows.start or 0)
-        output = outputs(objective, x, parts, group.x[rows], batch_size=batch_size, seed=part_seed)
-        evaluated = evaluated_on(objective, output, group.y[rows])
+        output = compute_model_outputs(
+            objective, x, parts, group.x[rows], batch_size=batch_size, seed=part_seed
+        )
+        evaluated = interpret_model_outputs(objective, output, group.y[rows])
         if metrics.metrics:
             counts.add(evaluated)
         values, count = score_outputs(objective, evaluated, NO_METRICS, place="", seed=part_seed)
@@ -219,7 +228,7 @@ class PartScores(NamedTuple):
     """
 
     values: Scores
-    accuracy: Count
+    accuracy: AccuracyCounts
     weight: float
 
 
@@ -227,26 +236,28 @@ def _slice_parts(inputs: Tensor, size: int | None) -> Iterable[slice]:
     """Return slices of `size` examples, or a `DataLoader`'s batches; one slice for None."""
     if size is None:
         return [slice(None)]
-    if has_own_batches(inputs):
-        batches = split_rows(inputs, np.arange(len(inputs)), size)
+    if is_batched_per_dataset(inputs):
+        batches = split_evaluation_rows(inputs, np.arange(len(inputs)), size)
         return (slice(int(rows[0]), int(rows[-1]) + 1) for rows in batches)
     return (slice(at, at + size) for at in range(0, len(inputs), size))
 
 
 def sum_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> float:
     """Return the denominator of a mean loss; the metrics may count other targets."""
-    return float(to_float64(target_weights(loss, targets)).sum())
+    return float(to_float64(compute_target_weights(loss, targets)).sum())
 
 
-def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
+def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, AccuracyCounts]:
     """Combine the parts of a set: return its loss and accuracy, and the accuracy's counts."""
     # A set may have millions of parts, so one number of each is kept.
     first = next(parts)
     losses = array("d")
-    total = Count(0, 0)
+    total = AccuracyCounts(0, 0)
     weight = 0.0
     for part in chain([first], parts):
-        total = Count(total.right + part.accuracy.right, total.counted + part.accuracy.counted)
+        total = AccuracyCounts(
+            total.right + part.accuracy.right, total.counted + part.accuracy.counted
+        )
         loss = part.values["loss"] or 0.0
         # Where the weights of all targets are 0, `CrossEntropy` divides by 1, and torch gives NaN.
         if part.weight or not isnan(loss):
@@ -257,7 +268,7 @@ def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
     return {"loss": mean, "accuracy": accuracy}, total
 
 
-def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
+def _trim_padding(objective: Objective, examples: Examples) -> list[Examples]:
     """Group sequences by length and trim their padding; [] if there is nothing to trim."""
     trimming = objective.trimming
     x, y = examples
@@ -286,12 +297,12 @@ def add_perplexity(scores: Scores, loss: Callable[..., Tensor], targets: Tensor)
 def compute_r2(evaluated: Evaluated) -> float | None:
     """Return the coefficient of determination; None where it is undefined."""
     try:
-        return value_of(R2(), evaluated)
+        return compute_metric(R2(), evaluated)
     except ValueError:
         return None
 
 
-def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evaluated:
+def interpret_model_outputs(objective: Objective, output: Tensor, targets: Tensor) -> Evaluated:
     """Combine a set's outputs and targets with the rule that turns outputs into predictions."""
     if isinstance(targets, LazyWindows):
         # Metrics receive an ordinary tensor, which is small compared with the outputs.
@@ -300,8 +311,8 @@ def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evalu
 
 
 def score_outputs(
-    objective: Objective, evaluated: Evaluated, metrics: OwnMetrics, place: str, seed: int
-) -> tuple[Scores, Count]:
+    objective: Objective, evaluated: Evaluated, metrics: CustomMetrics, place: str, seed: int
+) -> tuple[Scores, AccuracyCounts]:
     """Compute the objective's loss, the accuracy and `metrics` from a model's outputs.
 
     Return the scores, and the counts of correct and of all predictions. `place` names the set in
@@ -316,9 +327,9 @@ def score_outputs(
 
 
 def score_predictions(
-    criterion: Callable[..., Tensor], evaluated: Evaluated, metrics: OwnMetrics, place: str
-) -> tuple[Scores, Count]:
-    """Compute loss, accuracy and the run's custom metrics on a set; see `score`.
+    criterion: Callable[..., Tensor], evaluated: Evaluated, metrics: CustomMetrics, place: str
+) -> tuple[Scores, AccuracyCounts]:
+    """Compute loss, accuracy and the run's custom metrics on a set; see `score_model`.
 
     All are NaN where the model has no prediction for an element: `accuracy.has_predictions`. The
     loss is None if it leaves out all elements.
@@ -327,7 +338,7 @@ def score_predictions(
         The scores, and the counts of correct and of all predictions (0 without an accuracy).
     """
     output, targets, rule = evaluated
-    count = Count(0, 0) if rule is None else count_right(output, targets, rule)
+    count = AccuracyCounts(0, 0) if rule is None else count_correct(output, targets, rule)
     # A loss may leave NaN out, as `nansum` does, and would be best for a model without predictions.
     loss = float(call_widened(criterion, output, targets.clone())) if evaluated.is_defined else nan
     ignores_all_targets = rule is not None and count.counted == 0 and isnan(loss)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.accuracy import read_labels
-from fedlocal.objective.class_criteria import NOTHING
+from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.utils.hook_error import HookError
 
@@ -22,7 +22,7 @@ class UnequalBatches:
     @cached_property
     def flat(self) -> Evaluated:
         """All batches with one row for each target."""
-        return _concatenate([_flatten(part) for part in self._parts])
+        return _concatenate_batches([_flatten_batch(part) for part in self._parts])
 
     @cached_property
     def padded(self) -> Evaluated | None:
@@ -64,7 +64,7 @@ class UnequalBatches:
         lowest = min(int(part.targets.min()) for part in self._parts if part.targets.numel())
         if lowest < rule.lowest:
             return lowest
-        return NOTHING if rule.ignored is None else rule.ignored
+        return TORCH_IGNORE_INDEX if rule.ignored is None else rule.ignored
 
 
 def _try_metric(function: Callable[[Evaluated], float], part: Evaluated) -> float | None:
@@ -86,7 +86,7 @@ def _pad_and_concatenate(tensors: list[Tensor], value: int) -> Tensor:
     return padded
 
 
-def _flatten(part: Evaluated) -> Evaluated:
+def _flatten_batch(part: Evaluated) -> Evaluated:
     """Reshape a batch's outputs and targets to one row per target."""
     output, targets, rule = part
     if rule is not None and rule.axis is not None:
@@ -103,6 +103,6 @@ def _flatten(part: Evaluated) -> Evaluated:
     return part._replace(outputs=output, targets=targets.flatten(), rule=rule)
 
 
-def _concatenate(parts: list[Evaluated]) -> Evaluated:
+def _concatenate_batches(parts: list[Evaluated]) -> Evaluated:
     outputs = torch.cat([part.outputs for part in parts])
     return parts[-1]._replace(outputs=outputs, targets=torch.cat([part.targets for part in parts]))

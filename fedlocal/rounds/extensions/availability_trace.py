@@ -178,10 +178,10 @@ def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: flo
 
 
 # The entry, start, end and period of each interval; see `Trace`.
-Columns = tuple[IntArray, FloatArray, FloatArray, FloatArray]
+IntervalColumns = tuple[IntArray, FloatArray, FloatArray, FloatArray]
 
 
-def _read_table_trace(file: Path) -> tuple[Columns, int | None]:
+def _read_table_trace(file: Path) -> tuple[IntervalColumns, int | None]:
     """Read a table's intervals and its number of clients, which is None for integer ids."""
     frame = read_with_header_hint(file, COLUMNS).frame
     names = [str(name).lower() for name in frame]
@@ -211,7 +211,7 @@ def _read_table_trace(file: Path) -> tuple[Columns, int | None]:
     return columns, count
 
 
-def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[Columns, int]:
+def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[IntervalColumns, int]:
     """Return the intervals of a trace in FedScale's format, and its number of clients."""
     entries: list[int] = []
     times: list[tuple[float, float, float]] = []
@@ -220,9 +220,9 @@ def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[Columns, int]:
         if not isinstance(stored, Mapping) or not stored:
             raise ValueError("no clients")
         for entry, device in enumerate(stored.values()):
-            arrivals = _numbers(device["active"])
-            departures = _numbers(device["inactive"])
-            period = _numbers([device["finish_time"]])[0]
+            arrivals = _parse_sorted_numbers(device["active"])
+            departures = _parse_sorted_numbers(device["inactive"])
+            period = _parse_sorted_numbers([device["finish_time"]])[0]
             # A client whose first event is a departure starts online. One may never depart.
             if departures.min(initial=inf) < arrivals.min(initial=inf):
                 arrivals = np.append(0.0, arrivals)
@@ -237,14 +237,14 @@ def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[Columns, int]:
     return (np.array(entries, dtype=np.int64), starts, ends, periods), len(stored)
 
 
-def _numbers(values: Any) -> FloatArray:
+def _parse_sorted_numbers(values: Any) -> FloatArray:
     """Convert a list of numbers to a sorted array; raise ValueError for anything else."""
     if not isinstance(values, list) or not all(type(one) in (int, float) for one in values):
         raise ValueError("a list of numbers was expected")
     return np.sort(np.array(values, dtype=np.float64))
 
 
-class _Plain(pickle.Unpickler):
+class _RestrictedUnpickler(pickle.Unpickler):
     """An unpickler for dictionaries, lists, strings and numbers, which refuses all classes."""
 
     def find_class(self, module_name: str, global_name: str, /) -> Any:
@@ -255,4 +255,4 @@ def _load_plain_pickle(file: Path) -> Any:
     """Load a pickle of built-in containers and numbers, without running any code in it."""
     advice = "only dictionaries, lists and numbers are read; write them as JSON"
     with explain_parse_errors(file, "a pickled trace", advice):
-        return _Plain(io.BytesIO(read_bytes(file))).load()
+        return _RestrictedUnpickler(io.BytesIO(read_bytes(file))).load()

@@ -19,10 +19,10 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves
 
-LEAVE_OUT = "fedlocal.rounds.extensions.guard.leave_out"
+LEAVE_OUT_PATH = "fedlocal.rounds.extensions.guard.leave_out"
 
 
-def points_of(sim: Simulation) -> RoundHooks:
+def collect_round_hooks(sim: Simulation) -> RoundHooks:
     """Collect the hooks of a run's extensions, and wrap the user's hooks in checks."""
     return RoundHooks._make(_collect_overrides(sim, point) for point in RoundHooks._fields)
 
@@ -34,12 +34,12 @@ def _collect_overrides(sim: Simulation, point: str) -> tuple[Callable[..., Any],
         if list_overridden_hooks(extension, point):
             hook = getattr(extension, point)
             is_built_in = hook.__module__.startswith("fedlocal.")
-            hooks.append(hook if is_built_in else getattr(Checked(extension, point), point))
+            hooks.append(hook if is_built_in else getattr(CheckedHook(extension, point), point))
     return tuple(hooks)
 
 
 @dataclass(frozen=True)
-class Checked:
+class CheckedHook:
     """Calls one hook of a user's extension, and raises ValueError for an invalid result.
 
     The public methods mirror the hooks of `Extension`. A hook receives copies of small arrays.
@@ -105,7 +105,9 @@ class Checked:
         new_shapes = [x.shape for x in leaves(uploads or ())]
         old_shapes = [x.shape for x in leaves(answers.uploads or ())]
         if new_shapes != old_shapes:
-            self._raise_hook_error(f"changed the shape of the uploads; in accept use {LEAVE_OUT}")
+            self._raise_hook_error(
+                f"changed the shape of the uploads; in accept use {LEAVE_OUT_PATH}"
+            )
         return self._check_unchanged_fields(new_state, state), new_answers
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
@@ -120,7 +122,7 @@ class Checked:
         lists_left_out = len(result.left_out) > len(now.left_out)
         if not (is_same or (is_fewer and lists_left_out and uploads is result.answers.uploads)):
             self._raise_hook_error(
-                f"changed the updates; use {LEAVE_OUT}, or an aggregation rule (mixing) to weight"
+                f"changed the updates; use {LEAVE_OUT_PATH}, or an aggregation rule (mixing) to weight"
                 " them"
             )
         return result

@@ -13,18 +13,22 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.cohort import compute_cohort_gradients
-from fedlocal.rounds.evaluations.evaluated_model import client_models, consensus, select_honest_rows
+from fedlocal.rounds.evaluations.evaluated_model import (
+    compute_client_models,
+    compute_consensus_model,
+    select_honest_rows,
+)
 from fedlocal.rounds.extensions.base import Extension, Outcome
 from fedlocal.rounds.run_state import RoundPlan, RunState
-from fedlocal.rounds.server import ReceivedUpdates, staleness
+from fedlocal.rounds.server import ReceivedUpdates, get_round_staleness
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import take
 
 # Definition of each column. g_i: client i's gradient over all of its data at the consensus model;
 # x_i: the model it starts the next round from; u_i: its decoded update.
-NAMES = {
+DIAGNOSTIC_COLUMNS = {
     "gradient_diversity": "sum |g_i|^2 / |sum g_i|^2 (Yin et al. 2018, arXiv 1706.05699)",
     "gradient_variance": "zeta^2 = mean |g_i - mean g|^2",
     "consensus_distance": "mean |x_i - mean x|^2",
@@ -33,25 +37,25 @@ NAMES = {
     "staleness": "mean number of rounds since the clients of the aggregated updates were sampled",
 }
 # Rows per block of distances; bounds the memory.
-ROWS_AT_ONCE = 64
-OF_GRADIENTS = {"gradient_diversity", "gradient_variance"}
-OF_UPDATES = {"drift_norm", "update_cosine"}
+ROWS_PER_BLOCK = 64
+GRADIENT_COLUMNS = {"gradient_diversity", "gradient_variance"}
+UPDATE_COLUMNS = {"drift_norm", "update_cosine"}
 
 
-def names_of(given: bool | str | Sequence[str]) -> tuple[str, ...]:
+def resolve_diagnostic_names(given: bool | str | Sequence[str]) -> tuple[str, ...]:
     """Convert the setting `diagnostics` to column names; True selects all, False none.
 
     Raises:
         ValueError: Unknown column.
     """
     if isinstance(given, bool):
-        return tuple(NAMES) if given else ()
+        return tuple(DIAGNOSTIC_COLUMNS) if given else ()
     names = tuple(given) if isinstance(given, Sequence) and not isinstance(given, str) else (given,)
     for name in names:
-        if name not in NAMES:
+        if name not in DIAGNOSTIC_COLUMNS:
             raise ValueError(
-                f"there is no diagnostic {name}{did_you_mean(str(name), NAMES)}; diagnostics is"
-                f" true, false or a list of {', '.join(NAMES)}"
+                f"there is no diagnostic {name}{did_you_mean(str(name), DIAGNOSTIC_COLUMNS)}; diagnostics is"
+                f" true, false or a list of {', '.join(DIAGNOSTIC_COLUMNS)}"
             )
     return tuple(dict.fromkeys(names))
 
@@ -61,7 +65,7 @@ class Diagnostics(Extension):
     """Measures client heterogeneity, such as gradient diversity and client drift.
 
     Attributes:
-        names: The metric columns to compute, among the keys of `NAMES`.
+        names: The metric columns to compute, among the keys of `DIAGNOSTIC_COLUMNS`.
     """
 
     names: tuple[str, ...]
@@ -87,20 +91,20 @@ def diagnose(
     """
     requested = (sim.find(Diagnostics) or Diagnostics(())).names
     columns = {}
-    if due and OF_GRADIENTS.intersection(requested) and sim.train is not None:
-        columns |= _summarize_gradients(_gradients(sim, state))
+    if due and GRADIENT_COLUMNS.intersection(requested) and sim.train is not None:
+        columns |= _summarize_gradients(_compute_honest_gradients(sim, state))
     if due and "consensus_distance" in requested:
         columns["consensus_distance"] = _compute_total_variance(
-            select_honest_rows(sim, client_models(sim, state))
+            select_honest_rows(sim, compute_client_models(sim, state))
         )
     if requested and received is not None:
-        columns["staleness"] = float(received.ages.mean()) + staleness(sim)
-    if received is not None and OF_UPDATES.intersection(requested):
+        columns["staleness"] = float(received.ages.mean()) + get_round_staleness(sim)
+    if received is not None and UPDATE_COLUMNS.intersection(requested):
         columns |= _summarize_updates(_decode_honest_updates(sim, received))
     return {name: columns.get(name) for name in requested}
 
 
-def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
+def _compute_honest_gradients(sim: Simulation, state: RunState) -> Tensor | None:
     """Compute every honest client's full gradient at the consensus model, [K, P].
 
     None where personal parts of the model are on other machines.
@@ -108,7 +112,7 @@ def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
     parts = sim.population.collect_personal_parts(sim, state)
     if parts is None:
         return None
-    x = consensus(sim, state)
+    x = compute_consensus_model(sim, state)
     clients = sim.honest
     plan = RoundPlan(
         round_index=0,
@@ -149,8 +153,8 @@ def _summarize_updates(updates: Tensor) -> dict[str, float | None]:
     if len(updates) == 0:
         return {}
     mean = updates.mean(0)
-    norms = length(updates)
-    norm_products = (norms * length(mean)).clamp(min=torch.finfo(norms.dtype).tiny)
+    norms = l2_norm(updates)
+    norm_products = (norms * l2_norm(mean)).clamp(min=torch.finfo(norms.dtype).tiny)
     cosines = (updates * mean).sum(1) / norm_products
     return {
         "drift_norm": float(norms.mean()),
@@ -162,5 +166,5 @@ def _compute_total_variance(rows: Tensor) -> float:
     """Return the mean squared distance of the rows to their mean."""
     mean = rows.mean(0)
     # In blocks: rows may be an expanded view, whose distances must not become a full matrix.
-    parts = [(part - mean).square().sum(1) for part in rows.split(ROWS_AT_ONCE)]
+    parts = [(part - mean).square().sum(1) for part in rows.split(ROWS_PER_BLOCK)]
     return float(torch.cat(parts).mean())

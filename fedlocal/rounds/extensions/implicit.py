@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
-from fedlocal.rounds.messages.packing import build_dense_layout, nbytes
+from fedlocal.rounds.messages.packing import build_dense_layout, count_message_bytes
 from fedlocal.rounds.messages.summed import decode_uploads
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.simulation import Simulation
@@ -13,14 +13,15 @@ from fedlocal.slots.sampling import Attendance
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.stable_repr import stored_as
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import leaves
 
 log = get_logger(__name__)
 
 
+@stored_as("Polls")
 @dataclass(frozen=True)
-class Polls(Extension):
+class LossPollTraffic(Extension):
     """Counts the bytes of loss polls before sampling: clients get the model and send a loss."""
 
     def is_in(self, sim: Simulation) -> bool:
@@ -32,8 +33,8 @@ class Polls(Extension):
         clients = np.union1d(record.clients, now.plan.asked)
         models = server.anchor[: max(sim.messages.num_shared_models, 1)]
         dtype = sim.start.dtype
-        model_bytes = nbytes(build_dense_layout((models, server.buffers)), dtype)
-        loss_bytes = nbytes(build_dense_layout(sim.start[:1]), dtype)
+        model_bytes = count_message_bytes(build_dense_layout((models, server.buffers)), dtype)
+        loss_bytes = count_message_bytes(build_dense_layout(sim.start[:1]), dtype)
         is_polled = np.isin(clients, now.plan.asked)
         is_sampled = np.isin(clients, record.clients)
 
@@ -73,7 +74,7 @@ class SamplerFeedback(Extension):
         if (uploads := answers.uploads) is not None:
             updates = decode_uploads(sim.strategy, uploads, answers.noise, len(sim.start))
             losses = uploads.loss.cpu().double().numpy()[in_time]
-            norms = length(updates).cpu().double().numpy()[in_time]
+            norms = l2_norm(updates).cpu().double().numpy()[in_time]
         sizes = sim.clients.sizes[clients]
         epochs = plan.steps_of(clients) / sim.epochs[clients]
         attendance = Attendance(
@@ -89,8 +90,9 @@ class SamplerFeedback(Extension):
         return now._replace(after=now.after._replace(sampling=sampling))
 
 
+@stored_as("EnoughUpdates")
 @dataclass(frozen=True)
-class EnoughUpdates(Extension):
+class MinimumUpdateCheck(Extension):
     """Drops updates that are too few to aggregate; their senders revert to their earlier state."""
 
     def is_in(self, sim: Simulation) -> bool:
@@ -111,8 +113,9 @@ class EnoughUpdates(Extension):
         return now._replace(after=now.after._replace(clients=clients), received=None)
 
 
+@stored_as("Epsilon")
 @dataclass(frozen=True)
-class Epsilon(Extension):
+class EpsilonColumn(Extension):
     """Reports the privacy budget (epsilon) that the rounds so far have spent, as a column."""
 
     def columns(self, sim: Simulation) -> dict[str, bool | None]:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.rounds.evaluations.evaluated_model import consensus
+from fedlocal.rounds.evaluations.evaluated_model import compute_consensus_model
 from fedlocal.rounds.extensions.base import Extension, Outcome
 from fedlocal.rounds.simulation import Simulation
 
@@ -37,5 +37,5 @@ class KnownMinimum(Extension):
     def measure(self, sim: Simulation, now: Outcome, due: bool) -> dict[str, float | None]:
         if not due or self.problem.optimum is None:
             return {}
-        x = consensus(sim, now.after)
+        x = compute_consensus_model(sim, now.after)
         return {DISTANCE: float((x.cpu().double() - self.problem.optimum).norm())}

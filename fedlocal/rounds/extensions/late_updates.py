@@ -5,7 +5,12 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.rounds.extensions.base import Outcome
-from fedlocal.rounds.server import LateUpdates, ReceivedUpdates, staleness, weigh_by_targets
+from fedlocal.rounds.server import (
+    LateUpdates,
+    ReceivedUpdates,
+    get_round_staleness,
+    weigh_by_targets,
+)
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Round
 from fedlocal.vectors.trees import Tree, concatenate, is_absent, take
@@ -24,17 +29,21 @@ def carry_over_late_updates(sim: Simulation, outcome: Outcome) -> Outcome:
             seconds = sim.timer.client_seconds(outcome.record, sim.seed)
             last_arrival = float(seconds[np.isin(outcome.record.clients, plan.late)].max())
             _, deadline = plan.duration_bounds
-            new_late = LateUpdates(_part(received, is_late, age=1), seconds=last_arrival - deadline)
+            new_late = LateUpdates(
+                _select_updates(received, is_late, age=1), seconds=last_arrival - deadline
+            )
         if not is_late.all():
-            to_aggregate.append(_part(received, ~is_late))
+            to_aggregate.append(_select_updates(received, ~is_late))
     received = _concatenate_updates(sim, plan.round_index, to_aggregate)
     return outcome._replace(after=outcome.after._replace(late=new_late), received=received)
 
 
-def _part(received: ReceivedUpdates, mask: NDArray[np.bool_], age: int = 0) -> ReceivedUpdates:
+def _select_updates(
+    received: ReceivedUpdates, mask: NDArray[np.bool_], age: int = 0
+) -> ReceivedUpdates:
     """Select updates by a mask, and add `age` rounds of staleness; weights are computed later."""
     ids = torch.from_numpy(mask).to(received.noise.device)
-    uploads, noise, read, steps, sums = take(_tensors(received), ids)
+    uploads, noise, read, steps, sums = take(_get_client_tensors(received), ids)
     info = received.info._replace(read=read, steps=steps, step_sums=sums)
     return ReceivedUpdates(received.members[mask], uploads, noise, info, received.ages[mask] + age)
 
@@ -47,7 +56,7 @@ def _concatenate_updates(
         return None
     last = all_received[-1].info
     members = np.concatenate([received.members for received in all_received])
-    tensors = [_tensors(received) for received in all_received]
+    tensors = [_get_client_tensors(received) for received in all_received]
     uploads, noise, read, steps, sums = concatenate(tensors)
     counts = torch.from_numpy(sim.weight_counts[members])
     weights = sim.strategy.mixing.weigh(counts, steps.cpu().double())
@@ -62,13 +71,13 @@ def _concatenate_updates(
         step_sums=sums,
         seed=sim.seed,
         own=last.own,
-        staleness=torch.from_numpy(ages + staleness(sim)).to(last.weights),
+        staleness=torch.from_numpy(ages + get_round_staleness(sim)).to(last.weights),
         batch_sizes=torch.from_numpy(sim.widths[members]).to(last.weights),
     )
     return ReceivedUpdates(members, uploads, noise, weigh_by_targets(sim, info, uploads), ages)
 
 
-def _tensors(received: ReceivedUpdates) -> Tree:
+def _get_client_tensors(received: ReceivedUpdates) -> Tree:
     """Return the per-client tensors: uploads, noise, and `Round.read`, `steps` and `step_sums`."""
     return (
         received.uploads,

@@ -9,24 +9,29 @@ from fedlocal.rounds.evaluations.l2_term import has_objective_column
 from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.availability import AvailabilityFilter
 from fedlocal.rounds.extensions.base import (
-    OF_COHORTS,
+    SYNCHRONOUS_HOOKS,
     Extension,
     RoundHooks,
     has_cohorts,
     list_overridden_hooks,
 )
-from fedlocal.rounds.extensions.deadline import StillBusy, WithinDeadline
-from fedlocal.rounds.extensions.diagnostics import NAMES, Diagnostics
+from fedlocal.rounds.extensions.deadline import BusyClientFilter, DeadlineCutoff
+from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS, Diagnostics
 from fedlocal.rounds.extensions.faults import Failures
-from fedlocal.rounds.extensions.guard import Guarded
-from fedlocal.rounds.extensions.implicit import EnoughUpdates, Epsilon, Polls, SamplerFeedback
-from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.extensions.guard import GuardExtension
+from fedlocal.rounds.extensions.implicit import (
+    EpsilonColumn,
+    LossPollTraffic,
+    MinimumUpdateCheck,
+    SamplerFeedback,
+)
+from fedlocal.rounds.extensions.quorum import QuorumCutoff
 from fedlocal.rounds.extensions.regions import RegionLinks
-from fedlocal.rounds.extensions.server_training import ServerTrains
-from fedlocal.rounds.extensions.stacks import SentStacks
+from fedlocal.rounds.extensions.server_training import ServerTraining
+from fedlocal.rounds.extensions.stacks import AdapterStackTraffic
 from fedlocal.rounds.extensions.tokens import TrainedTokens
 from fedlocal.rounds.ledger import REGION_BYTES
-from fedlocal.rounds.metrics import OF_ROUNDS, columns_of
+from fedlocal.rounds.metrics import NON_EVALUATION_COLUMNS, list_evaluation_columns
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.conflicts import describe_guarantee
 from fedlocal.utils.stable_repr import get_stored_name
@@ -35,53 +40,55 @@ ORDER = (
     # Corrects the simulated seconds, which later extensions read.
     RegionLinks,
     # A client that is busy with the previous round is not sampled, and so cannot fail.
-    StillBusy,
+    BusyClientFilter,
     # A client that fails has no deadline to meet.
     Failures,
     # All extensions below see the forged messages.
     ByzantineAttack,
     # Corrects the bytes of the sampled clients, before polled clients join the record.
-    SentStacks,
+    AdapterStackTraffic,
     # The deadline covers all messages, including the polls before sampling.
-    Polls,
-    # A bad update is not kept for the next round, and does not count for `EnoughUpdates`.
-    Guarded,
+    LossPollTraffic,
+    # A bad update is not kept for the next round, and does not count for `MinimumUpdateCheck`.
+    GuardExtension,
     # Users' extensions see what the guard has left, and their plans must meet the deadline.
     Extension,
     # Late updates are stored with the update from the server's examples.
-    ServerTrains,
-    WithinDeadline,
+    ServerTraining,
+    DeadlineCutoff,
     # Counts the steps that fit within a period's time limit.
-    AtQuorum,
+    QuorumCutoff,
     # Counts the updates that remain after the extensions above.
-    EnoughUpdates,
+    MinimumUpdateCheck,
     # A lack of clients ends a run that has not diverged, and a round without any has no deadline.
     AvailabilityFilter,
     SamplerFeedback,
     TrainedTokens,
-    Epsilon,
+    EpsilonColumn,
     Diagnostics,
 )
 # Extensions without options, which the strategy's components or the data ask for.
-IMPLIED = (
+IMPLICIT_EXTENSIONS = (
     RegionLinks(),
-    StillBusy(),
-    AtQuorum(),
-    SentStacks(),
-    Polls(),
-    EnoughUpdates(),
+    BusyClientFilter(),
+    QuorumCutoff(),
+    AdapterStackTraffic(),
+    LossPollTraffic(),
+    MinimumUpdateCheck(),
     SamplerFeedback(),
     TrainedTokens(),
 )
 
 
 def attach_extensions(sim: Simulation, requested: Sequence[Extension]) -> Simulation:
-    """Return the run with its active extensions, from `requested` and `IMPLIED`, in calling order.
+    """Return the run with its active extensions, from `requested` and `IMPLICIT_EXTENSIONS`, in calling order.
 
     Raises:
         ValueError: An extension is incompatible with the run.
     """
-    sim = replace(sim, extensions=tuple(sorted([*requested, *IMPLIED], key=_find_order_index)))
+    sim = replace(
+        sim, extensions=tuple(sorted([*requested, *IMPLICIT_EXTENSIONS], key=_find_order_index))
+    )
     for extension in sim.extensions:
         extension.check(sim)
     sim = replace(sim, extensions=tuple(each for each in sim.extensions if each.is_in(sim)))
@@ -123,12 +130,12 @@ def _check_custom_hooks(sim: Simulation, extension: Extension, name: str) -> Non
             )
     if not points:
         raise ValueError(f"{name} has none of the methods {', '.join(RoundHooks._fields)}")
-    if sim.find(Epsilon) is not None and points != ["measure"]:
+    if sim.find(EpsilonColumn) is not None and points != ["measure"]:
         raise ValueError(
             f"{name} has {points[0]}, which privacy does not account for; in a private run an"
             " extension may only measure"
         )
-    if not has_cohorts(sim) and (lacking := list_overridden_hooks(extension, *OF_COHORTS)):
+    if not has_cohorts(sim) and (lacking := list_overridden_hooks(extension, *SYNCHRONOUS_HOOKS)):
         raise ValueError(f"{name} has {lacking[0]}, which an asynchronous round does not call")
 
 
@@ -139,7 +146,12 @@ def _check_custom_columns(sim: Simulation, extension: Extension, name: str) -> N
     if not isinstance(columns, Mapping) or {*map(type, columns.values())} - {bool, type(None)}:
         raise ValueError(f"columns of {name} must be like {{'x': True}}, if larger x are better")
     link_columns = REGION_BYTES if sim.find(RegionLinks) else ()
-    used_columns = {*OF_ROUNDS, *link_columns, *NAMES, *columns_of(sim_without)}
+    used_columns = {
+        *NON_EVALUATION_COLUMNS,
+        *link_columns,
+        *DIAGNOSTIC_COLUMNS,
+        *list_evaluation_columns(sim_without),
+    }
     if has_objective_column(sim_without):
         # Extensions could use this name before fedlocal did.
         used_columns.remove(TRAIN_OBJECTIVE)

@@ -6,7 +6,7 @@ from math import inf
 import numpy as np
 
 from fedlocal.rounds.clock import FloatArray
-from fedlocal.rounds.cohort import local_steps
+from fedlocal.rounds.cohort import plan_local_steps
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.deadline import compute_max_traffic, get_deadline
 from fedlocal.rounds.ledger import RoundRecord
@@ -14,18 +14,20 @@ from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import EndsAtQuorum
-from fedlocal.slots.period.around import layer_of
+from fedlocal.slots.period.around import find_period
+from fedlocal.utils.stable_repr import stored_as
 
 
+@stored_as("AtQuorum")
 @dataclass(frozen=True)
-class AtQuorum(Extension):
+class QuorumCutoff(Extension):
     """Applies a period's `Quorum`: stops the clients that still train when the round ends."""
 
     def is_in(self, sim: Simulation) -> bool:
-        return layer_of(sim.strategy.period, EndsAtQuorum) is not None
+        return find_period(sim.strategy.period, EndsAtQuorum) is not None
 
     def check(self, sim: Simulation) -> None:
-        quorum = layer_of(sim.strategy.period, EndsAtQuorum)
+        quorum = find_period(sim.strategy.period, EndsAtQuorum)
         if quorum is None:
             return
         if (quorum.clients or 0) > len(sim.clients):
@@ -39,7 +41,7 @@ class AtQuorum(Extension):
             )
 
     def plan(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
-        quorum = layer_of(sim.strategy.period, EndsAtQuorum)
+        quorum = find_period(sim.strategy.period, EndsAtQuorum)
         members = plan.members
         if quorum is None or len(members) == 0:
             return plan
@@ -83,5 +85,5 @@ def _compute_training_seconds(sim: Simulation, state: RunState, plan: RoundPlan)
     if limit == inf:
         return seconds
     return np.where(
-        plan.steps < local_steps(sim, state.period, round_index, members), limit, seconds
+        plan.steps < plan_local_steps(sim, state.period, round_index, members), limit, seconds
     )

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from fedlocal.rounds.clock.regions import compute_region_end_times, compute_region_transfer
-from fedlocal.rounds.extensions.availability import Availability, Markov, availability_of
+from fedlocal.rounds.extensions.availability import Availability, Markov, get_availability
 from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
 from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.goal import has_spent_budget
@@ -17,7 +17,7 @@ from fedlocal.rounds.run_state import RunState, ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.capabilities import EndsAtQuorum, GroupsArrivals
 from fedlocal.slots.mixing.regions import AsynchronousRegions, InRegions
-from fedlocal.slots.period.around import layer_of
+from fedlocal.slots.period.around import find_period
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.stable_repr import get_stored_name
@@ -26,7 +26,7 @@ from fedlocal.vectors.trees import is_present
 log = get_logger(__name__)
 
 # Sums of times that are equal but for rounding are the same instant.
-SAME = 1 + 1e-12
+ROUNDING_FACTOR = 1 + 1e-12
 
 
 class Traffic(NamedTuple):
@@ -44,7 +44,7 @@ class Traffic(NamedTuple):
     seconds: FloatArray
 
 
-def regions_of(sim: Simulation) -> IntArray:
+def get_client_regions(sim: Simulation) -> IntArray:
     """Return the region of each client of a run with regions, [K]."""
     return cast(InRegions, sim.strategy.mixing).of_clients(len(sim.clients))
 
@@ -78,18 +78,18 @@ class RegionLinks(Extension):
             )
 
     def init(self, sim: Simulation) -> Traffic:
-        zeros = np.zeros(sim.once(regions_of).max() + 1, dtype=np.int64)
+        zeros = np.zeros(sim.once(get_client_regions).max() + 1, dtype=np.int64)
         return Traffic(zeros, zeros, np.full(len(zeros), 0.0 if has_cohorts(sim) else inf))
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
         before = self.kept(now.before)
         after = self.kept(now.after)
         if has_cohorts(sim):
-            sent = _sent(sim, now.after)
+            sent = _count_sent_messages(sim, now.after)
             after = Traffic(sent, sent, before.seconds)
         size = sim.messages.model.nbytes
         regions = RegionRecord(
-            sim.once(regions_of),
+            sim.once(get_client_regions),
             uplink_bytes=size * (after.up - before.up),
             downlink_bytes=size * (after.down - before.down),
         )
@@ -110,17 +110,19 @@ class RegionLinks(Extension):
         """
         up, down, arrival_times = (each.copy() for each in self.kept(state))
         travel = compute_region_transfer(sim.timer, np.full(len(up), sim.messages.model.nbytes))
-        departs = (_sent(sim, state) > up) & np.isinf(arrival_times)
+        departs = (_count_sent_messages(sim, state) > up) & np.isinf(arrival_times)
         arrival_times[departs] = state.sim_seconds + travel[departs]
         mixing = cast(AsynchronousRegions, sim.strategy.mixing)
         server = state.server
-        while arrival_times[region := _first(arrival_times)] <= second * SAME:
+        while (
+            arrival_times[region := _find_next_arrival(arrival_times)] <= second * ROUNDING_FACTOR
+        ):
             if up[region] == down[region]:
                 server = server._replace(mixing=mixing.at_global_server(server.mixing, region))
                 up[region] += 1
                 arrival_times[region] += travel[region]
             else:
-                server = _answered(sim, server, region)
+                server = _apply_global_reply(sim, server, region)
                 down[region] += 1
                 arrival_times[region] = inf
         extension_states = {
@@ -142,20 +144,20 @@ def _warn_if_never_aggregated(sim: Simulation, state: RunState, traffic: Traffic
         )
 
 
-def _first(arrival_times: FloatArray) -> int:
+def _find_next_arrival(arrival_times: FloatArray) -> int:
     """Return the region of the next arrival; ties go to the first region."""
-    return int(np.argmax(arrival_times <= arrival_times.min() * SAME))
+    return int(np.argmax(arrival_times <= arrival_times.min() * ROUNDING_FACTOR))
 
 
-def _sent(sim: Simulation, state: RunState) -> IntArray:
+def _count_sent_messages(sim: Simulation, state: RunState) -> IntArray:
     """Return the number of messages that each region has sent to the global server, [G]."""
     return cast(InRegions, sim.strategy.mixing).sent(state.server.mixing).cpu().numpy()
 
 
-def _answered(sim: Simulation, server: ServerState, region: int) -> ServerState:
+def _apply_global_reply(sim: Simulation, server: ServerState, region: int) -> ServerState:
     """Return the server state after a region has received the global server's reply."""
     mixing = cast(AsynchronousRegions, sim.strategy.mixing)
-    is_in_region = torch.as_tensor(sim.once(regions_of) == region, device=sim.start.device)
+    is_in_region = torch.as_tensor(sim.once(get_client_regions) == region, device=sim.start.device)
     model, state = mixing.at_region(server.mixing, region, server.anchor[is_in_region][0])
     return server._replace(
         anchor=torch.where(is_in_region[:, None], model, server.anchor), mixing=state
@@ -165,13 +167,13 @@ def _answered(sim: Simulation, server: ServerState, region: int) -> ServerState:
 def _find_shared_clock_setting(sim: Simulation) -> str:
     """Return a setting that begins or ends the work of all clients at a common second; or ""."""
     period = sim.strategy.period
-    availability = availability_of(sim)
+    availability = get_availability(sim)
     if (seconds := get_deadline(sim).seconds) is not None:
         return f"deadline.seconds={seconds}"
     if (
         period.seconds_limit < inf
-        or layer_of(period, EndsAtQuorum)
-        or layer_of(period, GroupsArrivals)
+        or find_period(period, EndsAtQuorum)
+        or find_period(period, GroupsArrivals)
     ):
         return f"period={period}"
     by_rounds = type(availability) in (Availability, Markov)

@@ -6,13 +6,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.cohort import build_cohort_work, local_steps, train_cohort
+from fedlocal.rounds.cohort import build_cohort_work, plan_local_steps, train_cohort
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.extensions.base import Extension, Outcome
-from fedlocal.rounds.ranks.group import SpansRanks
+from fedlocal.rounds.ranks.group import DistributedPopulation
 from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.utils.stable_repr import stored_as
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import is_present, repeat
 
 
@@ -31,7 +32,7 @@ def split_root_dataset(
             f" set, which has {num_valid}; give dataset.validation_fraction=0.1 or more, or fewer"
             " examples; from Python validation=(x, y), or FLTrust(root=(x, y))"
         )
-    order = generator(seed, Purpose.MIXING, client=1).permutation(num_valid)
+    order = create_generator(seed, Purpose.MIXING, client=1).permutation(num_valid)
     root, rest = (
         Examples(*(t[torch.from_numpy(rows).to(t.device)] for t in valid))
         for rows in (order[:count], np.sort(order[count:]))
@@ -39,8 +40,9 @@ def split_root_dataset(
     return root, rest if num_valid > count else None
 
 
+@stored_as("ServerTrains")
 @dataclass(frozen=True, eq=False)
-class ServerTrains(Extension):
+class ServerTraining(Extension):
     """Trains the global model on the server's root dataset in each round, as FLTrust needs.
 
     The aggregation rule receives the resulting update as `Round.own`.
@@ -65,7 +67,7 @@ class ServerTrains(Extension):
         if now.received is None:
             return now
         update = compute_server_update(sim, now.before, now.plan)
-        if isinstance(sim.population, SpansRanks):
+        if isinstance(sim.population, DistributedPopulation):
             # All ranks need the same bits, which training on a GPU does not guarantee.
             (rank_zero_update,) = sim.population.ranks.transfer_tensors(
                 [update], source=0, target=None
@@ -75,15 +77,15 @@ class ServerTrains(Extension):
         return now._replace(received=now.received._replace(info=info))
 
 
-def of_server(sim: Simulation) -> Simulation:
+def build_server_simulation(sim: Simulation) -> Simulation:
     """Return the run with plain local steps and one client, which holds the server's examples."""
-    server = sim.find(ServerTrains)
+    server = sim.find(ServerTraining)
     assert server is not None
     server_sim = sim.derive_single_client_run(server.root, sim.strategy.period)
     if not server.is_private:
         return server_sim
     # If the server reused client 0's noise, the difference of their updates would be noise-free.
-    seed = int(generator(sim.private_seed, Purpose.PRIVACY).integers(1 << 63))
+    seed = int(create_generator(sim.private_seed, Purpose.PRIVACY).integers(1 << 63))
     objective = replace(server_sim.objective, private=sim.objective.private)
     return replace(server_sim, objective=objective, seed=seed, restart_seed=None)
 
@@ -96,9 +98,9 @@ def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> 
         state: State before the server's half of the round.
         plan: Plan of the round; the server takes no more steps than its longest member.
     """
-    server_sim = sim.once(of_server)
+    server_sim = sim.once(build_server_simulation)
     server_ids = np.zeros(1, dtype=np.int64)
-    steps = local_steps(server_sim, state.period, plan.round_index, server_ids)
+    steps = plan_local_steps(server_sim, state.period, plan.round_index, server_ids)
     server_plan = RoundPlan(
         round_index=plan.round_index,
         first_step=plan.first_step,

@@ -5,15 +5,17 @@ from dataclasses import dataclass
 import torch
 
 from fedlocal.rounds.extensions.base import Extension, Outcome
-from fedlocal.rounds.messages.packing import count_bytes_per_message, nbytes
+from fedlocal.rounds.messages.packing import count_bytes_per_message, count_message_bytes
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.capabilities import ForwardsUpdates
+from fedlocal.utils.stable_repr import stored_as
 from fedlocal.vectors.trees import is_absent, repeat
 
 
+@stored_as("SentStacks")
 @dataclass(frozen=True)
-class SentStacks(Extension):
+class AdapterStackTraffic(Extension):
     """Counts the bytes of stacked LoRA factors, excluding those of absent clients.
 
     The first stack is empty, because all clients have the base model.
@@ -31,7 +33,7 @@ class SentStacks(Extension):
             return now
         layout = sim.strategy.downlink.layout(len(sim.start))
         dtype = sim.start.dtype
-        full_bytes = nbytes(layout, dtype)
+        full_bytes = count_message_bytes(layout, dtype)
         sent_bytes = count_bytes_per_message(now.before.broadcast, layout, dtype, 1)
         omitted = full_bytes - sent_bytes
         down = now.record.downlink_bytes - omitted * now.plan.current

@@ -1,7 +1,7 @@
 """Serialize a message: a fixed header, then each field packed to its declared number of bits.
 
 Both ends derive the layout from the strategy, so only values are sent. An optional part whose flag
-is 0 is omitted, except for the flag. The ledger counts `nbytes`, the length of what `pack` returns.
+is 0 is omitted, except for the flag. The ledger counts `count_message_bytes`, the length of what `pack` returns.
 """
 
 import struct
@@ -17,7 +17,7 @@ from torch import Tensor
 
 from fedlocal.slots import Field, OptionalField
 from fedlocal.vectors.bits import pack_bits, unpack_bits
-from fedlocal.vectors.trees import Tree, leaves, like, take, tree_map
+from fedlocal.vectors.trees import Tree, leaves, take, tree_map, unflatten_like
 
 VERSION = 1
 MAGIC = b"fl"
@@ -58,7 +58,7 @@ def build_dense_layout(tree: Tree) -> Tree:
     return tree_map(lambda t: Field(t.numel()), tree)
 
 
-def nbytes(layout: Tree, dtype: torch.dtype) -> int:
+def count_message_bytes(layout: Tree, dtype: torch.dtype) -> int:
     """Return the length of a message in bytes, header and all optional parts included."""
     return OVERHEAD + _count_body_bytes(layout, dtype)
 
@@ -76,7 +76,7 @@ def count_bytes_per_message(
     messages: Tree, layout: Tree, dtype: torch.dtype, count: int
 ) -> NDArray[np.int64]:
     """Return the length of each of `count` messages, whose tensors are [count, ...], in bytes."""
-    whole = np.full(count, nbytes(layout, dtype))
+    whole = np.full(count, count_message_bytes(layout, dtype))
     return whole - _count_omitted_bytes(messages, layout, dtype)
 
 
@@ -102,7 +102,7 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
         ValueError: Wrong magic number, version, dtype, length or checksum, or an integer beyond
             its limit.
     """
-    longest = nbytes(layout, dtype)
+    longest = count_message_bytes(layout, dtype)
     shortest = longest - count_optional_bytes(layout, dtype)
     if not shortest <= len(data) <= longest:
         expected = str(longest) if shortest == longest else f"{shortest} to {longest}"
@@ -158,7 +158,7 @@ def unpack_rows(
             return flags, tree_map(lambda rows: _insert_zero_rows(rows, is_sent), body)
         return tuple(read(*pair, count) for pair in zip(layout, sample, strict=True))
 
-    return like(sample, leaves(read(layout, sample, count)))
+    return unflatten_like(sample, leaves(read(layout, sample, count)))
 
 
 def _repeat_field(field: Field, count: int) -> Field:

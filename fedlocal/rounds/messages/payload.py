@@ -8,13 +8,13 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.messages.formats import (
-    Format,
+    MessageFormat,
     draw_link_noise,
     get_server_controls,
     get_upload_body,
 )
 from fedlocal.rounds.messages.packing import Header, pack, unpack
-from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState, Upload, broadcast_rows
+from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.compress.shifted import build_receiver_copy, update_receiver_copy
 from fedlocal.vectors.rng import Purpose
@@ -44,19 +44,21 @@ def check_flower_messages(sim: Simulation) -> None:
         )
 
 
-def pack_upload(form: Format, upload: Upload, header: Header, dtype: torch.dtype) -> bytes:
+def pack_upload(form: MessageFormat, upload: Upload, header: Header, dtype: torch.dtype) -> bytes:
     """Pack one client's upload; its loss goes into the header."""
     header = header._replace(loss=float(upload.loss))
     return pack(header, get_upload_body(upload), form.layout, dtype)
 
 
-def unpack_upload(form: Format, data: bytes, client: int, plan: RoundPlan, like: Tensor) -> Upload:
+def unpack_upload(
+    form: MessageFormat, data: bytes, client: int, plan: RoundPlan, like: Tensor
+) -> Upload:
     """Unpack an upload packed by `pack_upload`.
 
     Raises:
         ValueError: Another format, client or round.
     """
-    header, (message, reports) = open_message(form, data, client, plan.round_index, like)
+    header, (message, reports) = unpack_checked_message(form, data, client, plan.round_index, like)
     wanted = int(plan.steps[plan.members == client][0])
     if header.steps != wanted:
         raise ValueError(f"an upload after {wanted} local steps was expected, got {header.steps}")
@@ -72,7 +74,7 @@ def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> b
     controls = get_server_controls(server, row)
     header = Header(row, state.round_index)
     if whole:
-        model = broadcast_rows(server.anchor, torch.tensor([row], device=sim.start.device))[0]
+        model = select_global_models(server.anchor, torch.tensor([row], device=sim.start.device))[0]
         receiver_copy = build_receiver_copy(sim.strategy.downlink, model, take(server.downlink, 0))
         return pack(header, (receiver_copy, controls), formats.whole.layout, sim.start.dtype)
     change = take(state.broadcast, row)
@@ -94,32 +96,34 @@ def unpack_broadcast(
     like = sim.start
     formats = sim.messages
     if previous is None:
-        _, (model, controls) = open_message(formats.whole, data, row, round_index, like)
+        _, (model, controls) = unpack_checked_message(formats.whole, data, row, round_index, like)
         return Broadcast(model, *controls)
-    _, (message, controls) = open_message(formats.change, data, row, round_index, like)
+    _, (message, controls) = unpack_checked_message(formats.change, data, row, round_index, like)
     downlink = sim.strategy.downlink
     rows = np.array([row])
     noise = draw_link_noise(downlink, Purpose.DOWNLINK, rows, round_index - 1, sim.seed, like)
     return Broadcast(update_receiver_copy(downlink, previous, message, noise[0]), *controls)
 
 
-def pack_model(form: Format, model: Tensor, client: int, round_index: int) -> bytes:
+def pack_model(form: MessageFormat, model: Tensor, client: int, round_index: int) -> bytes:
     """Pack a client's uncompressed model [P], for the evaluation."""
     return pack(Header(client, round_index), model, form.layout, model.dtype)
 
 
-def unpack_model(form: Format, data: bytes, client: int, round_index: int, like: Tensor) -> Tensor:
+def unpack_model(
+    form: MessageFormat, data: bytes, client: int, round_index: int, like: Tensor
+) -> Tensor:
     """Unpack a model [P] packed by `pack_model`.
 
     Raises:
         ValueError: Another format, client or round.
     """
-    _, model = open_message(form, data, client, round_index, like)
+    _, model = unpack_checked_message(form, data, client, round_index, like)
     return model
 
 
-def open_message(
-    form: Format, data: bytes, sender: int, round_index: int, like: Tensor
+def unpack_checked_message(
+    form: MessageFormat, data: bytes, sender: int, round_index: int, like: Tensor
 ) -> tuple[Header, Tree]:
     """Return header and tensors of a message, in the shapes and dtypes of its format.
 

@@ -37,7 +37,7 @@ def decode_uploads(strategy: Strategy, uploads: Upload, noise: Tensor, size: int
     return strategy.uplink.decode_rows(uploads.message, noise, size)
 
 
-def upload_nbytes(formats: MessageFormats, uploads: Upload) -> IntArray:
+def count_upload_bytes(formats: MessageFormats, uploads: Upload) -> IntArray:
     """Return the length of each upload of a cohort in bytes, [S]."""
     if isinstance(uploads.message, SummedMessages):
         return uploads.message.nbytes

@@ -6,7 +6,7 @@ import numpy as np
 
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.messages.formats import count_unsent_bytes
-from fedlocal.rounds.messages.packing import OVERHEAD, count_optional_bytes, nbytes
+from fedlocal.rounds.messages.packing import OVERHEAD, count_message_bytes, count_optional_bytes
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
@@ -39,7 +39,7 @@ class ServerBytes(NamedTuple):
     exchanges_gradients: bool = False
 
 
-def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
+def count_round_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
     """Return the bytes that each sampled client sends and receives in a round, both [I].
 
     Args:
@@ -126,9 +126,9 @@ def measure_server_bytes(sim: Simulation) -> ServerBytes:
         reports[_CORRECTION_INDEX] = ()
         controls[_CORRECTION_INDEX] = ()
     return ServerBytes(
-        reports=nbytes(tuple(reports), dtype) - OVERHEAD,
+        reports=count_message_bytes(tuple(reports), dtype) - OVERHEAD,
         optional=count_optional_bytes(tuple(reports), dtype),
-        controls=nbytes(tuple(controls), dtype) - OVERHEAD,
+        controls=count_message_bytes(tuple(controls), dtype) - OVERHEAD,
         exchanges_gradients=sim.strategy.correction.needs_gradient_exchange,
     )
 
@@ -166,7 +166,11 @@ def _count_encoded_bytes(sim: Simulation, upload_bytes: IntArray) -> IntArray:
         return upload_bytes
     mixing_layout = mixing.layout(len(x))
     uplink_layout = sim.strategy.uplink.layout(len(x))
-    return upload_bytes + nbytes(mixing_layout, x.dtype) - nbytes(uplink_layout, x.dtype)
+    return (
+        upload_bytes
+        + count_message_bytes(mixing_layout, x.dtype)
+        - count_message_bytes(uplink_layout, x.dtype)
+    )
 
 
 def _add_server_traffic(

@@ -17,23 +17,25 @@ from typing import Any, NamedTuple
 
 # Discretization interval of a round's privacy loss, for a noise multiplier of 1. Results are
 # upper bounds, and differ from those of a ten times finer interval in the fourth or fifth digit.
-STEP = 1e-3
+LOSS_DISCRETIZATION = 1e-3
 # Below this noise, whose epsilons have five digits and more, the losses overflow.
-LEAST_NOISE = 3e-3
+MIN_PLD_NOISE = 3e-3
 # Epsilon as a function of the number of rounds.
-Curve = Callable[[int], float]
+EpsilonCurve = Callable[[int], float]
 
-ADDING = "a client's whole data are added or removed"
-REPLACING = "a client's whole data are replaced by others"
-EMPTYING = "a client's whole data are replaced by none, and its invitations stay"
+ADD_OR_REMOVE_RELATION = "a client's whole data are added or removed"
+REPLACE_RELATION = "a client's whole data are replaced by others"
+ZERO_OUT_RELATION = "a client's whole data are replaced by none, and its invitations stay"
 
-LOSSES = "privacy loss distributions"
-RENYI = "Renyi DP, or the exact epsilon without amplification by sampling if that is smaller"
-EXACT = "exact for the Gaussian mechanism"
+PLD_ACCOUNTANT = "privacy loss distributions"
+RDP_ACCOUNTANT = (
+    "Renyi DP, or the exact epsilon without amplification by sampling if that is smaller"
+)
+EXACT_ACCOUNTANT = "exact for the Gaussian mechanism"
 # Search range of the noise multiplier: less noise protects nobody, and more drowns every model.
-LEAST = 1 / 32
-MOST = 4.0**5
-DIGITS = 4
+MIN_NOISE = 1 / 32
+MAX_NOISE = 4.0**5
+NOISE_DIGITS = 4
 
 
 @dataclass(frozen=True)
@@ -68,10 +70,10 @@ class Cohorts(ABC):
     @property
     def accountant(self) -> str:
         """Description of the accounting technique, for the privacy report."""
-        return EXACT
+        return EXACT_ACCOUNTANT
 
     @abstractmethod
-    def curve(self, noise: float, delta: float) -> Curve:
+    def curve(self, noise: float, delta: float) -> EpsilonCurve:
         """Return epsilon as a function of the number of rounds, for a noise multiplier > 0."""
 
 
@@ -87,7 +89,7 @@ class PoissonCohorts(Cohorts):
 
     @property
     def relation(self) -> str:
-        return ADDING
+        return ADD_OR_REMOVE_RELATION
 
     @property
     def text(self) -> str:
@@ -96,7 +98,7 @@ class PoissonCohorts(Cohorts):
 
     @property
     def accountant(self) -> str:
-        return EXACT if self._has_full_participation else LOSSES
+        return EXACT_ACCOUNTANT if self._has_full_participation else PLD_ACCOUNTANT
 
     @property
     def _has_full_participation(self) -> bool:
@@ -108,16 +110,16 @@ class PoissonCohorts(Cohorts):
         """The maximum cohort size, if a cohort could otherwise exceed it."""
         return self.bound if (self.bound or self.num_clients) < self.num_clients else None
 
-    def curve(self, noise: float, delta: float) -> Curve:
+    def curve(self, noise: float, delta: float) -> EpsilonCurve:
         # In a full cohort a client takes the place of another one, which moves the sum by 2 C.
         unsampled = build_unamplified_curve(
             noise if self._max_cohort_size is None else noise / 2, delta
         )
-        if self._has_full_participation or noise < LEAST_NOISE:
+        if self._has_full_participation or noise < MIN_PLD_NOISE:
             return unsampled
         from dp_accounting.pld import privacy_loss_distribution as losses
 
-        step = STEP * max(1.0, noise**-2)
+        step = LOSS_DISCRETIZATION * max(1.0, noise**-2)
         if self._max_cohort_size is not None:
             round_loss = losses.from_truncated_subsampled_gaussian_mechanism(
                 dataset_size=self.num_clients,
@@ -130,7 +132,7 @@ class PoissonCohorts(Cohorts):
             round_loss = losses.from_gaussian_mechanism(
                 noise, sampling_prob=self.participation, value_discretization_interval=step
             )
-        composed = _composed(round_loss)
+        composed = _build_loss_composer(round_loss)
         return lambda rounds: min(composed(rounds).get_epsilon_for_delta(delta), unsampled(rounds))
 
 
@@ -154,7 +156,7 @@ class FixedSizeCohorts(CohortsOfOneSize):
 
     @property
     def relation(self) -> str:
-        return REPLACING
+        return REPLACE_RELATION
 
     @property
     def text(self) -> str:
@@ -162,9 +164,9 @@ class FixedSizeCohorts(CohortsOfOneSize):
 
     @property
     def accountant(self) -> str:
-        return EXACT if self.size == self.num_clients else RENYI
+        return EXACT_ACCOUNTANT if self.size == self.num_clients else RDP_ACCOUNTANT
 
-    def curve(self, noise: float, delta: float) -> Curve:
+    def curve(self, noise: float, delta: float) -> EpsilonCurve:
         unsampled = build_unamplified_curve(noise / 2, delta)
         if self.size == self.num_clients:
             return unsampled
@@ -199,13 +201,13 @@ class KnownCohorts(CohortsOfOneSize):
 
     @property
     def relation(self) -> str:
-        return EMPTYING
+        return ZERO_OUT_RELATION
 
     @property
     def text(self) -> str:
         return f"{self.name}, with public cohorts (no amplification by sampling)"
 
-    def curve(self, noise: float, delta: float) -> Curve:
+    def curve(self, noise: float, delta: float) -> EpsilonCurve:
         return build_unamplified_curve(noise, delta)
 
 
@@ -301,12 +303,12 @@ def _compute_epsilon(cohorts: Cohorts, noise: float, delta: float, rounds: int) 
 
 
 @lru_cache(maxsize=16)
-def compute_epsilon_curve(cohorts: Cohorts, noise: float, delta: float) -> Curve:
+def compute_epsilon_curve(cohorts: Cohorts, noise: float, delta: float) -> EpsilonCurve:
     """Compute epsilon as a function of rounds; setup takes a second, each call milliseconds."""
     return cohorts.curve(noise, delta)
 
 
-def _composed(round_loss: Any) -> Callable[[int], Any]:
+def _build_loss_composer(round_loss: Any) -> Callable[[int], Any]:
     """Return a function from the number of rounds to the privacy loss, given one round's loss.
 
     The function composes the losses of 1, 2, 4, ... rounds, which is several times as fast as
@@ -323,12 +325,12 @@ def _composed(round_loss: Any) -> Callable[[int], Any]:
     return compose
 
 
-def build_unamplified_curve(noise: float, delta: float) -> Curve:
+def build_unamplified_curve(noise: float, delta: float) -> EpsilonCurve:
     """Return epsilon without amplification by sampling, an upper bound for any sampling."""
-    return lambda rounds: gaussian(noise, rounds, delta)
+    return lambda rounds: compute_gaussian_epsilon(noise, rounds, delta)
 
 
-def gaussian(noise: float, releases: int, delta: float) -> float:
+def compute_gaussian_epsilon(noise: float, releases: int, delta: float) -> float:
     """Return epsilon of Gaussian releases with sensitivity 1 and standard deviation `noise`."""
     from dp_accounting import get_epsilon_gaussian
 
@@ -365,8 +367,8 @@ def calibrate_noise(epsilon: float, cohorts: Cohorts, delta: float, rounds: int)
     while excess(high) > 0:
         low = high
         high = high + log(4)
-        if high > log(MOST):
-            min_epsilon = exp(excess(log(MOST))) * epsilon
+        if high > log(MAX_NOISE):
+            min_epsilon = exp(excess(log(MAX_NOISE))) * epsilon
             raise ValueError(
                 f"{setting}: no usable noise level reaches this epsilon for delta={delta:g} and"
                 f" {rounds} rounds; use at least {min_epsilon:.2g}, or fewer rounds"
@@ -374,9 +376,9 @@ def calibrate_noise(epsilon: float, cohorts: Cohorts, delta: float, rounds: int)
     while excess(low) < 0:
         high = low
         low = low - log(2)
-        if low < log(LEAST):
+        if low < log(MIN_NOISE):
             raise ValueError(
-                f"{setting} would need less noise than {LEAST:g}, which protects nobody; use an"
+                f"{setting} would need less noise than {MIN_NOISE:g}, which protects nobody; use an"
                 " epsilon of 10 or less, or give privacy.noise"
             )
     exponent: Any = brentq(excess, low, high, xtol=1e-5) if low < high else low
@@ -389,5 +391,5 @@ def _round_up(value: float) -> float:
     >>> _round_up(0.643512)
     0.6436
     """
-    scale = 10 ** (DIGITS - 1 - floor(log10(value)))
+    scale = 10 ** (NOISE_DIGITS - 1 - floor(log10(value)))
     return ceil(value * scale) / scale

@@ -12,7 +12,7 @@ from fedlocal.utils.checks import check_integer, check_number
 if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
-RELEASED = (
+RELEASE_DESCRIPTION = (
     "the model after every round; the simulation's own measurements on the clients' examples, such"
     " as the train loss, are not counted"
 )

@@ -9,21 +9,21 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.clients import held_mask
+from fedlocal.data.clients import compute_assigned_mask
 from fedlocal.data.target_check import iterate_target_blocks
 from fedlocal.objective.checks.dry_run import explain_failure
 from fedlocal.objective.checks.padding_check import is_mean_over_examples
-from fedlocal.objective.checks.trial_memory import limit_forward_trial, run_check
-from fedlocal.objective.context_argument import name_of
+from fedlocal.objective.checks.trial_memory import compute_forward_trial_limit, run_check
+from fedlocal.objective.context_argument import get_loss_name
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.layout import BATCH_NORMS
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.cost_budget import COST_FIELDS
-from fedlocal.rounds.extensions.availability import Availability, availability_of
+from fedlocal.rounds.extensions.availability import Availability, get_availability
 from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.guard import get_guard
-from fedlocal.rounds.messages.formats import build_sample_upload, no_gradient
-from fedlocal.rounds.population import InProcess
+from fedlocal.rounds.messages.formats import build_sample_upload, build_zero_gradient
+from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.privacy.secrecy import is_sampled_like
 from fedlocal.rounds.run_state import init_server
 from fedlocal.slots import Timing
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 # Number of different targets, and of other examples, on which a loss is tried.
-KINDS = 64
+NUM_PROBE_ROWS = 64
 # Beginnings of the columns that are measured on examples which the clients do not train on.
-PUBLIC = ("test_", "validation_", "epsilon")
+PUBLIC_COLUMN_PREFIXES = ("test_", "validation_", "epsilon")
 
 
 def check_strategy(strategy: Strategy) -> None:
@@ -58,21 +58,23 @@ def check_strategy(strategy: Strategy) -> None:
             "privacy needs a server that averages models, and this method has"
             f" mixing={strategy.mixing}; use local_sgd, fedavg, fedopt, slowmo, scaffold or feddyn"
         )
-    check_reports(strategy)
+    check_no_client_reports(strategy)
 
 
-def check_reports(strategy: Strategy) -> None:
+def check_no_client_reports(strategy: Strategy) -> None:
     """Raise ValueError for strategy components that read gradients or losses of the clients."""
     correction = strategy.correction
     period = strategy.period
     sampling = strategy.sampling
     if correction.needs_gradient_exchange:
-        _refuse(f"correction={correction}", "the clients' gradients", "strategy=local_sgd")
+        _reject_release(f"correction={correction}", "the clients' gradients", "strategy=local_sgd")
     if period.column is not None:
-        _refuse(f"period={period}", f"the clients' {period.column}", "a period that reads no loss")
+        _reject_release(
+            f"period={period}", f"the clients' {period.column}", "a period that reads no loss"
+        )
     hooks = Hooks(strategy)
     if hooks.polls_losses or _has_leaves(hooks.init_sampling(1)):
-        _refuse(f"sampling={sampling}", "what clients report", "sampling=poisson")
+        _reject_release(f"sampling={sampling}", "what clients report", "sampling=poisson")
 
 
 def check_other_releases(sim: "Simulation") -> None:
@@ -80,15 +82,17 @@ def check_other_releases(sim: "Simulation") -> None:
     strategy = sim.strategy
     _, (inner, correction, buffers, loss, *_) = sim.messages.upload.sample
     if _has_leaves(inner):
-        _refuse(f"inner={strategy.inner}", "the optimizer's buffers", "strategy.buffers=reset")
+        _reject_release(
+            f"inner={strategy.inner}", "the optimizer's buffers", "strategy.buffers=reset"
+        )
     if _has_leaves(correction):
         remedy = "option II in place of option I, or strategy=local_sgd"
-        _refuse(f"correction={strategy.correction}", "a report of each client", remedy)
+        _reject_release(f"correction={strategy.correction}", "a report of each client", remedy)
     if _has_leaves(buffers):
         remedy = "GroupNorm in place of BatchNorm, or model.buffers=personal"
-        _refuse("buffers=average", "running statistics of the clients' examples", remedy)
+        _reject_release("buffers=average", "running statistics of the clients' examples", remedy)
     if _has_leaves(loss):
-        _refuse(f"mixing={strategy.mixing}", "the clients' losses", "strategy=local_sgd")
+        _reject_release(f"mixing={strategy.mixing}", "the clients' losses", "strategy=local_sgd")
     if (factor := get_guard(sim).factor) is not None:
         raise ValueError(
             f"guard.factor={factor:g} lets one client's update decide whether other updates are"
@@ -101,15 +105,15 @@ def check_other_releases(sim: "Simulation") -> None:
             " sampled, which privacy does not account for; use late=drop"
         )
     uniform = is_sampled_like(strategy.sampling, UniformSampling) and sim.participation < 1
-    if uniform and (availability := availability_of(sim)) != Availability():
+    if uniform and (availability := get_availability(sim)) != Availability():
         raise ValueError(
             f"with availability={availability}, sampling=uniform favors frequently available"
             " clients, so the privacy accounting is invalid; use sampling=poisson"
         )
-    check_columns(sim)
+    check_stopping_metrics(sim)
 
 
-def check_columns(sim: "Simulation") -> None:
+def check_stopping_metrics(sim: "Simulation") -> None:
     """Raise ValueError if a measurement on the clients' examples decides when the run ends."""
     goal = sim.goal
     best = sim.keep_best
@@ -120,9 +124,11 @@ def check_columns(sim: "Simulation") -> None:
         monitored.append(("checkpoint.best", best.column))
     for key, column in monitored:
         if column in COST_FIELDS:
-            _refuse(f"{key}={column}", "the costs of the sampled clients", "rounds")
-        if not column.startswith(PUBLIC):
-            _refuse(f"{key}={column}", "a measurement on the clients' examples", "test_accuracy")
+            _reject_release(f"{key}={column}", "the costs of the sampled clients", "rounds")
+        if not column.startswith(PUBLIC_COLUMN_PREFIXES):
+            _reject_release(
+                f"{key}={column}", "a measurement on the clients' examples", "test_accuracy"
+            )
 
 
 def check_adapter_ranks(strategy: Strategy) -> None:
@@ -134,7 +140,7 @@ def check_adapter_ranks(strategy: Strategy) -> None:
         )
 
 
-def check_gradients(sim: "Simulation") -> None:
+def check_one_gradient_per_step(sim: "Simulation") -> None:
     """Raise ValueError if clients read more of their examples than one private gradient a step."""
     strategy = sim.strategy
     if strategy.reads_all_data or sim.hooks.clients_choose:
@@ -142,16 +148,20 @@ def check_gradients(sim: "Simulation") -> None:
         readers = (part for part in parts if getattr(getattr(strategy, part), "reads_all_data", 0))
         part = next(readers, "mixing")
         setting = f"{part}={getattr(strategy, part)}"
-        _refuse(setting, "all examples of a client", "strategy=local_sgd", "the private gradients")
+        _reject_release(
+            setting, "all examples of a client", "strategy=local_sgd", "the private gradients"
+        )
     if strategy.sends_gradients:
         setting = f"mixing={strategy.mixing}"
         remedy = "strategy=fedopt H=1, or diloco"
-        _refuse(setting, "the number of targets in a batch", remedy, "the private gradients")
+        _reject_release(
+            setting, "the number of targets in a batch", remedy, "the private gradients"
+        )
     if _count_step_gradients(sim) > 1:
         unpersonalized = replace(sim, strategy=replace(strategy, companion=None))
         part = "correction" if _count_step_gradients(unpersonalized) > 1 else "companion"
         setting = f"{part}={getattr(strategy, part)}"
-        _refuse(
+        _reject_release(
             setting, "a second gradient in a step", "strategy=local_sgd", "the private gradient"
         )
     if strategy.timing is Timing.ASYNCHRONOUS:
@@ -172,7 +182,7 @@ def _count_step_gradients(sim: "Simulation") -> int:
 
     def record_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
         points.append(x)
-        return no_gradient(x, parts, batch)
+        return build_zero_gradient(x, parts, batch)
 
     server = init_server(sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers)
     with sim.watch.trial(reports=False):
@@ -207,24 +217,24 @@ def check_per_example_gradients(sim: "Simulation") -> None:
         )
     if objective.in_context is not None:
         raise ValueError(
-            f"loss={name_of(objective.in_context)} reads more of its client than one example, which"
+            f"loss={get_loss_name(objective.in_context)} reads more of its client than one example, which"
             " privacy=example does not account for; use a loss of output and target alone, or"
             " privacy=client"
         )
     if not is_mean_over_examples(objective.loss, objective.y):
         rows = _select_diverse_rows(objective.y)
         subject = "that the loss is a mean over examples, as privacy=example assumes"
-        run_check(subject, partial(_check_loss, sim, rows), len(rows), least=2)
-    if clients.sizes.sum() != np.count_nonzero(held_mask(clients)):
+        run_check(subject, partial(_check_loss_is_per_example, sim, rows), len(rows), least=2)
+    if clients.sizes.sum() != np.count_nonzero(compute_assigned_mask(clients)):
         raise ValueError(
             "some examples occur several times, in one client or in several, but privacy=example"
             " accounts for one occurrence; use a partition without redundancy"
         )
 
 
-@comparable()
+@use_full_precision()
 @torch.no_grad()
-def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
+def _check_loss_is_per_example(sim: "Simulation", rows: Tensor, count: int) -> None:
     """Raise ValueError unless the batch loss is a mean or sum of independent per-example losses.
 
     The private gradient is built from per-example losses, so any other loss would silently optimize
@@ -232,7 +242,9 @@ def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
     """
     objective = sim.objective
     rows = rows[:: ceil(len(rows) / count)]
-    batches = rows.tensor_split(ceil(len(rows) / limit_forward_trial(sim.evaluate.batch_size)))
+    batches = rows.tensor_split(
+        ceil(len(rows) / compute_forward_trial_limit(sim.evaluate.batch_size))
+    )
     targets = objective.y[rows]
     # At the start all outputs may be equal, which would hide weights.
     perturbation = 0.1 * torch.randn(sim.start.shape, generator=torch.Generator().manual_seed(0))
@@ -245,7 +257,7 @@ def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
         )
         batch_loss = objective.loss(output, targets)
         losses = torch.stack([*map(objective.loss, output.split(1), targets.split(1))])
-    name = name_of(objective.loss)
+    name = get_loss_name(objective.loss)
     tolerance = torch.finfo(losses.dtype).eps ** 0.5 * losses.abs().sum()
     if abs(batch_loss - losses.mean()) <= tolerance / len(losses):
         return
@@ -276,8 +288,8 @@ def _select_diverse_rows(targets: Tensor) -> Tensor:
         distinct, first = np.unique(np.concatenate(values), return_index=True)
         values = [distinct]
         first_rows = [np.concatenate(first_rows)[first]]
-    value_indices = np.linspace(0, len(first_rows[0]) - 1, KINDS).astype(int)
-    rows = np.linspace(0, count - 1, KINDS).astype(int)
+    value_indices = np.linspace(0, len(first_rows[0]) - 1, NUM_PROBE_ROWS).astype(int)
+    rows = np.linspace(0, count - 1, NUM_PROBE_ROWS).astype(int)
     chosen = np.union1d(first_rows[0][value_indices], rows)
     return torch.from_numpy(chosen).to(targets.device)
 
@@ -299,7 +311,7 @@ def check_strict_resume(strict: bool) -> None:
 
 def is_on_nodes(sim: "Simulation") -> bool:
     """Return whether the clients are remote nodes, so a repeated round may get other replies."""
-    return not isinstance(sim.population, InProcess)
+    return not isinstance(sim.population, InProcessPopulation)
 
 
 def find_resume_obstacle(
@@ -338,7 +350,7 @@ def _has_leaves(tree: Tree) -> bool:
     return next(leaves(tree), None) is not None
 
 
-def _refuse(
+def _reject_release(
     setting: str, release: str, remedy: str, accounted: str = "the clipped sum"
 ) -> NoReturn:
     """Raise ValueError for a setting that releases data which the accounting does not cover.

@@ -11,7 +11,7 @@ from fedlocal.rounds.privacy.accounting import (
     PoissonCohorts,
     check_accountant_installed,
 )
-from fedlocal.rounds.privacy.base import RELEASED, GaussianNoise, PrivateMethod
+from fedlocal.rounds.privacy.base import RELEASE_DESCRIPTION, GaussianNoise, PrivateMethod
 from fedlocal.rounds.privacy.checks import check_other_releases, check_strategy
 from fedlocal.rounds.privacy.secrecy import is_sampled_like
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean
@@ -48,7 +48,7 @@ class NoisySum(GaussianNoise):
             "clip": self.clip,
             "weights": "equal",
             "noise_added_by": "server",
-            "released": RELEASED,
+            "released": RELEASE_DESCRIPTION,
         }
 
     def method(

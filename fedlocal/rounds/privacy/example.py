@@ -8,26 +8,26 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedlocal.objective.steps.private_gradients import PrivateGradients
-from fedlocal.rounds.extensions.availability import Availability, availability_of
-from fedlocal.rounds.extensions.server_training import ServerTrains
+from fedlocal.rounds.extensions.availability import Availability, get_availability
+from fedlocal.rounds.extensions.server_training import ServerTraining
 from fedlocal.rounds.privacy.accounting import (
-    LOSSES,
+    PLD_ACCOUNTANT,
     Account,
     Cohorts,
-    Curve,
+    EpsilonCurve,
     PoissonCohorts,
     check_accountant_installed,
 )
-from fedlocal.rounds.privacy.base import RELEASED, GaussianNoise, PrivateMethod
+from fedlocal.rounds.privacy.base import RELEASE_DESCRIPTION, GaussianNoise, PrivateMethod
 from fedlocal.rounds.privacy.checks import (
-    check_columns,
-    check_gradients,
+    check_no_client_reports,
+    check_one_gradient_per_step,
     check_per_example_gradients,
-    check_reports,
+    check_stopping_metrics,
 )
 from fedlocal.rounds.privacy.secrecy import is_sampled_like
 from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.rounds.privacy.tally import Tally
+from fedlocal.rounds.privacy.tally import ReleaseCounter
 from fedlocal.slots.mixing import FLTrust
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
 from fedlocal.slots.strategy import Strategy
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
 # Samplings whose cohorts follow from the round alone, where all clients are available.
-FORESEEN = UniformSampling, PoissonSampling, RoundRobin, Fixed
+PREDICTABLE_SAMPLINGS = UniformSampling, PoissonSampling, RoundRobin, Fixed
 
 
 @dataclass(frozen=True, eq=False)
@@ -56,7 +56,7 @@ class LocalBatches(Cohorts):
     """
 
     rates: FloatArray
-    taken: Tally
+    taken: ReleaseCounter
     expected_clients: float
 
     def __eq__(self, other: object) -> bool:
@@ -83,9 +83,9 @@ class LocalBatches(Cohorts):
 
     @property
     def accountant(self) -> str:
-        return LOSSES
+        return PLD_ACCOUNTANT
 
-    def curve(self, noise: float, delta: float) -> Curve:
+    def curve(self, noise: float, delta: float) -> EpsilonCurve:
         return lambda rounds: self.epsilon(self.taken.count_after(rounds), noise, delta)
 
     def epsilon(self, taken: IntArray, noise: float, delta: float) -> float:
@@ -128,7 +128,8 @@ def build_local_batches(sim: "Simulation") -> LocalBatches:
     rates = np.minimum(1.0, (sim.batch_size or sizes.max()) / sizes)
     epochs = np.append(sim.epochs, 1 / rates[server])
     are_cohorts_known = (
-        is_sampled_like(sampling, *FORESEEN) and availability_of(sim) == Availability()
+        is_sampled_like(sampling, *PREDICTABLE_SAMPLINGS)
+        and get_availability(sim) == Availability()
     )
 
     def count_round_steps(round_index: int) -> tuple[IntArray, IntArray]:
@@ -142,14 +143,14 @@ def build_local_batches(sim: "Simulation") -> LocalBatches:
         num_clients=len(everyone),
         participation=sim.participation,
         rates=rates,
-        taken=Tally(len(sizes), count_round_steps),
+        taken=ReleaseCounter(len(sizes), count_round_steps),
         expected_clients=sim.participation * len(everyone),
     )
 
 
 def count_private_examples(sim: "Simulation") -> IntArray:
     """Return the number of examples of each client, and of the server if its own are private."""
-    server = sim.find(ServerTrains)
+    server = sim.find(ServerTraining)
     server_sizes = [len(server.root.x)] if server is not None and server.is_private else []
     return np.append(sim.clients.sizes, server_sizes).astype(np.int64)
 
@@ -179,13 +180,13 @@ class ExamplePrivacy(GaussianNoise):
         self, strategy: Strategy, num_clients: int, participation: float, rounds: int
     ) -> PrivateMethod:
         check_accountant_installed()
-        check_reports(strategy)
+        check_no_client_reports(strategy)
         return PrivateMethod(strategy, None)
 
     def applied(self, sim: "Simulation") -> "Simulation":
         mixing = sim.strategy.mixing
         public = isinstance(mixing, FLTrust) and mixing.public
-        server = None if public else sim.find(ServerTrains)
+        server = None if public else sim.find(ServerTraining)
         if server is not None:
             sim = sim.with_extension(replace(server, is_private=True))
         largest = int(count_private_examples(sim).max())
@@ -199,7 +200,7 @@ class ExamplePrivacy(GaussianNoise):
             "protected": "an example of a client" + " or of the server" * (server is not None),
             "clip": self.clip,
             "noise_added_by": "clients, in each local step",
-            "released": f"all messages of every client, and {RELEASED}",
+            "released": f"all messages of every client, and {RELEASE_DESCRIPTION}",
         }
         # A subclass that changes the mechanism keeps its noise from the seed.
         if sim.clients.here is not None and type(self).applied is ExamplePrivacy.applied:
@@ -210,9 +211,9 @@ class ExamplePrivacy(GaussianNoise):
         return replace(sim, objective=replace(sim.objective, private=private), account=account)
 
     def check(self, sim: "Simulation") -> None:
-        check_gradients(sim)
+        check_one_gradient_per_step(sim)
         check_per_example_gradients(sim)
-        check_columns(sim)
+        check_stopping_metrics(sim)
 
 
 def _create_site_account(

@@ -6,11 +6,17 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedlocal.rounds.extensions.availability import Availability, availability_of
-from fedlocal.rounds.privacy.accounting import EMPTYING, Cohorts, CohortsOfOneSize, Curve, gaussian
+from fedlocal.rounds.extensions.availability import Availability, get_availability
+from fedlocal.rounds.privacy.accounting import (
+    ZERO_OUT_RELATION,
+    Cohorts,
+    CohortsOfOneSize,
+    EpsilonCurve,
+    compute_gaussian_epsilon,
+)
 from fedlocal.rounds.privacy.client import NoisySum
 from fedlocal.rounds.privacy.secrecy import is_sampled_like
-from fedlocal.rounds.privacy.tally import Tally
+from fedlocal.rounds.privacy.tally import ReleaseCounter
 from fedlocal.slots.mixing import PrivateMean, TreeMean
 from fedlocal.slots.sampling import RoundRobin, Sampling, UniformSampling, cohort_size
 from fedlocal.slots.strategy import Strategy
@@ -35,7 +41,7 @@ class EpochsOfCohorts(CohortsOfOneSize):
 
     @property
     def relation(self) -> str:
-        return EMPTYING
+        return ZERO_OUT_RELATION
 
     @property
     def text(self) -> str:
@@ -43,11 +49,13 @@ class EpochsOfCohorts(CohortsOfOneSize):
             return f"{self.other}, which may select the same client in every round"
         return f"{self.size} clients in turn, each at most once in {self.epoch} rounds"
 
-    def curve(self, noise: float, delta: float) -> Curve:
-        return lambda rounds: gaussian(noise, self.sums.count_after(rounds).max(), delta)
+    def curve(self, noise: float, delta: float) -> EpsilonCurve:
+        return lambda rounds: compute_gaussian_epsilon(
+            noise, self.sums.count_after(rounds).max(), delta
+        )
 
     @cached_property
-    def sums(self) -> Tally:
+    def sums(self) -> ReleaseCounter:
         """Counts, for each client, the noisy sums (tree nodes) that contain one of its updates.
 
         A sum with r updates of a client reveals as much as r * r sums with a single update.
@@ -66,7 +74,7 @@ class EpochsOfCohorts(CohortsOfOneSize):
             last = (round_index + 1) * self.size
             return np.arange(last - rounds * self.size, last) % self.num_clients, 1
 
-        return Tally(self.num_clients, count_node_releases)
+        return ReleaseCounter(self.num_clients, count_node_releases)
 
 
 @dataclass(frozen=True)
@@ -119,7 +127,7 @@ class TreePrivacy(NoisySum):
 
     def check(self, sim: "Simulation") -> None:
         super().check(sim)
-        if (availability := availability_of(sim)) != Availability():
+        if (availability := get_availability(sim)) != Availability():
             raise ValueError(
                 f"availability={availability} lets clients take the turn of unavailable clients,"
                 " but privacy=ftrl needs each client to take part at most once in an epoch; use"

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from fedlocal.data.loaders.flamby_heart import LEARNT as OF_HOSPITALS
-from fedlocal.data.loaders.vision.scaling import LEARNT as OF_IMAGES
+from fedlocal.data.loaders.flamby_heart import FITTED_STATISTICS as OF_HOSPITALS
+from fedlocal.data.loaders.vision.scaling import FITTED_STATISTICS as OF_IMAGES
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.sites import is_awaiting_sites
 from fedlocal.slots.period import Period

@@ -20,7 +20,7 @@ from fedlocal.rounds.privacy.accounting import (
     FixedSizeCohorts,
     KnownCohorts,
     PoissonCohorts,
-    gaussian,
+    compute_gaussian_epsilon,
 )
 from fedlocal.rounds.privacy.example import LocalBatches, build_local_batches
 from fedlocal.rounds.privacy.ftrl import EpochsOfCohorts
@@ -69,7 +69,7 @@ class RestartedAccount(Account):
         if isinstance(self.cohorts, LocalBatches):
             return self.cohorts.epsilon(counts, self.noise, self.delta)
         if isinstance(self.cohorts, EpochsOfCohorts) and counts.any():
-            return float(gaussian(self.noise, counts.max(), self.delta))
+            return float(compute_gaussian_epsilon(self.noise, counts.max(), self.delta))
         return super().of_rounds(int(counts.max()))
 
     def report(self, rounds: int) -> dict[str, Any]:
@@ -116,7 +116,9 @@ def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
     releases = _build_release_counter(sim, first=0, spent=0)
     for count, restart in enumerate(restarts, 1):
         history = tuple(restarts[:count])
-        attempt = _set_restart_seed(sim, _seed(sim.seed, history), restart.after_round)
+        attempt = _set_restart_seed(
+            sim, _derive_restart_seed(sim.seed, history), restart.after_round
+        )
         releases = _build_release_counter(
             attempt, restart.after_round, releases(restart.charged_until)
         )
@@ -125,7 +127,7 @@ def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
     return replace(attempt, account=account, rounds=rounds)
 
 
-def _seed(seed: int, restarts: Sequence[Restart]) -> int:
+def _derive_restart_seed(seed: int, restarts: Sequence[Restart]) -> int:
     """Return the seed of the attempt after these restarts; it is as secret as the run's seed."""
     text = repr((int(seed), [tuple(each) for each in restarts]))
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) >> 1

@@ -1,10 +1,10 @@
 """Check that a sampling draws its cohorts exactly as the privacy accounting assumes."""
 
-from fedlocal._compat.member_clashes import meant
+from fedlocal._compat.member_clashes import resolve_member
 from fedlocal.slots.sampling import Sampling
 
 # The methods of a sampling that select clients.
-DRAWING = "cohort", "select", "choose"
+SELECTION_METHODS = "cohort", "select", "choose"
 
 
 def is_sampled_like(sampling: Sampling, *kinds: type[Sampling]) -> bool:
@@ -16,6 +16,8 @@ def is_sampled_like(sampling: Sampling, *kinds: type[Sampling]) -> bool:
     actual = type(sampling)
     return any(
         issubclass(actual, kind)
-        and all(meant(actual, part) is meant(kind, part) for part in DRAWING)
+        and all(
+            resolve_member(actual, part) is resolve_member(kind, part) for part in SELECTION_METHODS
+        )
         for kind in kinds
     )

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 from fedlocal.rounds.privacy.accounting import (
     Account,
-    Curve,
+    EpsilonCurve,
     PoissonCohorts,
     calibrate_noise,
     compute_epsilon_curve,
 )
-from fedlocal.rounds.privacy.tally import Tally
+from fedlocal.rounds.privacy.tally import ReleaseCounter
 from fedlocal.utils.arrays import FloatArray, IntArray
 
 
@@ -50,7 +50,7 @@ class SiteAccount(Account):
     """
 
     rates: FloatArray
-    planned: Tally
+    planned: ReleaseCounter
     calibration: tuple[float, int] | None = None
     sites: Sequence[tuple[str, SiteNoise]] = ()
     requested: RequestedSteps | None = None
@@ -100,12 +100,12 @@ class SiteAccount(Account):
         return self.planned.count_after(rounds) if self.requested is None else self.requested.steps
 
     @cached_property
-    def _epsilon_curves(self) -> Callable[[SiteNoise], Curve]:
+    def _epsilon_curves(self) -> Callable[[SiteNoise], EpsilonCurve]:
         """A cached function from a site's noise to its epsilon as a function of steps."""
 
         # The shared cache may be too small for all sites.
         @cache
-        def find_curve(site: SiteNoise) -> Curve:
+        def find_curve(site: SiteNoise) -> EpsilonCurve:
             if site.noise == 0:
                 return lambda steps: inf
             sampling = PoissonCohorts(1, site.rate)

@@ -7,7 +7,7 @@ import numpy as np
 from fedlocal.utils.arrays import IntArray
 
 
-class Tally:
+class ReleaseCounter:
     """Counts the noisy releases, such as DP-SGD steps or sums, that use each client's data.
 
     Args:

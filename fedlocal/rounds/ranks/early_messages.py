@@ -7,23 +7,23 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.objective.precision import products_in
+from fedlocal.objective.precision import use_product_precision
 from fedlocal.rounds.client import encode_start_model
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.cohort import expand_broadcast
-from fedlocal.rounds.receivers import Receivers
+from fedlocal.rounds.receivers import BroadcastReceivers
 from fedlocal.rounds.runtime_interface import CohortWork, order_longest_first
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.compress.base import Dense
 from fedlocal.slots.custom import find_custom_components
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.running_sums import count_rows_per_block, is_large
+from fedlocal.vectors.running_sums import count_rows_per_block, is_too_large_to_stack
 from fedlocal.vectors.stacking import pick_rows
 from fedlocal.vectors.trees import Tree, map_rows, take, tree_map
 
 
-def encode_early(
-    cohort: Receivers,
+def encode_before_training(
+    cohort: BroadcastReceivers,
     states: ClientTable,
     work: CohortWork,
     put_messages: Callable[[IntArray, Tree, Tensor], None],
@@ -46,7 +46,7 @@ def encode_early(
     count = len(work.clients)
     sample, _ = sim.messages.upload.sample
     is_uncompressed = isinstance(sample, Dense) and sim.strategy.uplink.lossless
-    stores_messages = not (is_uncompressed and is_large(count, len(sim.start)))
+    stores_messages = not (is_uncompressed and is_too_large_to_stack(count, len(sim.start)))
     encode = map_rows(partial(encode_start_model, sim.strategy))
     inputs = (
         expand_broadcast(cohort.build_start_broadcast(lazy=True)),
@@ -59,7 +59,7 @@ def encode_early(
     for first in range(0, count, block_size):
         rows = order[first : first + block_size]
         broadcast, progress, noise = pick_rows(inputs, rows)
-        with products_in(sim.objective.precision), torch.no_grad():
+        with use_product_precision(sim.objective.precision), torch.no_grad():
             early = encode(states.take(work.clients[rows]), broadcast, progress, noise)
         put_messages(rows, early.message, noise)
         if stores_messages:

@@ -6,16 +6,16 @@ from typing import Literal, NamedTuple
 from fedlocal.rounds.extensions.base import has_cohorts, list_overridden_hooks
 from fedlocal.rounds.memory_needs import (
     describe_extension,
+    list_single_update_readers,
     list_state_readers,
-    single_update_readers,
 )
 from fedlocal.rounds.ranks.message_sizes import measure_message
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import SendsStartModel
-from fedlocal.utils.opt_in import opted_in
+from fedlocal.utils.opt_in import find_opted_in_class
 
-Form = Literal["sums", "messages", "states"]
+ExchangeForm = Literal["sums", "messages", "states"]
 
 
 class Exchange(NamedTuple):
@@ -28,7 +28,7 @@ class Exchange(NamedTuple):
         overlaps: Whether the sums or messages travel during the local steps.
     """
 
-    form: Form
+    form: ExchangeForm
     overlaps: bool
 
 
@@ -37,7 +37,7 @@ def choose_exchange(sim: Simulation) -> Exchange:
     if not has_cohorts(sim) or list_state_readers(sim):
         return Exchange("states", overlaps=False)
     overlaps = sim.strategy.timing is Timing.OVERLAPPED and not find_overlap_obstacle(sim)
-    sends_messages = single_update_readers(sim) or _are_messages_smaller(sim)
+    sends_messages = list_single_update_readers(sim) or _are_messages_smaller(sim)
     return Exchange("messages" if sends_messages else "sums", overlaps)
 
 
@@ -62,7 +62,7 @@ def find_overlap_obstacle(sim: Simulation) -> str:
     """Return why messages cannot be sent before the local steps; "" if they can."""
     strategy = sim.strategy
     mixing = strategy.mixing
-    hook = opted_in(mixing, "transmitted_model", SendsStartModel)
+    hook = find_opted_in_class(mixing, "transmitted_model", SendsStartModel)
     is_known = hook is not None and hook.sends_start_model(mixing)  # type: ignore[arg-type]
     if not is_known or strategy.sends_gradients:
         return f"mixing={type(mixing).__name__} has its messages only after the local steps"

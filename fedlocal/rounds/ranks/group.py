@@ -20,13 +20,13 @@ from fedlocal.objective.network.frozen import sum_bits
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.rank_error import RankError
 from fedlocal.utils.run_warnings import get_warning_log
-from fedlocal.vectors.trees import Tree, leaves, like
+from fedlocal.vectors.trees import Tree, leaves, unflatten_like
 
 T = TypeVar("T")
 # Bytes of the largest number; each tensor in a payload begins at a multiple.
 _ALIGNMENT = 16
 # Bytes up to which one all-gather, which copies its payloads, beats a broadcast from each rank.
-_SHORT = 1 << 16
+_MAX_ALL_GATHER_BYTES = 1 << 16
 
 
 class _ByteCounter:
@@ -72,7 +72,7 @@ def explain_lost_ranks() -> Iterator[None]:
 
 
 @explain_lost_ranks()
-def from_first(value: T) -> T:
+def broadcast_from_rank_zero(value: T) -> T:
     """Return the value of rank 0 on every rank."""
     values = [value]
     dist.broadcast_object_list(values)
@@ -165,7 +165,7 @@ class Ranks:
         SENT_BYTES.add(2 * (self.size - 1) * total.nbytes)
 
         def wait() -> Tensor:
-            _wait_for([transfer])
+            _wait_for_transfers([transfer])
             return total.to(part.device)
 
         return wait
@@ -203,7 +203,7 @@ class Ranks:
                 places = torch.from_numpy(share)
                 for stack, rows in zip(stacks, _view_rows(data, tensors, len(share)), strict=True):
                     stack.index_copy_(0, places.to(stack.device), rows.to(stack.device))
-            return like(local_rows, stacks)
+            return unflatten_like(local_rows, stacks)
 
         return wait
 
@@ -221,7 +221,7 @@ class Ranks:
             lengths = [length for (length,) in self._gather_numbers([len(payload)])]
         payload = payload.to(self.exchange_device)
         parts = [payload.new_empty(length) for length in lengths]
-        if 0 < min(lengths) == max(lengths) <= _SHORT:
+        if 0 < min(lengths) == max(lengths) <= _MAX_ALL_GATHER_BYTES:
             transfers = [dist.all_gather(parts, payload, self.group, True)]
         else:
             parts[self.rank] = payload
@@ -230,7 +230,7 @@ class Ranks:
         SENT_BYTES.add((self.size - 1) * sum(lengths))
 
         def wait() -> list[Tensor]:
-            _wait_for(transfers)
+            _wait_for_transfers(transfers)
             return parts
 
         return wait
@@ -288,7 +288,7 @@ class Ranks:
         return [part.tolist() for part in parts]
 
 
-class SpansRanks(ABC):
+class DistributedPopulation(ABC):
     """Base class of client populations that are divided between the ranks of a distributed run."""
 
     ranks: Ranks
@@ -298,13 +298,13 @@ def map_clients(
     population: object, clients: IntArray, compute: Callable[[IntArray], list[T]]
 ) -> list[T]:
     """Return `compute(clients)`, one value per client; in a distributed run the ranks split it."""
-    if isinstance(population, SpansRanks):
+    if isinstance(population, DistributedPopulation):
         return population.ranks.map_clients(clients, compute)
     return compute(clients)
 
 
 @explain_lost_ranks()
-def _wait_for(transfers: list[Any]) -> None:
+def _wait_for_transfers(transfers: list[Any]) -> None:
     for transfer in transfers:
         transfer.wait()
 

@@ -9,8 +9,8 @@ import torch
 from fedlocal.rounds.cohort import draw_uplink_noise
 from fedlocal.rounds.messages.packing import (
     OVERHEAD,
+    count_message_bytes,
     count_optional_bytes,
-    nbytes,
     pack_rows,
     unpack_rows,
 )
@@ -40,7 +40,7 @@ def measure_message(sim: Simulation) -> MessageSize:
     sample, _ = sim.messages.upload.sample
     layout, _ = sim.messages.upload.layout
     unpacked = sum(tensor.nbytes for tensor in leaves(sample))
-    longest = nbytes(layout, sim.start.dtype) - OVERHEAD
+    longest = count_message_bytes(layout, sim.start.dtype) - OVERHEAD
     shortest = longest - count_optional_bytes(layout, sim.start.dtype)
     if unpacked <= shortest:
         return MessageSize(unpacked, unpacked, is_packed=False)

@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Sequence
 
 from fedlocal.rounds.extensions.base import has_cohorts
-from fedlocal.rounds.extensions.deadline import WithinDeadline
-from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.extensions.deadline import DeadlineCutoff
+from fedlocal.rounds.extensions.quorum import QuorumCutoff
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.ranks.exchange import Exchange, find_overlap_obstacle
 from fedlocal.rounds.ranks.message_sizes import measure_message
@@ -63,5 +63,5 @@ def _list_time_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
     is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay
     if is_overlapped and not exchange.overlaps:
         yield f"overlap ({find_overlap_obstacle(sim) or 'updates travel with the states'})"
-    if sim.find(WithinDeadline) or sim.find(AtQuorum):
+    if sim.find(DeadlineCutoff) or sim.find(QuorumCutoff):
         yield "not waiting for stragglers (a round waits for all ranks)"

@@ -15,12 +15,12 @@ from fedlocal.rounds.runtime_interface import order_longest_first
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.running_sums import count_rows_per_block
-from fedlocal.vectors.stacking import Blocks, Stack
-from fedlocal.vectors.trees import Tree, concatenate, leaves, like, tree_map
+from fedlocal.vectors.stacking import BlockAssembler, StackBuilder
+from fedlocal.vectors.trees import Tree, concatenate, leaves, tree_map, unflatten_like
 
 # Waits for the messages of all ranks, and yields them in the same blocks on every rank: their
 # indices in the cohort, [n], and their tensors, [n, ...].
-Receive = Callable[[], Iterator[tuple[IntArray, Tree]]]
+MessageReceiver = Callable[[], Iterator[tuple[IntArray, Tree]]]
 # Precedes a block of messages: whether it is packed, and its length.
 _PREFIX = struct.Struct("<?Q")
 
@@ -31,13 +31,13 @@ class TensorOutbox:
     def __init__(self, ranks: Ranks, shares: list[IntArray]) -> None:
         self._ranks = ranks
         self._shares = shares
-        self._stack = Stack(len(ranks.select_rows(shares)))
+        self._stack = StackBuilder(len(ranks.select_rows(shares)))
 
     def put(self, rows: IntArray, messages: Tree) -> None:
         """Add the messages [n, ...] that have these indices in this rank's share."""
         self._stack.put(rows, messages)
 
-    def send(self) -> Receive:
+    def send(self) -> MessageReceiver:
         """Start the transfer, on all ranks together; return a function that waits for it."""
         wait = self._ranks.start_gathering_rows(self._stack.rows, self._shares)
         everyone = np.arange(sum(map(len, self._shares)))
@@ -56,7 +56,9 @@ class PackedOutbox:
         self._block_size = count_rows_per_block(len(sim.start))
         # Each rank packs its messages in the order in which its clients train.
         self._orders = [share[order_longest_first(steps[share])] for share in shares]
-        self._blocks = Blocks(order_longest_first(steps[shares[ranks.rank]]), self._block_size)
+        self._blocks = BlockAssembler(
+            order_longest_first(steps[shares[ranks.rank]]), self._block_size
+        )
         self._payload = bytearray()
         # The block that this rank has packed last, which it need not unpack again.
         self._last_block: Tree = ()
@@ -70,7 +72,7 @@ class PackedOutbox:
         for places, block in self._blocks.add_and_pop_blocks(rows, messages):
             self._payload += self._serialize(block, len(places))
 
-    def send(self) -> Receive:
+    def send(self) -> MessageReceiver:
         """Start the transfer, on all ranks together; return a function that waits for it."""
         lengths = self._measure_payloads()
         if lengths is not None:
@@ -119,7 +121,7 @@ class PackedOutbox:
             end = start + length
             if not is_packed:
                 sent = self._unpackable.pop(0) if is_local else ()
-                messages = like(
+                messages = unflatten_like(
                     self._sample, self._ranks.transfer_tensors([*leaves(sent)], rank, target=None)
                 )
             elif is_local and indices[-1] == order[-1]:

@@ -11,8 +11,8 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.cohort import select_members
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.population import InProcess, prepare_broadcast
-from fedlocal.rounds.ranks.group import Ranks, SpansRanks
+from fedlocal.rounds.population import InProcessPopulation, prepare_broadcast
+from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
 from fedlocal.rounds.ranks.tables import PartialTable
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
@@ -22,7 +22,7 @@ from fedlocal.vectors.trees import Tree
 
 
 @dataclass(frozen=True)
-class OnRanks(InProcess, SpansRanks):
+class RankPopulation(InProcessPopulation, DistributedPopulation):
     """A client population that is divided between ranks; `training.py` trains its cohorts.
 
     `RunState.clients` is a `PartialTable`, unless clients have no state or callbacks may read all

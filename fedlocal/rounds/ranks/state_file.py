@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.trees import Tree, leaves, like, tree_map
+from fedlocal.vectors.trees import Tree, leaves, tree_map, unflatten_like
 
 # Alignment of torch's tensors; the rounding of a product may depend on where its memory begins.
 ALIGNMENT = 64
@@ -45,7 +45,11 @@ class StateFile:
         """Write (client ids, contiguous CPU states) pairs to a file; return them memory-mapped."""
         with TemporaryFile(dir=self._folder, prefix="fedlocal-") as file:
             written = [
-                (ids, tree_map(lambda _: None, states), [_append(file, t) for t in leaves(states)])
+                (
+                    ids,
+                    tree_map(lambda _: None, states),
+                    [_append_tensor(file, t) for t in leaves(states)],
+                )
                 for ids, states in pieces
             ]
             # An empty file cannot be mapped.
@@ -54,7 +58,7 @@ class StateFile:
             mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
         self._mappings.append(mapping)
         return [
-            (ids, like(structure, [_map(mapping, place) for place in places]))
+            (ids, unflatten_like(structure, [_map_tensor(mapping, place) for place in places]))
             for ids, structure, places in written
         ]
 
@@ -66,7 +70,7 @@ class StateFile:
             mapping.madvise(mmap.MADV_DONTNEED)
 
 
-def _append(file: IO[bytes], tensor: Tensor) -> _Place:
+def _append_tensor(file: IO[bytes], tensor: Tensor) -> _Place:
     """Write a tensor's bytes at the next aligned offset, and return its location in the file."""
     file.write(bytes(-file.tell() % ALIGNMENT))
     place = _Place(file.tell(), tensor.shape, tensor.dtype)
@@ -75,7 +79,7 @@ def _append(file: IO[bytes], tensor: Tensor) -> _Place:
     return place
 
 
-def _map(mapping: mmap.mmap, place: _Place) -> Tensor:
+def _map_tensor(mapping: mmap.mmap, place: _Place) -> Tensor:
     """Return the tensor at a location of the memory-mapped file, without copying it."""
     offset, shape, dtype = place
     if shape.numel() == 0:

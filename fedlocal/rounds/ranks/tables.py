@@ -15,11 +15,11 @@ from fedlocal.rounds.ranks.state_file import StateFile
 from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.buffer_pool import BufferPool
-from fedlocal.vectors.running_sums import count_rows_per_block, is_large
-from fedlocal.vectors.trees import Tree, leaves, like, tree_map
+from fedlocal.vectors.running_sums import count_rows_per_block, is_too_large_to_stack
+from fedlocal.vectors.trees import Tree, leaves, tree_map, unflatten_like
 
 # Ids of some clients, [n], and their states, every tensor [n, ...].
-Piece = tuple[IntArray, Tree]
+StateChunk = tuple[IntArray, Tree]
 
 
 @dataclass(frozen=True, eq=False)
@@ -62,7 +62,7 @@ def distribute_states(
     pieces = (
         piece
         for target, ids in targets
-        for piece in _move(table, ids, ranks, source=0, target=target)
+        for piece in _transfer_states(table, ids, ranks, source=0, target=target)
     )
     return _store_state_chunks(empty, pieces, spill, BufferPool())
 
@@ -72,7 +72,7 @@ def replicate_states(
 ) -> ClientTable:
     """Return a complete table with the new states of the members that other ranks have trained."""
     shares = [members[share] for share in ranks.partition_clients(members)]
-    pieces = _receive(table, shares, ranks, target=None)
+    pieces = _exchange_states(table, shares, ranks, target=None)
     return _store_state_chunks(table, pieces, spill, pool)
 
 
@@ -88,7 +88,7 @@ def collect_states(
         stay_mapped: See `Block.spilled`; only a checkpoint may have mapped blocks without it.
     """
     shares = gather_values(list_stored_clients(table))
-    pieces = _receive(table, shares, table.ranks, target)
+    pieces = _exchange_states(table, shares, table.ranks, target)
     if target not in (None, table.ranks.rank):
         # Consuming the generator sends this rank's states.
         for _ in pieces:
@@ -97,7 +97,7 @@ def collect_states(
     count = sum(map(len, shares))
     # Other ranks, or the checkpoint, may write as much to the same disk.
     has_room = file.has_free_space(table.ranks.size * count * table.state_nbytes)
-    if has_room and is_large(count, table.state_nbytes // 4):
+    if has_room and is_too_large_to_stack(count, table.state_nbytes // 4):
         received = [(ids, Block(rows, len(ids), stay_mapped)) for ids, rows in file.store(pieces)]
     else:
         received = [
@@ -112,21 +112,21 @@ def collect_states(
     return ClientTable(table.fresh, (*table.blocks, *(one for _, one in received)), block, row)
 
 
-def _receive(
+def _exchange_states(
     table: ClientTable, shares: list[IntArray], ranks: Ranks, target: int | None
-) -> Iterator[Piece]:
+) -> Iterator[StateChunk]:
     """Let each rank send the states of its share; yield those that arrive from other ranks."""
     for source, ids in enumerate(shares):
         if source == target:
             continue
-        for piece in _move(table, ids, ranks, source=source, target=target):
+        for piece in _transfer_states(table, ids, ranks, source=source, target=target):
             if source != ranks.rank:
                 yield piece
 
 
-def _move(
+def _transfer_states(
     table: ClientTable, ids: IntArray, ranks: Ranks, source: int, target: int | None
-) -> Iterator[Piece]:
+) -> Iterator[StateChunk]:
     """Send states to one rank, or to all if `target` is None; yield them there, on the CPU."""
     if target is not None and ranks.rank not in (source, target):
         return
@@ -136,11 +136,11 @@ def _move(
         sent = [*leaves(table.take(chunk_ids))] if ranks.rank == source else []
         tensors = ranks.transfer_tensors(sent, source, target)
         if target in (None, ranks.rank):
-            yield chunk_ids, like(table.fresh, tensors)
+            yield chunk_ids, unflatten_like(table.fresh, tensors)
 
 
 def _store_state_chunks(
-    table: ClientTable, pieces: Iterable[Piece], spill: str | None, pool: BufferPool
+    table: ClientTable, pieces: Iterable[StateChunk], spill: str | None, pool: BufferPool
 ) -> ClientTable:
     """Return the table with these states written to it; on disk if `spill` names a folder."""
     writer = TableWriter(table, spill, pool)

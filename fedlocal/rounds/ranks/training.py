@@ -5,11 +5,11 @@ import numpy as np
 from fedlocal.rounds.batch_positions import read_positions
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.cohort import build_cohort_work, select_members
-from fedlocal.rounds.memory_needs import single_update_readers
+from fedlocal.rounds.memory_needs import list_single_update_readers
 from fedlocal.rounds.population import prepare_broadcast
-from fedlocal.rounds.ranks.early_messages import encode_early
+from fedlocal.rounds.ranks.early_messages import encode_before_training
 from fedlocal.rounds.ranks.exchange import choose_exchange
-from fedlocal.rounds.ranks.population import OnRanks
+from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.ranks.tables import PartialTable, replicate_states
 from fedlocal.rounds.ranks.uploads import DenseSums, EncodedMessages, RankUploads
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
@@ -22,7 +22,7 @@ from fedlocal.vectors.trees import Tree
 
 
 def train_share(
-    sim: Simulation, population: OnRanks, state: RunState, plan: RoundPlan
+    sim: Simulation, population: RankPopulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
     """Train this rank's share of the cohort, and exchange the uploads with the other ranks.
 
@@ -52,7 +52,7 @@ def train_share(
     )
     early_messages = None
     if sim.once(choose_exchange).overlaps:
-        early_messages = encode_early(
+        early_messages = encode_before_training(
             cohort, old_states, work, uploads.put_messages, spill=population.spill
         )
         uploads.send_messages()
@@ -67,7 +67,7 @@ def train_share(
 
 def _create_uploads(
     sim: Simulation,
-    population: OnRanks,
+    population: RankPopulation,
     state: RunState,
     plan: RoundPlan,
     shares: list[IntArray],
@@ -78,7 +78,7 @@ def _create_uploads(
     `shares` are the cohort indices of each rank's members. `local_choices` says which global model
     each of this rank's members has chosen, if clients choose one.
     """
-    if sim.once(single_update_readers):
+    if sim.once(list_single_update_readers):
         return EncodedMessages(sim, plan, sums=None, population=population, shares=shares)
     ranks = population.ranks
     exchange = sim.once(choose_exchange)

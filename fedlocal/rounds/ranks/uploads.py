@@ -13,14 +13,14 @@ from torch import Tensor
 
 from fedlocal.rounds.cohort import draw_uplink_noise
 from fedlocal.rounds.ranks.group import Ranks
-from fedlocal.rounds.ranks.outboxes import Receive, create_outbox
-from fedlocal.rounds.ranks.population import OnRanks
+from fedlocal.rounds.ranks.outboxes import MessageReceiver, create_outbox
+from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.run_state import RoundPlan, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.running_sums import count_rows_per_block
-from fedlocal.vectors.stacking import Stack, gathered
+from fedlocal.vectors.stacking import StackBuilder, assemble_rows
 from fedlocal.vectors.trees import Tree, take
 
 
@@ -78,7 +78,7 @@ class EncodedMessages(RankUploads):
         sim: Simulation,
         plan: RoundPlan,
         sums: UploadSums | None,
-        population: OnRanks,
+        population: RankPopulation,
         shares: list[IntArray],
     ) -> None:
         """Add the uploads to `sums`, or stack them if that is None."""
@@ -86,9 +86,9 @@ class EncodedMessages(RankUploads):
         self._plan = plan
         self._population = population
         self._shares = shares
-        self._uploads = sums or Stack(len(population.ranks.select_rows(shares)))
+        self._uploads = sums or StackBuilder(len(population.ranks.select_rows(shares)))
         self._outbox = create_outbox(sim, population.ranks, shares, plan.steps)
-        self._receive_messages: Receive | None = None
+        self._receive_messages: MessageReceiver | None = None
 
     def put_messages(self, rows: IntArray, messages: Tree, noise: Tensor) -> None:
         self._outbox.put(rows, messages)
@@ -100,27 +100,29 @@ class EncodedMessages(RankUploads):
         uploads, _ = trained
         if self._receive_messages is None:
             self._outbox.put(rows, uploads.message)
-        if isinstance(self._uploads, Stack):
+        if isinstance(self._uploads, StackBuilder):
             self._uploads.put(rows, uploads._replace(message=()))
         else:
             self._uploads.put(rows, trained)
 
     def receive(self) -> tuple[Upload, Tensor]:
         receive_messages = self._receive_messages or self._outbox.send()
-        if isinstance(self._uploads, Stack):
+        if isinstance(self._uploads, StackBuilder):
             return self._stack_uploads(self._uploads, receive_messages)
         return self._sum_uploads(self._uploads, receive_messages)
 
     def _stack_uploads(
-        self, local_reports: Stack, receive_messages: Receive
+        self, local_reports: StackBuilder, receive_messages: MessageReceiver
     ) -> tuple[Upload, Tensor]:
         """Return the uploads of all members, stacked [S, ...], and their compression noise."""
         members = self._plan.members
         reports = self._population.ranks.gather_rows(local_reports.rows, self._shares)
-        messages = gathered(receive_messages(), len(members))
+        messages = assemble_rows(receive_messages(), len(members))
         return reports._replace(message=messages), self._draw_noise(members)
 
-    def _sum_uploads(self, sums: UploadSums, receive_messages: Receive) -> tuple[Upload, Tensor]:
+    def _sum_uploads(
+        self, sums: UploadSums, receive_messages: MessageReceiver
+    ) -> tuple[Upload, Tensor]:
         """Add the messages of all ranks to `sums`; return the summed uploads and their noise."""
         # The weights may depend on what the clients of other ranks report.
         sums.join(self._population.ranks, self._shares)

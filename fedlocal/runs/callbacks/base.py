@@ -17,7 +17,7 @@ from fedlocal.runs.slot_trainer import ensure_trainer
 from fedlocal.runs.trainer import Trainer
 
 # The methods that a callback may define.
-METHODS = ("on_start", "on_round", "on_evaluate", "on_end")
+CALLBACK_METHODS = ("on_start", "on_round", "on_evaluate", "on_end")
 
 
 class Snapshot:
@@ -188,15 +188,15 @@ def check_callbacks(callbacks: Any) -> list[Any]:
     Raises:
         ValueError: A callback is a class, has none of the methods, or has `every` below 1.
     """
-    is_single = any(hasattr(callbacks, name) for name in METHODS)
+    is_single = any(hasattr(callbacks, name) for name in CALLBACK_METHODS)
     callback_list = [callbacks] if is_single else [*callbacks]
     for callback in callback_list:
         name = callback.__name__ if isinstance(callback, type) else type(callback).__name__
         if isinstance(callback, type):
             raise ValueError(f"callbacks: {name} is a class; make an object: {name}()")
-        if not any(callable(getattr(callback, method, None)) for method in METHODS):
+        if not any(callable(getattr(callback, method, None)) for method in CALLBACK_METHODS):
             raise ValueError(
-                f"callbacks: {name} has none of the methods {', '.join(METHODS)}; for a function of"
+                f"callbacks: {name} has none of the methods {', '.join(CALLBACK_METHODS)}; for a function of"
                 " each row use on_round="
             )
         every = getattr(callback, "every", 1)

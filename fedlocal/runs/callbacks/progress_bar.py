@@ -12,27 +12,29 @@ from rich.table import Column
 
 from fedlocal.rounds.metrics import CLIENT_ACCURACY
 from fedlocal.runs.callbacks.base import Callback, Snapshot
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.run_warnings import warn
 
 # Seconds between two updates of a notebook.
-INTERVAL = 0.2
+NOTEBOOK_UPDATE_SECONDS = 0.2
 # Minimum time between two log lines: in seconds, and as a fraction of the elapsed time.
-QUIET = 10.0
-SHARE = 0.02
+MIN_LOG_SECONDS = 10.0
+MIN_LOG_FRACTION = 0.02
 # Maximum length of a run's name in a log line.
-LONGEST = 60
+MAX_NAME_LENGTH = 60
 
 
 def create_progress_display(name: str = "", console: Console | None = None) -> Callback:
     """Return the progress callback that suits the output: terminal, notebook or log."""
     console = console or Console()
     if console.is_jupyter:
-        return Display(NotebookLine())
-    return Display(ProgressBar(name, console) if console.is_terminal or not name else Log(name))
+        return FailSafeDisplay(NotebookLine())
+    return FailSafeDisplay(
+        ProgressBar(name, console) if console.is_terminal or not name else ProgressLog(name)
+    )
 
 
-class Display(Callback):
+class FailSafeDisplay(Callback):
     """Wraps a progress display, so that an error in it disables the display and not the run."""
 
     def __init__(self, display: Callback) -> None:
@@ -76,7 +78,7 @@ class ProgressBar(Callback):
             # A line with the result follows.
             transient=True,
         )
-        self._task = self._bar.add_task(visible(name), total=None, metrics="")
+        self._task = self._bar.add_task(escape_controls(name), total=None, metrics="")
 
     def on_start(self, run: Snapshot) -> None:
         self._bar.start()
@@ -91,25 +93,31 @@ class ProgressBar(Callback):
     def _update_bar(self, run: Snapshot) -> None:
         """Update the bar with the number and the metrics of the last round."""
         if not self._bar.disable:
-            metrics = f"{status(run.row, short=True)}  {rate(run.row)}" if run.row else ""
+            metrics = (
+                f"{format_round_metrics(run.row, short=True)}  {format_round_speed(run.row)}"
+                if run.row
+                else ""
+            )
             self._bar.update(self._task, completed=run.round, total=run.rounds, metrics=metrics)
 
 
-class Log(Callback):
+class ProgressLog(Callback):
     """Prints a log line when a round ends, unless the previous line was printed recently.
 
     Among concurrent runs, as in a stacked sweep, only the first prints, on behalf of all.
     """
 
-    _active_logs: ClassVar[list["Log"]] = []
+    _active_logs: ClassVar[list["ProgressLog"]] = []
 
     def __init__(self, name: str) -> None:
-        text = visible(name)
-        self._name = text if len(text) <= LONGEST else f"{text[: LONGEST - 1]}…"
+        text = escape_controls(name)
+        self._name = text if len(text) <= MAX_NAME_LENGTH else f"{text[: MAX_NAME_LENGTH - 1]}…"
         self._start_time = 0.0
         self._last_print_time = 0.0
         # The first round begins with a trial of the model and a trace, which may take long.
-        self._first_round_timer = Timer(QUIET, self._print_line, ["a round is in progress"])
+        self._first_round_timer = Timer(
+            MIN_LOG_SECONDS, self._print_line, ["a round is in progress"]
+        )
         self._first_round_timer.daemon = True
 
     def on_start(self, run: Snapshot) -> None:
@@ -120,10 +128,12 @@ class Log(Callback):
     def on_round(self, run: Snapshot) -> None:
         self._first_round_timer.cancel()
         now = monotonic()
-        min_interval = max(QUIET, SHARE * (now - self._start_time))
+        min_interval = max(MIN_LOG_SECONDS, MIN_LOG_FRACTION * (now - self._start_time))
         if not run.is_finished and now - self._last_print_time >= min_interval:
             self._last_print_time = now
-            self._print_line(f"round {run.round}/{run.rounds}  {status(run.row)}  {rate(run.row)}")
+            self._print_line(
+                f"round {run.round}/{run.rounds}  {format_round_metrics(run.row)}  {format_round_speed(run.row)}"
+            )
 
     def on_end(self, run: Snapshot) -> None:
         self._first_round_timer.cancel()
@@ -147,13 +157,13 @@ class NotebookLine(Callback):
         self._last_update_time = 0.0
 
     def on_round(self, run: Snapshot) -> None:
-        if run.is_finished or monotonic() - self._last_update_time > INTERVAL:
+        if run.is_finished or monotonic() - self._last_update_time > NOTEBOOK_UPDATE_SECONDS:
             self._last_update_time = monotonic()
-            text = f"round {run.round}/{run.rounds}  {status(run.row)}"
+            text = f"round {run.round}/{run.rounds}  {format_round_metrics(run.row)}"
             self._line.update({"text/plain": text}, raw=True)
 
 
-def status(row: dict[str, Any], short: bool = False) -> str:
+def format_round_metrics(row: dict[str, Any], short: bool = False) -> str:
     """Return a line with a round's loss, accuracy (R2 for regression) if defined, and bytes.
 
     If clients are evaluated, the accuracy is the mean of the clients' accuracies. A `short` line
@@ -172,10 +182,10 @@ def status(row: dict[str, Any], short: bool = False) -> str:
     return "  ".join([*parts, traffic])
 
 
-def rate(row: dict[str, Any]) -> str:
+def format_round_speed(row: dict[str, Any]) -> str:
     """Return the measured speed: rounds per second, or seconds per round for a slow run.
 
-    >>> rate({"round": 5, "wall_seconds": 2.0}), rate({"round": 2, "wall_seconds": 90.0})
+    >>> format_round_speed({"round": 5, "wall_seconds": 2.0}), format_round_speed({"round": 2, "wall_seconds": 90.0})
     ('2.5 rounds/s', '45.0 s/round')
     """
     speed = row["round"] / max(row["wall_seconds"], 1e-9)

@@ -18,17 +18,17 @@ from fedlocal.runs.callbacks.base import (
 )
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import Trainer
-from fedlocal.runtime.changed_values import Changes
+from fedlocal.runtime.changed_values import ChangeDetector
 from fedlocal.utils.run_warnings import print_warning
 
 # Minimum estimated duration, in seconds, for which the estimate is printed.
-LONG = 20.0
+MIN_REPORTED_SECONDS = 20.0
 # Seconds of measured rounds that an estimate needs.
-ENOUGH = 1.0
+MIN_MEASURED_SECONDS = 1.0
 # Longest wait for a first evaluation, in seconds; at most a tenth of all rounds.
-PATIENCE = 60.0
+MAX_EVALUATION_WAIT_SECONDS = 60.0
 # Each unit of time with its length in seconds.
-UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
+TIME_UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 
 
 class LossCheck(Callback):
@@ -68,7 +68,7 @@ class LossCheck(Callback):
         )
 
 
-class OwnModelCheck(Callback):
+class PersonalLossCheck(Callback):
     """Warns once when the clients' personalized models diverge.
 
     Attributes:
@@ -94,7 +94,7 @@ class OwnModelCheck(Callback):
         )
 
 
-class AnswerCheck(Callback):
+class NoReplyCheck(Callback):
     """Warns when no client has answered in the first rounds.
 
     Attributes:
@@ -128,7 +128,7 @@ class StepsCheck(Callback):
             )
 
 
-class OrderCheck(Callback):
+class ArrivalOrderCheck(Callback):
     """Warns if the arrival order that an asynchronous run replays is too short.
 
     The order is too short if it ends before the run reaches its goal or the requested local steps.
@@ -173,12 +173,18 @@ def warn_of_missed_budget(budget: CostBudget, history: list[Row]) -> None:
         )
 
 
-def progress_checks(limit: float) -> list[Callback]:
+def create_progress_checks(limit: float) -> list[Callback]:
     """Return all callbacks that warn about a run's progress.
 
     `limit` is the factor by which a loss may grow without a warning (`Guard.loss`).
     """
-    return [LossCheck(limit), OwnModelCheck(limit), AnswerCheck(), StepsCheck(), OrderCheck()]
+    return [
+        LossCheck(limit),
+        PersonalLossCheck(limit),
+        NoReplyCheck(),
+        StepsCheck(),
+        ArrivalOrderCheck(),
+    ]
 
 
 class _Times(NamedTuple):
@@ -189,7 +195,7 @@ class _Times(NamedTuple):
     evaluation_seconds: float
 
 
-class Duration(Callback):
+class DurationEstimator(Callback):
     """Prints the estimated duration of a long run once on the terminal.
 
     Rounds with and without an evaluation are timed separately. The first round of a process is left
@@ -206,12 +212,12 @@ class Duration(Callback):
         self._has_estimate = False
 
     def on_start(self, run: Snapshot) -> None:
-        self._start_times = _times(run)
+        self._start_times = _get_times(run)
 
     def on_round(self, run: Snapshot) -> None:
         if self._has_estimate or run.is_finished:
             return
-        times = _times(run)
+        times = _get_times(run)
         if self._start_times is None or self._first_round_times is None:
             self._first_round_times = times
             return
@@ -220,8 +226,8 @@ class Duration(Callback):
         )
         evaluations = self._count_evaluations(run, self._start_times.round_index, run.round)
         # An evaluation may take longer than a round; one that comes late is not waited for.
-        is_late = seconds >= PATIENCE or run.round >= run.rounds / 10
-        if seconds < ENOUGH or not (evaluations or is_late):
+        is_late = seconds >= MAX_EVALUATION_WAIT_SECONDS or run.round >= run.rounds / 10
+        if seconds < MIN_MEASURED_SECONDS or not (evaluations or is_late):
             return
         self._has_estimate = True
         total = times.wall_seconds
@@ -232,8 +238,8 @@ class Duration(Callback):
                 times.evaluation_seconds - self._start_times.evaluation_seconds
             ) / evaluations
             total += seconds_per_evaluation * self._count_evaluations(run, run.round, run.rounds)
-        if total >= LONG:
-            text = f"fedlocal: all {run.rounds} rounds take about {duration(total)}"
+        if total >= MIN_REPORTED_SECONDS:
+            text = f"fedlocal: all {run.rounds} rounds take about {format_rounded_duration(total)}"
             print(text, file=sys.stderr, flush=True)
 
     def _count_evaluations(self, run: Snapshot, after: int, until: int) -> int:
@@ -243,7 +249,7 @@ class Duration(Callback):
         return until // every - after // every + has_extra_final
 
 
-def _times(run: Snapshot) -> _Times:
+def _get_times(run: Snapshot) -> _Times:
     """Return the timing fields of a snapshot's state."""
     state = get_stored_progress(run).state
     return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
@@ -254,25 +260,25 @@ def _subtract_evaluation_time(times: _Times) -> float:
     return times.wall_seconds - times.evaluation_seconds
 
 
-def duration(seconds: float) -> str:
+def format_rounded_duration(seconds: float) -> str:
     """Format a duration in its largest unit, rounded to halves below 5 minutes, hours or days.
 
-    >>> duration(44), duration(89), duration(700), duration(9000)
+    >>> format_rounded_duration(44), format_rounded_duration(89), format_rounded_duration(700), format_rounded_duration(9000)
     ('44 seconds', '1.5 minutes', '12 minutes', '2.5 hours')
     """
-    unit, size = next((unit, size) for unit, size in UNITS if seconds >= size or size == 1)
+    unit, size = next((unit, size) for unit, size in TIME_UNITS if seconds >= size or size == 1)
     count = seconds / size
     rounded = round(count) if size == 1 or count >= 5 else round(2 * count) / 2
     return f"{rounded:g} {unit}{'s' * (rounded != 1)}"
 
 
-class ChangeCheck(Callback):
+class ValueChangeCheck(Callback):
     """Detects that another callback changed a Python value that the model or the loss reads.
 
     The run then stops tracing and padding its local steps, so that the new value takes effect.
     """
 
-    def __init__(self, changes: Changes) -> None:
+    def __init__(self, changes: ChangeDetector) -> None:
         self._changes = changes
 
     def on_round(self, run: Snapshot) -> None:
@@ -287,5 +293,5 @@ def list_snapshot_keepers(callbacks: Iterable[object]) -> list[str]:
     return [
         type(callback).__name__
         for callback in callbacks
-        if type(callback) not in (OnRound, ChangeCheck)
+        if type(callback) not in (OnRound, ValueChangeCheck)
     ]

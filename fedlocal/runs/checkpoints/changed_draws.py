@@ -1,13 +1,13 @@
 """Describe the random draws that change when a run of an earlier release is resumed."""
 
-from fedlocal.data.clients.batches import LARGE_POOL
+from fedlocal.data.clients.batches import LARGE_POOL_SIZE
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.sampling import PowerOfChoice
 from fedlocal.utils.formats import parse_release
 
 
-def changed_draws(saved: Identity, sim: AnySimulation) -> str:
+def describe_changed_sampling(saved: Identity, sim: AnySimulation) -> str:
     """Describe how the sampling of mini-batches and clients changes when an old run resumes.
 
     Returns clauses to append to the resume warning; "" if all random draws stay the same.
@@ -21,9 +21,9 @@ def changed_draws(saved: Identity, sim: AnySimulation) -> str:
     sizes = sim.clients.sizes
     affected = list[str]()
     saved_release = parse_release(saved.version)
-    if saved_release < (0, 3) and sizes.max() >= LARGE_POOL:
+    if saved_release < (0, 3) and sizes.max() >= LARGE_POOL_SIZE:
         affected.append(
-            f"that hold {LARGE_POOL:,} examples or more, and use few of them in a round,"
+            f"that hold {LARGE_POOL_SIZE:,} examples or more, and use few of them in a round,"
         )
     if saved_release < (0, 4) and sim.strategy.draws_pairs:
         batches = sizes // sim.clients.widths(sim.batch_size)

@@ -24,23 +24,23 @@ from fedlocal._compat.import_hooks import present_name
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import Mode, check_mode
 from fedlocal.rounds.ledger import pack_records, unpack_records
-from fedlocal.rounds.progress import Progress, map_tables
+from fedlocal.rounds.progress import Progress, map_client_tables
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format, writing_version
+from fedlocal.utils.formats import FORMAT, check_format, infer_writer_version
 from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import CALL_SETTINGS, ORIGIN, RECORD, STATE
-from fedlocal.utils.secret_files import inherit_mode
+from fedlocal.utils.secret_files import inherit_file_mode
 from fedlocal.utils.systems import is_windows
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import tree_map
 
 # Number of checkpoints of a run by default.
-CHECKPOINTS = 10
+DEFAULT_NUM_CHECKPOINTS = 10
 # Minimum bytes of a write after which `save_checkpoint` calls `after_tensor`.
-LARGE_WRITE = 1 << 16
+LARGE_WRITE_BYTES = 1 << 16
 # Types that a checkpoint stores unchanged.
-PLAIN = (bool, int, float, str, Tensor)
+PLAIN_TYPES = (bool, int, float, str, Tensor)
 
 
 @dataclass(frozen=True)
@@ -121,7 +121,7 @@ def save_checkpoint(
             with _NotifyingFile(path, after_tensor) as file:
                 torch.save(plain, file)
 
-    mode = inherit_mode(folder.parent / ORIGIN, folder / RECORD, folder / CALL_SETTINGS)
+    mode = inherit_file_mode(folder.parent / ORIGIN, folder / RECORD, folder / CALL_SETTINGS)
     write_atomically(folder / STATE, write, mode)
 
 
@@ -134,7 +134,7 @@ class _NotifyingFile(BufferedWriter):
 
     def write(self, data: Any, /) -> int:
         count = super().write(data)
-        if count >= LARGE_WRITE:
+        if count >= LARGE_WRITE_BYTES:
             self._notify()
         return count
 
@@ -157,12 +157,14 @@ def load_checkpoint(
         with ZipFile(path) as archive:
             if (member := archive.testzip()) is not None:
                 raise ValueError(f"the checksum of {member} is wrong")
-        saved = _read_pickled(path) if is_pickled(path) else _read(path)
-    progress = map_tables(saved.progress, _keep_mapped) if maps_clients else saved.progress
+        saved = _read_pickled_checkpoint(path) if is_pickled(path) else _read_checkpoint(path)
+    progress = (
+        map_client_tables(saved.progress, _mark_table_offloaded) if maps_clients else saved.progress
+    )
     return saved._replace(progress=copy_progress(progress, device))
 
 
-def _keep_mapped(table: Any) -> Any:
+def _mark_table_offloaded(table: Any) -> Any:
     """Mark the blocks of a client table as offloaded, so that they stay memory-mapped."""
     if not isinstance(table, ClientTable):
         # The checkpoint of another kind of run, which the caller refuses.
@@ -185,13 +187,15 @@ def copy_progress(progress: Progress, device: torch.device) -> Progress:
     return progress._replace(state=state, best=best or None)
 
 
-def _read(path: Path) -> Checkpoint:
+def _read_checkpoint(path: Path) -> Checkpoint:
     """Read a checkpoint of plain values, with its tensors memory-mapped except on Windows."""
     # On Windows, a tensor that is mapped would keep the next checkpoint from replacing the file.
     plain = torch.load(path, map_location="cpu", mmap=not is_windows(), weights_only=True)
     check_format(path, plain.get("format", 0))
     identity, progress = from_plain(plain["checkpoint"])
-    identity = identity._replace(version=writing_version(identity.version, plain.get("format", 2)))
+    identity = identity._replace(
+        version=infer_writer_version(identity.version, plain.get("format", 2))
+    )
     # Copies, so that they are not mapped from the file.
     columns = {key: column.numpy().copy() for key, column in plain["records"].items()}
     history = json.loads(plain["history"])
@@ -199,7 +203,7 @@ def _read(path: Path) -> Checkpoint:
     return Checkpoint(identity, progress._replace(history=history, records=records))
 
 
-def _read_pickled(path: Path) -> Checkpoint:
+def _read_pickled_checkpoint(path: Path) -> Checkpoint:
     """Read a checkpoint in the legacy pickle format; the result has empty digests."""
     _, progress = from_plain(read_pickled(path))
     return Checkpoint(Identity(run="", data="", threads=torch.get_num_threads()), progress)
@@ -217,7 +221,7 @@ def to_plain(value: Any) -> Any:
     if type(value) is Tensor and value.untyped_storage().nbytes() > 2 * value.nbytes:
         # torch would save a view's whole storage: in a stacked sweep, the states of all jobs.
         return value.clone()
-    if value is None or type(value) in PLAIN:
+    if value is None or type(value) in PLAIN_TYPES:
         return value
     if isinstance(value, np.generic):
         return value.item()

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.examples import LazyExamples, Request
+from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.checkpoints.fingerprint import Identity
@@ -17,17 +17,17 @@ from fedlocal.runs.checkpoints.model_corrections import CORRECTED_IN
 from fedlocal.utils.formats import parse_release
 
 
-def is_before_corrections(saved: Identity | None) -> bool:
+def is_saved_before_0_7(saved: Identity | None) -> bool:
     """Return whether a version before 0.7 has written a checkpoint."""
     return saved is not None and parse_release(saved.version) < CORRECTED_IN
 
 
-def list_changed_draws(sim: AnySimulation, saved: Identity, current: Identity) -> list[str]:
+def list_fixed_seeding_bugs(sim: AnySimulation, saved: Identity, current: Identity) -> list[str]:
     """Describe the seeding bugs before version 0.7 that affect a resumed run's data transforms.
 
     Their fixes change the examples, and so perhaps the data digest.
     """
-    if not is_before_corrections(saved):
+    if not is_saved_before_0_7(saved):
         return []
     datasets = [dataset for lazy in sim.origin.lazy.values() for dataset in lazy.sets]
     bugs = list[str]()
@@ -57,7 +57,7 @@ def has_corrected_batches(sim: MethodSimulation) -> bool:
 def digest_first_examples(examples: LazyExamples) -> str:
     """Hash the sizes and first examples of lazy datasets, as 0.6 did for a `fedlocal.Method`."""
     workers = max((loader.num_workers for loader in examples.loaders), default=0)
-    requests = [Request(np.array([start])) for start in examples.starts[:-1]]
+    requests = [BatchRequest(np.array([start])) for start in examples.starts[:-1]]
     parts = [*_describe_values([*Prefetcher(examples, workers).iterate(requests)])]
     return hashlib.sha256(repr((examples.starts.tolist(), parts)).encode()).hexdigest()
 

@@ -14,16 +14,16 @@ from torch import Tensor
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_windows
-from fedlocal.data.windows.scan_cache import cached
+from fedlocal.data.windows.scan_cache import load_or_compute_scan
 from fedlocal.objective.network.frozen import split_into_blocks, split_sparse
 from fedlocal.utils.source_code import list_edited_files, strip_digest
 
 # Number of values that are hashed at a time.
-_BLOCK = 1 << 18
+_HASH_BLOCK_SIZE = 1 << 18
 # Prefix of a data digest that covers the scans of token files instead of their windows.
-SCANNED = "scanned:"
+SCANNED_PREFIX = "scanned:"
 # The `Identity.difference` of runs with other settings.
-SETTINGS = "an extension, the model, the loss, the method or its settings"
+SETTINGS_DIFFERENCE = "an extension, the model, the loss, the method or its settings"
 
 
 def params_sha256(params: Tensor) -> str:
@@ -64,7 +64,7 @@ class Identity(NamedTuple):
     def difference(self, other: "Identity") -> str:
         """Name what differs in the other run, the settings or the data; "" if neither does."""
         if self.run != other.run and _can_compare_run_digests(self.version, other.version):
-            return SETTINGS
+            return SETTINGS_DIFFERENCE
         return "the data" if self.data and self.data != other.data else ""
 
 
@@ -93,11 +93,11 @@ def digest_with_partition(
     fingerprints = [*map(fingerprint_windows, arrays[:2])] if uses_scans else [None]
     if not all(fingerprints):
         return _sha256(chain(*map(_iter_array_bytes, arrays), _iter_partition_bytes(clients)))
-    described = f"{fingerprints} {examples_digest(*arrays[2:])}".encode()
-    return SCANNED + _sha256(chain([described], _iter_partition_bytes(clients)))
+    described = f"{fingerprints} {digest_examples(*arrays[2:])}".encode()
+    return SCANNED_PREFIX + _sha256(chain([described], _iter_partition_bytes(clients)))
 
 
-def examples_digest(*arrays: Tensor | NDArray[Any]) -> str:
+def digest_examples(*arrays: Tensor | NDArray[Any]) -> str:
     """Return the digest of values, shapes and dtypes of arrays, in their order."""
 
     def compute() -> str:
@@ -109,7 +109,7 @@ def examples_digest(*arrays: Tensor | NDArray[Any]) -> str:
     fingerprints = [
         fingerprint_windows(array) or _sha256(_iter_array_bytes(array)) for array in arrays
     ]
-    return cached(f"digest of {fingerprints}", num_lazy_values, compute)
+    return load_or_compute_scan(f"digest of {fingerprints}", num_lazy_values, compute)
 
 
 def _sha256(parts: Iterable[bytes | memoryview]) -> str:
@@ -134,7 +134,7 @@ def _iter_array_bytes(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryvi
         return _convert_to_numpy(part.detach().cpu()) if isinstance(part, Tensor) else part
 
     yield f"{read_rows(0, 0).dtype}{tuple(array.shape)}".encode()
-    step = max(1, _BLOCK // max(1, prod(array.shape[1:])))
+    step = max(1, _HASH_BLOCK_SIZE // max(1, prod(array.shape[1:])))
     for first in range(0, len(array), step):
         yield np.ascontiguousarray(read_rows(first, first + step)).data
 

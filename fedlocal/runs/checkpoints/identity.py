@@ -10,12 +10,12 @@ from fedlocal.runs.record.description import digest_settings
 from fedlocal.utils.source_code import identify_code, strip_digest
 
 # Prefix of `Identity.run` since format 7.
-_RECORDED = "record:"
+_RECORD_PREFIX = "record:"
 
 
-def is_recorded(saved: Identity) -> bool:
+def has_record_digest(saved: Identity) -> bool:
     """Return whether a checkpoint's settings digest derives from a `RunRecord` (since format 7)."""
-    return saved.run.startswith(_RECORDED)
+    return saved.run.startswith(_RECORD_PREFIX)
 
 
 def identify_run(sim: AnySimulation, saved: Identity | None = None) -> Identity:
@@ -24,8 +24,8 @@ def identify_run(sim: AnySimulation, saved: Identity | None = None) -> Identity:
     If `saved` is the identity in a checkpoint, the digests are computed as that checkpoint's
     version computed them, so that both can be compared.
     """
-    if saved is None or is_recorded(saved):
-        settings = _RECORDED + digest_settings(sim)
+    if saved is None or has_record_digest(saved):
+        settings = _RECORD_PREFIX + digest_settings(sim)
     else:
         settings = digest_legacy_settings(sim, strip_digest(saved.version))
     data = digest_comparable_data(sim, saved)

@@ -1,6 +1,6 @@
 """Keep the behavior that a stored run began with, where a later version has corrected it.
 
-These corrections have no setting, so `FORMER_SETTINGS` cannot undo them. The first resume records
+These corrections have no setting, so `LEGACY_SETTINGS` cannot undo them. The first resume records
 the affected ones in the run's state, because later checkpoints state the present version.
 """
 
@@ -33,7 +33,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 _CORRECTED_IN = (0, 6)
-_FAULT = "a fault of versions before 0.6: {}; run again in a new folder to correct it"
+_BUG_TEMPLATE = "a fault of versions before 0.6: {}; run again in a new folder to correct it"
 
 
 def _drop_no_corrections(component: Any) -> Any:
@@ -44,7 +44,7 @@ def _drop_no_corrections(component: Any) -> Any:
     return component if len(kept) == len(component.parts) else Chain(*kept)
 
 
-def _skip_decode(owner: Any) -> Any:
+def _restore_legacy_decoding(owner: Any) -> Any:
     """Restore the legacy decoding of the compressors directly in a strategy or `Mixing`."""
     # A compressor that wraps another one has always called its `decode`.
     if not isinstance(owner, Strategy | Mixing):
@@ -69,7 +69,7 @@ def _inherit_decode_rows(component: Any) -> Any:
     return legacy
 
 
-def _restore_default(component: Any) -> Any:
+def _restore_legacy_default(component: Any) -> Any:
     """Return a component with its legacy default, if a later version has replaced that default."""
     return component.restore_former() if isinstance(component, ReplacesDefault) else component
 
@@ -94,13 +94,13 @@ _BEHAVIORS = {
         (0, 1), _drop_no_corrections, "a Chain leaves out subclasses of NoCorrection"
     ),
     "legacy decode": _Behavior(
-        (0, 1), _skip_decode, "the server skips the decode of a compressor's subclass"
+        (0, 1), _restore_legacy_decoding, "the server skips the decode of a compressor's subclass"
     ),
     "legacy fields": _Behavior(
         (0, 5), share_later_fields, "CropFlip or Epochs takes a subclass's member as its own field"
     ),
     "legacy blend": _Behavior(
-        (0, 1), _restore_default, "FedALA takes one step on its weights in a round"
+        (0, 1), _restore_legacy_default, "FedALA takes one step on its weights in a round"
     ),
 }
 
@@ -143,7 +143,8 @@ def keep_legacy_behavior(
     if kept_keys:
         state = state._replace(extensions=dict(state.extensions) | dict.fromkeys(kept_keys, ()))
     changes = [
-        f"{change}, because it cannot keep {_FAULT.format(fault)}" for fault in lost_behaviors
+        f"{change}, because it cannot keep {_BUG_TEMPLATE.format(fault)}"
+        for fault in lost_behaviors
     ]
     return legacy_sim, state, [*_describe_kept_behaviors(state), *changes]
 
@@ -152,7 +153,9 @@ def _describe_kept_behaviors(state: RunState) -> list[str]:
     """Return a warning for each legacy behavior that a state records."""
     faults = {key: behavior.description for key, behavior in _BEHAVIORS.items()}
     faults[LEGACY_COUNT] = "reports and broadcasts are not counted as messages of a server"
-    return [f"keeps {_FAULT.format(faults[key])}" for key in faults if key in state.extensions]
+    return [
+        f"keeps {_BUG_TEMPLATE.format(faults[key])}" for key in faults if key in state.extensions
+    ]
 
 
 def restore_legacy_behavior(sim: Simulation, keys: Container[str]) -> Simulation:

@@ -30,9 +30,9 @@ from fedlocal.utils.run_layout import CALL_SETTINGS
 from fedlocal.utils.stable_repr import get_stored_name
 
 # Names of the tensors in `_list_run_parts`.
-_INITIAL = "the initial weights"
-_FROZEN = "the frozen tensor "
-_OWN = "the personal parameters", "the buffers"
+_INITIAL_WEIGHTS = "the initial weights"
+_FROZEN_PREFIX = "the frozen tensor "
+_LOCAL_PART_NAMES = "the personal parameters", "the buffers"
 # Types that are described by their repr.
 _PLAIN_TYPES = (bool, int, float, str, range, torch.dtype, np.dtype)
 
@@ -43,7 +43,7 @@ def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
     It equals the stored digest only if no repr has changed since that version.
     """
     if isinstance(sim, MethodSimulation):
-        return _sha256(_describe_method_settings(sim))
+        return _digest_repr(_describe_method_settings(sim))
     # The default repr contains the address of the object, which differs between processes.
     extensions = [
         describe_value(extension) if type(extension).__repr__ is object.__repr__ else extension
@@ -60,13 +60,13 @@ def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
 def _digest_run(sim: Simulation, version: str) -> str:
     """Return the legacy digest of the version, strategy, model and training settings."""
     parts = [_describe_part(name, part) for name, part in _list_run_parts(sim).items()]
-    return _sha256((version, *parts))
+    return _digest_repr((version, *parts))
 
 
 def _list_run_parts(sim: Simulation) -> dict[str, Any]:
     """Return the settings and tensors that the legacy digest covers, by name and in its order."""
     objective = sim.objective
-    local_parts = zip(_OWN, sim.initial_parts, strict=True)
+    local_parts = zip(_LOCAL_PART_NAMES, sim.initial_parts, strict=True)
     optional = {
         "privacy": objective.private,
         "accumulate": objective.accumulate > 1 and f"accumulate={objective.accumulate}",
@@ -80,7 +80,7 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
         "model.personal_steps": sim.personal_steps,
         "model.l2": objective.l2,
         "the loss": _describe_shared_loss(objective.loss, sim.origin),
-        _INITIAL: sim.start,
+        _INITIAL_WEIGHTS: sim.start,
         "dtype": str(sim.start.dtype),
         "K": len(sim.clients),
         "batch_size": sim.batch_size,
@@ -89,7 +89,7 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
         "augment": objective.augment,
         "precision": objective.precision,
         "clip_norm": objective.clip_norm,
-        **{_FROZEN + name: tensor for name, tensor in objective.constants.items()},
+        **{_FROZEN_PREFIX + name: tensor for name, tensor in objective.constants.items()},
         **{name: part for name, part in local_parts if isinstance(part, Tensor)},
         **{name: value for name, value in optional.items() if value},
     }
@@ -97,20 +97,20 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
 
 def _describe_part(name: str, part: Any) -> Any:
     """Return the value that represents one named setting or tensor in the legacy digest."""
-    if name == _INITIAL:
+    if name == _INITIAL_WEIGHTS:
         return params_sha256(part)
-    if name.startswith(_FROZEN):
-        return f"{name.removeprefix(_FROZEN)} {describe_value(part)}"
-    return describe_value(part) if name in _OWN else part
+    if name.startswith(_FROZEN_PREFIX):
+        return f"{name.removeprefix(_FROZEN_PREFIX)} {describe_value(part)}"
+    return describe_value(part) if name in _LOCAL_PART_NAMES else part
 
 
 def _describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
     """Return a text for each setting of a `fedlocal.Method`'s run that affects its results."""
-    tensors, frozen = _read_model(sim)
-    return _describe_method(sim, _sha256((describe_value(tensors), frozen))[:12])
+    tensors, frozen = _read_initial_model_state(sim)
+    return _format_method_settings(sim, _digest_repr((describe_value(tensors), frozen))[:12])
 
 
-def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
+def _read_initial_model_state(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
     """Return the initial model's state, and the names of its frozen parameters."""
     model = sim.create_model(0) if sim.model is None else sim.model
     frozen = [name for name, param in model.named_parameters() if not param.requires_grad]
@@ -119,7 +119,7 @@ def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
     return model.state_dict(keep_vars=True), frozen
 
 
-def _describe_method(sim: MethodSimulation, model_digest: str) -> dict[str, str]:
+def _format_method_settings(sim: MethodSimulation, model_digest: str) -> dict[str, str]:
     """Return the texts of a `fedlocal.Method`'s settings, given the digest of its initial model."""
     method = sim.method
     data = sim.data
@@ -268,6 +268,6 @@ def _describe_object(value: Any) -> str:
     return f"{class_path} {describe_value(public)} {describe_value(value.state_dict())} {children}"
 
 
-def _sha256(value: Any) -> str:
+def _digest_repr(value: Any) -> str:
     """Return the hexadecimal SHA-256 digest of a value's repr."""
     return hashlib.sha256(repr(value).encode()).hexdigest()

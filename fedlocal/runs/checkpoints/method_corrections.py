@@ -3,28 +3,28 @@
 from math import isfinite
 
 from fedlocal._compat.later_fields import list_restored_fields
-from fedlocal.methods.method import overrides
+from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.data_corrections import has_corrected_batches
 from fedlocal.runs.checkpoints.model_corrections import (
     CORRECTED_IN,
+    can_trigger_legacy_bugs,
     describe_possible_change,
-    may_be_affected,
 )
 from fedlocal.utils.formats import parse_release
 
 
-def describe_corrections(
+def describe_method_corrections(
     sim: MethodSimulation, version: str | None, completed_rounds: int
 ) -> list[str]:
     """Return a warning if `version` precedes 0.7, whose bug fixes may change the resumed run."""
     if version is None or parse_release(version) >= CORRECTED_IN or completed_rounds >= sim.rounds:
         return []
-    return [describe_possible_change(completed_rounds)] if _may_change(sim) else []
+    return [describe_possible_change(completed_rounds)] if _is_affected_by_0_7_fixes(sim) else []
 
 
-def describe_lost_best(sim: MethodSimulation, stored: Progress) -> list[str]:
+def describe_wrong_best_round(sim: MethodSimulation, stored: Progress) -> list[str]:
     """Return a warning if a checkpoint's best round does not have the best value in its history.
 
     This happens if the metric was minimized and is now maximized, or the reverse.
@@ -42,10 +42,10 @@ def describe_lost_best(sim: MethodSimulation, stored: Progress) -> list[str]:
     ]
 
 
-def _may_change(sim: MethodSimulation) -> bool:
+def _is_affected_by_0_7_fixes(sim: MethodSimulation) -> bool:
     """Return whether the run has hooks, a model or batches that version 0.7 may have corrected."""
-    if overrides(sim.method, "setup_client", "setup_server", "train", "aggregate"):
+    if overrides_hook(sim.method, "setup_client", "setup_server", "train", "aggregate"):
         return True
     if has_corrected_batches(sim) or list_restored_fields(sim.data.augment):
         return True
-    return may_be_affected(sim.create_model(0) if sim.model is None else sim.model)
+    return can_trigger_legacy_bugs(sim.create_model(0) if sim.model is None else sim.model)

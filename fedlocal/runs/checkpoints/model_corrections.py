@@ -17,7 +17,7 @@ CORRECTED_IN = (0, 7)
 _MODEL_PACKAGES = ("fedlocal", "timm", "torch", "torchvision", "transformers")
 
 
-def correct_progress(
+def migrate_progress(
     sim: Simulation, progress: Progress, version: str | None
 ) -> tuple[Progress, list[str]]:
     """Migrate progress from before 0.7; return it, and a warning if the results may change.
@@ -34,7 +34,7 @@ def correct_progress(
     components = (sim.strategy, sim.objective.augment)
     may_change = not keeps_fields and bool(list_restored_fields(components))
     if not sim.objective.task and isinstance(state.server, ServerState):
-        may_change |= may_be_affected(sim.objective.model)
+        may_change |= can_trigger_legacy_bugs(sim.objective.model)
         best = progress.best
         if best is not None:
             best = best._replace(state=add_late_buffers(sim, best.state))
@@ -43,7 +43,7 @@ def correct_progress(
     return progress, warnings
 
 
-def may_be_affected(model: nn.Module) -> bool:
+def can_trigger_legacy_bugs(model: nn.Module) -> bool:
     """Return whether versions before 0.7 may have trained or scored a model wrongly."""
     writes = get_writes(model)
     if writes.late_buffers or writes.parameters or writes.sequential_reason:
@@ -51,10 +51,10 @@ def may_be_affected(model: nn.Module) -> bool:
     has_16_bits = any(
         param.is_floating_point() and param.itemsize < 4 for param in model.parameters()
     )
-    return has_16_bits or any(map(_runs_custom_code, model.modules()))
+    return has_16_bits or any(map(_has_custom_code, model.modules()))
 
 
-def _runs_custom_code(layer: nn.Module) -> bool:
+def _has_custom_code(layer: nn.Module) -> bool:
     """Return whether a layer has a class, a `forward` or a hook that no built-in model has."""
     is_known = get_package(type(layer).__module__) in _MODEL_PACKAGES
     return not is_known or "forward" in vars(layer) or has_forward_hook(layer)

@@ -5,8 +5,8 @@
 
 from pathlib import Path
 
-from fedlocal.rounds.metrics import EPSILON, Row, model_metrics
-from fedlocal.rounds.plain_runs import derive_single_process
+from fedlocal.rounds.metrics import EPSILON, Row, evaluate_run_state
+from fedlocal.rounds.plain_runs import derive_single_process_run
 from fedlocal.rounds.privacy.restarts import Restart, apply_restarts
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import Progress
@@ -21,17 +21,17 @@ from fedlocal.utils.version import __version__
 log = get_logger(__name__)
 
 # Key in `RunState.extensions`; no class of an extension can have this name.
-KEY = "privacy restarts"
+RESTARTS_KEY = "privacy restarts"
 # Relative difference of epsilon that another version of dp-accounting may cause.
-TOLERANCE = 1e-4
-ADVICE = (
+EPSILON_TOLERANCE = 1e-4
+RESUME_ADVICE = (
     "resume it with the version that started it, or run again in another folder with another seed"
 )
 
 
 def list_restarts(progress: Progress) -> list[Restart]:
     """Return each time that a differentially private run was resumed with new noise."""
-    return [Restart(*values) for values in dict(progress.state.extensions).get(KEY, ())]
+    return [Restart(*values) for values in dict(progress.state.extensions).get(RESTARTS_KEY, ())]
 
 
 def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
@@ -45,7 +45,7 @@ def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
     return sim if resumed is sim else resumed.with_runner_of(sim)
 
 
-def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Progress:
+def restart_private_run(sim: Simulation, progress: Progress, until: int, folder: Path) -> Progress:
     """Charge a private run's lost rounds to its privacy budget, and save before any new round.
 
     Lost rounds are those that the interrupted process may have computed after its checkpoint.
@@ -78,10 +78,10 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
     if resumed.rounds == 0:
         raise ValueError(
             f"the run has no checkpoint, and the {format_count(until, 'round')} that it may have"
-            f" computed spend its privacy budget; {ADVICE}"
+            f" computed spend its privacy budget; {RESUME_ADVICE}"
         )
     # Plain tuples: a checkpoint opens without this module.
-    extensions = {**dict(state.extensions), KEY: tuple(map(tuple, restarts))}
+    extensions = {**dict(state.extensions), RESTARTS_KEY: tuple(map(tuple, restarts))}
     last_rows = [_update_last_row(resumed, progress)] if completed_rounds else []
     progress = progress._replace(
         state=state._replace(extensions=extensions), history=progress.history[:-1] + last_rows
@@ -99,10 +99,10 @@ def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
         return
     row = stored[-1]
     epsilon = sim.account.epsilon(row["round"])
-    if epsilon is not None and row[EPSILON] > epsilon * (1 + TOLERANCE):
+    if epsilon is not None and row[EPSILON] > epsilon * (1 + EPSILON_TOLERANCE):
         raise ValueError(
             f"the run stored epsilon {row[EPSILON]:.5g} after round {row['round']}, and these"
-            f" settings give {epsilon:.5g}, so its rounds cannot be accounted for; {ADVICE}"
+            f" settings give {epsilon:.5g}, so its rounds cannot be accounted for; {RESUME_ADVICE}"
         )
 
 
@@ -112,7 +112,7 @@ def _update_last_row(sim: Simulation, progress: Progress) -> Row:
     completed_rounds = len(progress.history)
     row = progress.history[-1]
     if completed_rounds == sim.rounds:
-        measured = model_metrics(derive_single_process(sim), progress.state)
+        measured = evaluate_run_state(derive_single_process_run(sim), progress.state)
         row = row | {key: value for key, value in measured.items() if row.get(key) is None}
     return row | {EPSILON: sim.account.epsilon(completed_rounds)}
 

@@ -12,17 +12,17 @@ from functools import partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
-from fedlocal.runs.record.mentions import find_mentions, list_wrapped
+from fedlocal.runs.record.mentions import find_mentioned_names, list_wrapped_definitions
 from fedlocal.runs.record.modules import digest_modules
 from fedlocal.runs.record.names import get_module_name
-from fedlocal.runs.record.record import VARIABLE, digest_text
+from fedlocal.runs.record.record import VARIABLE_PREFIX, digest_text
 from fedlocal.runs.record.syntax import (
-    UNKNOWN,
+    UNKNOWN_DIGEST,
     digest_trees,
-    find_function,
+    find_function_syntax,
+    list_free_variables,
     list_imports,
     list_mutated_names,
-    list_outer_names,
 )
 from fedlocal.runs.record.variables import format_setting, walk_variable
 from fedlocal.utils.user_code import SCRIPT_NAMES, is_user_module
@@ -47,7 +47,9 @@ def digest_code(
     reader.read_variables()
     digests = digest_modules({*paths, *reader.modules}, packages)
     for name, texts in reader.texts.items():
-        digests[name] = UNKNOWN if texts == {UNKNOWN} else digest_text(repr(sorted(texts)))
+        digests[name] = (
+            UNKNOWN_DIGEST if texts == {UNKNOWN_DIGEST} else digest_text(repr(sorted(texts)))
+        )
     return dict(sorted(digests.items()))
 
 
@@ -85,7 +87,7 @@ class _CodeReader:
             self.modules.add(value.__name__)
         else:
             self.collect_code(type(value))
-        for inner in list_wrapped(value):
+        for inner in list_wrapped_definitions(value):
             self.collect_code(inner)
 
     def read_variables(self) -> None:
@@ -113,7 +115,7 @@ class _CodeReader:
                     if mention.isidentifier()
                 )
             elif not self._is_mutated(name) and (text := format_setting(name, value)) is not None:
-                self._add_text(f"{VARIABLE} {name}", text)
+                self._add_text(f"{VARIABLE_PREFIX} {name}", text)
 
     def _is_mutated(self, name: str) -> bool:
         """Return whether code changes a variable, by its name or as `self` in its owner's class."""
@@ -148,7 +150,7 @@ class _CodeReader:
             if name == "__call__" or not (name.startswith("_") and name.endswith("_")):
                 self.variables.append((f"{cls.__name__}.{name}", member))
             # Each version of Python generates other special methods, which have no source.
-            elif any(map(find_function, _list_functions(member)[-1:])):
+            elif any(map(find_function_syntax, _list_functions(member)[-1:])):
                 self.collect_code(member)
 
     def _read_function(self, function: FunctionType) -> None:
@@ -156,21 +158,21 @@ class _CodeReader:
         module_name = str(function.__globals__.get("__name__"))
         if not is_user_module(module_name, self._packages):
             return
-        trees = find_function(function)
-        self._mentioned |= find_mentions(function)
+        trees = find_function_syntax(function)
+        self._mentioned |= find_mentioned_names(function)
         if function.__name__ not in ("__init__", "__post_init__"):
             owner = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
             changed = {*list_mutated_names(trees)} - {"self"}
             self._mutated_names |= {re.sub(r"^(self|cls)\.", f"{owner}.", name) for name in changed}
-        variables = dict(_list_captured(function))
+        variables = dict(_list_closure_variables(function))
         if _is_script(module_name):
-            digest = digest_trees(trees) if trees else UNKNOWN
+            digest = digest_trees(trees) if trees else UNKNOWN_DIGEST
             self._add_text(f"{function.__qualname__} in the script", digest)
             self.modules.update(list_imports(trees))
             variables = function.__globals__ | variables
         else:
             self.modules.add(module_name)
-        names = list_outer_names(trees) & variables.keys()
+        names = list_free_variables(trees) & variables.keys()
         self.variables += [(name, variables[name]) for name in names if not name.startswith("__")]
         if _is_script(module_name) or "<locals>" in function.__qualname__:
             self.variables += _list_defaults(function)
@@ -189,7 +191,9 @@ def _list_functions(member: Any) -> list[FunctionType]:
     """Return the functions behind a member of a class, the innermost one last."""
     outer = [member] if isinstance(member, FunctionType) else []
     return outer + [
-        function for inner in list_wrapped(member) for function in _list_functions(inner)
+        function
+        for inner in list_wrapped_definitions(member)
+        for function in _list_functions(inner)
     ]
 
 
@@ -201,7 +205,7 @@ def _list_defaults(function: FunctionType) -> list[tuple[str, Any]]:
     return [*positional, *(function.__kwdefaults__ or {}).items()]
 
 
-def _list_captured(function: FunctionType) -> Iterator[tuple[str, Any]]:
+def _list_closure_variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each variable in a function's closure."""
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         # A cell may be empty.

@@ -4,14 +4,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from fedlocal.runs.record.record import CLASS, RunRecord
+from fedlocal.runs.record.record import CLASS_KEY, RunRecord
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # Number of differences that a message lists.
-_SHOWN = 8
-_NO_LAYER = {CLASS: "none"}
+_MAX_DIFFERENCES = 8
+_NO_LAYER = {CLASS_KEY: "none"}
 
 
 def compare_settings(stored: RunRecord, current: RunRecord) -> dict[str, str]:
@@ -29,7 +29,7 @@ def compare_layers(stored: RunRecord, current: RunRecord) -> dict[str, str]:
         old = stored.layers.get(path, _NO_LAYER)
         new = current.layers.get(path, _NO_LAYER)
         for key, change in _compare_common_keys(old, new).items():
-            changes[path if key == CLASS else f"{path}.{key}"] = change
+            changes[path if key == CLASS_KEY else f"{path}.{key}"] = change
     return changes
 
 
@@ -58,11 +58,11 @@ def format_changes(changes: Mapping[str, str]) -> str:
 
 def join_differences(lines: Collection[str]) -> str:
     """Join differences with semicolons; a long list is truncated with "and N more"."""
-    more = [f"and {len(lines) - _SHOWN} more"] if len(lines) > _SHOWN else []
-    return "; ".join([*lines][:_SHOWN] + more)
+    more = [f"and {len(lines) - _MAX_DIFFERENCES} more"] if len(lines) > _MAX_DIFFERENCES else []
+    return "; ".join([*lines][:_MAX_DIFFERENCES] + more)
 
 
-def explain_refusal(stored: RunRecord, current: RunRecord, computes: bool = True) -> str:
+def explain_resume_refusal(stored: RunRecord, current: RunRecord, computes: bool = True) -> str:
     """Return why changed layers or user code forbid resuming a stored run; "" if they do not.
 
     Args:
@@ -101,7 +101,7 @@ def _has_same_libraries(stored: RunRecord, current: RunRecord) -> bool:
     return not _compare_common_keys(stored.libraries, current.libraries)
 
 
-def accept_changes(
+def record_resume_changes(
     folder: Path, stored: RunRecord, current: RunRecord, completed_rounds: int
 ) -> RunRecord:
     """Warn that a run resumes with changed code, layers or settings.

@@ -10,14 +10,14 @@ from torch import Tensor
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.rounds.extensions.server_training import ServerTrains
+from fedlocal.rounds.extensions.server_training import ServerTraining
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.data_corrections import digest_first_examples, is_before_corrections
+from fedlocal.runs.checkpoints.data_corrections import digest_first_examples, is_saved_before_0_7
 from fedlocal.runs.checkpoints.fingerprint import (
-    SCANNED,
+    SCANNED_PREFIX,
     Identity,
+    digest_examples,
     digest_with_partition,
-    examples_digest,
 )
 
 _digests = WeakKeyDictionary[AnySimulation, str]()
@@ -43,9 +43,9 @@ def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
         return data
     if not isinstance(sim, MethodSimulation):
         # Version 0.4 digested all windows of token files.
-        has_windows = data.startswith(SCANNED) and not saved.data.startswith(SCANNED)
+        has_windows = data.startswith(SCANNED_PREFIX) and not saved.data.startswith(SCANNED_PREFIX)
         return _digest_strategy_data(sim, by_scans=False) if has_windows else data
-    if not is_before_corrections(saved):
+    if not is_saved_before_0_7(saved):
         return data
     legacy_digests = {
         role: digest_first_examples(examples) for role, examples in sim.origin.lazy.items()
@@ -56,7 +56,7 @@ def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
 def _digest_strategy_data(sim: Simulation, by_scans: bool) -> str:
     """Return the data digest of a `Strategy`'s run; see `digest_with_partition` for `by_scans`."""
     clients = sim.clients
-    server = sim.find(ServerTrains)
+    server = sim.find(ServerTraining)
     sets = [sim.test, sim.validation, None if server is None else server.root]
     # Examples on other machines are placeholders; only their number is known here.
     arrays = [] if clients.here is not None else [clients.x, clients.y]
@@ -83,11 +83,11 @@ def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) ->
     data = (
         _digest_training_data(sim, known_digests.get("clients")),
         [
-            known_digests.get(role) or examples_digest(dataset.x, dataset.y)
+            known_digests.get(role) or digest_examples(dataset.x, dataset.y)
             for role, dataset in sources.items()
         ],
-        examples_digest(*rows),
-        examples_digest(sim.public) if isinstance(sim.public, Tensor) else None,
+        digest_examples(*rows),
+        digest_examples(sim.public) if isinstance(sim.public, Tensor) else None,
     )
     sizes = [len(dataset.rows) for dataset in sets.values()]
     split_digest = "" if "clients" in known_digests else _digest_split(sim.clients, sizes)
@@ -102,7 +102,7 @@ def _digest_training_data(sim: MethodSimulation, known_digest: str | None = None
     # Examples on other machines are placeholders; only their number is known here.
     is_local = sim.clients.here is None
     source = sim.data.source
-    examples = known_digest or (examples_digest(source.x, source.y) if is_local else "")
+    examples = known_digest or (digest_examples(source.x, source.y) if is_local else "")
     return f"{examples} {digest_with_partition([], sim.clients, by_scans=False)}"
 
 

@@ -10,11 +10,11 @@ from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.runs.record.code import digest_code
 from fedlocal.runs.record.data import digest_run_data
-from fedlocal.runs.record.layers import Network
+from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.names import get_full_name, get_module_name
-from fedlocal.runs.record.record import INITIAL_MODEL, VARIABLE, RunRecord, digest_text
+from fedlocal.runs.record.record import INITIAL_MODEL, VARIABLE_PREFIX, RunRecord, digest_text
 from fedlocal.runs.record.settings import list_model_state, list_settings
-from fedlocal.runs.record.values import ValueReader
+from fedlocal.runs.record.values import SettingsReader
 from fedlocal.slots.component import Component
 from fedlocal.utils.source_code import identify_code
 from fedlocal.utils.user_code import get_package
@@ -24,7 +24,7 @@ _model_digests = WeakKeyDictionary[AnySimulation, str]()
 
 def create_record(
     sim: AnySimulation,
-    network: Network,
+    network: NetworkDescription,
     targets: Collection[str] = (),
     strategy: str = "",
     reads_all: bool = True,
@@ -39,14 +39,15 @@ def create_record(
         reads_all: False omits all that needs a pass over weights or examples.
     """
     # The code must not depend on `reads_all`, since reports compare both kinds of record.
-    reader = ValueReader(reads_all=False)
+    reader = SettingsReader(reads_all=False)
     settings = reader.read(list_settings(sim))
     if reads_all:
-        settings = ValueReader().read(list_settings(sim)) | {INITIAL_MODEL: _digest_model(sim)}
+        settings = SettingsReader().read(list_settings(sim)) | {INITIAL_MODEL: _digest_model(sim)}
     packages = _list_method_packages(reader.definitions) | {get_package(strategy)}
     code = digest_code([*reader.definitions, *network.definitions], targets, packages)
     code |= {
-        f"{VARIABLE} {name}": digest_text(text) for name, text in network.private_attributes.items()
+        f"{VARIABLE_PREFIX} {name}": digest_text(text)
+        for name, text in network.private_attributes.items()
     }
     return RunRecord(
         version=identify_code(),
@@ -72,14 +73,14 @@ def digest_values(values: dict[str, Any]) -> str:
 
     Classes enter with their full dotted paths, so renaming an internal class may change the digest.
     """
-    entries = ValueReader(get_full_name).read(values)
+    entries = SettingsReader(get_full_name).read(values)
     return sha256(ascii(sorted(entries.items())).encode()).hexdigest()
 
 
 def _digest_model(sim: AnySimulation) -> str:
     """Return the digest of the initial model's tensors, cached for each simulation."""
     if sim not in _model_digests:
-        _model_digests[sim] = digest_text(repr(ValueReader().read(list_model_state(sim))))
+        _model_digests[sim] = digest_text(repr(SettingsReader().read(list_model_state(sim))))
     return _model_digests[sim]
 
 

@@ -10,20 +10,20 @@ import numpy as np
 from torch import Tensor, nn
 
 from fedlocal.methods.module_structure import list_hooks
-from fedlocal.runs.record.mentions import find_mentions
+from fedlocal.runs.record.mentions import find_mentioned_names
 from fedlocal.runs.record.names import (
     get_module_name,
     get_stable_name,
-    is_definition,
+    is_class_or_function,
 )
-from fedlocal.runs.record.record import CLASS
-from fedlocal.runs.record.variables import IGNORED, format_setting, walk_variable
+from fedlocal.runs.record.record import CLASS_KEY
+from fedlocal.runs.record.variables import IGNORED_ATTRIBUTES, format_setting, walk_variable
 from fedlocal.utils.source_code import identify_code
 from fedlocal.utils.user_code import get_package, is_fedlocal_module, is_user_module
 
 
 @dataclass(frozen=True)
-class Network:
+class NetworkDescription:
     """A description of a model's layers and their settings, taken before its first forward pass.
 
     Attributes:
@@ -44,22 +44,26 @@ class Network:
         return {name: _read_version(name) for name in sorted(packages - sys.stdlib_module_names)}
 
 
-def describe_network(model: Any) -> Network:
+def describe_network(model: Any) -> NetworkDescription:
     """Return the classes and settings of a model's layers.
 
     A value that is not an `nn.Module` gets an empty description; a later check refuses it.
     """
-    network = Network()
+    network = NetworkDescription()
     seen_ids = set[int]()
     layers = dict(model.named_modules(prefix="model")) if isinstance(model, nn.Module) else {}
-    mentions = {kind: find_mentions(kind) for kind in {*map(type, layers.values())}}
+    mentions = {kind: find_mentioned_names(kind) for kind in {*map(type, layers.values())}}
     for path, layer in layers.items():
-        settings = network.layers[path] = {CLASS: _get_short_name(type(layer))}
+        settings = network.layers[path] = {CLASS_KEY: _get_short_name(type(layer))}
         network.definitions.extend([type(layer), *list_hooks(layer)])
         for name, value in _list_attributes(layer, mentions[type(layer)], seen_ids):
             if callable(value):
                 network.definitions.append(value)
-            text = _get_short_name(value) if is_definition(value) else format_setting(name, value)
+            text = (
+                _get_short_name(value)
+                if is_class_or_function(value)
+                else format_setting(name, value)
+            )
             may_be_cache = name.startswith("_") or isinstance(value, Tensor | np.ndarray)
             if text is not None and may_be_cache:
                 network.private_attributes[f"{path}.{name}"] = text
@@ -78,7 +82,7 @@ def _list_attributes(
     """
     is_user_layer = is_user_module(get_module_name(type(layer)), ())
     for name, value in vars(layer).items():
-        if name in IGNORED:
+        if name in IGNORED_ATTRIBUTES:
             continue
         if is_user_layer:
             yield from walk_variable(name, value, mentions)

@@ -5,11 +5,15 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from fedlocal.runs.record.names import get_module_name
-from fedlocal.runs.record.syntax import find_function, list_mentions, list_outer_names
+from fedlocal.runs.record.syntax import (
+    find_function_syntax,
+    list_free_variables,
+    list_mentioned_names,
+)
 from fedlocal.utils.user_code import is_user_module
 
 
-def find_mentions(*definitions: Any) -> set[str]:
+def find_mentioned_names(*definitions: Any) -> set[str]:
     """Return the attribute names and string literals in the source of user classes or functions.
 
     The user's code that they refer to is searched too.
@@ -22,27 +26,27 @@ def find_mentions(*definitions: Any) -> set[str]:
         if id(value) in visited:
             continue
         visited[id(value)] = value
-        pending += list_wrapped(value)
+        pending += list_wrapped_definitions(value)
         if isinstance(value, type) and is_user_module(get_module_name(value)):
             pending += [*value.__bases__, *vars(value).values()]
         elif isinstance(value, FunctionType) and is_user_module(get_module_name(value)):
-            trees = find_function(value)
-            function_mentions = {*list_mentions(trees)}
+            trees = find_function_syntax(value)
+            function_mentions = {*list_mentioned_names(trees)}
             mentions |= function_mentions
-            for name in list_outer_names(trees):
-                pending += _list_reachable(value.__globals__.get(name), function_mentions)
+            for name in list_free_variables(trees):
+                pending += _expand_user_module(value.__globals__.get(name), function_mentions)
     return mentions
 
 
-def _list_reachable(value: Any, mentions: set[str], depth: int = 3) -> list[Any]:
+def _expand_user_module(value: Any, mentions: set[str], depth: int = 3) -> list[Any]:
     """Return `[value]`, or for a user's Python module, its members that `mentions` names."""
     if not (depth and isinstance(value, ModuleType) and is_user_module(value.__name__)):
         return [value]
     members = [vars(value)[name] for name in mentions & vars(value).keys()]
-    return [one for member in members for one in _list_reachable(member, mentions, depth - 1)]
+    return [one for member in members for one in _expand_user_module(member, mentions, depth - 1)]
 
 
-def list_wrapped(value: Any) -> list[Any]:
+def list_wrapped_definitions(value: Any) -> list[Any]:
     """Return the definitions behind a method, a property or a decorated function."""
     if isinstance(value, MethodType):
         return [type(value.__self__), value.__func__]

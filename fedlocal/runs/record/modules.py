@@ -11,8 +11,8 @@ from pathlib import Path
 
 from fedlocal.runs.record.record import digest_text
 from fedlocal.runs.record.syntax import (
-    COMPUTED,
-    UNKNOWN,
+    UNKNOWN_DIGEST,
+    WILDCARD_SUFFIX,
     digest_trees,
     list_imports,
     parse_source,
@@ -24,7 +24,7 @@ from fedlocal.utils.user_code import SCRIPT_NAMES, is_core_library, is_user_file
 log = get_logger(__name__)
 
 # The first digest of each loaded file, with the spec that an import or a reload replaces.
-_loaded = dict[Path, tuple[object, str]]()
+_digests_at_import = dict[Path, tuple[object, str]]()
 
 
 def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str, str]:
@@ -40,15 +40,15 @@ def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str,
     while pending:
         path = pending.pop()
         seen.add(path)
-        if path.endswith(COMPUTED):
-            pending |= {*_list_package_modules(path.removesuffix(COMPUTED), packages)} - seen
+        if path.endswith(WILDCARD_SUFFIX):
+            pending |= {*_list_package_modules(path.removesuffix(WILDCARD_SUFFIX), packages)} - seen
         for module, file in _locate_modules(path, packages):
             is_package = file.stem == "__init__"
             name = module.replace(".", "/") + ("/__init__.py" if is_package else ".py")
             if name in digests:
                 continue
-            digest, imports = _read_file(file)
-            digests[name] = _mark_stale(module, file, digest)
+            digest, imports = _analyze_file(file)
+            digests[name] = _combine_with_imported_digest(module, file, digest)
             parent = module if is_package else module.rpartition(".")[0]
             for imported in imports:
                 with suppress(ImportError):
@@ -112,33 +112,33 @@ def _is_file(path: str) -> bool:
     return os.path.isfile(path) and (name.islower() or name in os.listdir(folder))
 
 
-def _read_file(file: Path) -> tuple[str, tuple[str, ...]]:
+def _analyze_file(file: Path) -> tuple[str, tuple[str, ...]]:
     """Return the digest and the imports of a file."""
     with suppress(OSError):
         if file.suffix == ".py":
-            return _read_source(file.read_bytes())
-    return UNKNOWN, ()
+            return _analyze_source(file.read_bytes())
+    return UNKNOWN_DIGEST, ()
 
 
 @lru_cache(maxsize=4096)
-def _read_source(source: bytes) -> tuple[str, tuple[str, ...]]:
+def _analyze_source(source: bytes) -> tuple[str, tuple[str, ...]]:
     """Return the syntax digest of Python source, and the dotted paths that it imports."""
     if (module := parse_source(source)) is None:
-        return UNKNOWN, ()
+        return UNKNOWN_DIGEST, ()
     statements = select_imported_statements(module)
     return digest_trees(statements), tuple(list_imports(statements))
 
 
-def _mark_stale(module: str, file: Path, digest: str) -> str:
+def _combine_with_imported_digest(module: str, file: Path, digest: str) -> str:
     """Return a file's digest, or a combined digest if the file was edited after its import.
 
     The run may then execute either version: workers import the file again.
     """
     spec = getattr(sys.modules.get(module), "__spec__", None)
-    known_spec, imported_digest = _loaded.get(file, (None, digest))
+    known_spec, imported_digest = _digests_at_import.get(file, (None, digest))
     if spec is None or spec is not known_spec:
         imported_digest = digest
-    _loaded[file] = spec, imported_digest
+    _digests_at_import[file] = spec, imported_digest
     if imported_digest == digest:
         return digest
     log.warning("%s was edited after its import; restart Python to use the new code", file.name)

@@ -14,15 +14,15 @@ from fedlocal.utils.user_code import SCRIPT_NAMES, get_package, is_fedlocal_modu
 _SCALARS = type(None), int, float, complex, str, bytes, range, np.dtype, torch.dtype
 _LIBRARIES = {*sys.stdlib_module_names, "numpy", "torch"}
 # Stored digests and `_target_`s fix the names in this module, although no package exports them.
-_LOSSES = "fedlocal.objective.losses"
+_LOSSES_MODULE = "fedlocal.objective.losses"
 # Characters from which a text is replaced by its beginning and a digest.
-_LONG = 100
+_TEXT_LENGTH_LIMIT = 100
 
 
-def format_plain(value: Any) -> str | None:
+def format_plain_value(value: Any) -> str | None:
     """Return the text of a number, a string or a collection of them; None for any other value.
 
-    >>> format_plain((np.float32(0.5), {"b", "a"})), format_plain([object()])
+    >>> format_plain_value((np.float32(0.5), {"b", "a"})), format_plain_value([object()])
     ("[0.5, ['a', 'b']]", None)
     """
     if isinstance(value, Enum):
@@ -35,7 +35,7 @@ def format_plain(value: Any) -> str | None:
         return None
     items = list[str]()
     for item in value:
-        if (text := format_plain(item)) is None:
+        if (text := format_plain_value(item)) is None:
             return None
         items.append(text)
     ordered = items if isinstance(value, list | tuple) else sorted(items)
@@ -57,10 +57,10 @@ def unwrap_config(value: Any) -> Any:
 
 def shorten_text(text: str) -> str:
     """Return a short text unchanged, and otherwise its beginning with a digest."""
-    return text if len(text) < _LONG else f"{text[:30]}... {digest_text(text)}"
+    return text if len(text) < _TEXT_LENGTH_LIMIT else f"{text[:30]}... {digest_text(text)}"
 
 
-def is_definition(value: Any) -> bool:
+def is_class_or_function(value: Any) -> bool:
     """Return whether a value is a class or a function."""
     return callable(value) and not isinstance(value, nn.Module) and hasattr(value, "__name__")
 
@@ -90,7 +90,7 @@ def get_stable_name(definition: Any) -> str:
     module_name = get_module_name(definition)
     if not is_fedlocal_module(module_name):
         return get_full_name(definition)
-    if module_name == _LOSSES:
+    if module_name == _LOSSES_MODULE:
         return definition.__name__
     parts = module_name.split(".")
     for length in range(1, len(parts)):

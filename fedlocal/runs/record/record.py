@@ -10,16 +10,16 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import RECORD
-from fedlocal.utils.secret_files import SECRET
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 # Key of a layer's class among its settings.
-CLASS = "class"
+CLASS_KEY = "class"
 # Key of the initial tensors' digest among the run's settings.
 INITIAL_MODEL = "initial model"
 # Prefix of the text of a setting that is an array.
-ARRAY = "array"
+ARRAY_PREFIX = "array"
 # Prefix of an entry of the code that holds a variable.
-VARIABLE = "the value of"
+VARIABLE_PREFIX = "the value of"
 _CHECKSUM = "checksum"
 
 
@@ -52,7 +52,7 @@ def save_record(folder: Path, record: RunRecord) -> None:
     """Write the record into a folder; only the owner can read that of a private run."""
     content = {"format": FORMAT} | vars(record)
     text = json.dumps(content | {_CHECKSUM: _digest_content(content)}, indent=1)
-    write_atomically(folder / RECORD, text + "\n", SECRET if record.is_private else None)
+    write_atomically(folder / RECORD, text + "\n", OWNER_ONLY_MODE if record.is_private else None)
 
 
 def load_record(folder: Path) -> RunRecord | None:

@@ -10,16 +10,16 @@ from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.network.upcasting import UpcastingForward
 from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.availability import AvailabilityFilter
-from fedlocal.rounds.extensions.deadline import WithinDeadline
+from fedlocal.rounds.extensions.deadline import DeadlineCutoff
 from fedlocal.rounds.extensions.faults import Failures
-from fedlocal.rounds.extensions.guard import Guarded
+from fedlocal.rounds.extensions.guard import GuardExtension
 from fedlocal.rounds.extensions.order import list_custom_extensions
 from fedlocal.rounds.simulation import Simulation
 
 _EXTENSIONS = {
     "faults": Failures,
-    "deadline": WithinDeadline,
-    "guard": Guarded,
+    "deadline": DeadlineCutoff,
+    "guard": GuardExtension,
     "availability": AvailabilityFilter,
 }
 

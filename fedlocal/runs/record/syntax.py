@@ -12,13 +12,13 @@ from typing import Any
 from fedlocal.runs.record.record import digest_text
 
 # The digest of source that cannot be read.
-UNKNOWN = "unknown"
+UNKNOWN_DIGEST = "unknown"
 # Ending of an import that may be any module of a package, since its name is computed.
-COMPUTED = ".**"
+WILDCARD_SUFFIX = ".**"
 _FALSE_AT_IMPORT = "__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING"
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 # The source of a function is read once, since its file may be edited while the program runs.
-_found = dict[int, tuple[object, list[ast.AST]]]()
+_function_trees = dict[int, tuple[object, list[ast.AST]]]()
 
 
 @lru_cache(maxsize=32)
@@ -43,16 +43,16 @@ def select_imported_statements(module: ast.Module) -> list[ast.AST]:
     return statements
 
 
-def find_function(function: FunctionType) -> list[ast.AST]:
+def find_function_syntax(function: FunctionType) -> list[ast.AST]:
     """Return a function's syntax: several trees if lambdas share a line, and none if unknown."""
     code = function.__code__
-    if id(code) not in _found:
+    if id(code) not in _function_trees:
         file = inspect.getfile(function)
         linecache.checkcache(file)
         name_and_line = code.co_name, code.co_firstlineno
         trees = _index_functions("".join(linecache.getlines(file))).get(name_and_line, [])
-        _found[id(code)] = code, trees
-    _, trees = _found[id(code)]
+        _function_trees[id(code)] = code, trees
+    _, trees = _function_trees[id(code)]
     return trees
 
 
@@ -137,11 +137,11 @@ def _read_module_name(name: ast.expr) -> str:
         case ast.Constant(str(text)):
             return text
         case ast.JoinedStr([ast.Constant(str(text)), *_]) | ast.BinOp(ast.Constant(str(text))):
-            return text.rpartition(".")[0] + COMPUTED
-    return COMPUTED
+            return text.rpartition(".")[0] + WILDCARD_SUFFIX
+    return WILDCARD_SUFFIX
 
 
-def list_outer_names(trees: list[ast.AST]) -> set[str]:
+def list_free_variables(trees: list[ast.AST]) -> set[str]:
     """Return the variables that a function reads and never assigns."""
     reads = set[str]()
     writes = set[str]()
@@ -154,10 +154,10 @@ def list_outer_names(trees: list[ast.AST]) -> set[str]:
     return reads - writes
 
 
-def list_mentions(trees: list[ast.AST]) -> Iterator[str]:
+def list_mentioned_names(trees: list[ast.AST]) -> Iterator[str]:
     """Yield the attribute names and string literals in syntax trees, and `**name` unpackings.
 
-    >>> sorted(list_mentions([ast.parse("f(args.mu, cfg['p'], **options)")]))
+    >>> sorted(list_mentioned_names([ast.parse("f(args.mu, cfg['p'], **options)")]))
     ['**options', 'mu', 'p']
     """
     for node in walk_trees(trees):

@@ -15,16 +15,16 @@ from torch import Tensor, nn
 from fedlocal.methods.method import Method
 from fedlocal.objective.criteria import INITIAL_ATTRIBUTES
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
-from fedlocal.runs.record.mentions import find_mentions
+from fedlocal.runs.record.mentions import find_mentioned_names
 from fedlocal.runs.record.names import (
-    format_plain,
+    format_plain_value,
     get_module_name,
     get_stable_name,
-    is_definition,
+    is_class_or_function,
     shorten_text,
     unwrap_config,
 )
-from fedlocal.runs.record.record import ARRAY, digest_text
+from fedlocal.runs.record.record import ARRAY_PREFIX, digest_text
 from fedlocal.slots.correction import Chain
 from fedlocal.utils.stable_repr import stable_repr
 from fedlocal.utils.user_code import is_fedlocal_module, is_user_module
@@ -32,12 +32,12 @@ from fedlocal.utils.user_code import is_fedlocal_module, is_user_module
 # Pairs of a dotted key and the text of its value.
 Entries = Iterator[tuple[str, str]]
 # Items above which a container gets a single entry.
-_MOST_ITEMS = 32
-_ROUNDS = re.compile(r"\b((?:\w+_)?rounds?)(?:'])?$")
+_MAX_ITEMS = 32
+_ROUND_COUNT_KEY = re.compile(r"\b((?:\w+_)?rounds?)(?:'])?$")
 
 
 @dataclass
-class ValueReader:
+class SettingsReader:
     """Flattens nested settings into dotted keys and texts that are equal in every process.
 
     A component is described by the fields that its repr shows, so that it can hide caches. A
@@ -58,7 +58,7 @@ class ValueReader:
         """Return a text for each setting and each of its nested members, by dotted key.
 
         >>> from fedlocal.slots.compress import TopK
-        >>> ValueReader().read({"uplink": TopK(0.1)})
+        >>> SettingsReader().read({"uplink": TopK(0.1)})
         {'uplink': 'TopK', 'uplink.ratio': '0.1'}
         """
         entries = dict[str, str]()
@@ -79,13 +79,13 @@ class ValueReader:
                 yield key, _describe_array(value)
         elif isinstance(value, dict | list | tuple | set | frozenset):
             yield from self._read_container(key, value, uses_repr)
-        elif (text := format_plain(value)) is not None:
+        elif (text := format_plain_value(value)) is not None:
             yield key, text
         elif isinstance(value, partial):
             yield from self._read_value(key, value.func, uses_repr)
             yield from self._read_value(f"{key}.args", value.args, uses_repr)
             yield from self._read_value(f"{key}.keywords", value.keywords, uses_repr)
-        elif is_definition(value):
+        elif is_class_or_function(value):
             self.definitions.append(value)
             yield key, self.get_name(value)
             if uses_repr and isinstance(value, MethodType):
@@ -97,18 +97,18 @@ class ValueReader:
 
     def _is_unused_round_count(self, key: str) -> bool:
         """Return whether a key is a number of rounds that the user's code never mentions."""
-        if (match := _ROUNDS.search(key)) is None:
+        if (match := _ROUND_COUNT_KEY.search(key)) is None:
             return False
-        mentions = find_mentions(*self.definitions)
+        mentions = find_mentioned_names(*self.definitions)
         # Source that cannot be read has no mentions.
         return bool(mentions) and match[1] not in mentions
 
     def _read_container(self, key: str, container: Any, uses_repr: bool) -> Entries:
         """Yield the entries of a container's items; only one if it is plain, large or a set."""
-        is_large = len(container) > _MOST_ITEMS
+        is_large = len(container) > _MAX_ITEMS
         if (is_large and not self.reads_all) or id(container) in self._visited:
             return
-        if (text := format_plain(container)) is not None:
+        if (text := format_plain_value(container)) is not None:
             yield key, text
             return
         self._visited[id(container)] = container
@@ -148,7 +148,7 @@ def _label_items(container: Any) -> Iterator[tuple[str, Any]]:
     """Yield (label, item) pairs; the label is a dict's key, a sequence's index, or "" in a set."""
     for index, item in enumerate(container):
         if isinstance(container, dict):
-            yield format_plain(item) or str(index), container[item]
+            yield format_plain_value(item) or str(index), container[item]
         elif isinstance(container, list | tuple):
             yield str(index), item
         else:
@@ -195,7 +195,7 @@ def _describe_array(array: Any) -> str:
     if isinstance(array, Tensor):
         digest = params_sha256(array)[:16]
     elif array.dtype.hasobject:
-        digest = format_plain(array.tolist())
+        digest = format_plain_value(array.tolist())
     else:
         digest = sha256(array.tobytes()).hexdigest()[:16]
-    return f"{ARRAY} {list(array.shape)} {array.dtype} {digest}"
+    return f"{ARRAY_PREFIX} {list(array.shape)} {array.dtype} {digest}"

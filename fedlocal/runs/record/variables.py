@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedlocal.runs.record.names import format_plain, is_definition, unwrap_config
+from fedlocal.runs.record.names import format_plain_value, is_class_or_function, unwrap_config
 
 # Attributes of layers that have no effect on the trained weights.
-IGNORED = {
+IGNORED_ATTRIBUTES = {
     *vars(nn.Module()),
     "inplace",
     "gradient_checkpointing",
@@ -22,13 +22,13 @@ IGNORED = {
     "support_avx512bf16_for_cpu",
     "transformers_version",
 }
-_PLACE = re.compile(r"[/\\]|^(cpu|cuda|mps|xpu)(:\d+)?$")
+_PATH_OR_DEVICE = re.compile(r"[/\\]|^(cpu|cuda|mps|xpu)(:\d+)?$")
 _PATH_NAME = re.compile(r"(path|dir|directory|file|filename|folder|root)s?$", re.IGNORECASE)
 _DEVICE_NAME = re.compile(r"device|\bgpu", re.IGNORECASE)
 # Values up to which an array counts as a setting, as class weights do.
-_MOST_VALUES = 4096
+_MAX_VALUES = 4096
 # Items up to which a container is searched for functions.
-_MOST_ITEMS = 32
+_MAX_ITEMS = 32
 
 
 def walk_variable(
@@ -48,7 +48,7 @@ def walk_variable(
         return
     is_unpacked = f"**{name.rpartition('.')[2]}" in mentioned
     for key, member in _list_members(value, mentioned, is_unpacked).items():
-        if key not in IGNORED and not str(key).startswith("_"):
+        if key not in IGNORED_ATTRIBUTES and not str(key).startswith("_"):
             yield from walk_variable(f"{name}.{key}", member, mentioned, depth - 1)
 
 
@@ -62,24 +62,24 @@ def _list_members(value: Any, mentioned: Collection[str], is_unpacked: bool) -> 
         return {"func": value.func, **dict(enumerate(value.args)), **value.keywords}
     if isinstance(value, MethodType):
         return _list_members(value.__self__, mentioned, is_unpacked=False)
-    if isinstance(value, Tensor | ModuleType) or is_definition(value):
+    if isinstance(value, Tensor | ModuleType) or is_class_or_function(value):
         return {}
     if isinstance(value, nn.Module):
         # A module without parameters is a loss or a transform.
         has_parameters = next(value.parameters(), None) is not None
         return {} if has_parameters else vars(value) | dict(value.named_buffers())
     if isinstance(value, list | tuple):
-        members = dict(zip(getattr(value, "_fields", range(_MOST_ITEMS)), value, strict=False))
+        members = dict(zip(getattr(value, "_fields", range(_MAX_ITEMS)), value, strict=False))
     else:
         members = value if isinstance(value, dict) else getattr(value, "__dict__", {})
-    if len(members) > _MOST_VALUES:
+    if len(members) > _MAX_VALUES:
         return {}
-    is_small = len(members) <= _MOST_ITEMS
+    is_small = len(members) <= _MAX_ITEMS
     return {
         key: member
         for key, member in members.items()
         if isinstance(key, str | int)
-        and (is_unpacked or key in mentioned or (is_small and is_definition(member)))
+        and (is_unpacked or key in mentioned or (is_small and is_class_or_function(member)))
     }
 
 
@@ -92,10 +92,12 @@ def format_setting(name: str, value: Any) -> str | None:
     if type(value) in (Tensor, np.ndarray) and not getattr(value, "requires_grad", False):
         # Sparse and meta tensors, and those that a transform has left behind, have no values.
         with suppress(RuntimeError):
-            return format_plain(value.tolist()) if prod(value.shape) <= _MOST_VALUES else None
+            return format_plain_value(value.tolist()) if prod(value.shape) <= _MAX_VALUES else None
     items = value if isinstance(value, list | tuple) else [value]
-    if len(items) > _MOST_VALUES or _DEVICE_NAME.search(name):
+    if len(items) > _MAX_VALUES or _DEVICE_NAME.search(name):
         return None
     texts = [item for item in items if isinstance(item, str)]
-    is_path_or_device = any(map(_PLACE.search, texts)) or (texts and _PATH_NAME.search(name))
-    return None if is_path_or_device else format_plain(value)
+    is_path_or_device = any(map(_PATH_OR_DEVICE.search, texts)) or (
+        texts and _PATH_NAME.search(name)
+    )
+    return None if is_path_or_device else format_plain_value(value)

@@ -48,7 +48,7 @@ def should_save_adapter_only(
     return not unsaved
 
 
-def check_whole_model(path: Path) -> None:
+def check_not_adapter_only(path: Path) -> None:
     """Raise ValueError if a path to weights leads to a peft adapter without its base model."""
     candidates = [path, path / ADAPTER]
     if path.name.startswith("adapter_"):

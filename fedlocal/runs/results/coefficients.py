@@ -15,8 +15,8 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.terms import MISSING, Term
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.logistic_fit import (
-    Fit,
-    Sums,
+    LikelihoodSums,
+    LogisticFit,
     compute_likelihood_sums,
     compute_residuals,
     fit_by_newton,
@@ -28,22 +28,22 @@ log = get_logger(__name__)
 
 INTERCEPT = Term("(intercept)")
 # Half width of a 95 % confidence interval, in standard errors.
-NORMAL = NormalDist().inv_cdf(0.975)
+Z_95 = NormalDist().inv_cdf(0.975)
 # Limits on inputs and on examples x inputs², at which a Newton step takes about a second.
-WIDEST = 1000
-MOST_WORK = 2e10
+MAX_INPUTS = 1000
+MAX_OPERATIONS = 2e10
 # Number of examples that are converted to float64 at a time.
-AT_ONCE = 1 << 14
+BLOCK_SIZE = 1 << 14
 # An input is collinear with earlier inputs if its residual has at most this share of its sum of
 # squares. Rounding to float32 alone leaves a share of 1e-14.
-DEPENDENT = 1e-10
+COLLINEARITY_TOLERANCE = 1e-10
 # With fewer groups the sandwich estimate is far too small.
-FEWEST_GROUPS = 30
-NUMBERS = ("odds_ratio", "low", "high", "p", "coefficient", "standard_error")
-SEPARATES = "separates the classes: no finite estimate"
+MIN_GROUPS = 30
+STATISTIC_COLUMNS = ("odds_ratio", "low", "high", "p", "coefficient", "standard_error")
+SEPARATION_NOTE = "separates the classes: no finite estimate"
 
 
-class Shares(NamedTuple):
+class DesignMatrix(NamedTuple):
     """The design matrix of the logistic regression, which is read client by client.
 
     Attributes:
@@ -62,16 +62,16 @@ class Shares(NamedTuple):
             indices = np.unique(clients.examples(client))
             indices = indices[~seen[indices]]
             seen[indices] = True
-            for rows in np.array_split(indices, 1 + len(indices) // AT_ONCE):
+            for rows in np.array_split(indices, 1 + len(indices) // BLOCK_SIZE):
                 x = np.c_[np.ones(len(rows)), clients.x[rows].cpu().double().numpy(force=True)]
                 yield rows, x[:, self.columns], clients.y[rows].numpy(force=True)
 
-    def compute_sums(self, at: FloatArray) -> Sums:
+    def compute_sums(self, at: FloatArray) -> LikelihoodSums:
         """Return the log-likelihood, gradient and information matrix, summed over all clients."""
-        total = Sums(0.0, 0 * at, np.zeros((len(at), len(at))))
+        total = LikelihoodSums(0.0, 0 * at, np.zeros((len(at), len(at))))
         for _, x, y in self.iter_blocks():
             pairs: Any = zip(total, compute_likelihood_sums(x, y, at), strict=True)
-            total = Sums(*(subtotal + part for subtotal, part in pairs))
+            total = LikelihoodSums(*(subtotal + part for subtotal, part in pairs))
         return total
 
 
@@ -87,7 +87,7 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
         clients: The clients, whose targets are the classes 0 and 1.
         terms: Meaning of each input.
     """
-    if len(terms) > WIDEST or len(clients.held) * len(terms) ** 2 > MOST_WORK:
+    if len(terms) > MAX_INPUTS or len(clients.held) * len(terms) ** 2 > MAX_OPERATIONS:
         log.warning(
             "%s is not written: with %d inputs, fitting it would take too long",
             COEFFICIENTS,
@@ -96,10 +96,12 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
         return []
     terms = [INTERCEPT, *terms]
     # At zero coefficients the information matrix is X'X / 4; row 0 of X'X counts each level.
-    gram = Shares(clients, [*range(len(terms))]).compute_sums(np.zeros(len(terms))).information
+    gram = (
+        DesignMatrix(clients, [*range(len(terms))]).compute_sums(np.zeros(len(terms))).information
+    )
     references = _choose_reference_levels(terms, frequencies=gram[0])
     reported = [index for index in range(len(terms)) if index not in references.values()]
-    design = Shares(clients, _find_independent_inputs(gram, reported))
+    design = DesignMatrix(clients, _find_independent_inputs(gram, reported))
     fit = _unscale_fit(_fit_model(design), [terms[index] for index in design.columns])
     num_groups = _count_groups(clients)
     rows = []
@@ -109,7 +111,7 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
         reference = terms[references[term.column]].level if term.level is not None else None
         labels = {"column": term.column, "level": term.level, "against": reference}
         rows.append(labels | statistics | {"filled": term.filled, "note": note})
-    if separating := dict.fromkeys(row["column"] for row in rows if row["note"] == SEPARATES):
+    if separating := dict.fromkeys(row["column"] for row in rows if row["note"] == SEPARATION_NOTE):
         log.warning(
             "%s has no odds ratios for columns that separate the classes perfectly: %s",
             COEFFICIENTS,
@@ -134,16 +136,16 @@ def _choose_reference_levels(terms: Sequence[Term], frequencies: FloatArray) -> 
 
 
 def _summarize_coefficient(
-    fit: Fit, fitted_columns: list[int], column: int, num_groups: int
+    fit: LogisticFit, fitted_columns: list[int], column: int, num_groups: int
 ) -> tuple[dict[str, Any], str]:
     """Return the statistics of one column's coefficient, and a note on those that are None."""
     if column not in fitted_columns:
-        return dict.fromkeys(NUMBERS), "is constant, or collinear with the columns above"
+        return dict.fromkeys(STATISTIC_COLUMNS), "is constant, or collinear with the columns above"
     index = fitted_columns.index(column)
     if fit.separating[index]:
-        return dict.fromkeys(NUMBERS), SEPARATES
+        return dict.fromkeys(STATISTIC_COLUMNS), SEPARATION_NOTE
     statistics = _compute_wald_statistics(fit.coefficients[index], fit.covariance[index, index])
-    if 0 < num_groups < max(FEWEST_GROUPS, 2 * len(fitted_columns)):
+    if 0 < num_groups < max(MIN_GROUPS, 2 * len(fitted_columns)):
         undefined = dict.fromkeys(("low", "high", "p", "standard_error"))
         return statistics | undefined, f"{num_groups} groups are too few for a confidence interval"
     return statistics, ""
@@ -154,7 +156,7 @@ def _find_independent_inputs(gram: FloatArray, candidates: Sequence[int]) -> lis
     residual = gram.copy()
     independent = list[int]()
     for index in candidates:
-        if residual[index, index] > DEPENDENT * gram[index, index] > 0:
+        if residual[index, index] > COLLINEARITY_TOLERANCE * gram[index, index] > 0:
             independent.append(index)
             residual -= np.outer(residual[index], residual[index]) / residual[index, index]
     return independent
@@ -170,7 +172,7 @@ def _count_groups(clients: Clients) -> int:
     return count if count < len(clients.held) else 0
 
 
-def _fit_model(design: Shares) -> Fit:
+def _fit_model(design: DesignMatrix) -> LogisticFit:
     """Fit the logistic regression, with a cluster-robust covariance if the examples have groups."""
     fit = fit_by_newton(design.compute_sums, len(design.columns))
     ties = design.clients.ties
@@ -187,18 +189,20 @@ def _fit_model(design: Shares) -> Fit:
     return fit._replace(covariance=factor * fit.covariance @ scores.T @ scores @ fit.covariance)
 
 
-def _unscale_fit(fit: Fit, terms: Sequence[Term]) -> Fit:
+def _unscale_fit(fit: LogisticFit, terms: Sequence[Term]) -> LogisticFit:
     """Convert a fit on scaled inputs to the original units of the table."""
     transform = np.diag([1 / term.scale for term in terms])
     transform[0] -= [term.mean / term.scale for term in terms]
     separating = (transform != 0) @ fit.separating
-    return Fit(transform @ fit.coefficients, transform @ fit.covariance @ transform.T, separating)
+    return LogisticFit(
+        transform @ fit.coefficients, transform @ fit.covariance @ transform.T, separating
+    )
 
 
 def _compute_wald_statistics(coefficient: float, variance: float) -> dict[str, float]:
     """Return the odds ratio, its 95 % interval, the p-value, the coefficient and its error."""
     error = sqrt(max(variance, 0.0))
     with np.errstate(over="ignore"):
-        ratios = np.exp(coefficient + NORMAL * error * np.array([0, -1, 1])).tolist()
+        ratios = np.exp(coefficient + Z_95 * error * np.array([0, -1, 1])).tolist()
     p = erfc(abs(coefficient) / error / sqrt(2)) if error else 1.0
-    return dict(zip(NUMBERS, [*ratios, p, float(coefficient), error], strict=True))
+    return dict(zip(STATISTIC_COLUMNS, [*ratios, p, float(coefficient), error], strict=True))

@@ -11,18 +11,18 @@ from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.utils.device import describe_device
 
 # Matches what `describe_devices` returns for a run with nodes.
-WITH_NODES = re.compile(r"\bdevice [^;]+; nodes: .+")
+NODE_DEVICES_PATTERN = re.compile(r"\bdevice [^;]+; nodes: .+")
 
 
 @runtime_checkable
-class _OnNodes(Protocol):
+class _NodePopulation(Protocol):
     """Population whose nodes have reported their devices."""
 
     @property
     def node_devices(self) -> tuple[str, ...]: ...
 
 
-class PlansDevices(ABC):
+class DevicePlanner(ABC):
     """An engine that knows the devices of its nodes before it starts them."""
 
     @abstractmethod
@@ -30,9 +30,9 @@ class PlansDevices(ABC):
         """Return the device of each node, given that of the server."""
 
 
-def node_devices(sim: AnySimulation) -> tuple[str, ...]:
+def get_node_devices(sim: AnySimulation) -> tuple[str, ...]:
     """Return the device of each node, by partition id; () if the clients are in this process."""
-    return sim.population.node_devices if isinstance(sim.population, _OnNodes) else ()
+    return sim.population.node_devices if isinstance(sim.population, _NodePopulation) else ()
 
 
 def describe_devices(sim: AnySimulation, engine: object = None) -> str:
@@ -41,8 +41,8 @@ def describe_devices(sim: AnySimulation, engine: object = None) -> str:
     Until the nodes have reported their devices, the text has the engine's planned devices.
     """
     server = f"device {describe_device(get_device(sim))}"
-    names = node_devices(sim)
-    if not names and isinstance(engine, PlansDevices):
+    names = get_node_devices(sim)
+    if not names and isinstance(engine, DevicePlanner):
         names = [*map(describe_device, engine._plan_node_devices(get_device(sim)))]
     nodes = ", ".join(f"{count} on {name}" for name, count in Counter(names).items())
     return f"{server}; nodes: {nodes}" if nodes else server

@@ -7,7 +7,7 @@ from pathlib import Path
 from torch import Tensor, nn
 
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
-from fedlocal.runs.results.pretrained import CLIENTS, save_pretrained
+from fedlocal.runs.results.pretrained import CLIENTS_FOLDER, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.run_layout import ADAPTER, CLIENT_MODELS, MODEL, insert_suffix
 
@@ -47,7 +47,7 @@ def export_method_models(
     if model is not None:
         _export_model(model, folder)
     for client, client_model in enumerate(client_models):
-        _export_model(client_model, folder / CLIENTS / str(client))
+        _export_model(client_model, folder / CLIENTS_FOLDER / str(client))
     return folder
 
 

@@ -5,12 +5,12 @@ from torch import Tensor, nn
 
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import ExampleSet
-from fedlocal.methods.method import overrides
+from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.scoring.inference import interpret_outputs
 from fedlocal.objective.widening import widen_to_float32
-from fedlocal.rounds.evaluations.batching import cut_batches
-from fedlocal.runs.results.predictions import build_predictions, count_classes, name_clients
+from fedlocal.rounds.evaluations.batching import split_evaluation_batches
+from fedlocal.runs.results.predictions import build_predictions, count_classes, list_client_names
 from fedlocal.runs.results.predictions_file import Predictions
 from fedlocal.runs.results.result import Result
 from fedlocal.vectors.global_rng import seed_globals
@@ -24,7 +24,7 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
     """
     source = sim.data.source
     if (
-        overrides(sim.method, "evaluate")
+        overrides_hook(sim.method, "evaluate")
         or sim.data.task.forward
         or isinstance(source.x, CollatedInputs)
     ):
@@ -35,7 +35,7 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
         return None
     if sim.client_test is not None and not site:
         ids = sim.client_ids.tolist()
-        names = name_clients(sim.clients)
+        names = list_client_names(sim.clients)
         sets = [ExampleSet(sim.client_test_source, sim.client_test.rows[k]) for k in ids]
         set_names = [names[k] for k in ids]
         models = (result.client_model(k) if sim.keeps_models else result.model for k in ids)
@@ -61,6 +61,6 @@ def _compute_outputs(
     sim: MethodSimulation, model: nn.Module, examples: ExampleSet
 ) -> list[tuple[Tensor, Tensor]]:
     """Return the model's outputs and the targets for each evaluation batch of the examples."""
-    batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)
+    batches = split_evaluation_batches(sim.data.task, examples, sim.evaluate.batch_size)
     with seed_globals(sim.seed % (1 << 32)):
         return [sim.data.task.compute_tensors(model, batch) for batch in batches]

@@ -11,18 +11,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.clients.batch_sizes import find_base_size
+from fedlocal.data.clients.batch_sizes import find_smallest_batch_size
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import find_direction
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.setup_objects import SetupObjects
 from fedlocal.methods.simulation import MethodSimulation, MethodState
-from fedlocal.objective.network.quantized import alias_quantized
-from fedlocal.rounds.directions import DECLARED, select_direction_overrides
+from fedlocal.objective.network.quantized import make_quantized_memo
+from fedlocal.rounds.directions import DIRECTIONS_KEY, select_direction_overrides
 from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
-from fedlocal.runs.checkpoints.fingerprint import examples_digest
+from fedlocal.runs.checkpoints.fingerprint import digest_examples
 from fedlocal.runs.results.method_files import export_method_models, save_method_models
 from fedlocal.runs.results.result import Result, attach_warnings
 from fedlocal.runs.results.result_folder import save_tables
@@ -42,7 +42,7 @@ class _FinalClients:
         load: Returns a client's model and state; None if the clients are on other machines.
         kind: The kind of per-client models; see `Result.own_models`.
         size: Number of trained parameters of the first client's model.
-        directions: Whether higher is better, by custom metric; the summary's entry `DECLARED`.
+        directions: Whether higher is better, by custom metric; the summary's entry `DIRECTIONS_KEY`.
     """
 
     count: int
@@ -127,12 +127,12 @@ class MethodResult(Result):
         clients = self.clients
         if clients.kind and clients.load is not None:
             client_digests = [
-                examples_digest(_flatten_parameters(model, self.params))
+                digest_examples(_flatten_parameters(model, self.params))
                 for model in clients.list_models()
             ]
             digests = "".join([summary["params_sha256"], *client_digests]).encode()
-            summary["params_sha256"] = examples_digest(np.frombuffer(digests, np.uint8))
-        declared = {DECLARED: clients.directions} if clients.directions else {}
+            summary["params_sha256"] = digest_examples(np.frombuffer(digests, np.uint8))
+        declared = {DIRECTIONS_KEY: clients.directions} if clients.directions else {}
         return summary | {"num_parameters": len(self.params) or clients.size} | declared
 
     def save_files(self, folder: Path, adapter_only: bool = False) -> None:
@@ -169,7 +169,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         server_state=server_state,  # type: ignore[arg-type]
         clients=_collect_clients(sim, server, progress),
         ledger=Ledger(
-            tuple(progress.records), sim.data.widths, find_base_size(sim.data.batch_size)
+            tuple(progress.records), sim.data.widths, find_smallest_batch_size(sim.data.batch_size)
         ),
         layout=unused,
         executor=progress.executor,
@@ -221,7 +221,7 @@ def _deep_copy_state(value: Any) -> Any:
     parts = SetupObjects([("", value)]).by_path.values()
     memo = dict[int, Any]()
     memo |= {id(t): t.detach().clone() for t in parts if isinstance(t, Tensor) and not t.is_leaf}
-    memo |= alias_quantized(parts)
+    memo |= make_quantized_memo(parts)
     uninitialized = [
         part
         for part in parts

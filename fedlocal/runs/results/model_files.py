@@ -6,7 +6,7 @@ from pathlib import Path
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee
 from fedlocal.runs.results.own_models import add_tied_names
-from fedlocal.runs.results.pretrained import CLIENTS, has_adapters, save_pretrained
+from fedlocal.runs.results.pretrained import CLIENTS_FOLDER, has_adapters, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.runs.results.row_files import save_rows
 from fedlocal.runs.results.save_warnings import warn_of_lost_buffers
@@ -61,18 +61,22 @@ def export_pretrained(
         omits_base=omits_base,
     )
     if has_adapters(models.model):
-        shutil.rmtree(folder / CLIENTS, ignore_errors=True)
+        shutil.rmtree(folder / CLIENTS_FOLDER, ignore_errors=True)
         for client, model in enumerate(models.iter_client_models()):
             save_pretrained(
                 model,
                 trained=(),
                 changes=models.merged,
-                folder=folder / CLIENTS / str(client),
+                folder=folder / CLIENTS_FOLDER / str(client),
                 guarantee=guarantee and UNPROTECTED,
                 omits_base=omits_base,
             )
     if models.client_model_kind in ("parts", "instead"):
-        where = f"are in {folder / CLIENTS}" if (folder / CLIENTS).is_dir() else "are not saved"
+        where = (
+            f"are in {folder / CLIENTS_FOLDER}"
+            if (folder / CLIENTS_FOLDER).is_dir()
+            else "are not saved"
+        )
         log.warning("%s has no client's trained model; the personalized models %s", folder, where)
     return folder
 

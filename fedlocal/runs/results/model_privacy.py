@@ -11,7 +11,7 @@ from safetensors import safe_open
 
 from fedlocal.utils.reading import explain_parse_errors
 
-KEYS = ("fedlocal_epsilon", "fedlocal_delta")
+METADATA_KEYS = ("fedlocal_epsilon", "fedlocal_delta")
 # Key in the privacy report of the best round, whose choice depends on the later rounds too.
 EPSILON_OF_RUN = "epsilon_of_run"
 
@@ -48,7 +48,7 @@ def write_guarantee(draft: Path, guarantee: Guarantee | None) -> None:
         tensors = json.loads(source.read(header_length))
         # Transformers refuses metadata without a format.
         metadata = {"format": "pt"} | tensors.pop("__metadata__", {})
-        metadata |= zip(KEYS, map(str, guarantee), strict=True)
+        metadata |= zip(METADATA_KEYS, map(str, guarantee), strict=True)
         header = json.dumps({"__metadata__": dict(sorted(metadata.items()))} | tensors).encode()
         header += b" " * (-len(header) % 8)
         file.write(len(header).to_bytes(8, "little") + header)
@@ -69,9 +69,9 @@ def read_guarantee(path: Path) -> Guarantee | None:
         safe_open(path, "pt") as file,
     ):
         metadata = file.metadata() or {}
-        if metadata.keys().isdisjoint(KEYS):
+        if metadata.keys().isdisjoint(METADATA_KEYS):
             return None
-        guarantee = Guarantee(*(float(metadata[key]) for key in KEYS))
+        guarantee = Guarantee(*(float(metadata[key]) for key in METADATA_KEYS))
         if not all(value >= 0 for value in guarantee):
             raise ValueError(f"both must be at least 0, got {tuple(guarantee)}")
         return guarantee

@@ -8,19 +8,19 @@ import numpy as np
 from torch import Tensor, nn
 
 from fedlocal.data.arrays import place_like
-from fedlocal.data.examples import examples, place_examples
-from fedlocal.data.lazy.opening import SetOpener
+from fedlocal.data.examples import convert_examples, place_examples
+from fedlocal.data.lazy.opening import DatasetOpener
 from fedlocal.data.lazy.sources import DataOrigin
-from fedlocal.objective import BuiltObjective, Layout, check_test
-from fedlocal.objective.class_means import NAME as CLASS_MEANS
+from fedlocal.objective import BuiltObjective, Layout, check_test_set
+from fedlocal.objective.class_means import CLASS_MEANS_NAME as CLASS_MEANS
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.network.evaluation_state import training_mode
-from fedlocal.objective.network.frozen import share_frozen
+from fedlocal.objective.network.evaluation_state import use_train_mode
+from fedlocal.objective.network.frozen import copy_sharing_frozen
 from fedlocal.rounds.companion_learning import train_companions
-from fedlocal.rounds.evaluations.client_scores import fine_tuned
+from fedlocal.rounds.evaluations.client_scores import fine_tune_clients
 from fedlocal.rounds.evaluations.evaluated_model import derive_personalized_models
 from fedlocal.rounds.evaluations.scoring import Examples
-from fedlocal.rounds.plain_runs import derive_single_process
+from fedlocal.rounds.plain_runs import derive_single_process_run
 from fedlocal.rounds.run_state import ClientState, RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
@@ -33,9 +33,9 @@ from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.trees import ParamSpec, Tree, is_present, load_flat_vector, take
 
 # Number of finished rounds, and of local steps.
-When = tuple[int, int]
+RoundsAndSteps = tuple[int, int]
 # How error messages refer to the client whose examples are used for fine-tuning.
-NEW = "the new client"
+NEW_CLIENT = "the new client"
 
 
 def strip_simulation(sim: Simulation) -> Simulation:
@@ -43,7 +43,7 @@ def strip_simulation(sim: Simulation) -> Simulation:
 
     The examples are dropped, unless clients fine-tune personalized models on their examples.
     """
-    sim = derive_single_process(sim)
+    sim = derive_single_process_run(sim)
     if sim.adaptation is not None or isinstance(sim.strategy.companion, LearnsOnReceipt):
         return sim
     first_example = Examples(sim.objective.x[:1].clone(), sim.objective.y[:1].clone())
@@ -52,14 +52,14 @@ def strip_simulation(sim: Simulation) -> Simulation:
     return replace(single_client_sim, origin=DataOrigin(), **no_datasets)
 
 
-def own_models(
+def compute_personalized_models(
     companion: Companion,
     sim: Simulation | None,
     ids: IntArray,
     states: ClientState,
     received: Tensor,
     parts: LocalParts,
-    run_length: When,
+    run_length: RoundsAndSteps,
 ) -> tuple[Tensor, LocalParts]:
     """Compute the clients' personalized models as an evaluation does, including fine-tuning.
 
@@ -103,13 +103,18 @@ def own_models(
             " copying"
         )
     params, personal_parts = personalized
-    return fine_tuned(
+    return fine_tune_clients(
         sim.adaptation, ids, params, personal_parts, completed_rounds, completed_steps
     )
 
 
 def adapt_model(
-    model: nn.Module, sim: Simulation, data: Any, steps: int, lr: float | None, run_length: When
+    model: nn.Module,
+    sim: Simulation,
+    data: Any,
+    steps: int,
+    lr: float | None,
+    run_length: RoundsAndSteps,
 ) -> nn.Module:
     """Return a copy of a model that is fine-tuned on a new client's examples, in eval mode.
 
@@ -128,13 +133,13 @@ def adapt_model(
     objective = replace(sim.objective, in_context=None)
     pixels = sim.clients.pixels
     if objective.task:
-        x, y = SetOpener(pixels=pixels).open_datasets({NEW: data})[:2]
+        x, y = DatasetOpener(pixels=pixels).open_datasets({NEW_CLIENT: data})[:2]
     else:
-        x, y = examples(data, NEW, pixels)
+        x, y = convert_examples(data, NEW_CLIENT, pixels)
     if objective.task is None:
-        x, y = place_examples(x, y, objective.x, objective.y, NEW)
-        check_test(BuiltObjective(objective, sim.start, sim.initial_parts), x, y, NEW)
-    x, y = (place_like(tensor, sim.start, NEW) for tensor in (x, y))
+        x, y = place_examples(x, y, objective.x, objective.y, NEW_CLIENT)
+        check_test_set(BuiltObjective(objective, sim.start, sim.initial_parts), x, y, NEW_CLIENT)
+    x, y = (place_like(tensor, sim.start, NEW_CLIENT) for tensor in (x, y))
     tuning = replace(sim, objective=objective).derive_single_client_run(
         Examples(x, y), ConstantPeriod(steps)
     )
@@ -149,28 +154,30 @@ def adapt_model(
     local_parts = LocalParts(*(row if row.numel() else () for row in local_rows))
     client_ids = np.zeros(1, dtype=np.int64)
     completed_rounds, completed_steps = run_length
-    models, local_parts = fine_tuned(
+    models, local_parts = fine_tune_clients(
         tuning, client_ids, params, local_parts, completed_rounds, completed_steps
     )
-    return fill_model(model, objective.layout, models[0], take(local_parts, 0))
+    return copy_model_with_params(model, objective.layout, models[0], take(local_parts, 0))
 
 
-def fill_model(model: nn.Module, layout: Layout, params: Tensor, parts: LocalParts) -> nn.Module:
+def copy_model_with_params(
+    model: nn.Module, layout: Layout, params: Tensor, parts: LocalParts
+) -> nn.Module:
     """Return a copy of a model, loaded with shared parameters [P] and any given local parts."""
-    return fill_model_in_place(copy_for_filling(model, layout), layout, params, parts)
+    return load_model_params(copy_model_for_loading(model, layout), layout, params, parts)
 
 
-def copy_for_filling(model: nn.Module, layout: Layout) -> nn.Module:
+def copy_model_for_loading(model: nn.Module, layout: Layout) -> nn.Module:
     """Return a copy of a model to load trained tensors into; frozen parameters are not copied."""
-    return share_frozen(model, {name for spec in layout for name in spec.names})
+    return copy_sharing_frozen(model, {name for spec in layout for name in spec.names})
 
 
-def fill_model_in_place(
+def load_model_params(
     model: nn.Module, layout: Layout, params: Tensor, parts: LocalParts
 ) -> nn.Module:
     """Load shared parameters [P] and any given local parts into a model, and return it."""
     # The model may have cached values of its earlier parameters.
-    with training_mode(model):
+    with use_train_mode(model):
         for spec, values in zip_parts_with_specs(layout, params, parts):
             load_flat_vector(model, values, spec)
     return model

@@ -7,7 +7,7 @@ from weakref import WeakSet
 
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from fedlocal.methods.method import overrides
+from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.optimizers import ClientOptimizer
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.step_schedule import find_schedule
@@ -16,7 +16,7 @@ from fedlocal.methods.step_schedule import find_schedule
 _SETTINGS = ("weight_decay", "momentum", "nesterov", "dampening", "betas", "eps")
 
 
-class GroupWatch:
+class ParameterGroupRecorder:
     """Records the parameter groups of each local client optimizer at its first step of a round.
 
     Attributes:
@@ -32,7 +32,7 @@ class GroupWatch:
     @contextmanager
     def observe_round(self) -> Iterator[None]:
         """Record the parameter groups used in the enclosed round, if `train` is overridden."""
-        if not overrides(self._sim.method, "train"):
+        if not overrides_hook(self._sim.method, "train"):
             yield
             return
         seen = WeakSet[Optimizer]()
@@ -54,10 +54,13 @@ def _describe_groups(optimizer: Optimizer) -> list[str]:
     """Describe how each parameter group differs from the optimizer's defaults; "" if equal."""
     if len(optimizer.param_groups) == 1 and not isinstance(optimizer, ClientOptimizer):
         return [""]
-    return [" ".join(_list_changes(group, optimizer.defaults)) for group in optimizer.param_groups]
+    return [
+        " ".join(_list_group_overrides(group, optimizer.defaults))
+        for group in optimizer.param_groups
+    ]
 
 
-def _list_changes(group: Mapping[str, Any], defaults: Mapping[str, Any]) -> Iterator[str]:
+def _list_group_overrides(group: Mapping[str, Any], defaults: Mapping[str, Any]) -> Iterator[str]:
     """Yield a text such as "lr x 0.1" for each default that a parameter group overrides."""
     # The run's schedule keeps `lr_factor`, and torch's schedulers keep `initial_lr`.
     factor = group.get("lr_factor")

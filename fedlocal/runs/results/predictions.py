@@ -13,17 +13,17 @@ from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.client_scores import compute_client_outputs, list_client_test_sets
-from fedlocal.rounds.evaluations.scoring import Examples, evaluated_on
+from fedlocal.rounds.evaluations.scoring import Examples, interpret_model_outputs
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.predictions_file import MOST_CLIENTS, NO_CLASS, Predictions
-from fedlocal.runs.results.result import Result, averaged_buffers
+from fedlocal.runs.results.predictions_file import MAX_LISTED_CLIENTS, NO_CLASS, Predictions
+from fedlocal.runs.results.result import Result, get_averaged_buffers
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import split_row_indices
 from fedlocal.vectors.trees import expand, take
 
 # Beyond this logit a probability is 0 or 1.
-CERTAIN = 1e4
+MAX_LOGIT = 1e4
 # Parameters [S, P] and other parts [S, ...] of a model for each of S sets of examples.
 Models = tuple[Tensor, LocalParts] | LazyRows
 
@@ -49,7 +49,7 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
     classes = count_classes(sim.objective.decision, y)
     if not classes or is_remote or sim.account is not None or result.divergence:
         return None
-    names = name_clients(sim.clients)
+    names = list_client_names(sim.clients)
     if by_clients:
         sets = list_client_test_sets(sim, sim.client_ids)
         set_names = [names[k] for k in sim.client_ids]
@@ -58,13 +58,13 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
     elif sim.test is not None and (site or classes <= 2):
         sets = [sim.test]
         set_names = [site or "test set"]
-        shared = result.params[None], LocalParts((), expand(averaged_buffers(result), 1))
+        shared = result.params[None], LocalParts((), expand(get_averaged_buffers(result), 1))
         main_models = shared if result.own_models in ("", "beside") else None
     else:
         return None
     models = {"": main_models}
     train_alone = result.separate == "instead" and not sim.hooks.clients_choose
-    if train_alone and len(names) <= MOST_CLIENTS:
+    if train_alone and len(names) <= MAX_LISTED_CLIENTS:
         for client, name in enumerate(names):
             client_model = take(result.evaluated_models(np.array([client])), 0)
             models[name] = expand(client_model, len(sets))
@@ -80,7 +80,7 @@ def count_classes(decision: Decision, y: Tensor) -> int:
     return y.shape[1] if decision.is_one_hot and y.ndim == 2 else 0
 
 
-def name_clients(clients: Clients) -> list[str]:
+def list_client_names(clients: Clients) -> list[str]:
     """Return each client's name, or "client 0", "client 1", ... if the clients have no names."""
     return [*(clients.names or (f"client {k}" for k in range(len(clients))))]
 
@@ -95,7 +95,9 @@ def _predict_sets(
     """Return the predictions of each owner's models on the test sets; see `build_predictions`."""
     targets = torch.cat([examples.y for examples in sets])
     evaluated = {
-        owner: evaluated_on(sim.objective, _compute_outputs(sim, sets, owner_models), targets)
+        owner: interpret_model_outputs(
+            sim.objective, _compute_outputs(sim, sets, owner_models), targets
+        )
         for owner, owner_models in models.items()
         if owner_models is not None
     }
@@ -161,4 +163,4 @@ def _extract_classes_and_logits(evaluated: Evaluated) -> tuple[IntArray, FloatAr
         scores = scores[:, 1] - scores[:, 0] if scores.shape[1] == 2 else scores[:0, 0]
     elif evaluated.rule.threshold:
         scores = torch.logit(scores.clamp(0, 1))
-    return evaluated.classes()[1].clip(0), scores.clamp(-CERTAIN, CERTAIN).numpy()
+    return evaluated.classes()[1].clip(0), scores.clamp(-MAX_LOGIT, MAX_LOGIT).numpy()

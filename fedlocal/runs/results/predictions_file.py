@@ -14,7 +14,7 @@ from fedlocal.utils.reading import explain_parse_errors
 NO_CLASS = -1
 # With more clients, reports do not list each client, and no client's model is evaluated on the
 # other clients' test sets.
-MOST_CLIENTS = 20
+MAX_LISTED_CLIENTS = 20
 
 
 class Predictions(NamedTuple):

@@ -11,16 +11,16 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.models.causal import CausalLM
-from fedlocal.objective.network.model import share_tensors
+from fedlocal.objective.network.model import copy_sharing_tensors
 from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
-from fedlocal.utils.atomic import DRAFT, apply_umask
+from fedlocal.utils.atomic import DRAFT_PREFIX, apply_umask
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import ParamSpec
 
 log = get_logger(__name__)
 
 # Subfolder of the adapter folder, with one folder for each client's personalized model.
-CLIENTS = "clients"
+CLIENTS_FOLDER = "clients"
 
 
 def has_stored_base(model: nn.Module) -> bool:
@@ -68,7 +68,7 @@ def save_pretrained(
     # peft's default, "auto", asks the Hugging Face Hub whether the vocabulary has grown.
     options = {"save_embedding_layers": False} if is_peft and omits_base else {}
     folder.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=folder, prefix=DRAFT) as draft:
+    with TemporaryDirectory(dir=folder, prefix=DRAFT_PREFIX) as draft:
         inner.save_pretrained(draft, **options)
         for path in sorted(Path(draft).rglob("*.safetensors")):
             write_guarantee(path, guarantee)
@@ -112,7 +112,7 @@ def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]
 
     One factor of each adapter is the layer's weight change, and the other is an identity matrix.
     """
-    model = share_tensors(model)
+    model = copy_sharing_tensors(model)
     peft = _find_pretrained_module(model)
     names = {module: name for name, module in peft.get_base_model().named_modules()}
     for name, change in changes.items():

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from fedlocal.objective import Layout
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.directions import DECLARED
+from fedlocal.rounds.directions import DIRECTIONS_KEY
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.reset_buffers import fill_optimizer_states
@@ -20,15 +20,15 @@ from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.model_files import export_pretrained, save_models
 from fedlocal.runs.results.model_privacy import get_guarantee
-from fedlocal.runs.results.own_models import adapt_model, fill_model
+from fedlocal.runs.results.own_models import adapt_model, copy_model_with_params
 from fedlocal.runs.results.result_files import find_last_defined
 from fedlocal.runs.results.result_folder import clear_run_folder, save_metrics, save_tables
 from fedlocal.runs.results.save_warnings import (
-    warn_of_earlier_scores,
-    warn_of_other_broadcast,
-    warn_of_replaced_parts,
+    warn_of_stale_scores,
+    warn_of_unsaved_broadcast_model,
+    warn_of_unsaved_personal_parts,
 )
-from fedlocal.runs.results.shared_model import SharedModel, copy_with_frozen, unshare_model
+from fedlocal.runs.results.shared_model import SharedModel, unshare_frozen_parameters, unshare_model
 from fedlocal.runs.results.summary_metrics import (
     find_declared_directions,
     format_last_metrics,
@@ -41,8 +41,8 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import get_gpu_name
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_logger, get_warning_log
 from fedlocal.utils.warnings_file import write_warnings
-from fedlocal.vectors.lazy_rows import LazyAttribute, all_rows
-from fedlocal.vectors.shared_rows import unshared
+from fedlocal.vectors.lazy_rows import LazyAttribute, materialize_rows
+from fedlocal.vectors.shared_rows import materialize_shared_rows
 from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ class Result:
             layout=self.layout,
             params=self.params,
             client_params=vars(self)["client_params"],
-            averaged_buffers=averaged_buffers(self),
+            averaged_buffers=get_averaged_buffers(self),
             # Results that 0.3 pickled lack this field.
             merged=vars(self).get("merged", {}),
             clients=self.clients,
@@ -179,8 +179,10 @@ class Result:
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
         models = self._get_checked_models()
-        model = fill_model(models.model, self.layout, *models.gather_client_parts(int(client)))
-        return copy_with_frozen(model)
+        model = copy_model_with_params(
+            models.model, self.layout, *models.gather_client_parts(int(client))
+        )
+        return unshare_frozen_parameters(model)
 
     def adapted_model(
         self, x: Any, y: Any, steps: int = 10, lr: float | None = None, client: int | None = None
@@ -212,7 +214,7 @@ class Result:
         adapted = adapt_model(
             model, self.sim, (x, y), steps, lr, run_length=self._models.rounds_and_steps
         )
-        return copy_with_frozen(adapted)
+        return unshare_frozen_parameters(adapted)
 
     def personal_tensors(self) -> dict[str, Tensor]:
         """Return the clients' personal parameters and buffers by name, each [K, ...].
@@ -247,7 +249,7 @@ class Result:
         summary["executor"] = self.executor
         summary["divergence"] = self.divergence
         if directions := find_declared_directions(self.sim, self.history):
-            summary[DECLARED] = directions
+            summary[DIRECTIONS_KEY] = directions
         if self.privacy:
             summary["privacy"] = self.privacy
         if self.companion is not None:
@@ -268,11 +270,11 @@ class Result:
                     adapter_only=adapter_only,
                 )
         save_tables(self.ledger, self.client_scores, folder)
-        warn_of_earlier_scores(self.history)
+        warn_of_stale_scores(self.history)
         if self.companion is not None and self._models.has_personal_parts:
-            warn_of_replaced_parts()
+            warn_of_unsaved_personal_parts()
         elif self.client_scores and not self.own_models:
-            warn_of_other_broadcast(self._models.client_params[0], self.params)
+            warn_of_unsaved_broadcast_model(self._models.client_params[0], self.params)
 
     def save_pretrained(self, folder: str | Path) -> Path:
         """Save the adapters of `model` for `peft.PeftModel.from_pretrained(base, folder)`.
@@ -366,7 +368,7 @@ def _get_module(result: Result) -> nn.Module:
     return model.module if isinstance(model, SharedModel) else model
 
 
-def averaged_buffers(result: Result) -> Tree:
+def get_averaged_buffers(result: Result) -> Tree:
     """Return the model buffers that the server averaged, [B]; () if it averages none.
 
     Unlike `result.server_state.buffers`, this does not expand the state's deduplicated tensors.
@@ -376,5 +378,5 @@ def averaged_buffers(result: Result) -> Tree:
 
 # Inside the class body, the dataclass would treat these descriptors as defaults of the fields.
 Result.model = LazyAttribute("model", unshare_model)  # type: ignore[assignment]
-Result.client_params = LazyAttribute("client_params", all_rows)  # type: ignore[assignment]
-Result.server_state = LazyAttribute("server_state", unshared)  # type: ignore[assignment]
+Result.client_params = LazyAttribute("client_params", materialize_rows)  # type: ignore[assignment]
+Result.server_state = LazyAttribute("server_state", materialize_shared_rows)  # type: ignore[assignment]

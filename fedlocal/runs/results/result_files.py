@@ -17,7 +17,7 @@ from fedlocal.rounds.metrics import EPSILON, Row
 from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import check_unchanged, write_checksums
-from fedlocal.utils.escaping import csv_cell
+from fedlocal.utils.escaping import escape_csv_cell
 from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import (
     CHECKSUMS,
@@ -30,12 +30,12 @@ from fedlocal.utils.run_layout import (
     insert_suffix,
 )
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.secret_files import SECRET, inherit_mode
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE, inherit_file_mode
 
 log = get_logger(__name__)
 
 # Files that some results have and others lack.
-OPTIONAL = (
+OPTIONAL_FILES = (
     RECORD,
     CLIENT_SCORES,
     insert_suffix(MODEL, ".best"),
@@ -68,14 +68,16 @@ def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Write the checksums of the run's files, and then its summary, which marks it as finished."""
     text = _format_summary(summary)
     write_checksums(folder, {SUMMARY: text.encode()})
-    write_atomically(folder / SUMMARY, text, SECRET if summary.get("privacy") else None)
+    write_atomically(folder / SUMMARY, text, OWNER_ONLY_MODE if summary.get("privacy") else None)
 
 
 def replace_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Replace the summary of a run that has just finished; a crash leaves the run readable."""
     # Reports accept a folder without checksums, but not one with outdated checksums.
     (folder / CHECKSUMS).unlink(missing_ok=True)
-    write_atomically(folder / SUMMARY, _format_summary(summary), inherit_mode(folder / SUMMARY))
+    write_atomically(
+        folder / SUMMARY, _format_summary(summary), inherit_file_mode(folder / SUMMARY)
+    )
     write_checksums(folder, {})
 
 
@@ -104,7 +106,7 @@ def find_last_defined(history: Sequence[Row], key: str) -> Any:
     return next((row[key] for row in reversed(history) if row[key] is not None), None)
 
 
-def last(history: Sequence[Row], key: str) -> float | None:
+def get_final_value_if_finite(history: Sequence[Row], key: str) -> float | None:
     """Return a column's last value for a hyperparameter search; None unless it is finite.
 
     Optuna stops at a trial with NaN, but continues after a trial without a value.
@@ -119,7 +121,9 @@ def format_csv(rows: Sequence[Mapping[str, Any]]) -> str:
     writer = csv.DictWriter(text, fieldnames=list(rows[0]))
     writer.writeheader()
     for row in rows:
-        writer.writerow({k: csv_cell(v) if isinstance(v, str) else v for k, v in row.items()})
+        writer.writerow(
+            {k: escape_csv_cell(v) if isinstance(v, str) else v for k, v in row.items()}
+        )
     return text.getvalue()
 
 

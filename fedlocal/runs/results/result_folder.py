@@ -12,7 +12,7 @@ from fedlocal.rounds.ledger import Ledger, save_ledger
 from fedlocal.rounds.metrics import Row
 from fedlocal.runs.results.pretrained import has_stored_base
 from fedlocal.runs.results.result_files import (
-    OPTIONAL,
+    OPTIONAL_FILES,
     format_csv,
     refuse_cli_run_folder,
     replace_non_finite,
@@ -42,7 +42,7 @@ def clear_run_folder(folder: Path, model: nn.Module) -> None:
     # Next to a whole model, an adapter is the user's own export.
     had_model = (folder / MODEL).exists() or (folder / CLIENT_MODELS).exists()
     had_adapter_only = (folder / SUMMARY).exists() and not had_model
-    for name in OPTIONAL:
+    for name in OPTIONAL_FILES:
         (folder / name).unlink(missing_ok=True)
     for suffix in ("", ".best"):
         shutil.rmtree(folder / insert_suffix(CLIENT_MODELS, suffix), ignore_errors=True)

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.clock.regions import compute_region_end_times
-from fedlocal.rounds.extensions.availability import Availability, Markov, availability_of
+from fedlocal.rounds.extensions.availability import Availability, Markov, get_availability
 from fedlocal.rounds.extensions.base import RoundHooks, list_overridden_hooks
 from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.order import list_custom_extensions
@@ -43,7 +43,7 @@ def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
     return np.array(seconds)
 
 
-def clock_decided(sim: AnySimulation) -> str:
+def explain_clock_dependence(sim: AnySimulation) -> str:
     """Return why a run's training depended on its simulated clock; "" if it did not.
 
     Only a run without such a dependence can be timed under another clock with `replay`.
@@ -51,7 +51,7 @@ def clock_decided(sim: AnySimulation) -> str:
     if (budget := find_budget(sim.goal)) and budget.column == "sim_seconds":
         return "a budget of simulated seconds limited the number of rounds"
     is_method = isinstance(sim, MethodSimulation)
-    availability = sim.protocol.availability if is_method else availability_of(sim)
+    availability = sim.protocol.availability if is_method else get_availability(sim)
     if type(availability) not in (Availability, Markov):
         return "client availability depended on the simulated time"
     if is_method:

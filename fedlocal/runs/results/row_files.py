@@ -31,7 +31,7 @@ def save_rows(
             rows_written = 0
             for block in blocks:
                 rows = max(map(len, block.values()), default=0)
-                _write_part(
+                _write_row_block(
                     file,
                     memoryview(save(prepare_for_safetensors(block, path))),
                     first_row=rows_written,
@@ -44,7 +44,7 @@ def save_rows(
     write_atomically(path, write)
 
 
-def _write_part(
+def _write_row_block(
     file: BinaryIO, data: memoryview, first_row: int, num_rows: int, total_rows: int
 ) -> None:
     """Copy one block of rows to its offsets in a safetensors file, and write the file's header.

@@ -4,14 +4,17 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.data.clients.batch_sizes import find_base_size
-from fedlocal.objective.class_means import without_class_means
-from fedlocal.objective.network.evaluation_state import training_mode
-from fedlocal.objective.network.frozen import share_frozen
+from fedlocal.data.clients.batch_sizes import find_smallest_batch_size
+from fedlocal.objective.class_means import remove_class_means
+from fedlocal.objective.network.evaluation_state import use_train_mode
+from fedlocal.objective.network.frozen import copy_sharing_frozen
 from fedlocal.rounds.client_columns import list_score_names
 from fedlocal.rounds.evaluations.choice import find_model_index
-from fedlocal.rounds.evaluations.client_scores import GLOBAL
-from fedlocal.rounds.evaluations.evaluated_model import can_client_models_differ, consensus
+from fedlocal.rounds.evaluations.client_scores import GLOBAL_PREFIX
+from fedlocal.rounds.evaluations.evaluated_model import (
+    can_client_models_differ,
+    compute_consensus_model,
+)
 from fedlocal.rounds.exchanged_bytes import has_exchanged_bytes, summarize_exchanged_bytes
 from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
@@ -43,7 +46,7 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
     history = progress.history
     best = progress.best
     models = defer_client_models(sim, state)
-    params = consensus(sim, state)
+    params = compute_consensus_model(sim, state)
     result = Result(
         history=history,
         model=SharedModel(build_consensus_model(sim, state)),  # type: ignore[arg-type]
@@ -81,14 +84,14 @@ def _build_ledger(sim: Simulation, progress: Progress) -> Ledger:
     records = tuple(progress.records)
     if not progress.state.present_clock:
         return Ledger(records)
-    return Ledger(records, sim.widths, find_base_size(sim.batch_size))
+    return Ledger(records, sim.widths, find_smallest_batch_size(sim.batch_size))
 
 
 def copy_initial_model(sim: Simulation) -> nn.Module:
     """Return the initial model in eval mode, as a copy that shares the run's frozen parameters."""
-    model = share_frozen(sim.objective.evaluated)
+    model = copy_sharing_frozen(sim.objective.evaluated)
     if sim.hooks.exchanges is not None:
-        model = without_class_means(model)
+        model = remove_class_means(model)
     for name in sim.objective.spec.held:
         model.get_parameter(name).requires_grad_(False)
     return model
@@ -100,9 +103,9 @@ def build_consensus_model(sim: Simulation, state: RunState) -> nn.Module:
     The module shares the run's frozen parameters.
     """
     model = copy_initial_model(sim)
-    with training_mode(model):
+    with use_train_mode(model):
         if sim.hooks.exchanges is None:
-            load_flat_vector(model, consensus(sim, state), sim.objective.spec)
+            load_flat_vector(model, compute_consensus_model(sim, state), sim.objective.spec)
         if is_present(sim.averaged_buffers):
             load_flat_vector(model, state.server.buffers, sim.objective.layout.buffers)
     return model
@@ -155,6 +158,6 @@ def _list_client_scores(
         row["test_examples"] = len(sim.client_test.rows[client])
         if has_clusters:
             row["cluster"] = find_model_index(state.server.anchor, models[client])
-        row |= {name.replace(GLOBAL, "global_"): score.values.get(name) for name in metrics}
+        row |= {name.replace(GLOBAL_PREFIX, "global_"): score.values.get(name) for name in metrics}
         rows.append(row)
     return tuple(rows)

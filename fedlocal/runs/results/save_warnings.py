@@ -15,7 +15,7 @@ log = get_logger(__name__)
 _LOSSES = ("train_loss", "test_loss", "client_loss_mean")
 
 
-def warn_of_earlier_scores(history: Sequence[Row]) -> None:
+def warn_of_stale_scores(history: Sequence[Row]) -> None:
     """Warn if the summary's scores are from an earlier round than the saved model."""
     evaluated = (row for row in reversed(history) if any(row.get(k) is not None for k in _LOSSES))
     if (last := next(evaluated, None)) is not None and last is not history[-1]:
@@ -27,7 +27,7 @@ def warn_of_earlier_scores(history: Sequence[Row]) -> None:
         )
 
 
-def warn_of_other_broadcast(received: Tensor, saved: Tensor) -> None:
+def warn_of_unsaved_broadcast_model(received: Tensor, saved: Tensor) -> None:
     """Warn if clients were evaluated with another model [P] than the saved one, as in FedACG."""
     if saved.isfinite().all() and not torch.equal(received, saved):
         log.warning(
@@ -36,7 +36,7 @@ def warn_of_other_broadcast(received: Tensor, saved: Tensor) -> None:
         )
 
 
-def warn_of_replaced_parts() -> None:
+def warn_of_unsaved_personal_parts() -> None:
     """Warn that personalized models are saved instead of the global model's personal parts."""
     log.warning(
         "the personalized models are saved, which give client_*; train_* and test_* are scores of"

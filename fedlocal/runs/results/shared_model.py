@@ -11,10 +11,10 @@ from torch import nn
 from fedlocal.objective.network.frozen import (
     can_copy,
     compute_checksums,
+    copy_sharing_frozen,
     count_frozen_bytes,
     find_changed_parameter,
     find_frozen,
-    share_frozen,
 )
 from fedlocal.utils.run_warnings import get_logger
 
@@ -47,10 +47,10 @@ def unshare_model(model: nn.Module | SharedModel) -> nn.Module:
     if not isinstance(model, SharedModel):
         return model
     model.check_frozen_unchanged()
-    return copy_with_frozen(model.module)
+    return unshare_frozen_parameters(model.module)
 
 
-def copy_with_frozen(model: nn.Module) -> nn.Module:
+def unshare_frozen_parameters(model: nn.Module) -> nn.Module:
     """Return the model with private copies of its frozen parameters, if the memory allows."""
     if not (frozen := find_frozen(model)):
         return model
@@ -62,4 +62,4 @@ def copy_with_frozen(model: nn.Module) -> nn.Module:
         " changes all of these models",
         count_frozen_bytes(model) / 1e9,
     )
-    return share_frozen(model)
+    return copy_sharing_frozen(model)

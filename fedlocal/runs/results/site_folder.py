@@ -20,7 +20,7 @@ from fedlocal.utils.run_layout import ADAPTER, MODEL, SITE_MODEL
 
 
 @dataclass(frozen=True)
-class SiteModel:
+class SiteModelInfo:
     """Description of the model in a site's folder.
 
     Attributes:
@@ -48,7 +48,7 @@ def write_site_model(
     trained: Sequence[str],
     merged: Mapping[str, Tensor],
     inputs: Mapping[str, str],
-    description: SiteModel,
+    description: SiteModelInfo,
     guarantee: Guarantee | None = None,
 ) -> None:
     """Write a complete model or its adapters, with the preprocessing of its inputs.
@@ -83,7 +83,7 @@ def write_site_model(
     write_atomically(folder / SITE_MODEL, text)
 
 
-def read_site_model(folder: Path) -> SiteModel | None:
+def read_site_model(folder: Path) -> SiteModelInfo | None:
     """Return the description of the model in a site's folder; None for any other folder.
 
     Raises:
@@ -95,4 +95,4 @@ def read_site_model(folder: Path) -> SiteModel | None:
     with explain_parse_errors(path, "the description of a site's model"):
         content = read_json(path)
         check_format(path, content.pop("format"))
-        return SiteModel(**content)
+        return SiteModelInfo(**content)

@@ -8,7 +8,10 @@ import numpy as np
 from torch import Tensor
 
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, lazy_client_models
+from fedlocal.rounds.evaluations.evaluated_model import (
+    compute_client_models_lazily,
+    has_per_client_models,
+)
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
@@ -16,7 +19,7 @@ from fedlocal.runs.results.result import Result
 from fedlocal.vectors.lazy_rows import LazyRows
 
 
-class OnSites(ABC):
+class SitePopulation(ABC):
     """Interface of a client population that runs at the remote sites of a deployment."""
 
     @abstractmethod
@@ -28,34 +31,38 @@ class OnSites(ABC):
         """Return the name of each client's site, [K]; None if the sites have only numbers."""
 
 
-class _RowsOnSites(LazyRows):
+class _RemoteClientParams(LazyRows):
     """The parameters of remote clients, [K, P]; all are fetched when the first row is read."""
 
 
 def defer_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     """Return each client's parameters, [K, P]; remote ones are fetched only when they are read."""
-    if not (isinstance(sim.population, OnSites) and has_per_client_models(sim)):
-        return lazy_client_models(sim, state)
-    fetch = cache(partial(lazy_client_models, sim, state))
-    return _RowsOnSites(np.arange(len(sim.clients)), lambda ids: fetch()[ids])
+    if not (isinstance(sim.population, SitePopulation) and has_per_client_models(sim)):
+        return compute_client_models_lazily(sim, state)
+    fetch = cache(partial(compute_client_models_lazily, sim, state))
+    return _RemoteClientParams(np.arange(len(sim.clients)), lambda ids: fetch()[ids])
 
 
 def fetch_client_models(result: Result) -> Result:
     """Fetch a result's deferred client models, since sites keep no state of earlier rounds."""
     rows = vars(result)["client_params"]
-    if isinstance(rows, _RowsOnSites):
+    if isinstance(rows, _RemoteClientParams):
         vars(result)["client_params"] = rows[:]
     return result
 
 
 def get_client_sites(sim: AnySimulation) -> tuple[str, ...] | None:
     """Return the name of each client's site, [K]; None if unnamed or named like the clients."""
-    names = sim.population._get_site_names(sim) if isinstance(sim.population, OnSites) else None
+    names = (
+        sim.population._get_site_names(sim) if isinstance(sim.population, SitePopulation) else None
+    )
     return None if names == sim.clients.names else names
 
 
 def summarize_sites(sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
     """Return the summary's entries on the sites; {} if the clients are in this process."""
     return (
-        sim.population._summarize_sites(sim, ledger) if isinstance(sim.population, OnSites) else {}
+        sim.population._summarize_sites(sim, ledger)
+        if isinstance(sim.population, SitePopulation)
+        else {}
     )

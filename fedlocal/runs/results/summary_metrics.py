@@ -3,16 +3,16 @@
 from typing import Any
 
 from fedlocal.rounds.directions import select_direction_overrides
-from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, columns_of
+from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, list_evaluation_columns
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.result_files import find_last_defined
 
 # Metrics of the last row that a result prints.
-SHOWN = (
+REPR_METRICS = (
     "local_loss", "train_loss", "test_loss", "test_accuracy", "test_r2", CLIENT_ACCURACY,
     "uplink_bytes", "downlink_bytes", "sim_seconds",
 )  # fmt: skip
-_SCORED = ("test_", "validation_", "client_", "global_client_")
+_SCORE_PREFIXES = ("test_", "validation_", "client_", "global_client_")
 
 
 def find_declared_directions(sim: Simulation | None, history: list[Row]) -> dict[str, bool]:
@@ -20,10 +20,12 @@ def find_declared_directions(sim: Simulation | None, history: list[Row]) -> dict
     if sim is None:
         return {}
     # Only the history knows the columns of a `ModelMetric`.
-    score_columns = (column for row in history[-1:] for column in row if column.startswith(_SCORED))
+    score_columns = (
+        column for row in history[-1:] for column in row if column.startswith(_SCORE_PREFIXES)
+    )
     directions = {column: sim.metrics.find_direction(column) for column in score_columns}
     # The metric's direction does not apply to its count or its standard deviation over clients.
-    columns = (directions | columns_of(sim)).items()
+    columns = (directions | list_evaluation_columns(sim)).items()
     return select_direction_overrides(
         {name: is_maximized for name, is_maximized in columns if not name.endswith(("_n", "_std"))}
     )
@@ -45,14 +47,14 @@ def summarize_scoring(scoring: dict[str, Any] | None, history: list[Row]) -> dic
     if scoring is None:
         return {}
     rows = history[scoring["first_round"] - 1 :] or history
-    columns = [key for key in rows[-1] if key.startswith(_SCORED)]
+    columns = [key for key in rows[-1] if key.startswith(_SCORE_PREFIXES)]
     return {key: find_last_defined(rows, key) for key in columns} | {"scoring": scoring}
 
 
 def format_last_metrics(history: list[Row]) -> str:
     """Return ", name=value" for each of the main metrics of the last round."""
     row = history[-1] if history else {}
-    values = {key: row[key] for key in SHOWN if row.get(key) is not None}
+    values = {key: row[key] for key in REPR_METRICS if row.get(key) is not None}
     return "".join(
         f", {key}={value:.6g}" if isinstance(value, float) else f", {key}={value}"
         for key, value in values.items()

@@ -12,12 +12,12 @@ from fedlocal.objective import Layout
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.population import local_parts
+from fedlocal.rounds.population import build_local_parts
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.own_models import (
-    copy_for_filling,
-    fill_model_in_place,
-    own_models,
+    compute_personalized_models,
+    copy_model_for_loading,
+    load_model_params,
     zip_parts_with_specs,
 )
 from fedlocal.slots import Companion
@@ -109,9 +109,9 @@ class TrainedModels:
         """Yield one reused module with each client's personalized model; nothing if not local."""
         if not self.has_local_client_models:
             return
-        model = copy_for_filling(self.model, self.layout)
+        model = copy_model_for_loading(self.model, self.layout)
         for client in range(len(self.clients)):
-            yield fill_model_in_place(model, self.layout, *self.gather_client_parts(client))
+            yield load_model_params(model, self.layout, *self.gather_client_parts(client))
 
     def _gather_unshared(self, clients: IntArray) -> tuple[Tree, LocalParts]:
         """Return the personal tensors of these clients' models, every tensor [S, ...].
@@ -128,8 +128,8 @@ class TrainedModels:
         states = self.clients.take(clients)
         if self.companion is None:
             return separate, states.personal.parts
-        parts = local_parts(states.personal, self.averaged_buffers, len(clients))
-        return own_models(
+        parts = build_local_parts(states.personal, self.averaged_buffers, len(clients))
+        return compute_personalized_models(
             self.companion,
             self.sim,
             ids=clients,

@@ -5,7 +5,7 @@ Reports compare these entries. A value that only the user's code knows is left o
 
 from typing import Any
 
-from fedlocal.methods.method import overrides
+from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.results.result import Result
 from fedlocal.slots import Guarantee, InnerOptimiser, Mixing
@@ -50,13 +50,15 @@ def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
     """
     protocol = sim.protocol
     settings = _describe_optimizer(protocol.inner) | {"clip_norm": float(protocol.clip_norm or 0)}
-    if overrides(sim.method, "train"):
+    if overrides_hook(sim.method, "train"):
         # The hook may keep its optimizer between rounds, or build one of its own.
         is_used = any(protocol.list_step_settings())
         settings = {key: value for key, value in settings.items() if is_used and key != "buffers"}
-        # Unknown, until `GroupWatch` has seen a step.
+        # Unknown, until `ParameterGroupRecorder` has seen a step.
         settings["parameter_groups"] = None
-    return settings | ({} if overrides(sim.method, "aggregate") else {"weights": protocol.weights})
+    return settings | (
+        {} if overrides_hook(sim.method, "aggregate") else {"weights": protocol.weights}
+    )
 
 
 def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:

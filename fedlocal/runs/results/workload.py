@@ -7,12 +7,12 @@ from typing import Any
 import numpy as np
 
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.clock.workload import WORKLOAD, Workload
+from fedlocal.rounds.clock.workload import WORKLOAD_KEY, Workload
 from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.extensions.deadline import get_deadline
-from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.extensions.quorum import QuorumCutoff
 from fedlocal.rounds.extensions.regions import RegionLinks
-from fedlocal.rounds.memory_needs import single_update_readers
+from fedlocal.rounds.memory_needs import list_single_update_readers
 from fedlocal.rounds.ranks.exchange import choose_exchange, count_sum_bytes
 from fedlocal.rounds.ranks.message_sizes import measure_message
 from fedlocal.rounds.simulation import Simulation
@@ -22,7 +22,7 @@ from fedlocal.slots.correction import Chain, NoCorrection
 from fedlocal.vectors.trees import Tree, leaves
 
 # Compressors that take little time compared with those that they wrap.
-_CHEAP = (Contractive, ErrorFeedback, Identity, PerLayer)
+_CHEAP_COMPRESSORS = (Contractive, ErrorFeedback, Identity, PerLayer)
 
 
 def summarize_workload(sim: AnySimulation) -> dict[str, Any]:
@@ -34,17 +34,17 @@ def summarize_workload(sim: AnySimulation) -> dict[str, Any]:
         obstacle = "a fedlocal.Method"
     elif not has_cohorts(sim):
         obstacle = "asynchronous runs"
-    elif get_deadline(sim).seconds is not None or sim.find(AtQuorum):
+    elif get_deadline(sim).seconds is not None or sim.find(QuorumCutoff):
         obstacle = "rounds with a deadline or a quorum"
     elif sim.find(RegionLinks):
         obstacle = "methods with regions"
     else:
         try:
-            return {WORKLOAD: sim.once(_describe_workload)._asdict()}
+            return {WORKLOAD_KEY: sim.once(_describe_workload)._asdict()}
         except Exception as error:
             # A user's compressor may reject the probe. That must not cost a run its summary.
             obstacle = f"a run whose messages cannot be measured ({error!r})"
-    return {WORKLOAD: f"a fitted clock cannot time {obstacle}"}
+    return {WORKLOAD_KEY: f"a fitted clock cannot time {obstacle}"}
 
 
 def _describe_workload(sim: Simulation) -> Workload:
@@ -81,7 +81,7 @@ def _describe_workload(sim: Simulation) -> Workload:
         message_range=[*map(int, message_ranges[exchange.form])],
         sum_bytes=models * count_sum_bytes(sim) if exchange.form == "sums" else 0,
         report_bytes=_count_bytes(reports),
-        sums_reports=exchange.form != "states" and not single_update_readers(sim),
+        sums_reports=exchange.form != "states" and not list_single_update_readers(sim),
         overlaps=exchange.overlaps,
     )
 
@@ -112,7 +112,7 @@ def _list_step_parts(sim: Simulation) -> Iterator[str]:
 
 def _list_compressors(compressor: Compressor) -> Iterator[str]:
     """Yield the class names of a compressor and those that it wraps, except the cheap ones."""
-    if type(compressor) not in _CHEAP:
+    if type(compressor) not in _CHEAP_COMPRESSORS:
         yield type(compressor).__name__
     for name in getattr(compressor, "__dataclass_fields__", ()):
         if isinstance(part := getattr(compressor, name, None), Compressor):

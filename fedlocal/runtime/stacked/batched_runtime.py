@@ -16,7 +16,7 @@ from fedlocal.rounds.runtime_interface import CohortWork, Runner, RunSize
 from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_status
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.scheduling import submit_and_wait
-from fedlocal.runtime.stacked.varying_numbers import Split, split
+from fedlocal.runtime.stacked.varying_numbers import ClientFields, split_client_fields
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_warning_log
 
@@ -79,9 +79,9 @@ class BatchedRunner(TracingRunner):
         return "; ".join(filter(None, [*notes, self.fallback.about]))
 
     @cached_property
-    def fields(self) -> Split:
+    def fields(self) -> ClientFields:
         """The strategy's client fields, split into varying and fixed ones."""
-        return split(self.client.strategy)
+        return split_client_fields(self.client.strategy)
 
     @cached_property
     def group_key(self) -> dict[str, Hashable]:

@@ -15,11 +15,11 @@ from fedlocal.rounds.run_state import Broadcast, ClientState, LocalState, Padded
 from fedlocal.rounds.runtime_interface import CohortWork, Runner
 from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.runtime.stacked.batched_runtime import BatchedRunner, CohortTraining
-from fedlocal.runtime.stacked.varying_numbers import Path, with_values
-from fedlocal.runtime.tracing.trace import shapes
+from fedlocal.runtime.stacked.varying_numbers import FieldPath, replace_hyperparameters
+from fedlocal.runtime.tracing.trace import build_shape_key
 from fedlocal.runtime.vmap_trial import NotBatchable
 from fedlocal.runtime.vmapped import VmappedRunner
-from fedlocal.utils.run_warnings import LOGGED, collect_warnings, get_logger
+from fedlocal.utils.run_warnings import LOG_CATEGORY, collect_warnings, get_logger
 from fedlocal.vectors.trees import Tree, concatenate, take
 
 log = get_logger(__name__)
@@ -29,7 +29,7 @@ TrainingResult = tuple[ClientState, Upload]
 Outcome = TrainingResult | Exception | None
 # Settings, by name, that must be equal for runs to share a batch.
 GroupKey = tuple[tuple[str, Hashable], ...]
-DATA = "the examples or frozen parameters"
+DATA_SETTING_NAME = "the examples or frozen parameters"
 _UNSTACKED = "run one by one, slower but with the same results"
 
 
@@ -43,7 +43,7 @@ class StackedClient:
     """
 
     client: Client
-    paths: tuple[Path, ...]
+    paths: tuple[FieldPath, ...]
 
     @property
     def gradients(self) -> Gradients:
@@ -86,7 +86,9 @@ class StackedClient:
 
     def _bind_hyperparameters(self, values: Any) -> Client:
         """Return the client with these hyperparameter values in its strategy."""
-        return replace(self.client, strategy=with_values(self.client.strategy, self.paths, values))
+        return replace(
+            self.client, strategy=replace_hyperparameters(self.client.strategy, self.paths, values)
+        )
 
 
 @dataclass
@@ -114,7 +116,10 @@ class SweepBatcher:
         """
         groups: dict[GroupKey, list[int]] = {}
         for index, training in enumerate(trainings):
-            key = *group_key(training), (DATA, self._find_dataset_index(training))
+            key = (
+                *build_group_key(training),
+                (DATA_SETTING_NAME, self._find_dataset_index(training)),
+            )
             groups.setdefault(key, []).append(index)
         outcomes: list[Outcome] = [None] * len(trainings)
         for key, rows in groups.items():
@@ -142,7 +147,7 @@ class SweepBatcher:
         common = tuple((path, value) for path, value in per_run[0].items() if path not in paths)
         runner_key = key, paths, common
         if runner_key not in self.runners:
-            self.runners[runner_key] = _runner(members, paths)
+            self.runners[runner_key] = _create_stacked_runner(members, paths)
         runner = self.runners[runner_key]
         if runner is None:
             return unstacked
@@ -153,7 +158,7 @@ class SweepBatcher:
             first.round_number, any(one.status.is_last for one in members), first.reason
         )
         try:
-            outcomes = _stacked(runner, trainings, values)
+            outcomes = _train_stacked_cohorts(runner, trainings, values)
         except NotBatchable as error:
             self.runners[runner_key] = None
             self._record_unstacked_reason(members, str(error))
@@ -197,7 +202,7 @@ class SweepBatcher:
             self._record_unstacked_reason([trainings[0].runner], reason)
             return
         for training in trainings:
-            training.runner.warning_log.extend({reason: LOGGED})
+            training.runner.warning_log.extend({reason: LOG_CATEGORY})
         if reason not in self.logged_keys:
             self.logged_keys.add(reason)
             log.warning(reason)
@@ -211,10 +216,12 @@ class SweepBatcher:
             # A run whose partners have ended was stacked for most of its rounds.
             if not member.was_stacked:
                 self.unstacked_names.setdefault(reason, []).append(member.runtime.name)
-                member.warning_log.extend({f"{_UNSTACKED}: {reason}": LOGGED})
+                member.warning_log.extend({f"{_UNSTACKED}: {reason}": LOG_CATEGORY})
 
 
-def _runner(members: Sequence[BatchedRunner], paths: tuple[Path, ...]) -> VmappedRunner:
+def _create_stacked_runner(
+    members: Sequence[BatchedRunner], paths: tuple[FieldPath, ...]
+) -> VmappedRunner:
     """Create the runner for a batch of runs whose hyperparameters at `paths` differ."""
     longest = max((member.run_size for member in members), key=lambda ahead: ahead.steps)
     ahead = longest._replace(clients=sum(member.run_size.clients for member in members))
@@ -223,12 +230,12 @@ def _runner(members: Sequence[BatchedRunner], paths: tuple[Path, ...]) -> Vmappe
     return runner
 
 
-def group_key(training: CohortTraining) -> GroupKey:
+def build_group_key(training: CohortTraining) -> GroupKey:
     """Return the batching key of a run; runs with equal keys can share a batch."""
     one = take((training.states, training.broadcast, training.work.noise), 0)
     return (
         *training.runner.group_key.items(),
-        ("the layout of client states", shapes(one)),
+        ("the layout of client states", build_shape_key(one)),
         ("correction.reads_all_data", bool(training.work.full_batch)),
         ("the tracing of steps", training.runner.status.reason),
         ("augment", bool(training.work.draws)),
@@ -253,7 +260,7 @@ def _has_same_data(a: Objective, b: Objective) -> bool:
     return all(x is y or torch.equal(x, y) for x, y in pairs)
 
 
-def _stacked(
+def _train_stacked_cohorts(
     runner: Runner, trainings: list[CohortTraining], values: list[list[float]]
 ) -> list[TrainingResult]:
     """Train the cohorts as one batch; `values` holds each run's varying hyperparameters."""
@@ -263,7 +270,7 @@ def _stacked(
     rows = rows.repeat_interleave(torch.tensor(counts, device=like.device), 0)
     states: Tree = (tuple(rows.unbind(1)), concatenate([each.states for each in trainings]))
     broadcast = concatenate([each.broadcast for each in trainings])
-    outcome = runner.run(states, broadcast, _plan([each.work for each in trainings]))
+    outcome = runner.run(states, broadcast, _concatenate_work([each.work for each in trainings]))
     ends = np.cumsum(counts)
     return [
         take(outcome, slice(int(end) - count, int(end)))
@@ -271,7 +278,7 @@ def _stacked(
     ]
 
 
-def _plan(plans: list[CohortWork]) -> CohortWork:
+def _concatenate_work(plans: list[CohortWork]) -> CohortWork:
     """Concatenate the work of several cohorts."""
     longest = max(plan.rates.shape[1] for plan in plans)
     return CohortWork(

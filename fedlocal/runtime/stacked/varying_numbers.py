@@ -10,19 +10,19 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.runtime.changed_values import settings_of
+from fedlocal.runtime.changed_values import read_module_settings
 from fedlocal.slots.component import Component
 from fedlocal.slots.custom import is_core
 from fedlocal.slots.strategy import Strategy
 
 # Names of fields from the strategy down to one of them.
-Path = tuple[str, ...]
+FieldPath = tuple[str, ...]
 
 # Slots of a client's round; the others belong to the server.
-CLIENT_HALF = ("inner", "correction", "uplink", "mixing", "companion")
+CLIENT_SLOTS = ("inner", "correction", "uplink", "mixing", "companion")
 
 
-class Split(NamedTuple):
+class ClientFields(NamedTuple):
     """A strategy's client-side fields, by path.
 
     Attributes:
@@ -30,20 +30,20 @@ class Split(NamedTuple):
         fixed: Fingerprints of the values that must be equal in all runs of a batch.
     """
 
-    varying: dict[Path, float]
-    fixed: dict[Path, Hashable]
+    varying: dict[FieldPath, float]
+    fixed: dict[FieldPath, Hashable]
 
 
-def split(strategy: Strategy) -> Split:
+def split_client_fields(strategy: Strategy) -> ClientFields:
     """Split a strategy's client-side fields by whether they may vary within a batch.
 
     >>> from strategies import fedprox
-    >>> split(fedprox(lr=0.1, mu=0.5)).varying
+    >>> split_client_fields(fedprox(lr=0.1, mu=0.5)).varying
     {('inner', 'lr'): 0.1, ('correction', 'mu'): 0.5}
     """
-    client_fields = Split({}, {})
-    for slot in CLIENT_HALF:
-        for path, value, may_vary in _fields(getattr(strategy, slot), (slot,)):
+    client_fields = ClientFields({}, {})
+    for slot in CLIENT_SLOTS:
+        for path, value, may_vary in _iter_nested_fields(getattr(strategy, slot), (slot,)):
             if may_vary and isinstance(value, int | float):
                 client_fields.varying[path] = float(value)
             else:
@@ -51,14 +51,16 @@ def split(strategy: Strategy) -> Split:
     return client_fields
 
 
-def with_values(strategy: Strategy, paths: Sequence[Path], values: Sequence[Tensor]) -> Strategy:
+def replace_hyperparameters(
+    strategy: Strategy, paths: Sequence[FieldPath], values: Sequence[Tensor]
+) -> Strategy:
     """Return the strategy with scalar tensors at these paths, without validation."""
     for path, value in zip(paths, values, strict=True):
-        strategy = _with(strategy, path, value)
+        strategy = _replace_nested_field(strategy, path, value)
     return strategy
 
 
-def _fields(owner: Any, path: Path) -> Iterator[tuple[Path, Any, bool]]:
+def _iter_nested_fields(owner: Any, path: FieldPath) -> Iterator[tuple[FieldPath, Any, bool]]:
     """Yield (path, value, may vary between runs) for a dataclass's type and nested fields."""
     yield path, type(owner), False
     if owner is None:
@@ -68,7 +70,7 @@ def _fields(owner: Any, path: Path) -> Iterator[tuple[Path, Any, bool]]:
         value = getattr(owner, name)
         field_path = (*path, name)
         if is_dataclass(value) and not isinstance(value, type):
-            yield from _fields(value, field_path)
+            yield from _iter_nested_fields(value, field_path)
         else:
             yield field_path, value, name in varying_names
 
@@ -94,7 +96,7 @@ def _fingerprint_value(value: Any) -> Hashable:
     if isinstance(value, nn.Module):
         return (
             repr(value),
-            _fingerprint_value(settings_of(value)),
+            _fingerprint_value(read_module_settings(value)),
             _fingerprint_value(value.state_dict()),
         )
     if isinstance(value, list | tuple | dict):
@@ -103,11 +105,11 @@ def _fingerprint_value(value: Any) -> Hashable:
     return type(value), repr(value)
 
 
-def _with(owner: Any, path: Path, value: Tensor) -> Any:
+def _replace_nested_field(owner: Any, path: FieldPath, value: Tensor) -> Any:
     """Return a copy of a dataclass with the nested field at `path` replaced."""
     name, *deeper = path
     changed = copy(owner)
-    new = _with(getattr(owner, name), tuple(deeper), value) if deeper else value
+    new = _replace_nested_field(getattr(owner, name), tuple(deeper), value) if deeper else value
     # The instance is frozen, and its checks expect numbers.
     object.__setattr__(changed, name, new)
     return changed

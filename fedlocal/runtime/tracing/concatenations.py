@@ -6,25 +6,25 @@ from typing import Any
 import torch
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import remove_dead_code, writes
+from fedlocal.runtime.tracing.graph_passes import has_in_place_ops, remove_dead_code
 
 aten = torch.ops.aten
 
 
-def in_parts(graph: GraphModule) -> None:
+def hoist_ops_before_concats(graph: GraphModule) -> None:
     """Apply elementwise operations to the parts of a concatenation [G, P] and join the results.
 
     A compiler then fuses each part's operations with the computation of that part of the gradient.
     Results are bit-identical. A graph that writes into a tensor stays as it is.
     """
-    if writes(graph):
+    if has_in_place_ops(graph):
         return
     for node in list(graph.graph.nodes):
         sizes = _find_part_sizes(node)
         if sizes is None:
             continue
         with graph.graph.inserting_before(node):
-            arguments = [_split(arg, sizes) for arg in node.args]
+            arguments = [_split_argument(arg, sizes) for arg in node.args]
             part_args = zip(*arguments, strict=True)
             parts = [
                 graph.graph.call_function(node.target, args, node.kwargs) for args in part_args
@@ -50,27 +50,29 @@ def _find_part_sizes(node: Node) -> list[int] | None:
         for used in node.all_input_nodes
         if _is_column_concat(used) and used.meta["val"].shape == shape
     ]
-    return [part.meta["val"].shape[1] for part in _parts(concats[0])] if concats else None
+    return (
+        [part.meta["val"].shape[1] for part in _get_concat_inputs(concats[0])] if concats else None
+    )
 
 
 def _is_column_concat(node: Node) -> bool:
     return node.target is aten.cat.default and node.args[1:] == (1,)
 
 
-def _parts(node: Node) -> list[Node]:
+def _get_concat_inputs(node: Node) -> list[Node]:
     """Return the inputs of a concatenation."""
     return list(node.args[0])  # type: ignore[call-overload]
 
 
-def _split(argument: Any, sizes: list[int]) -> list[Any]:
+def _split_argument(argument: Any, sizes: list[int]) -> list[Any]:
     """Split an operand into column ranges of these sizes; repeat a scalar or broadcast operand."""
     if not isinstance(argument, Node) or argument.meta["val"].shape[-1:] != (sum(sizes),):
         return [argument] * len(sizes)
     if (
         _is_column_concat(argument)
-        and [part.meta["val"].shape[1] for part in _parts(argument)] == sizes
+        and [part.meta["val"].shape[1] for part in _get_concat_inputs(argument)] == sizes
     ):
-        return _parts(argument)
+        return _get_concat_inputs(argument)
     ends = accumulate(sizes)
     add_node = argument.graph.call_function
     return [

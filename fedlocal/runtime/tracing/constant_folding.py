@@ -6,18 +6,18 @@ from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 
 from fedlocal.runtime.tracing.graph_passes import (
-    VIEWS,
-    find_statistics,
+    VIEW_OPS,
+    find_running_stat_nodes,
+    has_in_place_ops,
     is_random_op,
     remove_dead_code,
-    writes,
 )
 from fedlocal.runtime.tracing.shape_inference import empty_like
 
 aten = torch.ops.aten
 
 # Functions whose result depends on a shape only.
-MADE = {
+FACTORY_OPS = {
     aten.arange.default,
     aten.arange.start,
     aten.arange.start_step,
@@ -33,19 +33,19 @@ MADE = {
     aten.zeros_like.default,
 }
 # Maximum bytes of a folded constant. Larger ones hold memory, and are as fast to create as to read.
-LARGEST = 1 << 20
+MAX_CONSTANT_BYTES = 1 << 20
 
 
-def fold(graph: GraphModule) -> None:
+def fold_constants(graph: GraphModule) -> None:
     """Precompute small constants, such as the ones and zeros that start each backward pass.
 
     Results are bit-identical. A graph that writes into a tensor stays as it is: it might write
     into a constant.
     """
-    if writes(graph):
+    if has_in_place_ops(graph):
         return
     values: dict[Node, Tensor] = {}
-    statistics = find_statistics(graph)
+    statistics = find_running_stat_nodes(graph)
     for node in graph.graph.nodes:
         if node.op == "call_function" and node not in statistics and _is_constant(node, values):
             # Constants depend on the shapes of other nodes, and not on their values.
@@ -56,24 +56,24 @@ def fold(graph: GraphModule) -> None:
             values[node] = node.target(*args, **kwargs)  # type: ignore[operator]
     for node, value in values.items():
         if any(user not in values for user in node.users):
-            _keep(graph, node, value)
+            _replace_with_constant(graph, node, value)
     remove_dead_code(graph)
 
 
 def _is_constant(node: Node, values: dict[Node, Tensor]) -> bool:
     """Return whether a node is small and depends only on shapes or on the folded `values`."""
     value = node.meta.get("val")
-    if not isinstance(value, Tensor) or value.nbytes > LARGEST:
+    if not isinstance(value, Tensor) or value.nbytes > MAX_CONSTANT_BYTES:
         return False
-    if node.target in MADE:
+    if node.target in FACTORY_OPS:
         return True
-    if node.target not in VIEWS and torch.Tag.pointwise not in getattr(node.target, "tags", ()):
+    if node.target not in VIEW_OPS and torch.Tag.pointwise not in getattr(node.target, "tags", ()):
         return False
     inputs = node.all_input_nodes
     return not is_random_op(node) and bool(inputs) and all(used in values for used in inputs)
 
 
-def _keep(graph: GraphModule, node: Node, value: Tensor) -> None:
+def _replace_with_constant(graph: GraphModule, node: Node, value: Tensor) -> None:
     """Replace a node by a buffer of the graph that holds its value."""
     name = f"_constant_{node.name}"
     graph.register_buffer(name, value, persistent=False)

@@ -7,7 +7,11 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import depends_on_strides, get_convolution_groups, writes
+from fedlocal.runtime.tracing.graph_passes import (
+    depends_on_strides,
+    get_convolution_groups,
+    has_in_place_ops,
+)
 
 aten = torch.ops.aten
 
@@ -47,7 +51,7 @@ def replace_convolutions(
         differentiate: Takes (grad, x, weight, wanted, layout, stride, padding). Both functions
             return images in the memory format `layout`.
     """
-    if writes(graph) or depends_on_strides(graph):
+    if has_in_place_ops(graph) or depends_on_strides(graph):
         return
     for node in graph.graph.nodes:
         if get_convolution_groups(node) != 1:
@@ -87,7 +91,7 @@ def _read_geometry(
 
 def _choose_layout(x: Node, result: Node) -> torch.memory_format:
     """Return the memory format that torch's convolution would give; group norm relies on it."""
-    # The traced values do not show the layout that `lay_out` has chosen.
+    # The traced values do not show the layout that `optimize_cpu_layouts` has chosen.
     is_channels_last = x.kwargs.get("memory_format") == torch.channels_last
     is_channels_last = is_channels_last or not result.meta["val"].is_contiguous()
     return torch.channels_last if is_channels_last else torch.contiguous_format

@@ -17,16 +17,16 @@ from torch import Tensor
 
 from fedlocal.runtime.tracing.device_step import DeviceStep
 from fedlocal.runtime.tracing.trace import shorten_error
-from fedlocal.runtime.tracing.traced_function import Traced
+from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.trees import Tree, leaves, like, rows, take
+from fedlocal.vectors.trees import Tree, iter_leaf_rows, leaves, take, unflatten_like
 
 log = get_logger(__name__)
 
 # Maximum graphs per run; steps of further shapes are not captured. Most runs have one to three.
-MOST_GRAPHS = 32
+MAX_GRAPHS = 32
 # Share of an entry's change by which the first replay may differ from the step.
-_DEVIATION = 0.01
+_REPLAY_TOLERANCE = 0.01
 
 
 def has_cuda_graphs(device: torch.device) -> bool:
@@ -34,7 +34,7 @@ def has_cuda_graphs(device: torch.device) -> bool:
     return hasattr(torch.get_device_module(device), "CUDAGraph")
 
 
-class _Graph(NamedTuple):
+class _CapturedStep(NamedTuple):
     """A local step captured as a CUDA graph.
 
     Attributes:
@@ -47,17 +47,17 @@ class _Graph(NamedTuple):
 
 
 class CapturedScan:
-    """Runs `Traced.scan` by CUDA graph replays, or without them if capture is impossible.
+    """Runs `TracedFunction.scan` by CUDA graph replays, or without them if capture is impossible.
 
     Attributes:
         obstacle: Why a step was not captured; "" if all could be.
     """
 
-    def __init__(self, step: Traced, device: torch.device) -> None:
+    def __init__(self, step: TracedFunction, device: torch.device) -> None:
         self._step = step
         self._device = device
         self._cuda: Any = torch.get_device_module(device)
-        self._graphs: dict[Hashable, _Graph] = {}
+        self._graphs: dict[Hashable, _CapturedStep] = {}
         # Graphs run one after another, and share the buffers that have the same shape.
         self._buffers: dict[Hashable, Tensor] = {}
         self._lock = Lock()
@@ -72,7 +72,7 @@ class CapturedScan:
 
     @torch.no_grad()
     def __call__(self, state: Tree, per_step: Tree, shared: Tree) -> Tree:
-        """See `Traced.scan`. All tensors are contiguous, and the result is in new tensors."""
+        """See `TracedFunction.scan`. All tensors are contiguous, and the result is in new tensors."""
         trees = state, take(per_step, 0), shared
         step, is_due = self._step.prepare_step(trees)
         # Work on another GPU than the current one would not be captured.
@@ -80,22 +80,26 @@ class CapturedScan:
             if isinstance(step, DeviceStep) and (
                 graph := self._get_or_capture_graph(step, [*leaves(trees)])
             ):
-                # `Traced.scan` takes the step that it checks.
+                # `TracedFunction.scan` takes the step that it checks.
                 replayed = take(per_step, slice(-1)) if is_due else per_step
-                state = like(state, _replay_steps(graph, step.read_mask, state, replayed, shared))
+                state = unflatten_like(
+                    state, _replay_steps(graph, step.read_mask, state, replayed, shared)
+                )
                 if not is_due:
                     return state
                 per_step = take(per_step, slice(-1, None))
         return self._step.scan(state, per_step, shared)
 
-    def _get_or_capture_graph(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph | None:
+    def _get_or_capture_graph(
+        self, step: DeviceStep, arguments: list[Tensor]
+    ) -> _CapturedStep | None:
         """Return the graph of a step, which is captured at the first call; None if it has none."""
         if step.obstacle or self._has_failed:
             self.obstacle = self.obstacle or step.obstacle
             return None
         # A graph reads addresses, and a callback may give a frozen parameter other memory.
         key = step, *(constant.data_ptr() for constant in step.constants)
-        if key not in self._graphs and len(self._graphs) < MOST_GRAPHS:
+        if key not in self._graphs and len(self._graphs) < MAX_GRAPHS:
             try:
                 self._graphs[key] = self._capture_graph(step, arguments)
             except Exception as error:
@@ -103,7 +107,7 @@ class CapturedScan:
                 self._disable_capture(shorten_error(error))
         return self._graphs.get(key)
 
-    def _capture_graph(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph:
+    def _capture_graph(self, step: DeviceStep, arguments: list[Tensor]) -> _CapturedStep:
         """Capture a step as a CUDA graph; raise RuntimeError if a replay gives other results."""
         cuda = self._cuda
         if self._stream is None:
@@ -125,9 +129,9 @@ class CapturedScan:
             buffer.copy_(argument)
         graph.replay()
         # A graph silently omits the work that a user's operation does on the host.
-        if not all(map(_is_near, state, expected, arguments)):
+        if not all(map(_is_replay_close, state, expected, arguments)):
             raise RuntimeError("its replay gives different results")
-        return _Graph(graph.replay, buffers)
+        return _CapturedStep(graph.replay, buffers)
 
     def _get_input_buffer(self, position: int, like: Tensor) -> Tensor:
         """Return the static input buffer for an argument position, shape and dtype."""
@@ -147,19 +151,19 @@ class CapturedScan:
         self._buffers.clear()
 
 
-def _is_near(replayed: Tensor, expected: Tensor, before: Tensor) -> bool:
+def _is_replay_close(replayed: Tensor, expected: Tensor, before: Tensor) -> bool:
     """Return whether a replay has the result of the step in most of the entries that change.
 
     Atomic additions round differently at each call, and Adam amplifies that in gradients near zero.
     """
     replayed, expected, before = (t.float().nan_to_num() for t in (replayed, expected, before))
     change = (expected - before).abs()
-    wrong = (replayed - expected).abs() > _DEVIATION * change
+    wrong = (replayed - expected).abs() > _REPLAY_TOLERANCE * change
     return bool(2 * wrong.count_nonzero() <= change.count_nonzero())
 
 
 def _replay_steps(
-    graph: _Graph, reads: Sequence[bool], state: Tree, per_step: Tree, shared: Tree
+    graph: _CapturedStep, reads: Sequence[bool], state: Tree, per_step: Tree, shared: Tree
 ) -> list[Tensor]:
     """Replay a CUDA graph once per local step, and return the tensors of the final state.
 
@@ -180,7 +184,7 @@ def _replay_steps(
 
     load(slice(state_end), [*leaves(state)])
     load(slice(shared_start, None), [*leaves(shared)])
-    for row in rows(per_step):
+    for row in iter_leaf_rows(per_step):
         load(slice(state_end, shared_start), row)
         graph.replay()
     return [buffer.clone() for buffer in graph.buffers[:state_end]]

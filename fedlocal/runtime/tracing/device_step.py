@@ -10,19 +10,19 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.constant_folding import fold
-from fedlocal.runtime.tracing.fast_functions import bind
+from fedlocal.runtime.tracing.constant_folding import fold_constants
+from fedlocal.runtime.tracing.fast_functions import substitute_fast_functions
 from fedlocal.runtime.tracing.graph_passes import (
-    VIEWS,
-    aliases,
-    keep_layout_of_convolutions,
-    writes,
+    VIEW_OPS,
+    find_aliases,
+    has_in_place_ops,
+    remove_convolution_copies,
 )
 from fedlocal.runtime.tracing.kernel_needs import pin_layouts
-from fedlocal.runtime.tracing.large_updates import WITH_OUT
+from fedlocal.runtime.tracing.large_updates import OUT_VARIANTS
 from fedlocal.runtime.tracing.layer_updates import update_by_layer
 from fedlocal.runtime.tracing.split_parts import hoist_ops_before_splits
-from fedlocal.runtime.tracing.trace import Flat, InPlaceStep
+from fedlocal.runtime.tracing.trace import FlatFunction, InPlaceStep
 from fedlocal.runtime.tracing.window_reads import HOST_READS
 from fedlocal.utils.torch_private import TO_COPY
 
@@ -45,7 +45,7 @@ class DeviceStep(InPlaceStep):
         obstacle: Why the step cannot be captured; "" if no reason is known.
     """
 
-    forward: Flat
+    forward: FlatFunction
     advance: Callable[..., None]
     result_count: int
     read_mask: list[bool]
@@ -63,31 +63,33 @@ class DeviceStep(InPlaceStep):
         return tensors[: self.result_count]
 
 
-def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
+def build_device_step(graph: GraphModule, compiled: FlatFunction | None) -> DeviceStep:
     """Build a GPU step from a traced graph, using its `compiled` version if there is one."""
     obstacle = _find_capture_obstacle(graph)
     reads = [bool(node.users) for node in graph.graph.find_nodes(op="placeholder")]
     constants = [getattr(graph, str(node.target)) for node in graph.graph.find_nodes(op="get_attr")]
     forward, in_place = (compiled, compiled) if compiled else _build_step_variants(graph)
     results = len(_list_state_updates(graph))
-    return DeviceStep(forward, partial(_advance, in_place), results, reads, constants, obstacle)
+    return DeviceStep(
+        forward, partial(_step_in_place, in_place), results, reads, constants, obstacle
+    )
 
 
-def _build_step_variants(graph: GraphModule) -> tuple[Flat, Flat]:
+def _build_step_variants(graph: GraphModule) -> tuple[FlatFunction, FlatFunction]:
     """Optimize a graph, and return its pure and its in-place step function."""
     pin_layouts(graph)
-    keep_layout_of_convolutions(graph)
+    remove_convolution_copies(graph)
     hoist_ops_before_splits(graph)
-    fold(graph)
+    fold_constants(graph)
     # The copy shares the constants.
     in_place = GraphModule(graph, deepcopy(graph.graph))
     _update_in_place(in_place)
-    bind(graph)
-    bind(in_place)
+    substitute_fast_functions(graph)
+    substitute_fast_functions(in_place)
     return graph.forward, in_place.forward
 
 
-def _advance(step: Flat, *tensors: Tensor) -> None:
+def _step_in_place(step: FlatFunction, *tensors: Tensor) -> None:
     """Take a step, and copy each result into its argument unless it is there already."""
     results = step(*tensors)
     state = {tensor.untyped_storage().data_ptr() for tensor in tensors[: len(results)]}
@@ -103,27 +105,27 @@ def _advance(step: Flat, *tensors: Tensor) -> None:
 
 def _update_in_place(graph: GraphModule) -> None:
     """Let elementwise results overwrite their arguments, which saves a copy of the model."""
-    if writes(graph):
+    if has_in_place_ops(graph):
         return
     order = {node: place for place, node in enumerate(graph.graph.nodes)}
     updates: dict[Node, Node] = {}
     for old, new in _list_state_updates(graph):
-        while new.target in VIEWS and _has_same_flat_layout(new, old):
+        while new.target in VIEW_OPS and _has_same_flat_layout(new, old):
             new = new.all_input_nodes[0]
-        if new.target in WITH_OUT and _can_overwrite(new, old, order):
+        if new.target in OUT_VARIANTS and _can_overwrite(new, old, order):
             updates.setdefault(new, old)
     for new, old in updates.items():
         with graph.graph.inserting_before(new):
             out = graph.graph.call_function(aten.view.default, (old, new.meta["val"].shape))
         out.meta["val"] = new.meta["val"]
-        new.target = WITH_OUT[new.target]
+        new.target = OUT_VARIANTS[new.target]
         new.kwargs = {**new.kwargs, "out": out}
     update_by_layer(graph)
 
 
 def _can_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:
     """Return whether no entry of `old` is read after the elementwise `new` has written to it."""
-    views = aliases(old)
+    views = find_aliases(old)
     is_last = all(order[user] <= order[new] for view in views for user in view.users)
     operands = views.intersection(new.all_input_nodes)
     return is_last and all(_has_same_flat_layout(one, old) for one in (new, *operands))

@@ -13,7 +13,7 @@ aten = torch.ops.aten
 
 # Functions that accept an operator's arguments unchanged. Matching by name is unsafe: some
 # functions have other defaults, so omitted arguments would silently change.
-FUNCTIONS: dict[Any, Any] = {
+FAST_FUNCTIONS: dict[Any, Any] = {
     aten.add.Tensor: torch.add,
     aten.addcmul.default: torch.addcmul,
     aten.bmm.default: torch.bmm,
@@ -40,7 +40,7 @@ FUNCTIONS: dict[Any, Any] = {
 }
 
 
-def bind(graph: GraphModule) -> None:
+def substitute_fast_functions(graph: GraphModule) -> None:
     """Replace common ATen operators by torch functions, saving 1 to 2 microseconds per call.
 
     Results are bit-identical. This must be the last pass: no other pass knows these functions.
@@ -51,8 +51,8 @@ def bind(graph: GraphModule) -> None:
     for node in graph.graph.nodes:
         if node.target in (aten.view.default, UNSAFE_VIEW) and node not in written:
             node.target = torch.reshape
-        node.target = FUNCTIONS.get(node.target, node.target)
-        _bind_by_arguments(node)
+        node.target = FAST_FUNCTIONS.get(node.target, node.target)
+        _substitute_special_cases(node)
     # A module looks for its buffers in Python, at every call.
     for node in graph.graph.find_nodes(op="get_attr"):
         if "." not in (name := str(node.target)):
@@ -60,7 +60,7 @@ def bind(graph: GraphModule) -> None:
     graph.recompile()
 
 
-def _bind_by_arguments(node: Node) -> None:
+def _substitute_special_cases(node: Node) -> None:
     """Replace common operators whose torch function is equivalent only for some arguments."""
     if node.target is aten.index.Tensor:
         source, (rows, *others) = cast(Any, node.args)

@@ -8,7 +8,7 @@ from torch.fx import GraphModule, Node
 from torch.utils.flop_counter import FlopCounterMode
 
 from fedlocal.runtime.tracing.graph_passes import infer_result
-from fedlocal.utils.torch_private import returns_new
+from fedlocal.utils.torch_private import is_allocating_operation
 
 
 def count_flops(function: Callable[[], Any]) -> int:
@@ -29,4 +29,4 @@ def _can_have_flops(node: Node) -> bool:
     is_pointwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
     # Normalizations have no products, and torch takes long to find their shapes.
     is_free = is_pointwise or "_norm" in str(node.target)
-    return returns_new(node.target) and bool(node.all_input_nodes) and not is_free
+    return is_allocating_operation(node.target) and bool(node.all_input_nodes) and not is_free

@@ -10,11 +10,11 @@ from torch import Tensor
 from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 
-from fedlocal.runtime.tracing.graph_passes import aliases
-from fedlocal.runtime.tracing.large_updates import InBlocks
+from fedlocal.runtime.tracing.graph_passes import find_aliases
+from fedlocal.runtime.tracing.large_updates import BlockwiseUpdate
 
 
-def reuse_state(graph: GraphModule) -> bool:
+def enable_in_place_updates(graph: GraphModule) -> bool:
     """Let blockwise parameter updates overwrite the previous state, where that is safe.
 
     The graph is a step: output i is the next value of input i. If it has an update in blocks, it
@@ -52,30 +52,33 @@ def _find_reusable_inputs(graph: GraphModule, call: Node, inputs: list[Node]) ->
 def _find_state_input(result: Node, inputs: list[Node]) -> Node | None:
     """Return the input that holds this result in the next step; None unless exactly one does."""
     outputs: Any = result.graph.output_node().args[0]
-    views = aliases(result)
+    views = find_aliases(result)
     holders = [old for old, new in zip(inputs, outputs, strict=False) if new in views]
     return holders[0] if len(holders) == 1 else None
 
 
-def _can_overwrite(old: Node, call: Node, blocks: InBlocks, index: int) -> bool:
+def _can_overwrite(old: Node, call: Node, blocks: BlockwiseUpdate, index: int) -> bool:
     """Return whether no entry of an input is read after result `index` has overwritten it."""
-    if not _is_whole(old, blocks.size) or old.meta["val"].dtype != blocks.dtypes[index]:
+    if (
+        not _is_contiguous_with_size(old, blocks.size)
+        or old.meta["val"].dtype != blocks.dtypes[index]
+    ):
         return False
     parts, vectors, numbers = call.args
-    views = aliases(old)
+    views = find_aliases(old)
     nodes = list(call.graph.nodes)
     # A factor of a gradient's product may be a parameter, and every block reads it.
     read: list[Node] = []
     map_arg((parts, numbers), read.append)
     read += [one for node in nodes[nodes.index(call) + 1 :] for one in node.all_input_nodes]
     return views.isdisjoint(read) and all(
-        _is_whole(vector, blocks.size) and place not in blocks.read_after[index]
+        _is_contiguous_with_size(vector, blocks.size) and place not in blocks.read_after[index]
         for place, vector in enumerate(vectors)  # type: ignore[arg-type]
         if vector in views
     )
 
 
-def _is_whole(node: Node, size: int) -> bool:
+def _is_contiguous_with_size(node: Node, size: int) -> bool:
     """Return whether a node's tensor is contiguous and has `size` elements."""
     value: Tensor = node.meta["val"]
     return value.numel() == size and value.is_contiguous()

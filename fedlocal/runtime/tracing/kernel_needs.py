@@ -11,14 +11,18 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import depends_on_strides, get_convolution_groups, writes
+from fedlocal.runtime.tracing.graph_passes import (
+    depends_on_strides,
+    get_convolution_groups,
+    has_in_place_ops,
+)
 from fedlocal.runtime.tracing.poolings import POOLINGS
 
 aten = torch.ops.aten
 
 # Parts of the names of kernels that need contiguous tensors, or only a last axis without gaps.
-_CONTIGUOUS = ("rnn_layer", "nll_loss2d", "pdist", "cdist", "weight_norm", "pool3d")
-_DENSE_ROWS = ("scaled_dot_product", "view_as_complex")
+_CONTIGUOUS_KERNELS = ("rnn_layer", "nll_loss2d", "pdist", "cdist", "weight_norm", "pool3d")
+_DENSE_ROW_KERNELS = ("scaled_dot_product", "view_as_complex")
 # These factorize the transpose of a contiguous matrix, and their traced gradients rely on that.
 _DETERMINANTS = ("linalg_det", "linalg_slogdet")
 
@@ -30,7 +34,7 @@ def pin_layouts(graph: GraphModule) -> None:
     """
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
     has_images = any(get_convolution_groups(node) or node.target in POOLINGS for node in nodes)
-    if not has_images or writes(graph) or depends_on_strides(graph):
+    if not has_images or has_in_place_ops(graph) or depends_on_strides(graph):
         return
     for node in nodes:
         for source in node.all_input_nodes:
@@ -48,26 +52,26 @@ def _choose_layout_restorer(node: Node, traced: Tensor | None) -> Callable[[Tens
         return None
     name = str(node.target)
     if any(part in name for part in _DETERMINANTS):
-        return aten.contiguous.default if traced.is_contiguous() else _pack_columns
-    if any(part in name for part in _CONTIGUOUS) and traced.is_contiguous():
-        return _pack_all
-    if any(part in name for part in _DENSE_ROWS) and traced.stride(-1) == 1:
-        return _pack_rows
+        return aten.contiguous.default if traced.is_contiguous() else _to_column_major
+    if any(part in name for part in _CONTIGUOUS_KERNELS) and traced.is_contiguous():
+        return _to_default_strides
+    if any(part in name for part in _DENSE_ROW_KERNELS) and traced.stride(-1) == 1:
+        return _to_contiguous_rows
     return None
 
 
-def _pack_all(tensor: Tensor) -> Tensor:
+def _to_default_strides(tensor: Tensor) -> Tensor:
     """Return the tensor with default contiguous strides."""
     # Images of one channel count as contiguous even with the strides of channels last.
     return tensor.contiguous().view(-1).view(tensor.shape)
 
 
-def _pack_rows(tensor: Tensor) -> Tensor:
+def _to_contiguous_rows(tensor: Tensor) -> Tensor:
     """Return the tensor with stride 1 on its last axis."""
     return tensor if tensor.stride(-1) == 1 else tensor.contiguous()
 
 
-def _pack_columns(tensor: Tensor) -> Tensor:
+def _to_column_major(tensor: Tensor) -> Tensor:
     """Return the matrices in column-major layout."""
     return tensor.mT.contiguous().mT
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 
-from fedlocal.runtime.tracing.graph_passes import aliases, find_view_source, is_random_op
+from fedlocal.runtime.tracing.graph_passes import find_aliases, find_view_source, is_random_op
 
 aten = torch.ops.aten
 
@@ -22,7 +22,7 @@ aten = torch.ops.aten
 LARGE_LAYER = 1 << 18
 # Smallest share of all that a step writes from which a concatenation is worth further launches; a
 # batch of clients divides them.
-SHARE = 0.1
+MIN_WRITE_SHARE = 0.1
 
 
 def update_by_layer(graph: GraphModule) -> None:
@@ -31,17 +31,19 @@ def update_by_layer(graph: GraphModule) -> None:
     This applies to elementwise operations after a concatenation that end in writes to `out`.
     """
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
-    written = sum(_nbytes(node) for node in nodes if find_view_source(node) is None)
+    written = sum(_count_bytes(node) for node in nodes if find_view_source(node) is None)
     for node in nodes:
         if node.target is not aten.cat.default or not _is_last_axis_concat(node):
             continue
         clients = node.meta["val"].shape[:-1].numel()
-        if clients * _nbytes(node) >= SHARE * written and (update := _update(node)):
-            _split(node, update)
+        if clients * _count_bytes(node) >= MIN_WRITE_SHARE * written and (
+            update := _find_update_nodes(node)
+        ):
+            _split_update_by_layer(node, update)
     graph.recompile()
 
 
-def _nbytes(node: Node) -> int:
+def _count_bytes(node: Node) -> int:
     """Return the size in bytes of a node's result; 0 if it is not a tensor."""
     value = node.meta.get("val")
     return value.numel() * value.element_size() if isinstance(value, Tensor) else 0
@@ -55,7 +57,7 @@ def _is_last_axis_concat(node: Node) -> bool:
     return axis in (-1, whole.dim() - 1) and kinds == {(whole.dtype, whole.dim())}
 
 
-def _update(gradient: Node) -> list[Node]:
+def _find_update_nodes(gradient: Node) -> list[Node]:
     """Return the elementwise operations that depend on a gradient; [] if others need it whole."""
     shape = gradient.meta["val"].shape
     update = [gradient]
@@ -69,25 +71,27 @@ def _update(gradient: Node) -> list[Node]:
     return update[1:] if is_closed else []
 
 
-def _split(gradient: Node, update: list[Node]) -> None:
+def _split_update_by_layer(gradient: Node, update: list[Node]) -> None:
     """Rewrite an update to run on each large layer and each run of small layers separately."""
     graph = gradient.graph
-    width = _width(gradient)
+    width = _get_last_axis_size(gradient)
     parts: Any = gradient.args[0]
     # A gradient may be a view of another layer, which must be copied before it is overwritten.
-    input_views = {view for node in graph.find_nodes(op="placeholder") for view in aliases(node)}
+    input_views = {
+        view for node in graph.find_nodes(op="placeholder") for view in find_aliases(node)
+    }
     min_size = LARGE_LAYER * len(update)
     is_large = [part.meta["val"].numel() >= min_size and part not in input_views for part in parts]
     if not any(is_large):
         return
     with graph.inserting_before(gradient):
-        sources, sizes = zip(*_pieces(parts, is_large), strict=True)
+        sources, sizes = zip(*_iter_layer_segments(parts, is_large), strict=True)
     pieces: dict[Node, list[Node]] = {gradient: [*sources]}
 
     def get_segment(node: Node, index: int) -> Node:
         if node in pieces:
             return pieces[node][index]
-        if _width(node) != width:
+        if _get_last_axis_size(node) != width:
             return node
         return graph.call_function(
             aten.narrow.default, (node, -1, sum(sizes[:index]), sizes[index])
@@ -106,14 +110,14 @@ def _split(gradient: Node, update: list[Node]) -> None:
         graph.erase_node(node)
 
 
-def _pieces(parts: list[Node], is_large: list[bool]) -> Iterator[tuple[Node, int]]:
+def _iter_layer_segments(parts: list[Node], is_large: list[bool]) -> Iterator[tuple[Node, int]]:
     """Yield (node, width) for each large layer's gradient and each run of small ones between."""
     call = parts[0].graph.call_function
     small = [part for part, large in zip(parts, is_large, strict=True) if not large]
     joined = call(aten.cat.default, (small, -1)) if small else None
     start = 0
     for large, pairs in groupby(zip(parts, is_large, strict=True), lambda pair: pair[1]):
-        run = [(part, _width(part)) for part, _ in pairs]
+        run = [(part, _get_last_axis_size(part)) for part, _ in pairs]
         if large:
             yield from run
         else:
@@ -122,7 +126,7 @@ def _pieces(parts: list[Node], is_large: list[bool]) -> Iterator[tuple[Node, int
             start += size
 
 
-def _width(node: Node) -> int:
+def _get_last_axis_size(node: Node) -> int:
     """Return the length of the last axis; 1 for a scalar."""
     shape = node.meta["val"].shape
     return shape[-1] if shape else 1

@@ -18,7 +18,7 @@ POOLINGS = {
 RESHAPES = {aten.view.default, aten.reshape.default, UNSAFE_VIEW, aten.clone.default}
 
 
-def pool_together(graph: GraphModule, layout: torch.memory_format) -> None:
+def merge_client_poolings(graph: GraphModule, layout: torch.memory_format) -> None:
     """Pool the images of K clients as [B, K C, H, W] instead of [K B, C, H, W].
 
     The grouped convolutions around a pooling have the first form, so nothing is copied between
@@ -33,7 +33,7 @@ def pool_together(graph: GraphModule, layout: torch.memory_format) -> None:
             continue
         with graph.graph.inserting_before(node):
             for position, source in zip(positions, sources, strict=True):
-                node.update_arg(position, _merged(source, layout))
+                node.update_arg(position, _merge_clients(source, layout))
         for pooled in [node] if "val" in node.meta else list(node.users):
             _unmerge_clients(pooled, *leading_shapes)
 
@@ -48,12 +48,12 @@ def _find_per_client_images(node: Any) -> Node | None:
     return None
 
 
-def _merged(images: Node, layout: torch.memory_format) -> Node:
+def _merge_clients(images: Node, layout: torch.memory_format) -> Node:
     """Return a node with the images [K, B, C, H, W] as [B, K C, H, W]."""
     clients, size, channels, *area = images.meta["val"].shape
-    rows = _node(aten.permute.default, images, [1, 0, 2, 3, 4])
-    merged = _node(aten.reshape.default, rows, [size, clients * channels, *area])
-    return _node(aten.contiguous.default, merged, memory_format=layout)
+    rows = _add_node(aten.permute.default, images, [1, 0, 2, 3, 4])
+    merged = _add_node(aten.reshape.default, rows, [size, clients * channels, *area])
+    return _add_node(aten.contiguous.default, merged, memory_format=layout)
 
 
 def _unmerge_clients(pooled: Node, clients_and_size: torch.Size) -> None:
@@ -63,16 +63,16 @@ def _unmerge_clients(pooled: Node, clients_and_size: torch.Size) -> None:
     channels, *area = before.shape[1:]
     pooled.meta["val"] = before.new_empty(size, clients * channels, *area)
     with pooled.graph.inserting_before(pooled.next):
-        rows = _node(aten.reshape.default, pooled, [size, clients, channels, *area])
-        by_client = _node(aten.permute.default, rows, [1, 0, 2, 3, 4])
-        flat = _node(aten.reshape.default, by_client, list(before.shape))
+        rows = _add_node(aten.reshape.default, pooled, [size, clients, channels, *area])
+        by_client = _add_node(aten.permute.default, rows, [1, 0, 2, 3, 4])
+        flat = _add_node(aten.reshape.default, by_client, list(before.shape))
     pooled.replace_all_uses_with(flat, lambda user: user is not rows)
     for user in list(flat.users):
         if user.target in RESHAPES and user.meta["val"].shape == by_client.meta["val"].shape:
             user.replace_all_uses_with(by_client)
 
 
-def _node(function: Any, source: Node, *args: Any, **kwargs: Any) -> Node:
+def _add_node(function: Any, source: Node, *args: Any, **kwargs: Any) -> Node:
     """Add and return a node for `function(source, ...)`, with its inferred result as metadata."""
     node = source.graph.call_function(function, (source, *args), kwargs)
     value: Tensor = function(source.meta["val"], *args, **kwargs)

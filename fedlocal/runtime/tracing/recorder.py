@@ -18,15 +18,15 @@ from fedlocal.utils.torch_private import (
     TO_COPY,
     OperationMode,
     is_fake_tensor,
+    is_mutating_operation,
     use_fake_tensors,
-    writes,
 )
 
 aten = torch.ops.aten
 # A constant of a graph must not share its memory with what the operations write to.
-COPIES: dict[Any, Any] = {aten.lift_fresh.default: aten.lift_fresh_copy.default}
+COPYING_VARIANTS: dict[Any, Any] = {aten.lift_fresh.default: aten.lift_fresh_copy.default}
 # The storage, dtype, shape, strides and offset of a tensor.
-_Memory = tuple[torch.UntypedStorage, torch.dtype, torch.Size, tuple[int, ...], int]
+_MemoryKey = tuple[torch.UntypedStorage, torch.dtype, torch.Size, tuple[int, ...], int]
 
 
 class Recorder(OperationMode):
@@ -43,7 +43,7 @@ class Recorder(OperationMode):
         self.constants: dict[str, Tensor] = {}
         self._nodes: dict[int, Node] = {}
         # The memory of each node when it was recorded.
-        self._memory: dict[Node, _Memory] = {}
+        self._memory: dict[Node, _MemoryKey] = {}
         self._fake_constants: dict[int, Tensor] = {}
         self._shapes = ShapeInference()
         for place, tensor in enumerate(inputs):
@@ -78,7 +78,7 @@ class Recorder(OperationMode):
         arguments = args, kwargs or {}
         args, kwargs = map_aggregate(arguments, self._to_fake_tensor)
         # An operation in place may change the layout by which a node is found.
-        operands = map_aggregate(arguments, self.find_node) if writes(func) else None
+        operands = map_aggregate(arguments, self.find_node) if is_mutating_operation(func) else None
         if func is TO_COPY and not is_tensor(args[0]) and kwargs.get("dtype"):
             # A scalar combined with batched tensors, whose value torch would keep.
             result = torch.empty((), dtype=kwargs["dtype"], device=kwargs.get("device"))
@@ -88,7 +88,7 @@ class Recorder(OperationMode):
         has_tensors = isinstance(outputs, list | tuple) and any(map(is_tensor, outputs))
         if has_tensors or operands:
             operands = operands or map_aggregate(arguments, self.find_node)
-            node = self.graph.call_function(COPIES.get(func, func), *operands)
+            node = self.graph.call_function(COPYING_VARIANTS.get(func, func), *operands)
             if is_tensor(result):
                 self._register_producer(result, node)
             elif has_tensors:
@@ -120,7 +120,7 @@ class Recorder(OperationMode):
         self._nodes[id(tensor)] = node
 
 
-def _get_memory_key(tensor: Tensor) -> _Memory:
+def _get_memory_key(tensor: Tensor) -> _MemoryKey:
     """Return the storage, dtype, shape, strides and offset of a tensor."""
     layout = tensor.shape, tensor.stride(), int(tensor.storage_offset())
     return tensor.untyped_storage(), tensor.dtype, *layout
@@ -140,7 +140,7 @@ def _generate_code(module: GraphModule) -> Callable[..., Any]:
     return module.forward
 
 
-def recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) -> GraphModule:
+def record_graph(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) -> GraphModule:
     """Return the operations of a pure function of tensors as a graph.
 
     They are recorded on tensors without values, so that an operation that depends on a value fails.

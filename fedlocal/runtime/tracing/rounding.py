@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.layout import Layout
-from fedlocal.vectors.trees import ParamSpec, Tree, like
+from fedlocal.vectors.trees import ParamSpec, Tree, unflatten_like
 from fedlocal.vectors.trial_noise import draw_noise
 
 # Relative perturbations of the parameters, in units of their dtype's epsilon. Each is applied with
@@ -136,7 +136,7 @@ class EagerCall:
 
         targets = self.trees[:1] if self.is_step else self.trees
         tensors = (perturb(*leaf) for leaf in _iter_named_leaves(targets))
-        return *like(targets, tensors), *self.trees[len(targets) :]
+        return *unflatten_like(targets, tensors), *self.trees[len(targets) :]
 
     def _get_named_state(self, trees: Tree) -> dict[str, Tensor]:
         """Return a step's state tensors by path; {} if the function is not a step."""

@@ -20,22 +20,22 @@ from fedlocal.runtime.tracing.convolution_nodes import (
 )
 
 # Products are faster for at most this many output pixels, and more than this many weights for each.
-PIXELS = 16
+MAX_OUTPUT_PIXELS = 16
 WEIGHTS_PER_PIXEL = 1 << 16
 
 
-def convolve_by_products(graph: GraphModule) -> None:
+def use_matmul_convolutions(graph: GraphModule) -> None:
     """Replace convolutions of many channels on tiny images, and their gradients, by matmuls."""
-    replace_convolutions(graph, _is_small, _convolution, _gradients)
+    replace_convolutions(graph, _is_matmul_faster, _convolve, _compute_gradients)
 
 
-def _is_small(geometry: Geometry) -> bool:
+def _is_matmul_faster(geometry: Geometry) -> bool:
     """Return whether a convolution has few enough output pixels for matmuls to be faster."""
     pixels = geometry.output[2:].numel()
-    return pixels <= PIXELS and geometry.weight.numel() > WEIGHTS_PER_PIXEL * pixels
+    return pixels <= MAX_OUTPUT_PIXELS and geometry.weight.numel() > WEIGHTS_PER_PIXEL * pixels
 
 
-def _convolution(
+def _convolve(
     x: Tensor,
     weight: Tensor,
     bias: Tensor | None,
@@ -50,7 +50,7 @@ def _convolution(
     return output.permute(0, 3, 1, 2).contiguous(memory_format=layout)
 
 
-def _gradients(
+def _compute_gradients(
     grad: Tensor,
     x: Tensor,
     weight: Tensor,
@@ -59,7 +59,7 @@ def _gradients(
     stride: Pair,
     padding: Pair,
 ) -> ConvolutionGradients:
-    """Return the gradients of `_convolution` for x, weight and bias; None where not wanted."""
+    """Return the gradients of `_convolve` for x, weight and bias; None where not wanted."""
     kernel, remaining = _crop_kernel(x, weight, padding)
     rows = grad.permute(0, 2, 3, 1).flatten(0, 2)
     grad_x = grad_weight = None

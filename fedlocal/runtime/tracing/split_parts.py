@@ -13,19 +13,19 @@ import torch
 from torch.fx import GraphModule, Node
 
 from fedlocal.runtime.tracing.graph_passes import (
+    has_in_place_ops,
     infer_result,
     is_random_op,
     remove_dead_code,
-    writes,
 )
 from fedlocal.utils.torch_private import TO_COPY
 
 aten = torch.ops.aten
 
 # Entries of the longest vector for which computing all parts costs less than a kernel's launch.
-LONGEST = 1 << 18
+MAX_VECTOR_LENGTH = 1 << 18
 _RESHAPES = (aten.view.default, aten.reshape.default)
-_ANY_SHAPE = (None, torch.preserve_format, torch.contiguous_format)
+_SHAPE_AGNOSTIC_FORMATS = (None, torch.preserve_format, torch.contiguous_format)
 
 
 def hoist_ops_before_splits(graph: GraphModule) -> None:
@@ -33,15 +33,15 @@ def hoist_ops_before_splits(graph: GraphModule) -> None:
 
     Results are bit-identical. A graph that writes into a tensor stays as it is.
     """
-    if writes(graph):
+    if has_in_place_ops(graph):
         return
     waiting = graph.graph.find_nodes(op="call_function", target=aten.split_with_sizes.default)
     while waiting:
         split = waiting.pop()
         vector = split.all_input_nodes[0].meta["val"]
-        if vector.dim() == 1 and len(vector) <= LONGEST:
+        if vector.dim() == 1 and len(vector) <= MAX_VECTOR_LENGTH:
             waiting += [
-                _merged(split, readers)
+                _hoist_operation(split, readers)
                 for readers in _group_parts_by_operation(split)
                 if len(readers) > 1
             ]
@@ -59,13 +59,15 @@ def _group_parts_by_operation(split: Node) -> list[dict[Node, Node]]:
         is_elementwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
         is_unary = node.all_input_nodes == [*node.args[:1]] and not is_random_op(node)
         # A memory format, such as channels last, may need the part's dimensions.
-        is_plain = node.kwargs.get("memory_format") in _ANY_SHAPE and "val" in node.meta
+        is_plain = (
+            node.kwargs.get("memory_format") in _SHAPE_AGNOSTIC_FORMATS and "val" in node.meta
+        )
         if is_unary and is_plain and (is_elementwise or node.target is TO_COPY):
             groups[node.target, repr((node.args[1:], node.kwargs))][part] = node
     return [*groups.values()]
 
 
-def _merged(split: Node, readers: dict[Node, Node]) -> Node:
+def _hoist_operation(split: Node, readers: dict[Node, Node]) -> Node:
     """Apply the parts' common operation once, before the split, and return the new split node.
 
     `readers` maps each part to the node that applies the operation to it.

@@ -5,22 +5,24 @@ Writing to memory that was just read is faster than writing to new memory. Bits 
 
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import writes
-from fedlocal.runtime.tracing.large_updates import LARGE, WITH_OUT
+from fedlocal.runtime.tracing.graph_passes import has_in_place_ops
+from fedlocal.runtime.tracing.large_updates import LARGE_MODEL_SIZE, OUT_VARIANTS
 from fedlocal.utils.buffer_pool import allocate_tensor
 
 
 def reuse_temporaries(graph: GraphModule) -> None:
     """Let elementwise operations on large vectors write to a dead operand, or to pooled memory."""
-    if writes(graph):
+    if has_in_place_ops(graph):
         return
     order = {node: place for place, node in enumerate(graph.graph.nodes)}
-    large = {n for n in order if n.target in WITH_OUT and n.meta["val"].numel() >= LARGE}
+    large = {
+        n for n in order if n.target in OUT_VARIANTS and n.meta["val"].numel() >= LARGE_MODEL_SIZE
+    }
 
     def is_free(operand: Node, reader: Node) -> bool:
         # Results of these operations are new memory, and they make no views of their operands.
         is_dead = all(user in large and order[user] <= order[reader] for user in operand.users)
-        return operand in large and is_dead and _layout(operand) == _layout(reader)
+        return operand in large and is_dead and _get_layout(operand) == _get_layout(reader)
 
     reusable = {
         n: [one for one in n.all_input_nodes if is_free(one, n)] for n in order if n in large
@@ -31,12 +33,12 @@ def reuse_temporaries(graph: GraphModule) -> None:
             with graph.graph.inserting_before(node):
                 free = [graph.graph.call_function(allocate_tensor, ([len(value)], value.dtype))]
         if free:
-            node.target = WITH_OUT[node.target]
+            node.target = OUT_VARIANTS[node.target]
             node.update_kwarg("out", free[0])
     graph.recompile()
 
 
-def _layout(node: Node) -> tuple[object, ...]:
+def _get_layout(node: Node) -> tuple[object, ...]:
     """Return the shape, strides and dtype of a node's tensor."""
     value = node.meta["val"]
     return value.shape, value.stride(), value.dtype

@@ -8,26 +8,26 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.checks.tolerances import QUANTIZED_EPSILON, is_quantized_operation
-from fedlocal.objective.checks.trial_memory import retry_smaller
-from fedlocal.objective.precision import comparable
+from fedlocal.objective.checks.trial_memory import retry_with_smaller_batches
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.rounds.trace_status import TraceStatus, find_checked_round
 from fedlocal.runtime.tracing import trace
 from fedlocal.runtime.tracing.rounding import EagerCall
 from fedlocal.runtime.tracing.trace import (
-    USER_CODE,
-    Finishing,
-    Flat,
+    USER_CODE_LOCK,
+    FlatFunction,
+    GraphBackend,
     InPlaceStep,
     NotTraceable,
     OverwritingStep,
     Recordings,
+    build_shape_key,
     flatten_tree,
-    shapes,
 )
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.threads import raise_if_cancelled
-from fedlocal.vectors.trees import Tree, leaves, like, rows, tree_map
+from fedlocal.utils.threads import raise_if_canceled
+from fedlocal.vectors.trees import Tree, iter_leaf_rows, leaves, tree_map, unflatten_like
 
 log = get_logger(__name__)
 
@@ -54,13 +54,13 @@ class _Program(NamedTuple):
         checked_round: `TraceStatus.last_check_round` at the last check; None if the program is never checked.
     """
 
-    call: Flat
+    call: FlatFunction
     result_structure: Tree
     epsilon: float = 0.0
     checked_round: int | None = None
 
 
-class Traced:
+class TracedFunction:
     """Function of trees of tensors, traced once for each shape of its arguments.
 
     Each graph is checked when it is new, and again in some rounds, since it keeps the Python values
@@ -77,7 +77,7 @@ class Traced:
     def __init__(
         self,
         function: Callable[..., Tree],
-        backend: Finishing,
+        backend: GraphBackend,
         recordings: Recordings | None = None,
         status: TraceStatus | None = None,
     ) -> None:
@@ -95,9 +95,9 @@ class Traced:
         tensors: list[Tensor] = []
         with torch.set_grad_enabled(False):
             program = self._find_program(trees, tensors, is_step=False, rechecks=True)
-            return like(program.result_structure, program.call(*tensors))
+            return unflatten_like(program.result_structure, program.call(*tensors))
 
-    def prepare_step(self, trees: Tree) -> tuple[Flat, bool]:
+    def prepare_step(self, trees: Tree) -> tuple[FlatFunction, bool]:
         """Return the traced step for these arguments' shapes, and whether a recheck is due.
 
         The step takes flat tensors. It is traced and checked on first use.
@@ -120,25 +120,25 @@ class Traced:
         is_layout_stable = False
         next_step = None
         is_due = False
-        steps = [*rows(each)]
+        steps = [*iter_leaf_rows(each)]
         with torch.set_grad_enabled(False):
             for row in steps:
-                raise_if_cancelled()
+                raise_if_canceled()
                 if not is_layout_stable:
-                    layout = shapes(state_leaves)
+                    layout = build_shape_key(state_leaves)
                     is_layout_stable = layout == previous_layout
                     previous_layout = layout
                 step = next_step
                 if step is None or not is_layout_stable:
                     step, is_due = self.prepare_step(
-                        (like(state, state_leaves), like(each, row), rest)
+                        (unflatten_like(state, state_leaves), unflatten_like(each, row), rest)
                     )
                     next_step = step.in_place if isinstance(step, OverwritingStep) else step
                 if is_due and row is steps[0 if self._status.is_huge else -1]:
-                    trees = like(state, state_leaves), like(each, row), rest
+                    trees = unflatten_like(state, state_leaves), unflatten_like(each, row), rest
                     self._find_program(trees, [], is_step=True, rechecks=True)
                 state_leaves = step(*state_leaves, *row, *shared)
-        return like(state, state_leaves)
+        return unflatten_like(state, state_leaves)
 
     def _find_program(
         self, trees: Tree, tensors: list[Tensor], is_step: bool, rechecks: bool
@@ -153,7 +153,7 @@ class Traced:
         """
         program = self._programs.get(key := flatten_tree(trees, tensors))
         if program is None or (rechecks and self._is_check_due(program)):
-            with USER_CODE:
+            with USER_CODE_LOCK:
                 # Another thread may have checked it meanwhile.
                 if self._programs.get(key) is program:
                     eager = EagerCall(
@@ -170,7 +170,7 @@ class Traced:
     def _check_within_memory(self, program: _Program | None, eager: EagerCall) -> _Program:
         """Run `_check_program`; out of memory raises NotTraceable, since a trace's shapes are fixed."""
         try:
-            return retry_smaller(lambda _: self._check_program(program, eager), 1)
+            return retry_with_smaller_batches(lambda _: self._check_program(program, eager), 1)
         except MemoryError:
             raise NotTraceable("there is not enough memory to check a trace") from None
 
@@ -189,7 +189,9 @@ class Traced:
         # So either setting may prove a program. Threads on a CPU share the flags.
         is_cpu = next(leaves(eager.trees)).is_cpu
         differing_name = ""
-        for precision in (nullcontext, comparable) if is_cpu else (comparable, nullcontext):
+        for precision in (
+            (nullcontext, use_full_precision) if is_cpu else (use_full_precision, nullcontext)
+        ):
             # This comes before tracing, which would fill a cache with tensors that have no values.
             with precision():
                 expected = eager.function(*eager.trees)
@@ -203,7 +205,7 @@ class Traced:
                 return self._wrap_function(eager.trees, expected)
             with precision():
                 differing_name = eager.find_difference(
-                    expected, _try_program(program, eager.trees), program.epsilon
+                    expected, _run_with_fixed_seed(program, eager.trees), program.epsilon
                 )
             if not differing_name:
                 return program._replace(checked_round=checked)
@@ -211,7 +213,7 @@ class Traced:
 
     def _build_program(self, trees: Tree) -> _Program:
         """Trace the function for these arguments, or reuse a recording, and apply the backend."""
-        graph, result = self._recordings.pop(shapes(trees), None) or trace.record(
+        graph, result = self._recordings.pop(build_shape_key(trees), None) or trace.trace_function(
             self._function, trees
         )
         dtypes = {getattr(node.meta.get("val"), "dtype", None) for node in graph.graph.nodes}
@@ -231,20 +233,20 @@ class Traced:
         arguments, result = tree_map(lambda _: None, (trees, result))
 
         def call(*tensors: Tensor) -> list[Tensor]:
-            with USER_CODE:
-                return list(leaves(self._function(*like(arguments, tensors))))
+            with USER_CODE_LOCK:
+                return list(leaves(self._function(*unflatten_like(arguments, tensors))))
 
         return _Program(call, result)
 
 
-def _try_program(program: _Program, trees: Tree) -> Tree:
+def _run_with_fixed_seed(program: _Program, trees: Tree) -> Tree:
     """Run a program with a fixed seed; prefer its in-place variant, which has more rewrites."""
     call = program.call
     if isinstance(call, InPlaceStep):
         call = call.in_place
         trees = (tree_map(Tensor.clone, trees[0]), trees[1:])
     with _fix_random_seed(trees):
-        return like(program.result_structure, call(*leaves(trees)))
+        return unflatten_like(program.result_structure, call(*leaves(trees)))
 
 
 def _fix_random_seed(trees: Tree) -> AbstractContextManager[None]:

@@ -22,31 +22,31 @@ from fedlocal.runtime.tracing.convolution_nodes import (
 )
 
 # With fewer input or output channels, transforming the tiles costs more than the products save.
-FEWEST_CHANNELS = 128
+MIN_CHANNELS = 128
 # The same holds for transforming the kernels, with fewer tiles in a batch.
-FEWEST_TILES = 64
+MIN_TILES = 64
 # Tiles that are transformed at once, so that they stay in the cache; at least those of one image.
-BLOCK = 512
+TILES_PER_BLOCK = 512
 
 # The paper's matrices G and A: the transforms of 3 weights and of 2 pixels along one axis.
-_KERNEL = ((1, 0, 0), (0.5, 0.5, 0.5), (0.5, -0.5, 0.5), (0, 0, 1))
-_TILE = ((1, 0), (1, 1), (1, -1), (0, -1))
+_KERNEL_TRANSFORM = ((1, 0, 0), (0.5, 0.5, 0.5), (0.5, -0.5, 0.5), (0, 0, 1))
+_TILE_TRANSFORM = ((1, 0), (1, 1), (1, -1), (0, -1))
 
 
-def convolve_by_winograd(graph: GraphModule) -> None:
+def use_winograd_convolutions(graph: GraphModule) -> None:
     """Rewrite wide 3x3 convolutions of even-sized images, and their gradients, as Winograd's."""
-    replace_convolutions(graph, _is_faster, _convolve, _differentiate)
+    replace_convolutions(graph, _is_winograd_faster, _convolve, _compute_gradients)
 
 
-def _is_faster(geometry: Geometry) -> bool:
+def _is_winograd_faster(geometry: Geometry) -> bool:
     """Return whether Winograd's algorithm applies to a convolution and is expected to be faster."""
     batch, _, height, width = geometry.output
     return (
         geometry.weight[2:] == (3, 3)
         and geometry.stride == geometry.padding == (1, 1)
         and height % 2 == width % 2 == 0
-        and min(geometry.weight[:2]) >= FEWEST_CHANNELS
-        and batch * height * width >= 4 * FEWEST_TILES
+        and min(geometry.weight[:2]) >= MIN_CHANNELS
+        and batch * height * width >= 4 * MIN_TILES
     )
 
 
@@ -54,7 +54,7 @@ def _convolve(
     x: Tensor, weight: Tensor, bias: Tensor | None, layout: torch.memory_format, *_: Pair
 ) -> Tensor:
     """Return the convolution of images [B, C, H, W] with a weight [O, C, 3, 3]."""
-    kernels = _transform_kernels(weight, _build_2d_transform(_KERNEL, x)).mT
+    kernels = _transform_kernels(weight, _build_2d_transform(_KERNEL_TRANSFORM, x)).mT
     output = _allocate_images(x, len(weight))
     for block in _divide_batch(x):
         _write_tiles(output[block], torch.bmm(_transform_patches(x[block]), kernels))
@@ -63,7 +63,7 @@ def _convolve(
     return output.contiguous(memory_format=layout)
 
 
-def _differentiate(
+def _compute_gradients(
     grad: Tensor,
     x: Tensor,
     weight: Tensor,
@@ -76,7 +76,7 @@ def _differentiate(
     The gradient by x convolves `grad` with the mirrored kernels. The gradient by the weight is that
     of this second convolution, with x as the gradient of its output. So both read the same patches.
     """
-    mirroring = _build_2d_transform(_KERNEL, x).flip(1)
+    mirroring = _build_2d_transform(_KERNEL_TRANSFORM, x).flip(1)
     kernels = _transform_kernels(weight, mirroring) if needs_grad[0] else None
     grad_x = _allocate_images(x, x.shape[1]) if needs_grad[0] else None
     sums = x.new_empty(16, *weight.shape[:2]) if needs_grad[1] else None
@@ -109,8 +109,8 @@ def _allocate_images(like: Tensor, channels: int) -> Tensor:
 
 
 def _divide_batch(images: Tensor) -> list[slice]:
-    """Split a batch into slices of about `BLOCK` tiles, with at least one image each."""
-    size = max(1, 4 * BLOCK // images.shape[2:].numel())
+    """Split a batch into slices of about `TILES_PER_BLOCK` tiles, with at least one image each."""
+    size = max(1, 4 * TILES_PER_BLOCK // images.shape[2:].numel())
     return [slice(start, start + size) for start in range(0, len(images), size)]
 
 
@@ -146,10 +146,12 @@ def _view_tiles(images: Tensor) -> Tensor:
 def _transform_tiles(images: Tensor) -> Tensor:
     """Transform the T 2x2 tiles of images [B, C, H, W] to the Winograd domain, [16, T, C]."""
     tiles = _view_tiles(images).reshape(4, -1)
-    return (_build_2d_transform(_TILE, images) @ tiles).view(16, -1, images.shape[1])
+    return (_build_2d_transform(_TILE_TRANSFORM, images) @ tiles).view(16, -1, images.shape[1])
 
 
 def _write_tiles(images: Tensor, products: Tensor) -> None:
     """Transform products [16, T, C] back, and write them to the tiles of images [B, C, H, W]."""
     tiles = _view_tiles(images)
-    tiles.copy_((_build_2d_transform(_TILE, images).T @ products.flatten(1)).view(tiles.shape))
+    tiles.copy_(
+        (_build_2d_transform(_TILE_TRANSFORM, images).T @ products.flatten(1)).view(tiles.shape)
+    )

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from fedlocal.slots.component import Component
 from fedlocal.slots.inner.adamw import AdamW
 from fedlocal.slots.inner.base import Buffered, Rate
-from fedlocal.slots.inner.sgd import check_without, sgd
+from fedlocal.slots.inner.sgd import reject_unsupported_options, sgd
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.lora import Adapter, find_adapters
@@ -88,7 +88,7 @@ def local_optimiser(
         raise ValueError(f"optimizer must be sgd or adamw, got {optimiser!r}")
     if optimiser == "sgd":
         return sgd(lr, "reset", momentum, nesterov, weight_decay)
-    check_without(
+    reject_unsupported_options(
         "optimizer=adamw", "AdamW has its own momentum", momentum=momentum, nesterov=nesterov
     )
     return AdamW(lr, "reset", weight_decay=weight_decay)

@@ -8,13 +8,13 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Field
-from fedlocal.slots.compress.quantise import nonzero
+from fedlocal.slots.compress.quantise import to_safe_divisor
 from fedlocal.utils.checks import check_integer, check_number
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import Tree
 
 
-class Binned(NamedTuple):
+class BinnedMessage(NamedTuple):
     """A vector that `BinMeans` has quantized: a table of bin means, and an index per value.
 
     Attributes:
@@ -56,26 +56,28 @@ class BinMeans(Compressor):
             raise ValueError(f"bits must be at most 8, got {self.bits}; bf16 and fp16 use 16")
         check_number("sigmas", self.sigmas, "; the papers use 6", above=0)
 
-    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Binned, Tree]:
+    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[BinnedMessage, Tree]:
         bins = 2**self.bits
         # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
-        largest = nonzero(v.abs().amax())
+        largest = to_safe_divisor(v.abs().amax())
         unit = v / largest
         offset = unit.mean() - unit
-        width = self.sigmas / bins * length(offset) / sqrt(max(1, v.shape[0] - 1))
+        width = self.sigmas / bins * l2_norm(offset) / sqrt(max(1, v.shape[0] - 1))
         # A non-finite value propagates to the mean of its bin.
-        codes = (offset / nonzero(width) + bins // 2).round().nan_to_num(0.0).clamp(0, bins - 1)
-        means = torch.stack([_mean(unit, codes == code) for code in range(bins)])
-        return Binned(largest * means, codes.to(torch.uint8)), state
+        codes = (
+            (offset / to_safe_divisor(width) + bins // 2).round().nan_to_num(0.0).clamp(0, bins - 1)
+        )
+        means = torch.stack([_compute_masked_mean(unit, codes == code) for code in range(bins)])
+        return BinnedMessage(largest * means, codes.to(torch.uint8)), state
 
-    def decode(self, message: Binned, noise: Tensor, size: int) -> Tensor:
+    def decode(self, message: BinnedMessage, noise: Tensor, size: int) -> Tensor:
         return message.means.gather(0, message.codes.long())
 
-    def layout(self, size: int) -> Binned:
-        return Binned(Field(2**self.bits), Field(size, self.bits))  # type: ignore[arg-type]
+    def layout(self, size: int) -> BinnedMessage:
+        return BinnedMessage(Field(2**self.bits), Field(size, self.bits))  # type: ignore[arg-type]
 
 
-def _mean(v: Tensor, mask: Tensor) -> Tensor:
+def _compute_masked_mean(v: Tensor, mask: Tensor) -> Tensor:
     """Return the mean of the entries of v in the mask `mask`, or 0 if there are none."""
     # Avoid scatter_add, whose running sum loses precision on long vectors.
     return torch.where(mask, v, 0.0).sum() / mask.sum().clamp(min=1)

@@ -14,13 +14,13 @@ from torch import Tensor
 from fedlocal.utils.threads import run_in_threads
 
 # In scalars. For blocks this small torch starts no threads, which would synchronize per operation.
-BLOCK = 1 << 15
-LONG = 1 << 17
+BLOCK_SIZE = 1 << 15
+LONG_VECTOR_SIZE = 1 << 17
 
 
-def is_long(v: Tensor) -> bool:
+def is_long_cpu_vector(v: Tensor) -> bool:
     """Return whether v [P] is on a CPU and exceeds the cache of a core."""
-    return v.device.type == "cpu" and v.shape[0] > LONG
+    return v.device.type == "cpu" and v.shape[0] > LONG_VECTOR_SIZE
 
 
 def apply_in_blocks(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
@@ -31,10 +31,14 @@ def apply_in_blocks(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor
     >>> apply_in_blocks(torch.mul, torch.tensor([1.0, 2.0]), torch.tensor([3.0]))
     tensor([3., 6.])
     """
-    return _InBlocks.apply(function, *tensors) if is_long(tensors[0]) else function(*tensors)  # type: ignore[return-value]
+    return (
+        _BlockwiseFunction.apply(function, *tensors)
+        if is_long_cpu_vector(tensors[0])
+        else function(*tensors)
+    )  # type: ignore[return-value]
 
 
-class _InBlocks(torch.autograd.Function):
+class _BlockwiseFunction(torch.autograd.Function):
     """Blockwise evaluation with a custom `torch.vmap` rule, which splits every row into blocks."""
 
     @staticmethod
@@ -43,7 +47,7 @@ class _InBlocks(torch.autograd.Function):
         rows = [t.expand(*batch_shape, -1).reshape(-1, t.shape[-1]) for t in tensors]
         probe = function(*(t[0, :1] for t in rows))
         out = probe.new_empty(rows[0].shape)
-        jobs = [job for parts in zip(out, *rows, strict=True) for job in _blocks(*parts)]
+        jobs = [job for parts in zip(out, *rows, strict=True) for job in _split_into_blocks(*parts)]
         run_in_threads(lambda job: job[0].copy_(function(*job[1:])), jobs, out.numel())  # type: ignore[arg-type]
         return out.reshape(*batch_shape, -1)
 
@@ -55,11 +59,11 @@ class _InBlocks(torch.autograd.Function):
     def vmap(info: Any, in_dims: Any, function: Callable[..., Tensor], *tensors: Tensor):  # type: ignore[override]
         pairs = zip(tensors, in_dims[1:], strict=True)
         rows = [t.unsqueeze(0) if d is None else t.movedim(d, 0) for t, d in pairs]
-        return _InBlocks.apply(function, *rows), 0
+        return _BlockwiseFunction.apply(function, *rows), 0
 
 
-def _blocks(*tensors: Tensor) -> list[tuple[Tensor, ...]]:
+def _split_into_blocks(*tensors: Tensor) -> list[tuple[Tensor, ...]]:
     """Split vectors [P] into aligned blocks, and repeat the scalars [1] for each block."""
-    count = -(-tensors[0].shape[0] // BLOCK)
-    parts = ([t] * count if t.shape[0] == 1 else t.split(BLOCK) for t in tensors)
+    count = -(-tensors[0].shape[0] // BLOCK_SIZE)
+    parts = ([t] * count if t.shape[0] == 1 else t.split(BLOCK_SIZE) for t in tensors)
     return list(zip(*parts, strict=True))

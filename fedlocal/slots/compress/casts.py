@@ -9,12 +9,17 @@ from torch.nn.functional import pad
 
 from fedlocal.slots.compress.base import Compressor, Field
 from fedlocal.slots.compress.blockwise import apply_in_blocks
-from fedlocal.slots.compress.quantise import Quantised, apply_signs, choose_integer_dtype, nonzero
+from fedlocal.slots.compress.quantise import (
+    QuantizedMessage,
+    apply_signs,
+    choose_integer_dtype,
+    to_safe_divisor,
+)
 from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import Tree
 
 
-class Format(NamedTuple):
+class FloatFormat(NamedTuple):
     """A floating-point format whose magnitudes are indexed from 0 by their bit patterns.
 
     Attributes:
@@ -55,10 +60,10 @@ class Format(NamedTuple):
 
 
 FORMATS = {
-    "bf16": Format(16, 7, -126, 0x7F7F),
-    "fp16": Format(16, 10, -14, 0x7BFF),
-    "fp8": Format(8, 3, -6, 0x7E, max_value=448.0),
-    "fp4": Format(4, 0, 0, 7, max_value=64.0),
+    "bf16": FloatFormat(16, 7, -126, 0x7F7F),
+    "fp16": FloatFormat(16, 10, -14, 0x7BFF),
+    "fp8": FloatFormat(8, 3, -6, 0x7E, max_value=448.0),
+    "fp4": FloatFormat(4, 0, 0, 7, max_value=64.0),
 }
 
 
@@ -92,31 +97,35 @@ class Cast(Compressor):
             raise ValueError(f"format must be one of {', '.join(FORMATS)}, got {self.format!r}")
         check_integer("block", self.block, 1, "; 256 scalars share a scale by default")
 
-    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Quantised, Tree]:
+    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[QuantizedMessage, Tree]:
         form = FORMATS[self.format]
         size = v.shape[0]
         if form.max_value is None:
-            return Quantised(v.new_zeros(0), apply_in_blocks(form.encode, v)), state
+            return QuantizedMessage(v.new_zeros(0), apply_in_blocks(form.encode, v)), state
         blocks = self._split_into_blocks(v)
         # A non-finite value propagates to the scale of its block.
         scale = blocks.abs().amax(1, keepdim=True) / form.max_value
-        scaled = (blocks / nonzero(scale)).clamp(-form.max_value, form.max_value).flatten()[:size]
-        return Quantised(scale.flatten(), apply_in_blocks(form.encode, scaled)), state
+        scaled = (
+            (blocks / to_safe_divisor(scale))
+            .clamp(-form.max_value, form.max_value)
+            .flatten()[:size]
+        )
+        return QuantizedMessage(scale.flatten(), apply_in_blocks(form.encode, scaled)), state
 
-    def decode(self, message: Quantised, noise: Tensor, size: int) -> Tensor:
+    def decode(self, message: QuantizedMessage, noise: Tensor, size: int) -> Tensor:
         form = FORMATS[self.format]
         values = apply_in_blocks(form.decode, message.codes, message.scale.new_zeros(1))
         if form.max_value is None:
             return values
         return (self._split_into_blocks(values) * message.scale.unsqueeze(1)).flatten()[:size]
 
-    def layout(self, size: int) -> Quantised:
+    def layout(self, size: int) -> QuantizedMessage:
         form = FORMATS[self.format]
         scales = -(-size // self.block) if form.max_value else 0
         # Unscaled formats also have codes for infinity and NaN.
         num_magnitudes = form.max_index + (1 if form.max_value else 3)
         codes = Field(size, form.bits, 2 * num_magnitudes)
-        return Quantised(Field(scales), codes)  # type: ignore[arg-type]
+        return QuantizedMessage(Field(scales), codes)  # type: ignore[arg-type]
 
     def _split_into_blocks(self, v: Tensor) -> Tensor:
         """Pad v [P] with zeros and reshape it to one row per block."""

@@ -19,7 +19,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 Shapes = tuple[tuple[int, ...], ...]
 
 # Rounding error of a zero after the DCT and its inverse, in ULPs of the chunk's largest value.
-ROUNDING = 32
+ROUNDING_ULPS = 32
 
 
 class Tiling(NamedTuple):
@@ -63,16 +63,19 @@ def compute_tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
             f"chunks are cut from layers of {total_size} scalars in all, got a vector of {size};"
             " chunking already works layer by layer, so leave PerLayer out (per_layer=false)"
         )
-    return [Tiling(*_parts(prod(s[:1]), chunk), *_parts(prod(s[1:]), chunk)) for s in shapes]
+    return [
+        Tiling(*_divide_evenly(prod(s[:1]), chunk), *_divide_evenly(prod(s[1:]), chunk))
+        for s in shapes
+    ]
 
 
-def _parts(side: int, max_length: int) -> tuple[int, int]:
+def _divide_evenly(side: int, max_length: int) -> tuple[int, int]:
     """Divide `side` into equal parts of at most `max_length`; return their count and length."""
     part = next(n for n in range(min(side, max_length), 0, -1) if side % n == 0)
     return side // part, part
 
 
-def _layers(v: Tensor, shapes: Shapes) -> tuple[Tensor, ...]:
+def _split_layers(v: Tensor, shapes: Shapes) -> tuple[Tensor, ...]:
     """Split a flat vector into one flat tensor per layer."""
     return v.split([prod(shape) for shape in shapes])
 
@@ -158,7 +161,7 @@ class ChunkedTopK(Compressor):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
         parts = zip(
-            self._assign_layer_noise(noise, v.shape[0]), _layers(v, self.shapes), strict=True
+            self._assign_layer_noise(noise, v.shape[0]), _split_layers(v, self.shapes), strict=True
         )
         messages = tuple(link.encode(part, (), uniforms)[0] for (link, _, uniforms), part in parts)
         return messages, state
@@ -236,7 +239,7 @@ class DCT(CompressorWrapper):
     def _split_with_bases(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
         """Return (tiling, left DCT basis, chunks, right DCT basis) for each layer."""
         tilings = compute_tilings(self.shapes, self.chunk, len(v))
-        pairs = zip(tilings, _layers(v, self.shapes), strict=True)
+        pairs = zip(tilings, _split_layers(v, self.shapes), strict=True)
         return [
             (t, _build_dct_basis(t.height, v), t.split_matrix(part), _build_dct_basis(t.width, v))
             for t, part in pairs
@@ -248,7 +251,7 @@ def recover_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
     layers = []
     for tiling, left, chunks, right in dct._split_with_bases(decoded):
         spectra = left.T @ chunks @ right
-        tolerance = ROUNDING * torch.finfo(spectra.dtype).eps
+        tolerance = ROUNDING_ULPS * torch.finfo(spectra.dtype).eps
         rounding = tolerance * spectra.norm(dim=(1, 2), keepdim=True)
         layers.append(tiling.join_chunks(torch.where(spectra.abs() < rounding, 0.0, spectra)))
     return torch.cat(layers)
@@ -273,5 +276,5 @@ def _build_dct_basis(points: int, like: Tensor) -> Tensor:
 def _zero_rounding_errors(chunks: Tensor) -> Tensor:
     """Set to 0 the entries that are rounding errors relative to their chunk's largest entry."""
     magnitudes = chunks.abs()
-    rounding = ROUNDING * torch.finfo(chunks.dtype).eps * magnitudes.amax((1, 2), keepdim=True)
+    rounding = ROUNDING_ULPS * torch.finfo(chunks.dtype).eps * magnitudes.amax((1, 2), keepdim=True)
     return torch.where(magnitudes < rounding, 0.0, chunks)

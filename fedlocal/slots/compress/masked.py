@@ -13,11 +13,11 @@ from fedlocal.slots.compress.base import Compressor, Identity
 from fedlocal.slots.compress.sparse import RandomK
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import ParamSpec, Tree, is_present
 
 # Integers below this bound are exact in float32.
-EXACT = 1 << 24
+FLOAT32_INTEGER_LIMIT = 1 << 24
 
 
 @dataclass(frozen=True)
@@ -117,12 +117,14 @@ class RandomMask(Mask):
         return 2 * self.kept(size)
 
     def key(self, seed: int, round_index: int, size: int) -> IntArray:
-        rng = generator(seed, Purpose.MIXING, 0, round_index)
-        return np.concatenate(np.divmod(rng.choice(size, self.kept(size), replace=False), EXACT))
+        rng = create_generator(seed, Purpose.MIXING, 0, round_index)
+        return np.concatenate(
+            np.divmod(rng.choice(size, self.kept(size), replace=False), FLOAT32_INTEGER_LIMIT)
+        )
 
     def indices(self, key: Tensor, size: int) -> Tensor:
         high, low = key.chunk(2)
-        return high * EXACT + low
+        return high * FLOAT32_INTEGER_LIMIT + low
 
 
 @dataclass(frozen=True)

@@ -14,11 +14,11 @@ from torch import Tensor
 from fedlocal.slots.compress.base import Compressor, Field
 from fedlocal.slots.compress.blockwise import apply_in_blocks
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import Tree
 
 
-class Quantised(NamedTuple):
+class QuantizedMessage(NamedTuple):
     """Message of a quantizer.
 
     Attributes:
@@ -63,21 +63,21 @@ class QSGD(Compressor):
     def variance(self, size: int) -> float:
         return min(size / self.levels**2, sqrt(size) / self.levels)
 
-    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Quantised, Tree]:
-        norm = _norm(v).unsqueeze(0)
-        return Quantised(norm, apply_in_blocks(self._encode_levels, v, noise, norm)), state
+    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[QuantizedMessage, Tree]:
+        norm = _compute_stable_norm(v).unsqueeze(0)
+        return QuantizedMessage(norm, apply_in_blocks(self._encode_levels, v, noise, norm)), state
 
-    def decode(self, message: Quantised, noise: Tensor, size: int) -> Tensor:
+    def decode(self, message: QuantizedMessage, noise: Tensor, size: int) -> Tensor:
         return apply_in_blocks(self._decode_levels, message.codes, message.scale)
 
-    def layout(self, size: int) -> Quantised:
+    def layout(self, size: int) -> QuantizedMessage:
         codes = Field(size, 1 + self.levels.bit_length(), 2 * self.levels + 2)
-        return Quantised(Field(1), codes)  # type: ignore[arg-type]
+        return QuantizedMessage(Field(1), codes)  # type: ignore[arg-type]
 
     def _encode_levels(self, v: Tensor, noise: Tensor, norm: Tensor) -> Tensor:
         """Encode each value as twice its randomly rounded level, plus 1 if negative."""
         # At most s, also after rounding (see _norm); a larger level would not fit its bits.
-        exact = self.levels * (v.abs() / nonzero(norm))
+        exact = self.levels * (v.abs() / to_safe_divisor(norm))
         level = torch.floor(exact)
         code = level.to(self._integer_dtype) + (noise < exact - level)
         return (2 * code + (v < 0)).to(choose_integer_dtype(1 + self.levels.bit_length()))
@@ -130,18 +130,18 @@ class TernGrad(Compressor):
         # max|v| |v|_1 / |v|^2 - 1 is largest for one large and many equal smaller coordinates.
         return (sqrt(size) - 1) / 2
 
-    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Quantised, Tree]:
-        scale = _largest(v)
+    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[QuantizedMessage, Tree]:
+        scale = _compute_max_abs(v)
         if self.clip is not None:
-            scale = torch.minimum(scale, self.clip * (_norm(v) / sqrt(v.shape[0])))
+            scale = torch.minimum(scale, self.clip * (_compute_stable_norm(v) / sqrt(v.shape[0])))
         scale = scale.unsqueeze(0)
-        return Quantised(scale, apply_in_blocks(_encode_ternary, v, noise, scale)), state
+        return QuantizedMessage(scale, apply_in_blocks(_encode_ternary, v, noise, scale)), state
 
-    def decode(self, message: Quantised, noise: Tensor, size: int) -> Tensor:
+    def decode(self, message: QuantizedMessage, noise: Tensor, size: int) -> Tensor:
         return apply_in_blocks(_decode_ternary, message.codes, message.scale)
 
-    def layout(self, size: int) -> Quantised:
-        return Quantised(Field(1), Field(size, 2, 3))  # type: ignore[arg-type]
+    def layout(self, size: int) -> QuantizedMessage:
+        return QuantizedMessage(Field(1), Field(size, 2, 3))  # type: ignore[arg-type]
 
 
 @dataclass(frozen=True)
@@ -166,24 +166,24 @@ class ScaledSign(Compressor):
     def noise_size(self, size: int) -> int:
         return size if self.toss else 0
 
-    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Quantised, Tree]:
+    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[QuantizedMessage, Tree]:
         if self.toss:
-            codes = apply_in_blocks(_draw_signs, v, noise)
+            codes = apply_in_blocks(_encode_signs_with_random_ties, v, noise)
         else:
             codes = apply_in_blocks(_encode_signs, v)
-        return Quantised(v.abs().mean().unsqueeze(0), codes), state
+        return QuantizedMessage(v.abs().mean().unsqueeze(0), codes), state
 
-    def decode(self, message: Quantised, noise: Tensor, size: int) -> Tensor:
+    def decode(self, message: QuantizedMessage, noise: Tensor, size: int) -> Tensor:
         return apply_in_blocks(_decode_signs, message.codes, message.scale)
 
-    def layout(self, size: int) -> Quantised:
-        return Quantised(Field(1), Field(size, 1))  # type: ignore[arg-type]
+    def layout(self, size: int) -> QuantizedMessage:
+        return QuantizedMessage(Field(1), Field(size, 1))  # type: ignore[arg-type]
 
 
 def _encode_ternary(v: Tensor, noise: Tensor, scale: Tensor) -> Tensor:
     """Round v / scale at random to 0, +1 or -1, and encode these values as 0, 1 and 2."""
     # The scale is the largest |v_i|, or the clipping bound.
-    kept = noise < torch.minimum(v.abs(), scale) / nonzero(scale)
+    kept = noise < torch.minimum(v.abs(), scale) / to_safe_divisor(scale)
     return kept.to(choose_integer_dtype(2)) * ((v < 0).to(choose_integer_dtype(2)) + 1)
 
 
@@ -198,7 +198,7 @@ def _encode_signs(v: Tensor) -> Tensor:
     return (v < 0).to(choose_integer_dtype(1))
 
 
-def _draw_signs(v: Tensor, noise: Tensor) -> Tensor:
+def _encode_signs_with_random_ties(v: Tensor, noise: Tensor) -> Tensor:
     """Encode negative values as 1, positive values as 0, and zeros as a random bit."""
     return ((v < 0) | ((v == 0) & (noise < 0.5))).to(choose_integer_dtype(1))
 
@@ -208,21 +208,21 @@ def _decode_signs(codes: Tensor, scale: Tensor) -> Tensor:
     return scale * (1 - 2 * codes.to(scale.dtype))
 
 
-def _largest(v: Tensor) -> Tensor:
+def _compute_max_abs(v: Tensor) -> Tensor:
     """Return max |v_i| without allocating |v|."""
     # The outer abs turns -0 into 0.
     return torch.maximum(v.amax(), -v.amin()).abs()
 
 
-def _norm(v: Tensor) -> Tensor:
+def _compute_stable_norm(v: Tensor) -> Tensor:
     """Return the Euclidean norm without overflow or underflow."""
     # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
     # Never below the largest |v_i|: the scaled vector has an entry of magnitude 1.
-    largest = _largest(v)
-    return largest * length(v / nonzero(largest))
+    largest = _compute_max_abs(v)
+    return largest * l2_norm(v / to_safe_divisor(largest))
 
 
-def nonzero(scale: Tensor) -> Tensor:
+def to_safe_divisor(scale: Tensor) -> Tensor:
     """Return a safe divisor: `scale` where positive, else 1, so zero vectors avoid 0 / 0."""
     return torch.where(scale > 0, scale, 1.0)
 

@@ -90,7 +90,7 @@ class Shifted(CompressorWrapper):
         return self.compressor.decode(message, noise, size)
 
 
-class Stepped(NamedTuple):
+class ShiftedMessage(NamedTuple):
     """Message of `ShiftedBroadcast`.
 
     Attributes:
@@ -102,7 +102,7 @@ class Stepped(NamedTuple):
     body: Tree
 
 
-class Tracked(NamedTuple):
+class ReceiverState(NamedTuple):
     """The state of a `ShiftedBroadcast`'s receiver; sent in full to a receiver that lacks it.
 
     Attributes:
@@ -121,15 +121,17 @@ class ShiftedBroadcast(Shifted, TracksDirection):
     The server and the clients keep the shift h, and the global model moves along the updated h.
     """
 
-    def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
+    def encode(
+        self, v: Tensor, state: ShiftState, noise: Tensor
+    ) -> tuple[ShiftedMessage, ShiftState]:
         body, next_state = super().encode(v, state, noise)
-        return Stepped(state.step_sum.unsqueeze(0), body), next_state
+        return ShiftedMessage(state.step_sum.unsqueeze(0), body), next_state
 
-    def decode(self, message: Stepped, noise: Tensor, size: int) -> Tensor:
+    def decode(self, message: ShiftedMessage, noise: Tensor, size: int) -> Tensor:
         return super().decode(message.body, noise, size)
 
-    def layout(self, size: int) -> Stepped:
-        return Stepped(Field(1), self.compressor.layout(size))
+    def layout(self, size: int) -> ShiftedMessage:
+        return ShiftedMessage(Field(1), self.compressor.layout(size))
 
     def with_step_sum(self, state: ShiftState, step_sum: Tensor) -> ShiftState:
         return state._replace(step_sum=step_sum)
@@ -149,12 +151,12 @@ def build_receiver_layout(downlink: Compressor, size: int) -> Tree:
     """Return the layout of one row of `build_receiver_copy`."""
     if not isinstance(downlink, ShiftedBroadcast):
         return Field(size)
-    return Tracked(Field(size), OptionalField(Field(1, bits=1), Field(size)))
+    return ReceiverState(Field(size), OptionalField(Field(1, bits=1), Field(size)))
 
 
 def update_receiver_copy(downlink: Compressor, copy: Tree, message: Tree, noise: Tensor) -> Tree:
     """Apply a downlink message to a receiver's copy of one global model; return the new copy."""
-    size = len(model_of(copy))
+    size = len(get_receiver_model(copy))
     decoded = downlink.decode(message, noise, size)
     if not isinstance(downlink, ShiftedBroadcast):
         return copy + decoded
@@ -162,15 +164,15 @@ def update_receiver_copy(downlink: Compressor, copy: Tree, message: Tree, noise:
     return _pack_model_and_shift(copy.model + message.step_sum * shift, shift)
 
 
-def model_of(receiver_copy: Tree) -> Tensor:
+def get_receiver_model(receiver_copy: Tree) -> Tensor:
     """Return the global model in the receivers' copy."""
-    return receiver_copy.model if isinstance(receiver_copy, Tracked) else receiver_copy
+    return receiver_copy.model if isinstance(receiver_copy, ReceiverState) else receiver_copy
 
 
-def _pack_model_and_shift(model: Tensor, shift: Tensor) -> Tracked:
+def _pack_model_and_shift(model: Tensor, shift: Tensor) -> ReceiverState:
     """Build a receiver's state, in which a zero shift is flagged as not sent."""
     is_sent = (shift != 0).any(-1, keepdim=True).to(torch.uint8)
-    return Tracked(model, OptionalField(is_sent, shift))
+    return ReceiverState(model, OptionalField(is_sent, shift))
 
 
 def strip_error_feedback(compressor: Compressor) -> Compressor:
@@ -178,7 +180,7 @@ def strip_error_feedback(compressor: Compressor) -> Compressor:
     return compressor.compressor if type(compressor) is ErrorFeedback else compressor
 
 
-def unbiased(method: str, compressor: Compressor) -> Compressor:
+def require_unbiased(method: str, compressor: Compressor) -> Compressor:
     """Strip plain error feedback from a compressor; raise ValueError if the result is biased.
 
     `method` names the strategy in the error message.

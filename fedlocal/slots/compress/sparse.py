@@ -14,17 +14,17 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Field
-from fedlocal.slots.compress.blockwise import BLOCK, is_long
+from fedlocal.slots.compress.blockwise import BLOCK_SIZE, is_long_cpu_vector
 from fedlocal.utils.checks import check_number
 from fedlocal.utils.threads import run_in_threads
 from fedlocal.vectors.trees import Tree
 
-Key = Callable[[Tensor], Tensor]
+SortKey = Callable[[Tensor], Tensor]
 
 # Largest length at which sorting everything is faster. Many short rows are sorted at once.
-SHORT = 1024
+MAX_FULL_SORT_SIZE = 1024
 # Relative difference below which two float64 magnitudes count as equal.
-_TIE = 1e-10
+_TIE_TOLERANCE = 1e-10
 
 
 @dataclass(frozen=True)
@@ -91,7 +91,7 @@ class TopK(Sparsifier):
         return Sparse(Field(k), Field(k, index_bits, size))  # type: ignore[arg-type]
 
 
-class Values(NamedTuple):
+class RandomKMessage(NamedTuple):
     """Message of `RandomK`.
 
     Attributes:
@@ -124,31 +124,35 @@ class RandomK(Sparsifier):
     def variance(self, size: int) -> float:
         return size / self.kept(size) - 1 if self.unbiased else 0.0
 
-    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Values, Tree]:
-        return Values(v.gather(0, self._select_indices(noise, v.shape[0]))), state
+    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[RandomKMessage, Tree]:
+        return RandomKMessage(v.gather(0, self._select_indices(noise, v.shape[0]))), state
 
-    def decode(self, message: Values, noise: Tensor, size: int) -> Tensor:
+    def decode(self, message: RandomKMessage, noise: Tensor, size: int) -> Tensor:
         scale = 1 + self.variance(size)
         zeros = message.values.new_zeros(size)
         return zeros.index_put_((self._select_indices(noise, size),), scale * message.values)
 
-    def layout(self, size: int) -> Values:
-        return Values(Field(self.kept(size)))  # type: ignore[arg-type]
+    def layout(self, size: int) -> RandomKMessage:
+        return RandomKMessage(Field(self.kept(size)))  # type: ignore[arg-type]
 
     def _select_indices(self, noise: Tensor, size: int) -> Tensor:
         """Return the indices of the k smallest random numbers, which are the kept coordinates."""
         # A stable sort breaks ties in the noise equally for one client and for many.
         if noise.device.type == "cpu":
-            return largest(torch.neg, noise, self.kept(size))
+            return find_top_indices(torch.neg, noise, self.kept(size))
         return torch.argsort(noise, stable=True)[: self.kept(size)]
 
 
 def keep_largest(v: Tensor, ranked: Tensor, k: int) -> Sparse:
     """Return the entries of v [P] at the k largest magnitudes of `ranked` [P]."""
-    # For k << P, torch returns descending order; `largest` does too, and is much faster.
+    # For k << P, torch returns descending order; `find_top_indices` does too, and is much faster.
     # They differ only in the order of ties, which torch does not specify.
-    few = is_long(v) and 64 * k <= v.shape[0]
-    indices = largest(torch.abs, ranked, k) if few else ranked.abs().topk(k, sorted=False).indices
+    few = is_long_cpu_vector(v) and 64 * k <= v.shape[0]
+    indices = (
+        find_top_indices(torch.abs, ranked, k)
+        if few
+        else ranked.abs().topk(k, sorted=False).indices
+    )
     return Sparse(v.gather(0, indices), indices)
 
 
@@ -184,39 +188,41 @@ def break_ties(v: Tensor, k: int, fixes_order: bool = False) -> Tensor:
         # Unless k is small, that order depends on all entries.
         k = k if 64 * k <= v.shape[-1] else v.shape[-1]
         top = v.abs().topk(k).values.flip(-1)
-        nearest = torch.searchsorted(top, (v.abs() * (1 - _TIE)).contiguous())
+        nearest = torch.searchsorted(top, (v.abs() * (1 - _TIE_TOLERANCE)).contiguous())
         bound = top.gather(-1, nearest.clamp_max(k - 1))
     else:
         bound = v.abs().topk(k, sorted=False).values.amin(-1, keepdim=True)
-    is_tied = (v.abs() - bound).abs() < _TIE * bound
+    is_tied = (v.abs() - bound).abs() < _TIE_TOLERANCE * bound
     tie_ranks = is_tied.cumsum(-1, dtype=v.dtype)
-    return torch.where(is_tied, bound * (1 - _TIE * tie_ranks / (tie_ranks[..., -1:] + 1)), v)
+    return torch.where(
+        is_tied, bound * (1 - _TIE_TOLERANCE * tie_ranks / (tie_ranks[..., -1:] + 1)), v
+    )
 
 
-def largest(key: Key, v: Tensor, k: int) -> Tensor:
+def find_top_indices(key: SortKey, v: Tensor, k: int) -> Tensor:
     """Return the positions of the k largest of key(v), [P], in descending order, [k].
 
     `key` is elementwise. Ties are in order of position; NaN is larger than all numbers. For a long
     vector on a CPU, the remaining entries are not sorted.
 
-    >>> largest(torch.abs, torch.tensor([1.0, -3.0, 0.0, 3.0]), 3)
+    >>> find_top_indices(torch.abs, torch.tensor([1.0, -3.0, 0.0, 3.0]), 3)
     tensor([1, 3, 0])
     """
-    return _Largest.apply(key, v, k)  # type: ignore[return-value]
+    return _TopIndices.apply(key, v, k)  # type: ignore[return-value]
 
 
-class _Largest(torch.autograd.Function):
+class _TopIndices(torch.autograd.Function):
     """Top-k index selection with a custom `torch.vmap` rule, as the candidate count varies."""
 
     @staticmethod
-    def forward(key: Key, v: Tensor, k: int) -> Tensor:  # type: ignore[override]
-        if v.shape[-1] <= SHORT:
+    def forward(key: SortKey, v: Tensor, k: int) -> Tensor:  # type: ignore[override]
+        if v.shape[-1] <= MAX_FULL_SORT_SIZE:
             return torch.argsort(key(v), dim=-1, descending=True, stable=True)[..., :k]
         rows = v.reshape(-1, v.shape[-1])
         out = v.new_empty((len(rows), k), dtype=torch.int64)
 
         def select_in_row(row: int) -> None:
-            out[row] = torch.from_numpy(_select(key, rows[row], k))
+            out[row] = torch.from_numpy(_find_top_in_row(key, rows[row], k))
 
         run_in_threads(select_in_row, range(len(rows)), v.numel())
         return out.reshape(*v.shape[:-1], k)
@@ -226,11 +232,11 @@ class _Largest(torch.autograd.Function):
         """Do nothing: positions have no gradient."""
 
     @staticmethod
-    def vmap(info: Any, in_dims: Any, key: Key, v: Tensor, k: int):  # type: ignore[override]
-        return _Largest.apply(key, v.movedim(in_dims[1], 0), k), 0
+    def vmap(info: Any, in_dims: Any, key: SortKey, v: Tensor, k: int):  # type: ignore[override]
+        return _TopIndices.apply(key, v.movedim(in_dims[1], 0), k), 0
 
 
-def _select(key: Key, row: Tensor, k: int) -> NDArray[np.int64]:
+def _find_top_in_row(key: SortKey, row: Tensor, k: int) -> NDArray[np.int64]:
     """Return the indices of the k largest of key(row), sorting only a set of candidates."""
     size = row.shape[0]
     # Use at least k groups, small enough that few contain two of the top k.
@@ -250,7 +256,7 @@ def _select(key: Key, row: Tensor, k: int) -> NDArray[np.int64]:
     return candidates[np.argsort(values, kind="stable")[::-1][:k]]
 
 
-def _compute_column_maxima(key: Key, table: Tensor) -> NDArray[Any]:
+def _compute_column_maxima(key: SortKey, table: Tensor) -> NDArray[Any]:
     """Return the largest key of each column, [width]."""
-    parts = table.split(max(1, BLOCK // len(table)), dim=1)
+    parts = table.split(max(1, BLOCK_SIZE // len(table)), dim=1)
     return np.concatenate([key(part).amax(0).numpy() for part in parts])

@@ -10,7 +10,7 @@ from fedlocal.slots.compress.shifted import Shifted
 from fedlocal.vectors.trees import Tree
 
 
-class Order(NamedTuple):
+class UplinkControl(NamedTuple):
     """The part of a correction's broadcast that the uplink compressor also reads.
 
     Attributes:
@@ -25,8 +25,8 @@ class Steered(Shifted):
     """A shifted uplink compressor whose `encode` depends on a value that the server broadcasts.
 
     Attributes:
-        chains: Whether the correction that broadcasts the `Order` may be chained with others.
-        order: The value of the round's `Order`; set by `bind_uplink_control`.
+        chains: Whether the correction that broadcasts the `UplinkControl` may be chained with others.
+        order: The value of the round's `UplinkControl`; set by `bind_uplink_control`.
     """
 
     chains: ClassVar[bool] = True
@@ -34,17 +34,17 @@ class Steered(Shifted):
 
 
 def bind_uplink_control(uplink: Compressor, control: Tree) -> Compressor:
-    """Return the uplink with the `Order` from the correction's broadcast, if it needs one.
+    """Return the uplink with the `UplinkControl` from the correction's broadcast, if it needs one.
 
     Raises:
-        ValueError: The uplink needs an `Order`, and the control contains none.
+        ValueError: The uplink needs an `UplinkControl`, and the control contains none.
     """
     if not isinstance(uplink, Steered):
         return uplink
     # A chain has the controls of its parts in a tuple.
     parts = control if isinstance(control, tuple) and uplink.chains else ()
     for part in (control, *parts):
-        if isinstance(part, Order):
+        if isinstance(part, UplinkControl):
             return replace(uplink, order=part.value)
     raise ValueError(
         f"uplink={uplink} works only with the correction of its own method; leave correction= out"

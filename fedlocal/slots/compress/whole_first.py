@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.compress.base import Field, OptionalField
-from fedlocal.slots.compress.shifted import Shifted, ShiftedBroadcast, ShiftState, Stepped
+from fedlocal.slots.compress.shifted import Shifted, ShiftedBroadcast, ShiftedMessage, ShiftState
 from fedlocal.vectors.trees import Tree, select, tree_map
 
 FirstMessage = Literal["compressed", "whole"]
@@ -41,7 +41,9 @@ class WholeFirstUplink(Shifted):
 class WholeFirstBroadcast(ShiftedBroadcast):
     """A shifted downlink that sets a zero shift to v; the full model is then sent instead."""
 
-    def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Stepped, ShiftState]:
+    def encode(
+        self, v: Tensor, state: ShiftState, noise: Tensor
+    ) -> tuple[ShiftedMessage, ShiftState]:
         message, next_state = super().encode(v, state, noise)
         shift = torch.where((state.shift == 0).all(), state.per_step(v), next_state.shift)
         return message, next_state._replace(shift=shift)

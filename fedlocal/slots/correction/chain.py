@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from fedlocal._compat.member_clashes import ours
+from fedlocal._compat.member_clashes import view_as_base
 from fedlocal.slots.capabilities import Delegates
 from fedlocal.slots.correction.base import Correction, NoCorrection
 from fedlocal.slots.correction.sharpness import SharpnessAware
@@ -64,11 +64,11 @@ class Chain(Correction, Delegates):
     @property
     def _resolved_parts(self) -> list[Correction]:
         """The parts, with name clashes between user and base-class members resolved."""
-        return [ours(part) for part in self.parts]
+        return [view_as_base(part) for part in self.parts]
 
     def _check_parts(self) -> None:
         """Raise ValueError if the corrections cannot be combined in this order."""
-        learning = [part for part in self.parts if ours(part).learns]
+        learning = [part for part in self.parts if view_as_base(part).learns]
         if len(learning) > 1:
             raise ValueError(
                 f"{learning[0]} and {learning[1]} both learn from the rounds (like control"
@@ -76,10 +76,14 @@ class Chain(Correction, Delegates):
                 " two"
             )
         for i, part in enumerate(self.parts):
-            if same := [other for other in self.parts[:i] if _kind(other) is _kind(part)]:
+            if same := [
+                other
+                for other in self.parts[:i]
+                if _get_correction_family(other) is _get_correction_family(part)
+            ]:
                 raise ValueError(
                     f"{same[0]} and {part} are of the same kind; give a single"
-                    f" {_kind(part).__name__}"
+                    f" {_get_correction_family(part).__name__}"
                 )
         for part in self.parts[1:]:
             if part.reads_all_data or part.needs_gradient_exchange:
@@ -155,7 +159,7 @@ class Chain(Correction, Delegates):
         for part, part_state, control in self._zip_parts(state, view.control):
             part_view = view._replace(control=control, gradient=gradient)
             grad, next_state = _apply_correction(part, grad, x, part_state, part_view)
-            gradient = partial(_gradient, part, part_state, part_view)
+            gradient = partial(_compute_corrected_gradient, part, part_state, part_view)
             next_states.append(next_state)
         return (grad, _join_trees(next_states)) if self.updates_state else grad
 
@@ -204,7 +208,7 @@ def _is_no_correction(part: Correction) -> bool:
     return type(part) is NoCorrection
 
 
-def _kind(part: Correction) -> type[Correction]:
+def _get_correction_family(part: Correction) -> type[Correction]:
     """Return the class under which a chain detects duplicate corrections.
 
     All sharpness-aware corrections count as one class, because two would perturb the model twice.
@@ -223,7 +227,7 @@ def _apply_correction(
 ) -> tuple[Tensor, Tree]:
     """Apply one correction to a gradient; return the step direction [P] and the next state."""
     corrected = part.correct(grad, x, state, view)
-    updates_state = ours(part).updates_state
+    updates_state = view_as_base(part).updates_state
     if isinstance(corrected, tuple) != updates_state:
         raise ValueError(
             f"{type(part).__name__}.correct returned {type(corrected).__name__}, and its"
@@ -232,6 +236,6 @@ def _apply_correction(
     return corrected if isinstance(corrected, tuple) else (corrected, state)
 
 
-def _gradient(part: Correction, state: Tree, view: View, point: Tensor) -> Tensor:
+def _compute_corrected_gradient(part: Correction, state: Tree, view: View, point: Tensor) -> Tensor:
     """Return the gradient at `point` after applying the correction `part`, [P]."""
     return _apply_correction(part, view.gradient(point), point, state, view)[0]

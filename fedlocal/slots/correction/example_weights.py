@@ -1,6 +1,6 @@
 """Corrections whose server keeps a mean over all clients that is weighted by their examples."""
 
-from fedlocal._compat.member_clashes import meant
+from fedlocal._compat.member_clashes import resolve_member
 from fedlocal.slots.capabilities import WeighsExamples
 from fedlocal.slots.correction.base import Correction
 from fedlocal.slots.correction.chain import Chain
@@ -18,7 +18,7 @@ def check_example_weights(correction: Correction, mixing: Mixing, sampling: Samp
     """Raise ValueError if the correction needs example weights but aggregation uses others."""
     if not is_example_weighted(correction):
         return
-    reweighs = meant(type(sampling), "chances") is not Sampling.chances
+    reweighs = resolve_member(type(sampling), "chances") is not Sampling.chances
     if reweighs or mixing not in (WeightedMean("examples"), WeightedMean("batch_size")):
         other = f"sampling={sampling}" if reweighs else f"mixing={mixing}"
         raise ValueError(

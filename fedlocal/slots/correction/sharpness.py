@@ -10,7 +10,7 @@ from fedlocal.slots.correction.base import Correction
 from fedlocal.slots.guarantees import Guarantee, View
 from fedlocal.slots.inner.base import add_weight_decay
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 
@@ -41,7 +41,7 @@ class SharpnessAware(Correction):
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
         grad = add_weight_decay(grad, x, view.weight_decay)
-        return compute_perturbed_gradient(view, x, self.rho * unit(grad))
+        return compute_perturbed_gradient(view, x, self.rho * normalize_vector(grad))
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,9 @@ class AdaptivelySharpnessAware(SharpnessAware):
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
         scale = self._compute_scale(x)
         grad = add_weight_decay(grad, x, view.weight_decay)
-        return compute_perturbed_gradient(view, x, self.rho * scale * unit(scale * grad))
+        return compute_perturbed_gradient(
+            view, x, self.rho * scale * normalize_vector(scale * grad)
+        )
 
     def _compute_scale(self, x: Tensor) -> Tensor:
         """Return the perturbation's scale T, [P]: |w| + eta for weights, and 1 otherwise."""
@@ -97,6 +99,6 @@ def compute_perturbed_gradient(view: View, x: Tensor, perturbation: Tensor) -> T
     return add_weight_decay(view.gradient(x + perturbation), perturbation, view.weight_decay)
 
 
-def unit(v: Tensor) -> Tensor:
+def normalize_vector(v: Tensor) -> Tensor:
     """Return v [P] with norm 1; zeros stay zeros."""
-    return v / length(v).clamp(min=torch.finfo(v.dtype).tiny)
+    return v / l2_norm(v).clamp(min=torch.finfo(v.dtype).tiny)

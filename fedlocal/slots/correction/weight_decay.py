@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from fedlocal._compat.member_clashes import ours
+from fedlocal._compat.member_clashes import view_as_base
 from fedlocal.slots.correction.base import Correction
 from fedlocal.slots.correction.chain import Chain
 from fedlocal.slots.guarantees import Guarantee, View
@@ -63,4 +63,4 @@ def decay_of(correction: Correction) -> float:
     (0.1, 0.0)
     """
     zero = torch.zeros(1, dtype=torch.float64)
-    return float(ours(correction).personal_direction(zero, zero + 1))
+    return float(view_as_base(correction).personal_direction(zero, zero + 1))

@@ -13,7 +13,7 @@ from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, InnerOptimiser
 from fedlocal.slots.reads_sums import ReadsSums
 from fedlocal.utils.checks import check_integer
-from fedlocal.vectors.trees import Tree, leaves, like, weighted_mean
+from fedlocal.vectors.trees import Tree, leaves, unflatten_like, weighted_mean
 
 
 class DesyncedState(NamedTuple):
@@ -75,12 +75,12 @@ class Desynced(OptimizerWrapper, ReadsSums):
         return DesyncedState(optimizer_state, x.new_zeros(()))
 
     def control(self, x: Tensor) -> Tree:
-        return tuple(_sent(t.new_zeros(()) > 0, t) for t in leaves(self.inner.init(x)))
+        return tuple(_pack_if_due(t.new_zeros(()) > 0, t) for t in leaves(self.inner.init(x)))
 
     def begin(self, state: DesyncedState, control: Tree) -> DesyncedState:
         pairs = zip(control, leaves(state.inner), strict=True)
         tensors = [torch.where(mean.flag[0] > 0, mean.body, local) for mean, local in pairs]
-        return DesyncedState(like(state.inner, tensors), state.begun + 1)
+        return DesyncedState(unflatten_like(state.inner, tensors), state.begun + 1)
 
     def step(
         self, x: Tensor, direction: Tensor, state: DesyncedState, lr: Tensor
@@ -90,12 +90,14 @@ class Desynced(OptimizerWrapper, ReadsSums):
 
     def report(self, state: DesyncedState) -> Tree:
         pairs = zip(self.every, leaves(state.inner), strict=True)
-        return tuple(_sent(state.begun % n == 0, tensor) for n, tensor in pairs)
+        return tuple(_pack_if_due(state.begun % n == 0, tensor) for n, tensor in pairs)
 
     def combine(self, control: Tree, reports: Tree, info: Round) -> Tree:
         means = [weighted_mean(report.body, info.weights) for report in reports]
         done = info.weights.new_tensor(info.round_index + 1)
-        return tuple(_sent(done % n == 0, mean) for n, mean in zip(self.every, means, strict=True))
+        return tuple(
+            _pack_if_due(done % n == 0, mean) for n, mean in zip(self.every, means, strict=True)
+        )
 
 
 def get_sync_periods(inner: InnerOptimiser) -> tuple[int, ...]:
@@ -108,7 +110,7 @@ def get_sync_periods(inner: InnerOptimiser) -> tuple[int, ...]:
     return get_sync_periods(inner.inner) if isinstance(inner, OptimizerWrapper) else ()
 
 
-def _sent(due: Tensor, tensor: Tensor) -> OptionalField:
+def _pack_if_due(due: Tensor, tensor: Tensor) -> OptionalField:
     """Wrap a state tensor in an optional field that is sent only if `due` [] is true."""
     # The flag has the state's dtype: robust rules compute with every tensor of a report.
     return OptionalField(due.to(tensor.dtype).unsqueeze(0), torch.where(due, tensor, 0.0))

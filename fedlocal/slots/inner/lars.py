@@ -9,7 +9,7 @@ from torch import Tensor
 from fedlocal.slots.inner.base import Buffered, check_weight_decay
 from fedlocal.slots.inner.sgd import MomentumState, check_momentum
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 
@@ -66,8 +66,8 @@ class LARS(Buffered):
 
     def _scale_gradient(self, w: Tensor, g: Tensor) -> Tensor:
         """Return a layer's gradient plus weight decay, scaled by the layer's trust ratio."""
-        weight_norm = length(w)
-        grad_norm = length(g)
+        weight_norm = l2_norm(w)
+        grad_norm = l2_norm(g)
         ratio = self.trust * weight_norm / (grad_norm + self.weight_decay * weight_norm + self.eps)
         # A mask and not a branch, since under vmap there is one pair of norms per client.
         return torch.where(weight_norm * grad_norm > 0, ratio, 1.0) * (g + self.weight_decay * w)

@@ -106,7 +106,7 @@ class CosineRate(Rate):
 
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
-        _check_decay(self, "cosine")
+        _check_decay_schedule(self, "cosine")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
         progress = _measure_progress(self, round_index, first_step, steps)
@@ -130,7 +130,7 @@ class LinearRate(Rate):
 
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
-        _check_decay(self, "linear decay")
+        _check_decay_schedule(self, "linear decay")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
         progress = _measure_progress(self, round_index, first_step, steps)
@@ -143,7 +143,7 @@ def find_decay_end(inner: InnerOptimiser) -> float:
     return min((decay.rounds for decay in decays), default=np.inf)
 
 
-def _check_decay(rate: CosineRate | LinearRate, name: str) -> None:
+def _check_decay_schedule(rate: CosineRate | LinearRate, name: str) -> None:
     """Raise ValueError for an invalid setting of a decay schedule, called `name` in messages."""
     check_lr(rate.lr)
     check_number(f"rounds of the {name}", rate.rounds, least=1)
@@ -158,7 +158,7 @@ def _measure_progress(
 ) -> NDArray[np.float64]:
     """Return the share of the decay that precedes each step of a round, in [0, 1), [steps]."""
     rounds_per_step = 1 if rate.by_round else 1 / steps
-    step_indices = _inside(steps, rate.by_round)
+    step_indices = _list_step_indices(steps, rate.by_round)
     elapsed_rounds = round_index + rounds_per_step * step_indices
     # Estimate the rounds of the first `after` steps from the mean period; exact when they end.
     delay_rounds = rate.after * elapsed_rounds / np.maximum(first_step + step_indices, 1)
@@ -191,7 +191,7 @@ class InverseTimeRate(Rate):
         check_number("shift", self.shift, above=0)
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        elapsed_steps = first_step + _inside(steps, self.by_round)
+        elapsed_steps = first_step + _list_step_indices(steps, self.by_round)
         return self.lr * self.shift / (self.shift + elapsed_steps)
 
 
@@ -244,12 +244,12 @@ class WarmupRate(Rate):
             raise ValueError(f"first must be a factor in [0, 1], got {self.first}")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        elapsed_steps = first_step + _inside(steps, self.by_round)
+        elapsed_steps = first_step + _list_step_indices(steps, self.by_round)
         progress = np.minimum(1.0, (elapsed_steps + 1) / self.steps)
         factor = self.first + (1 - self.first) * progress
         return factor * self.rate.at(round_index, first_step, steps)
 
 
-def _inside(steps: int, by_round: bool) -> NDArray[np.float64]:
+def _list_step_indices(steps: int, by_round: bool) -> NDArray[np.float64]:
     """Return each step's index within its round, [steps]; all zeros if `by_round`."""
     return np.zeros(steps) if by_round else np.arange(steps, dtype=np.float64)

@@ -9,17 +9,17 @@ from typing import Literal, Self
 import torch
 from torch import Tensor
 
-from fedlocal.slots.inner.adamw import AdamState, LayeredAdamW, adam_move
+from fedlocal.slots.inner.adamw import AdamState, LayeredAdamW, compute_adam_update
 from fedlocal.slots.inner.sgd import check_momentum, check_nesterov
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 # Coefficients and number of the Newton-Schulz steps, and the smallest norm that is divided by.
 A = 3.4445
 B = -4.775
 C = 2.0315
-ITERATIONS = 5
-SMALLEST = 1e-7
+NEWTON_SCHULZ_STEPS = 5
+MIN_NORM = 1e-7
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ class Muon(LayeredAdamW):
         moved = [
             self._compute_matrix_update(shape, g, m, v, lr)
             if chosen
-            else adam_move(self, g, m, v, taken, lr)
+            else compute_adam_update(self, g, m, v, taken, lr)
             for (g, m, v), shape, chosen in zip(parts, self.spec.shapes, self.chosen, strict=True)
         ]
         move, mean, square = (torch.cat(each) for each in zip(*moved, strict=True))
@@ -116,7 +116,7 @@ class Muon(LayeredAdamW):
         columns = len(grad) // shape[0]
         original = self.adjust_lr == "original"
         factor = sqrt(max(1, rows / columns)) if original else 0.2 * sqrt(max(rows, columns))
-        unit = direction / length(direction).clamp(min=SMALLEST)
+        unit = direction / l2_norm(direction).clamp(min=MIN_NORM)
         return lr * factor * _orthogonalize(unit.reshape(rows, columns)).flatten(), mean, square
 
 
@@ -124,7 +124,7 @@ def _orthogonalize(matrix: Tensor) -> Tensor:
     """Move the singular values of a matrix of norm <= 1 toward 1 by Newton-Schulz iteration."""
     if matrix.shape[0] > matrix.shape[1]:
         return _orthogonalize(matrix.T).T
-    for _ in range(ITERATIONS):
+    for _ in range(NEWTON_SCHULZ_STEPS):
         gram = matrix @ matrix.T
         matrix = A * matrix + (B * gram + C * gram @ gram) @ matrix
     return matrix

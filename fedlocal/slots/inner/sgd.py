@@ -104,7 +104,7 @@ def sgd(
     return Momentum(lr, buffers, weight_decay, momentum, nesterov)
 
 
-def check_without(method: str, reason: str, **options: float) -> None:
+def reject_unsupported_options(method: str, reason: str, **options: float) -> None:
     """Raise ValueError, with the reason, if an option is set that the strategy does not take.
 
     Args:

@@ -17,12 +17,12 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Guarantee, Round, Switches
 from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.graph import (
-    ROUNDING,
+    TOLERANCE,
     build_adjacency,
     check_graph,
+    compute_gossip_update,
     describe,
     get_sparse_matrix,
-    pull,
 )
 from fedlocal.slots.mixing.graph_kinds import Graph
 from fedlocal.utils.checks import check_integer
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 CombineOrder = Literal["adapt_then_combine", "combine_then_adapt"]
 
 
-class Auxiliary(NamedTuple):
+class AuxiliaryModels(NamedTuple):
     """State of `Cooperative`.
 
     Attributes:
@@ -94,27 +94,27 @@ class Cooperative(OwnModels):
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:
         return x.repeat(num_clients, 1)
 
-    def init(self, x: Tensor, num_clients: int) -> Auxiliary:
+    def init(self, x: Tensor, num_clients: int) -> AuxiliaryModels:
         nodes = num_clients + self.auxiliary
         check_graph(self.graph, nodes, columns=not self.auxiliary)
         _check_equal_influence(self.graph, nodes, num_clients)
-        return Auxiliary(x.repeat(self.auxiliary, 1))
+        return AuxiliaryModels(x.repeat(self.auxiliary, 1))
 
-    def consensus(self, state: Auxiliary, anchor: Tensor) -> Tensor | None:
+    def consensus(self, state: AuxiliaryModels, anchor: Tensor) -> Tensor | None:
         # The paper's u, the mean with the auxiliary variables, which a doubly stochastic W keeps.
         return _stack_node_models(anchor, state).mean(0) if self.auxiliary else None
 
     def mix(
-        self, state: Auxiliary, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
-    ) -> tuple[Tensor, Auxiliary]:
+        self, state: AuxiliaryModels, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, AuxiliaryModels]:
         models = _stack_node_models(anchor, state)
         steps = torch.zeros_like(models).index_add_(0, clients, received)
         mixed = models + steps if self.order == "adapt_then_combine" else models
-        move = pull(self.graph, info.round_index, mixed).add_(steps)
-        return move[: len(anchor)], Auxiliary(state.models + move[len(anchor) :])
+        move = compute_gossip_update(self.graph, info.round_index, mixed).add_(steps)
+        return move[: len(anchor)], AuxiliaryModels(state.models + move[len(anchor) :])
 
 
-def _stack_node_models(anchor: Tensor, state: Auxiliary) -> Tensor:
+def _stack_node_models(anchor: Tensor, state: AuxiliaryModels) -> Tensor:
     """Return the models of all nodes, [K + v, P]; without auxiliary ones no copy is needed."""
     return torch.cat([anchor, state.models]) if len(state.models) else anchor
 
@@ -126,13 +126,13 @@ def _check_equal_influence(graph: Graph, nodes: int, num_clients: int) -> None:
     all nodes the same influence; only other matrices need a computation of O(n^3) time.
     """
     turns = range(graph.rounds(nodes))
-    if all(np.allclose(get_sparse_matrix(graph, t, nodes).sum(0), 1, 0, ROUNDING) for t in turns):
+    if all(np.allclose(get_sparse_matrix(graph, t, nodes).sum(0), 1, 0, TOLERANCE) for t in turns):
         return
     matrices = graph.cycle(nodes)
     system = np.vstack([matrices.mean(0).T - np.eye(nodes), np.ones(nodes)])
     influence = np.linalg.lstsq(system, np.eye(nodes + 1)[nodes], rcond=None)[0]
-    is_stationary = np.abs(influence @ matrices - influence).max() < ROUNDING
-    if not is_stationary or np.ptp(influence[:num_clients]) > ROUNDING:
+    is_stationary = np.abs(influence @ matrices - influence).max() < TOLERANCE
+    if not is_stationary or np.ptp(influence[:num_clients]) > TOLERANCE:
         raise ValueError(
             "W gives the clients unequal weights in the consensus model,"
             f" {np.round(influence[:num_clients], 4).tolist()}; make its columns sum to 1"

@@ -22,7 +22,12 @@ from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.guarantees import Round, Switches
 from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.gossip_step import GossipStep, SafeStep
-from fedlocal.slots.mixing.graph import build_adjacency, check_graph, describe, pull
+from fedlocal.slots.mixing.graph import (
+    build_adjacency,
+    check_graph,
+    compute_gossip_update,
+    describe,
+)
 from fedlocal.slots.mixing.graph_kinds import Graph
 from fedlocal.vectors.trees import ParamSpec
 
@@ -32,7 +37,7 @@ if TYPE_CHECKING:
 Order = Literal["compress_first", "mix_first"]
 
 
-class OwnAndPublicCopy(NamedTuple):
+class GossipClientState(NamedTuple):
     """The state that a `CompressedGossip` client keeps between rounds.
 
     Attributes:
@@ -104,8 +109,8 @@ class CompressedGossip(OwnModels, SendsStartModel):
         # A row is a node's next pull: gamma (sum_j w_ij x-hat_j - x-hat_i).
         return torch.zeros_like(x).repeat(num_clients, 1)
 
-    def memory(self, x: Tensor) -> OwnAndPublicCopy:
-        return OwnAndPublicCopy(x, torch.zeros_like(x))
+    def memory(self, x: Tensor) -> GossipClientState:
+        return GossipClientState(x, torch.zeros_like(x))
 
     def init(self, x: Tensor, num_clients: int) -> PublicCopies:
         check_graph(self.graph, num_clients, symmetric=True, nonnegative=True)
@@ -117,7 +122,7 @@ class CompressedGossip(OwnModels, SendsStartModel):
             )
         return PublicCopies(torch.zeros_like(x).repeat(num_clients, 1))
 
-    def begin(self, memory: OwnAndPublicCopy, incoming: Tensor) -> tuple[Tensor, Tensor]:
+    def begin(self, memory: GossipClientState, incoming: Tensor) -> tuple[Tensor, Tensor]:
         return memory.own + incoming, memory.public_copy
 
     def sends_start_model(self) -> bool:
@@ -126,15 +131,15 @@ class CompressedGossip(OwnModels, SendsStartModel):
     def transmitted_model(self, start: Tensor, x: Tensor) -> Tensor:
         return start if self.order == "mix_first" else x
 
-    def end(self, memory: OwnAndPublicCopy, x: Tensor, public_copy: Tensor) -> OwnAndPublicCopy:
-        return OwnAndPublicCopy(x, public_copy)
+    def end(self, memory: GossipClientState, x: Tensor, public_copy: Tensor) -> GossipClientState:
+        return GossipClientState(x, public_copy)
 
     def mix(
         self, state: PublicCopies, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, PublicCopies]:
         public_copies = state.public_copies.index_add(0, clients, received)
         step = self._compute_gamma(len(public_copies))
-        move = pull(self.graph, info.round_index, public_copies, step)
+        move = compute_gossip_update(self.graph, info.round_index, public_copies, step)
         return move - anchor, PublicCopies(public_copies)
 
     def _compute_gamma(self, num_clients: int) -> float:

@@ -10,7 +10,7 @@ from typing import Literal, Self
 
 from fedlocal.slots.compress import contraction
 from fedlocal.slots.compress.base import Compressor
-from fedlocal.slots.mixing.graph import spectral_gap, spread
+from fedlocal.slots.mixing.graph import compute_laplacian_norm, spectral_gap
 from fedlocal.slots.mixing.graph_kinds import Graph
 from fedlocal.vectors.trees import ParamSpec
 
@@ -43,7 +43,7 @@ class SafeStep(ABC):
     def compute_step_for_graph(self, graph: Graph, num_clients: int) -> float:
         """Return the gossip step size gamma for `num_clients` clients on `graph`."""
         gap = spectral_gap(graph, num_clients)
-        beta = spread(graph, num_clients)
+        beta = compute_laplacian_norm(graph, num_clients)
         return self.compute_step(gap, beta, contraction(self.compressor, self.size))
 
     @staticmethod

@@ -10,7 +10,7 @@ from fedlocal.slots.guarantees import Guarantee, Round, Switches
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.reads_sums import ReadsSums
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 
@@ -43,7 +43,7 @@ class GradientStep(Mixing, ReadsSums):
         gradient = -weighted_mean(received, info.weights)
         if info.clip_norm is not None:
             # Turn an overflowing norm into NaN; infinity would clip the gradient to zero.
-            norm = length(gradient).nan_to_num(torch.nan, posinf=torch.nan)
+            norm = l2_norm(gradient).nan_to_num(torch.nan, posinf=torch.nan)
             gradient = gradient * (info.clip_norm / norm).clamp(max=1.0)
         x, state = self.optimiser.step(anchor[0], gradient, state, info.lr)
         return x - anchor, state

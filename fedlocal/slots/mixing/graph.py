@@ -2,7 +2,7 @@
 
 `as_graph` lists the ways to specify a graph. `check_graph` and `spectral_gap` examine a graph's
 mixing matrices, in which row i holds the weights with which node i averages its model and the
-models that it receives. `pull` applies these matrices to models. Time and memory grow with the
+models that it receives. `compute_gossip_update` applies these matrices to models. Time and memory grow with the
 number of links; where a function needs [K, K] numbers, it says so.
 """
 
@@ -18,9 +18,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from fedlocal._compat.member_clashes import ours
+from fedlocal._compat.member_clashes import view_as_base
 from fedlocal.slots.mixing.graph_kinds import (
-    SHAPES,
+    TOPOLOGIES,
     ErdosRenyi,
     Given,
     Graph,
@@ -30,11 +30,11 @@ from fedlocal.slots.mixing.graph_kinds import (
 )
 from fedlocal.slots.mixing.topology import (
     Matrix,
+    build_links,
+    compute_mixing_weights,
     find_unreachable_pair,
-    linked,
     read_matrix,
     read_networkx_links,
-    weigh,
 )
 from fedlocal.utils.checks import did_you_mean
 
@@ -44,24 +44,24 @@ if TYPE_CHECKING:
     from fedlocal.slots.mixing.topology import Links
 
 # Tolerance of sums that must be 1, and the share of a disagreement that counts as zero.
-ROUNDING = 1e-9
+TOLERANCE = 1e-9
 
 # Above this number of nodes, logging and byte counting avoid dense [K, K] arrays.
-LARGE = 1000
+MAX_DENSE_NODES = 1000
 # Below this fraction of nonzero entries, matrix products use the sparse form. A ring of up
 # to 120 nodes is dense.
-DENSE = 1 / 40
+DENSITY_THRESHOLD = 1 / 40
 
-FILES = (".npy", ".csv", ".txt")
+MATRIX_SUFFIXES = (".npy", ".csv", ".txt")
 
-NAMES: dict[str, Callable[..., Graph]] = {
-    **{name: partial(Named, name) for name in SHAPES},
+GRAPH_BUILDERS: dict[str, Callable[..., Graph]] = {
+    **{name: partial(Named, name) for name in TOPOLOGIES},
     "one_peer_exponential": OnePeerExponential,
     "erdos_renyi": ErdosRenyi,
     "random_pairs": RandomPairs,
 }
 # Words that may follow a name, and what they set.
-WORDS: dict[str, dict[str, Any]] = {
+GRAPH_OPTIONS: dict[str, dict[str, Any]] = {
     "metropolis": {"weights": "metropolis"},
     "uniform": {"weights": "uniform"},
     "directed": {"directed": True},
@@ -98,11 +98,11 @@ def as_graph(graph: GraphLike) -> Graph:
         return graph
     if isinstance(graph, str | Path):
         path = Path(graph)
-        if path.suffix in FILES:
+        if path.suffix in MATRIX_SUFFIXES:
             return _build_graph_from_matrix(read_matrix(path))
         return _parse_graph_name(str(graph))
     if hasattr(graph, "is_directed"):
-        return Given.of(weigh(read_networkx_links(graph)).toarray())
+        return Given.of(compute_mixing_weights(read_networkx_links(graph)).toarray())
     return _build_graph_from_matrix(graph)
 
 
@@ -115,7 +115,7 @@ def _build_graph_from_matrix(matrix: Any) -> Given:
         return graph
     np.fill_diagonal(links, 0)
     senders, receivers = links.nonzero()
-    return Given.of(weigh(linked(len(links), senders, receivers)).toarray())
+    return Given.of(compute_mixing_weights(build_links(len(links), senders, receivers)).toarray())
 
 
 def get_sparse_matrix(graph: Graph, round_index: int, num_clients: int) -> "csr_array":
@@ -123,15 +123,17 @@ def get_sparse_matrix(graph: Graph, round_index: int, num_clients: int) -> "csr_
 
     This calls `Graph.sparse_matrix`, even if a user's graph has an unrelated member of that name.
     """
-    return ours(graph).sparse_matrix(round_index, num_clients)
+    return view_as_base(graph).sparse_matrix(round_index, num_clients)
 
 
 def _get_grid_shape(graph: Graph, num_clients: int) -> tuple[int, ...] | None:
     """Return the shape of the grid on which the weights are shift-invariant, or None."""
-    return ours(graph).grid(num_clients)
+    return view_as_base(graph).grid(num_clients)
 
 
-def pull(graph: Graph, round_index: int, models: Tensor, step: float = 1.0) -> Tensor:
+def compute_gossip_update(
+    graph: Graph, round_index: int, models: Tensor, step: float = 1.0
+) -> Tensor:
     """Return the change of the models X [n, P] in one gossip round, step (W - I) X.
 
     Computing the change directly avoids the loss of digits to cancellation that W X has.
@@ -139,12 +141,12 @@ def pull(graph: Graph, round_index: int, models: Tensor, step: float = 1.0) -> T
     from scipy.sparse import eye_array
 
     matrix = get_sparse_matrix(graph, round_index, len(models))
-    return product(step * (matrix - eye_array(len(models))), models)
+    return apply_mixing_matrix(step * (matrix - eye_array(len(models))), models)
 
 
-def product(matrix: "csr_array", models: Tensor) -> Tensor:
+def apply_mixing_matrix(matrix: "csr_array", models: Tensor) -> Tensor:
     """Multiply the models [n, P] by a sparse mixing matrix, in time proportional to its links."""
-    if matrix.nnz >= DENSE * len(models) ** 2:
+    if matrix.nnz >= DENSITY_THRESHOLD * len(models) ** 2:
         return torch.from_numpy(matrix.toarray()).to(models) @ models
     # These sums have a fixed order; a product of sparse tensors need not have one on a GPU.
     offsets = torch.from_numpy(matrix.indptr).to(models.device)
@@ -157,10 +159,10 @@ def product(matrix: "csr_array", models: Tensor) -> Tensor:
 
 def build_adjacency(graph: Graph, round_index: int, num_clients: int) -> "Links":
     """Return a round's adjacency matrix [K, K], sender by receiver; sparse for a large graph."""
-    if num_clients <= LARGE:
+    if num_clients <= MAX_DENSE_NODES:
         return graph.links(round_index, num_clients)
     receivers, senders = get_sparse_matrix(graph, round_index, num_clients).nonzero()
-    return linked(num_clients, senders, receivers)
+    return build_links(num_clients, senders, receivers)
 
 
 @lru_cache(maxsize=32)
@@ -193,11 +195,11 @@ def spectral_gap(graph: Graph, num_clients: int) -> float:
             remaining = np.linalg.norm(cycle_matrix - 1 / num_clients, 2)
         else:
             remaining = np.sort(np.abs(np.linalg.eigvals(cycle_matrix)))[-2]
-    return float(1 - (remaining if remaining > ROUNDING else 0.0) ** (1 / turns))
+    return float(1 - (remaining if remaining > TOLERANCE else 0.0) ** (1 / turns))
 
 
 @lru_cache(maxsize=32)
-def spread(graph: Graph, num_clients: int) -> float:
+def compute_laplacian_norm(graph: Graph, num_clients: int) -> float:
     """Return the spectral norm of I - W, where W is the mixing matrix of the first round."""
     if (values := _compute_grid_eigenvalues(graph, num_clients)) is not None:
         return float(np.abs(1 - values[0]).max())
@@ -240,7 +242,7 @@ def describe(graph: Graph, num_clients: int) -> str:
     cycle_text = "" if turns == 1 else f" in a round, the same again after {turns} rounds"
     if isinstance(graph, RandomPairs):
         cycle_text = " in a round, drawn anew"
-    shows_gap = num_clients <= LARGE or _get_grid_shape(graph, num_clients) is not None
+    shows_gap = num_clients <= MAX_DENSE_NODES or _get_grid_shape(graph, num_clients) is not None
     gap = f"spectral gap {spectral_gap(graph, num_clients):.3g}, " if shows_gap else ""
     return f"{graph} of {num_clients}: {gap}each client talks to {degree_text}{cycle_text}"
 
@@ -267,8 +269,8 @@ def check_graph(
         ValueError: The graph fails one of these checks, or is not connected.
     """
     matrices = [get_sparse_matrix(graph, t, num_clients) for t in range(graph.rounds(num_clients))]
-    _check_sums(graph, matrices, rows, columns)
-    if symmetric and max(abs(matrix - matrix.T).max() for matrix in matrices) > ROUNDING:
+    _check_stochastic(graph, matrices, rows, columns)
+    if symmetric and max(abs(matrix - matrix.T).max() for matrix in matrices) > TOLERANCE:
         raise ValueError(
             f"graph={graph}: W must be symmetric here; every link must go in both directions"
         )
@@ -276,7 +278,7 @@ def check_graph(
     if nonnegative and min_weight < 0:
         raise ValueError(f"graph={graph}: no weight may be negative, got {min_weight:.4g}")
     # Take the union of all rounds' links, ignoring weights within rounding error of zero.
-    union = reduce(add, (abs(matrix.T) > ROUNDING for matrix in matrices))
+    union = reduce(add, (abs(matrix.T) > TOLERANCE for matrix in matrices))
     if (pair := find_unreachable_pair(union)) is not None:
         raise ValueError(
             f"graph={graph} is not connected: node {pair[1]} is not reachable from node {pair[0]};"
@@ -284,20 +286,20 @@ def check_graph(
         )
     # Averaging on a connected graph always converges if every node has a positive self-weight.
     is_averaging = (
-        min_weight >= 0 and min(matrix.diagonal().min() for matrix in matrices) > ROUNDING
+        min_weight >= 0 and min(matrix.diagonal().min() for matrix in matrices) > TOLERANCE
     )
-    if not is_averaging and (gap := spectral_gap(graph, num_clients)) < ROUNDING:
+    if not is_averaging and (gap := spectral_gap(graph, num_clients)) < TOLERANCE:
         raise ValueError(
             f"graph={graph} does not converge to consensus, its spectral gap is {gap:.4g}; let"
             " each node keep a larger share of its own model (the diagonal of W)"
         )
 
 
-def _check_sums(graph: Graph, matrices: "list[csr_array]", rows: bool, columns: bool) -> None:
+def _check_stochastic(graph: Graph, matrices: "list[csr_array]", rows: bool, columns: bool) -> None:
     """Raise ValueError unless the rows (if `rows`) and columns (if `columns`) sum to 1."""
     for name, wanted, axis in (("row", rows, 1), ("column", columns, 0)):
         sums = np.concatenate([matrix.sum(axis) for matrix in matrices])
-        if wanted and np.abs(sums - 1).max() >= ROUNDING:
+        if wanted and np.abs(sums - 1).max() >= TOLERANCE:
             raise ValueError(
                 f"graph={graph}: every {name} of W must sum to 1, one sums to"
                 f" {sums[np.abs(sums - 1).argmax()]:.6g}; "
@@ -311,21 +313,23 @@ def _check_sums(graph: Graph, matrices: "list[csr_array]", rows: bool, columns: 
 
 def _has_unit_sums(matrix: Matrix, axis: int) -> bool:
     """Return whether all sums along `axis` are 1, up to rounding."""
-    return bool(np.abs(matrix.sum(axis) - 1).max() < ROUNDING)
+    return bool(np.abs(matrix.sum(axis) - 1).max() < TOLERANCE)
 
 
 def _parse_graph_name(text: str) -> Graph:
     """Build the graph of a name and its settings, separated by colons."""
     name, *settings = text.split(":")
-    if name not in NAMES:
+    if name not in GRAPH_BUILDERS:
         raise ValueError(
-            f"there is no graph {name!r}{did_you_mean(name, NAMES)}; it is one of"
-            f" {', '.join(NAMES)}, the path of a .npy, .csv or .txt file, or a matrix"
+            f"there is no graph {name!r}{did_you_mean(name, GRAPH_BUILDERS)}; it is one of"
+            f" {', '.join(GRAPH_BUILDERS)}, the path of a .npy, .csv or .txt file, or a matrix"
         )
-    options = {key: value for word in settings for key, value in WORDS.get(word, {}).items()}
+    options = {
+        key: value for word in settings for key, value in GRAPH_OPTIONS.get(word, {}).items()
+    }
     try:
-        numbers = [float(g) if "." in g else int(g) for g in settings if g not in WORDS]
-        return NAMES[name](*numbers, **options)
+        numbers = [float(g) if "." in g else int(g) for g in settings if g not in GRAPH_OPTIONS]
+        return GRAPH_BUILDERS[name](*numbers, **options)
     except (TypeError, ValueError) as error:
         reason = error if isinstance(error, ValueError) else f"{name} has no such setting"
         raise ValueError(

@@ -13,24 +13,24 @@ from typing import TYPE_CHECKING, get_args
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fedlocal._compat.member_clashes import allow_clashing_fields, ours
+from fedlocal._compat.member_clashes import allow_clashing_fields, view_as_base
 from fedlocal.slots.mixing import topology
-from fedlocal.slots.mixing.topology import Matrix, Weighing, weigh
+from fedlocal.slots.mixing.topology import Matrix, WeightScheme, compute_mixing_weights
 from fedlocal.utils.checks import check_integer
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array
 
-SHAPES: dict[str, Callable[[int], "csr_array"]] = {
-    "complete": topology.complete,
-    "ring": topology.ring,
-    "torus": topology.torus,
-    "star": topology.star,
-    "exponential": topology.exponential,
-    "hypercube": topology.hypercube,
-    "chain": topology.chain,
-    "binary_tree": topology.binary_tree,
+TOPOLOGIES: dict[str, Callable[[int], "csr_array"]] = {
+    "complete": topology.build_complete_graph,
+    "ring": topology.build_ring,
+    "torus": topology.build_torus,
+    "star": topology.build_star,
+    "exponential": topology.build_exponential_graph,
+    "hypercube": topology.build_hypercube,
+    "chain": topology.build_chain,
+    "binary_tree": topology.build_binary_tree,
 }
 
 
@@ -98,7 +98,7 @@ class Linked(Graph):
 @lru_cache(maxsize=16)
 def _build_mixing_matrix(graph: Linked, turn: int, num_clients: int) -> "csr_array":
     """Build the sparse mixing matrix for round `turn` of the graph's cycle."""
-    return ours(graph).weighed(turn, num_clients)
+    return view_as_base(graph).weighed(turn, num_clients)
 
 
 @dataclass(frozen=True)
@@ -106,25 +106,25 @@ class Named(Linked):
     """A static graph with a named topology, such as a ring or a torus."""
 
     name: str
-    weights: Weighing = field(default="metropolis", kw_only=True)
+    weights: WeightScheme = field(default="metropolis", kw_only=True)
 
     def __post_init__(self) -> None:
         """Raise ValueError for an unknown topology or weight scheme."""
         _check_weight_scheme(self.weights)
-        if self.name not in SHAPES:
-            raise ValueError(f"the name must be one of {', '.join(SHAPES)}, got {self.name!r}")
+        if self.name not in TOPOLOGIES:
+            raise ValueError(f"the name must be one of {', '.join(TOPOLOGIES)}, got {self.name!r}")
 
     def __str__(self) -> str:
         return self.name
 
     def weighed(self, turn: int, num_clients: int) -> "csr_array":
-        return weigh(SHAPES[self.name](num_clients), self.weights)
+        return compute_mixing_weights(TOPOLOGIES[self.name](num_clients), self.weights)
 
     def grid(self, num_clients: int) -> tuple[int, ...] | None:
         if self.name == "torus":
-            return topology.sides(num_clients)
+            return topology.choose_torus_shape(num_clients)
         if self.name == "hypercube":
-            return (2,) * len(topology.powers(num_clients))
+            return (2,) * len(topology.list_powers_of_two(num_clients))
         return None if self.name in ("star", "chain", "binary_tree") else (num_clients,)
 
 
@@ -139,10 +139,10 @@ class OnePeerExponential(Linked):
         return "one_peer_exponential"
 
     def rounds(self, num_clients: int) -> int:
-        return max(1, len(topology.powers(num_clients)))
+        return max(1, len(topology.list_powers_of_two(num_clients)))
 
     def weighed(self, turn: int, num_clients: int) -> "csr_array":
-        return weigh(topology.circulant(num_clients, [2**turn]))
+        return compute_mixing_weights(topology.build_circulant(num_clients, [2**turn]))
 
     def grid(self, num_clients: int) -> tuple[int, ...]:
         return (num_clients,)
@@ -157,13 +157,13 @@ class ErdosRenyi(Linked):
         seed: Random seed. The same seed and number of clients give the same graph.
         directed: Whether the two directions of a pair are drawn independently.
         weights: Scheme of the mixing weights, "metropolis" or "uniform"; see
-            `fedlocal.slots.mixing.topology.weigh`.
+            `fedlocal.slots.mixing.topology.compute_mixing_weights`.
     """
 
     p: float = 0.5
     seed: int = 0
     directed: bool = field(default=False, kw_only=True)
-    weights: Weighing = field(default="metropolis", kw_only=True)
+    weights: WeightScheme = field(default="metropolis", kw_only=True)
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid probability or seed."""
@@ -177,8 +177,8 @@ class ErdosRenyi(Linked):
         return f"erdos_renyi:{self.p:g}:{self.seed}" + ":directed" * self.directed
 
     def weighed(self, turn: int, num_clients: int) -> "csr_array":
-        links = topology.random_links(num_clients, self.p, self.seed, self.directed)
-        return weigh(links, self.weights)
+        links = topology.draw_random_links(num_clients, self.p, self.seed, self.directed)
+        return compute_mixing_weights(links, self.weights)
 
 
 @dataclass(frozen=True)
@@ -206,8 +206,12 @@ class RandomPairs(Graph):
         return self.sparse_matrix(round_index, num_clients).toarray()
 
     def sparse_matrix(self, round_index: int, num_clients: int) -> "csr_array":
-        order = generator(self.seed, Purpose.NEIGHBOUR, 0, round_index).permutation(num_clients)
-        return weigh(topology.linked(num_clients, order[:-1:2], order[1::2], both_ways=True))
+        order = create_generator(self.seed, Purpose.NEIGHBOUR, 0, round_index).permutation(
+            num_clients
+        )
+        return compute_mixing_weights(
+            topology.build_links(num_clients, order[:-1:2], order[1::2], both_ways=True)
+        )
 
     def mean_square(self, num_clients: int) -> float:
         """Return the expected fraction of the squared disagreement that remains after a round."""
@@ -258,5 +262,5 @@ class Given(Graph):
 
 
 def _check_weight_scheme(weights: str) -> None:
-    if weights not in get_args(Weighing):
+    if weights not in get_args(WeightScheme):
         raise ValueError(f"weights of a graph must be metropolis or uniform, got {weights!r}")

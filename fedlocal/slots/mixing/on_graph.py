@@ -18,14 +18,14 @@ from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.graph import build_adjacency, describe
 from fedlocal.slots.mixing.graph_kinds import Graph
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import Tree
 
 if TYPE_CHECKING:
     from fedlocal.slots.mixing.topology import Links
 
 # Id of the random stream for messages; `RandomPairs` uses stream 0.
-MESSAGES = 1
+MESSAGE_STREAM = 1
 
 
 @dataclass(frozen=True)
@@ -102,5 +102,5 @@ def check_gossip_step(step: float) -> None:
 def draw_shared_uniforms(shape: tuple[int, ...], info: Round, like: Tensor) -> Tensor:
     """Return a round's uniform random numbers in [0, 1), which all nodes derive from the seed."""
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
-    rng = generator(info.seed, Purpose.NEIGHBOUR, MESSAGES, info.round_index)
+    rng = create_generator(info.seed, Purpose.NEIGHBOUR, MESSAGE_STREAM, info.round_index)
     return torch.from_numpy(rng.random(shape, dtype=dtype)).to(like)

@@ -17,7 +17,7 @@ from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import Tree, select, tree_map
 
 
-class OwnModel(NamedTuple):
+class PartialClientState(NamedTuple):
     """The state that a `PartialMean` client keeps between rounds; each field is [P].
 
     Attributes:
@@ -64,22 +64,24 @@ class PartialMean(WeightedMean, KeepsLocalModel):
         broken = {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER, Guarantee.FRESH_PUBLIC_COPY}
         return super().breaks | broken
 
-    def memory(self, x: Tensor) -> OwnModel:
-        return OwnModel(x, x, torch.zeros_like(x, dtype=torch.uint8))
+    def memory(self, x: Tensor) -> PartialClientState:
+        return PartialClientState(x, x, torch.zeros_like(x, dtype=torch.uint8))
 
-    def begin(self, memory: OwnModel, incoming: Tensor) -> tuple[Tensor, Tensor]:
+    def begin(self, memory: PartialClientState, incoming: Tensor) -> tuple[Tensor, Tensor]:
         merged = incoming + self.kept * (memory.own - incoming)
         renewed = (memory.sent > 0) | (incoming != memory.held)
         return torch.where(renewed, merged, memory.own), incoming
 
-    def remember(self, x: Tensor, held: Tensor, uplink: Compressor, noise: Tensor) -> OwnModel:
+    def remember(
+        self, x: Tensor, held: Tensor, uplink: Compressor, noise: Tensor
+    ) -> PartialClientState:
         """Return the memory after a round, instead of `end`; raise ValueError if masks differ."""
         if not isinstance(uplink, Masked) or uplink.mask != self.mask:
             raise ValueError(
                 f"uplink={uplink} does not send {self.mask}, which this method averages; give the"
                 " compressor to the method's function, as uplink="
             )
-        return OwnModel(x, held, self.mask.covers(noise, x.shape[0]).to(torch.uint8))
+        return PartialClientState(x, held, self.mask.covers(noise, x.shape[0]).to(torch.uint8))
 
     def consensus(self, state: Tree, anchor: Tensor) -> Tensor | None:
         return anchor[0] if self.evaluates_anchor else None
@@ -119,7 +121,7 @@ class PartialStep(OuterOptimiser):
         return select(covered, (move, next_state), (torch.zeros_like(move), state))
 
 
-def in_parts(strategy: Strategy, mixing: PartialMean) -> Strategy:
+def restrict_to_mask(strategy: Strategy, mixing: PartialMean) -> Strategy:
     """Restrict a strategy's links, server step and aggregation to each round's mask."""
     return replace(
         strategy,

@@ -15,15 +15,15 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Guarantee, Round, Updates
 from fedlocal.slots.mixing.screening import Screening
 from fedlocal.slots.reads_sums import ReadsClippedSum
-from fedlocal.vectors.lengths import length
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.lengths import l2_norm
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.running_sums import Rows, RunningSums
 from fedlocal.vectors.trees import Tree
 
 # Streams of random numbers: noise of changes, of counts, and of the first level of a tree.
-CHANGES = 0
-COUNTS = 1
-TREE = 2
+UPDATE_STREAM = 0
+COUNT_STREAM = 1
+FIRST_TREE_STREAM = 2
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ class PrivateMean(Screening, ReadsClippedSum):
 
     def draw(self, changes: Tensor, info: Round) -> Tensor:
         """Return the round's noise, with standard deviation 1, [P]."""
-        return standard_normal(changes, info.seed, CHANGES, info.round_index)
+        return draw_standard_normal(changes, info.seed, UPDATE_STREAM, info.round_index)
 
     def screen(self, state: Tree, updates: Updates, info: Round) -> tuple[Updates, Tree]:
         if self.restart is not None:
@@ -142,9 +142,9 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
         clip = float(state)
         released = self.released(changes, info, clip, self.change_noise)
         # With 1/2 subtracted from each report, a client changes the sum by 1/2 instead of 1.
-        centered_count = int((length(changes) <= clip).sum()) - len(changes) / 2
+        centered_count = int((l2_norm(changes) <= clip).sum()) - len(changes) / 2
         if self.noise:
-            rng = generator(info.seed, Purpose.PRIVACY, COUNTS, info.round_index)
+            rng = create_generator(info.seed, Purpose.PRIVACY, COUNT_STREAM, info.round_index)
             centered_count += self.count_noise * rng.standard_normal()
         unclipped_fraction = 0.5 + centered_count / self.expected
         return released, state * exp(-self.rate * (unclipped_fraction - self.quantile))
@@ -210,18 +210,20 @@ class TreeMean(PrivateMean, ReadsClippedSum):
         def sum_noise(tree_nodes: frozenset[tuple[int, int]]) -> Tensor:
             total = changes.new_zeros(changes.shape[1])
             for level, first in sorted(tree_nodes):
-                total += standard_normal(changes, info.seed, TREE + level, start + first)
+                total += draw_standard_normal(
+                    changes, info.seed, FIRST_TREE_STREAM + level, start + first
+                )
             return total
 
-        before = nodes(round_in_epoch)
-        after = nodes(round_in_epoch + 1)
+        before = find_covering_nodes(round_in_epoch)
+        after = find_covering_nodes(round_in_epoch + 1)
         return sum_noise(after - before) - sum_noise(before - after)
 
 
-def nodes(rounds: int) -> frozenset[tuple[int, int]]:
+def find_covering_nodes(rounds: int) -> frozenset[tuple[int, int]]:
     """Return the nodes (level, first round) of DP-FTRL's tree that cover the first `rounds`.
 
-    >>> sorted(nodes(6))
+    >>> sorted(find_covering_nodes(6))
     [(1, 4), (2, 0)]
     """
     levels = [level for level in range(rounds.bit_length()) if rounds >> level & 1]
@@ -236,7 +238,7 @@ def sum_clipped_rows(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
     >>> sum_clipped_rows(torch.tensor([[3.0, 4.0], [0.6, 0.8], [-1.0, 0.0]]), clip=2)
     tensor([0.8000, 2.4000])
     """
-    norms = length(rows)
+    norms = l2_norm(rows)
     if isinstance(rows, RunningSums):
         return rows.weighted(torch.full_like(norms, factor))
     finite = norms.isfinite()
@@ -254,8 +256,8 @@ def clip_rows(rows: Tensor, norms: Tensor, clip: float) -> Tensor:
     return (scales.unsqueeze(1) * rows).masked_fill_(~norms.isfinite().unsqueeze(1), 0)
 
 
-def standard_normal(like: Tensor, seed: int, stream: int, round_index: int) -> Tensor:
+def draw_standard_normal(like: Tensor, seed: int, stream: int, round_index: int) -> Tensor:
     """Draw standard normal noise [P] for rows `like` [S, P], identically on every machine."""
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
-    rng = generator(seed, Purpose.PRIVACY, stream, round_index)
+    rng = create_generator(seed, Purpose.PRIVACY, stream, round_index)
     return torch.from_numpy(rng.standard_normal(like.shape[1], dtype=dtype)).to(like)

@@ -1,6 +1,6 @@
 """Graph topologies as sparse SciPy arrays [n, n], True where the row's node sends to the column's.
 
-`weigh` turns links into a mixing matrix [n, n], in which a row holds the weights with which its
+`compute_mixing_weights` turns links into a mixing matrix [n, n], in which a row holds the weights with which its
 node averages its own and the received models. Both arrays store only the links, not all pairs.
 """
 
@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import read_npy, read_numbers
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     Links = NDArray[np.bool_] | csr_array
 
 Matrix = NDArray[np.float64]
-Weighing = Literal["metropolis", "uniform"]
+WeightScheme = Literal["metropolis", "uniform"]
 
 # A random graph that is not connected is drawn again, at most this many times.
-DRAWS = 1000
+MAX_DRAWS = 1000
 
 
-def linked(
+def build_links(
     nodes: int, senders: IntArray, receivers: IntArray, both_ways: bool = False
 ) -> "csr_array":
     """Return the sparse adjacency matrix that links senders[i] to receivers[i], without loops."""
@@ -39,30 +39,30 @@ def linked(
     return links + links.T if both_ways else links
 
 
-def circulant(nodes: int, hops: list[int]) -> "csr_array":
+def build_circulant(nodes: int, hops: list[int]) -> "csr_array":
     """Link every node to those at these distances further around a circle.
 
-    >>> circulant(3, [1]).toarray().astype(int).tolist()
+    >>> build_circulant(3, [1]).toarray().astype(int).tolist()
     [[0, 1, 0], [0, 0, 1], [1, 0, 0]]
     """
     senders = np.repeat(np.arange(nodes), len(hops))
     offsets = np.tile(np.array(hops, dtype=np.int64), nodes)
-    return linked(nodes, senders, (senders + offsets) % nodes)
+    return build_links(nodes, senders, (senders + offsets) % nodes)
 
 
-def complete(nodes: int) -> "csr_array":
+def build_complete_graph(nodes: int) -> "csr_array":
     """Link all nodes to each other."""
     from scipy.sparse import csr_array
 
     return csr_array(~np.eye(nodes, dtype=bool))
 
 
-def ring(nodes: int) -> "csr_array":
+def build_ring(nodes: int) -> "csr_array":
     """Link every node to both neighbors on a circle."""
-    return circulant(nodes, [1, -1])
+    return build_circulant(nodes, [1, -1])
 
 
-def sides(nodes: int) -> tuple[int, int]:
+def choose_torus_shape(nodes: int) -> tuple[int, int]:
     """Return the height and the width of the grid of a torus, as square as possible."""
     height = next(h for h in range(isqrt(nodes), 0, -1) if nodes % h == 0)
     if height == 1 and nodes > 3:
@@ -73,75 +73,75 @@ def sides(nodes: int) -> tuple[int, int]:
     return height, nodes // height
 
 
-def torus(nodes: int) -> "csr_array":
+def build_torus(nodes: int) -> "csr_array":
     """Link the nodes of a grid, as square as possible, whose rows and columns are rings."""
-    height, width = sides(nodes)
+    height, width = choose_torus_shape(nodes)
     node_ids = np.arange(nodes)
     row, column = np.divmod(node_ids, width)
     right = row * width + (column + 1) % width
     below = (row + 1) % height * width + column
-    return linked(nodes, np.tile(node_ids, 2), np.concatenate([right, below]), both_ways=True)
+    return build_links(nodes, np.tile(node_ids, 2), np.concatenate([right, below]), both_ways=True)
 
 
-def star(nodes: int) -> "csr_array":
+def build_star(nodes: int) -> "csr_array":
     """Link node 0 to all other nodes."""
     others = np.arange(1, nodes)
-    return linked(nodes, np.zeros_like(others), others, both_ways=True)
+    return build_links(nodes, np.zeros_like(others), others, both_ways=True)
 
 
-def chain(nodes: int) -> "csr_array":
+def build_chain(nodes: int) -> "csr_array":
     """Link every node to the next: a ring without its last link."""
     others = np.arange(1, nodes)
-    return linked(nodes, others - 1, others, both_ways=True)
+    return build_links(nodes, others - 1, others, both_ways=True)
 
 
-def binary_tree(nodes: int) -> "csr_array":
+def build_binary_tree(nodes: int) -> "csr_array":
     """Link node i to the nodes 2 i + 1 and 2 i + 2."""
     others = np.arange(1, nodes)
-    return linked(nodes, (others - 1) // 2, others, both_ways=True)
+    return build_links(nodes, (others - 1) // 2, others, both_ways=True)
 
 
-def powers(nodes: int) -> list[int]:
+def list_powers_of_two(nodes: int) -> list[int]:
     """Return the powers of two below the number of nodes.
 
-    >>> powers(9)
+    >>> list_powers_of_two(9)
     [1, 2, 4, 8]
     """
     return [2**k for k in range((nodes - 1).bit_length())]
 
 
-def exponential(nodes: int) -> "csr_array":
+def build_exponential_graph(nodes: int) -> "csr_array":
     """Link every node to those 1, 2, 4, ... places further, in this direction only."""
-    return circulant(nodes, powers(nodes))
+    return build_circulant(nodes, list_powers_of_two(nodes))
 
 
-def hypercube(nodes: int) -> "csr_array":
+def build_hypercube(nodes: int) -> "csr_array":
     """Link nodes whose numbers differ in one binary digit."""
     if nodes & (nodes - 1):
         raise ValueError(
             f"a hypercube needs a power of two of nodes, got {nodes}; use another number of"
             " clients, or graph=exponential"
         )
-    bits = np.array(powers(nodes), dtype=np.int64)
+    bits = np.array(list_powers_of_two(nodes), dtype=np.int64)
     senders = np.repeat(np.arange(nodes), len(bits))
-    return linked(nodes, senders, senders ^ np.tile(bits, nodes))
+    return build_links(nodes, senders, senders ^ np.tile(bits, nodes))
 
 
-def random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_array":
+def draw_random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_array":
     """Link each pair with probability p, independently; drawn again until connected."""
     # This stream is otherwise unused: client sampling draws from keys, not from a generator.
-    rng = generator(seed, Purpose.SAMPLING)
-    for _ in range(DRAWS):
+    rng = create_generator(seed, Purpose.SAMPLING)
+    for _ in range(MAX_DRAWS):
         # Draw row by row, which needs less memory than the full matrix.
         rows = [np.flatnonzero(rng.random(nodes) < p) for _ in range(nodes)]
         if not directed:
             rows = [row[row > node] for node, row in enumerate(rows)]
         senders = np.repeat(np.arange(nodes), [len(row) for row in rows])
-        links = linked(nodes, senders, np.concatenate(rows), both_ways=not directed)
+        links = build_links(nodes, senders, np.concatenate(rows), both_ways=not directed)
         if find_unreachable_pair(links) is None:
             return links
     raise ValueError(
-        f"none of {DRAWS} random graphs with p={p} on {nodes} nodes was connected; a p above"
+        f"none of {MAX_DRAWS} random graphs with p={p} on {nodes} nodes was connected; a p above"
         f" log(n) / n = {np.log(nodes) / nodes:.2g} usually is"
     )
 
@@ -160,7 +160,9 @@ def find_unreachable_pair(links: "csr_array") -> tuple[int, int] | None:
     return None
 
 
-def weigh(links: "csr_array", weighing: Weighing = "metropolis") -> "csr_array":
+def compute_mixing_weights(
+    links: "csr_array", weighing: WeightScheme = "metropolis"
+) -> "csr_array":
     """Return the mixing matrix [n, n] of the adjacency matrix `links`.
 
     Metropolis-Hastings: 1 / (1 + the larger degree of the two nodes). Uniform: 1 / (1 + the largest
@@ -168,7 +170,7 @@ def weigh(links: "csr_array", weighing: Weighing = "metropolis") -> "csr_array":
     splits its weight evenly, so columns sum to 1 but rows may not. The remainder of a column is the
     sender's weight for itself.
 
-    >>> weigh(ring(4)).toarray().round(2).tolist()[0]
+    >>> compute_mixing_weights(build_ring(4)).toarray().round(2).tolist()[0]
     [0.33, 0.33, 0.0, 0.33]
     """
     from scipy.sparse import csr_array
@@ -192,7 +194,7 @@ def read_networkx_links(graph: Any) -> "csr_array":
     index = {node: i for i, node in enumerate(graph.nodes)}
     pairs = np.array([(index[one], index[other]) for one, other in graph.edges()], dtype=np.int64)
     senders, receivers = pairs.reshape(-1, 2).T
-    return linked(len(index), senders, receivers, both_ways=not graph.is_directed())
+    return build_links(len(index), senders, receivers, both_ways=not graph.is_directed())
 
 
 def read_matrix(path: Path) -> Matrix:

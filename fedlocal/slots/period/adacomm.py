@@ -12,7 +12,7 @@ from fedlocal.slots.period.schedules import check_period
 from fedlocal.utils.checks import check_number
 
 
-class Block(NamedTuple):
+class AdaCommState(NamedTuple):
     """State of `AdaComm`; before the first loss only the period is set.
 
     Attributes:
@@ -79,15 +79,15 @@ class AdaComm(Period):
     def column(self) -> str:
         return self.loss
 
-    def init(self) -> Block:
-        return Block(self.initial_period)
+    def init(self) -> AdaCommState:
+        return AdaCommState(self.initial_period)
 
     def steps(
-        self, state: Block, round_index: int, epoch: NDArray[np.float64]
+        self, state: AdaCommState, round_index: int, epoch: NDArray[np.float64]
     ) -> NDArray[np.int64]:
         return np.full(len(epoch), state.period)
 
-    def observe(self, state: Block, metrics: dict[str, float | None]) -> Block:
+    def observe(self, state: AdaCommState, metrics: dict[str, float | None]) -> AdaCommState:
         loss = metrics[self.loss]
         lr = metrics["lr"]
         now = metrics["round" if self.unit == "rounds" else "sim_seconds"]
@@ -101,16 +101,18 @@ class AdaComm(Period):
             period=self._compute_next_period(state, loss, lr), start=now, lr_at_choice=lr
         )
 
-    def _start_first_block(self, state: Block, now: float, loss: float, lr: float) -> Block:
+    def _start_first_block(
+        self, state: AdaCommState, now: float, loss: float, lr: float
+    ) -> AdaCommState:
         """Start the first block, and record the reference loss and learning rate."""
         if not loss > 0:
             raise ValueError(
                 f"AdaComm divides losses by the first, which must be positive, got {loss};"
                 " use a positive loss, or another period"
             )
-        return Block(state.period, now, loss, lr, lr)
+        return AdaCommState(state.period, now, loss, lr, lr)
 
-    def _compute_next_period(self, state: Block, loss: float, lr: float) -> int:
+    def _compute_next_period(self, state: AdaCommState, loss: float, lr: float) -> int:
         """Compute the period of the next block."""
         ratio = (state.lr / lr) ** self.exponent * max(loss, 0.0) / state.loss
         period = ceil(sqrt(ratio) * self.initial_period)

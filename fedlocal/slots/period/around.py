@@ -1,6 +1,6 @@
 """Wrappers of a period whose steps or end depend on the simulated clock.
 
-A period does not see the clock. The round finds these wrappers with `layer_of`, and applies their
+A period does not see the clock. The round finds these wrappers with `find_period`, and applies their
 rules.
 """
 
@@ -32,7 +32,7 @@ class PeriodWrapper(Period):
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid number of steps, or a wrapper that is applied twice."""
         object.__setattr__(self, "period", period_of(self.period))
-        if (nested := layer_of(self.within, type(self))) is not None:
+        if (nested := find_period(self.within, type(self))) is not None:
             raise ValueError(
                 f"period={nested} would be nested in a second {type(self).__name__}; if the method"
                 " already has one, leave period= out"
@@ -175,13 +175,13 @@ class Quorum(PeriodWrapper, EndsAtQuorum):
         return float(np.sort(finishes)[:needed][-1] + self.grace)
 
 
-def layers(period: Period) -> Iterator[Period]:
+def walk_periods(period: Period) -> Iterator[Period]:
     """Yield a period and the periods that it wraps, the outermost first."""
     yield period
     if isinstance(period, PeriodWrapper):
-        yield from layers(period.within)
+        yield from walk_periods(period.within)
 
 
-def layer_of(period: Period, kind: type[Kind]) -> Kind | None:
+def find_period(period: Period, kind: type[Kind]) -> Kind | None:
     """Return the outermost instance of `kind` among a period and those that it wraps, or None."""
-    return next((each for each in layers(period) if isinstance(each, kind)), None)
+    return next((each for each in walk_periods(period) if isinstance(each, kind)), None)

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from fedlocal.slots.period.base import Period
 from fedlocal.utils.checks import check_number, check_seed
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import Tree
 
 
@@ -36,5 +36,5 @@ class GeometricPeriod(Period):
         check_seed(self.seed)
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
-        coin = generator(self.seed, Purpose.COIN, 0, round_index)
+        coin = create_generator(self.seed, Purpose.COIN, 0, round_index)
         return np.full(len(epoch), coin.geometric(1 / self.mean))

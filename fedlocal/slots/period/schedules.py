@@ -65,12 +65,12 @@ class Epochs(Period, DrawsEpochs):
     def __init_subclass__(cls, **options: Any) -> None:
         """Let a subclass that overrides `steps` and reads `max_epochs` keep that name."""
         super().__init_subclass__(**options)
-        _LATER.adapt_subclass(cls)
+        _LATER_FIELDS.adapt_subclass(cls)
 
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
         check_number("epochs", self.epochs, "; for example epochs=1", above=0)
-        if _LATER.read(self, "max_epochs") is not None:
+        if _LATER_FIELDS.read(self, "max_epochs") is not None:
             advice = "; clients draw a whole number from epochs to max_epochs"
             check_integer("epochs", self.epochs, 1, advice)
             check_integer("max_epochs", self.max_epochs, int(self.epochs), advice)
@@ -82,7 +82,7 @@ class Epochs(Period, DrawsEpochs):
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
         # The small allowance keeps 1.1 * 50 = 55.00000000000001 from becoming 56.
-        max_epochs = _LATER.read(self, "max_epochs") or self.epochs
+        max_epochs = _LATER_FIELDS.read(self, "max_epochs") or self.epochs
         return np.maximum(1, np.ceil(max_epochs * epoch - 1e-9)).astype(np.int64)
 
     def drawn_shares(self, seed: int, round_index: int, clients: IntArray) -> FloatArray:
@@ -94,7 +94,7 @@ class Epochs(Period, DrawsEpochs):
         return (self.epochs + extra) / self.max_epochs
 
 
-_LATER = LaterFields(Epochs, ("steps",))
+_LATER_FIELDS = LaterFields(Epochs, ("steps",))
 
 
 @dataclass(frozen=True)

@@ -8,14 +8,19 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal._compat.member_clashes import defines, is_override, meant, ours
+from fedlocal._compat.member_clashes import (
+    has_direct_override,
+    is_override,
+    resolve_member,
+    view_as_base,
+)
 from fedlocal.slots.component import Component
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose, derive_client_keys, map_to_unit_interval
 from fedlocal.vectors.trees import Tree
 
-NOBODY = np.zeros(0, dtype=np.int64)
+NO_CLIENTS = np.zeros(0, dtype=np.int64)
 NO_NUMBERS = np.zeros(0)
 
 
@@ -41,7 +46,7 @@ class Candidates(NamedTuple):
     round_index: int
     counts: FloatArray
     weigh: Callable[[IntArray], FloatArray]
-    asked: IntArray = NOBODY
+    asked: IntArray = NO_CLIENTS
     losses: FloatArray = NO_NUMBERS
 
     @property
@@ -68,7 +73,7 @@ class Attendance(NamedTuple):
     clients: NDArray[np.int64]
     losses: NDArray[np.float64]
     seconds: NDArray[np.float64]
-    examples: NDArray[np.int64] = NOBODY
+    examples: NDArray[np.int64] = NO_CLIENTS
     norms: NDArray[np.float64] = NO_NUMBERS
 
 
@@ -84,7 +89,7 @@ class Sampling(Component):
     @property
     def requires(self) -> frozenset[Guarantee]:
         """`HONEST_REPORTS` if the rule observes rounds; override if it reads no losses or times."""
-        observes = meant(type(self), "observe") is not Sampling.observe
+        observes = resolve_member(type(self), "observe") is not Sampling.observe
         return frozenset({Guarantee.HONEST_REPORTS}) if observes else frozenset()
 
     @property
@@ -95,7 +100,7 @@ class Sampling(Component):
     def __init_subclass__(cls) -> None:
         """Make a subclass's own `cohort` take precedence over an inherited `choose`."""
         super().__init_subclass__()
-        selects = "cohort" in vars(cls) or defines(cls, "select", Sampling.select)
+        selects = "cohort" in vars(cls) or has_direct_override(cls, "select", Sampling.select)
         if selects and "choose" not in vars(cls) and is_override(cls.choose, Sampling.choose):
             cls.choose = Sampling.choose
 
@@ -131,7 +136,7 @@ class Sampling(Component):
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
         """Return the sorted ids of the selected available clients; by default based on `select`."""
         _, num_clients, participation, seed, round_index, *_ = candidates
-        cohort = ours(self).select(state, num_clients, participation, seed, round_index)
+        cohort = view_as_base(self).select(state, num_clients, participation, seed, round_index)
         everyone = len(candidates.clients) == num_clients
         return cohort if everyone else cohort[np.isin(cohort, candidates.clients)]
 
@@ -165,7 +170,7 @@ class Choice(Sampling):
             seed,
             round_index,
             ones,
-            _equal_weights,
+            _build_equal_weights,
             everyone,
             ones,
         )
@@ -194,7 +199,7 @@ class UniformSampling(Sampling):
         return _sample_uniformly(clients, wanted, seed, round_index)
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
-        overrides_choose = meant(type(self), "choose") is not UniformSampling.choose
+        overrides_choose = resolve_member(type(self), "choose") is not UniformSampling.choose
         if type(self).cohort is not UniformSampling.cohort and not overrides_choose:
             # This subclass's `choose` is a helper of its `cohort`, not an override of the hook.
             return super().choose(state, candidates)
@@ -212,7 +217,7 @@ def _sample_uniformly(clients: IntArray, count: int, seed: int, round_index: int
     return np.sort(clients[np.argpartition(keys, count)[:count]])
 
 
-def _equal_weights(clients: IntArray) -> FloatArray:
+def _build_equal_weights(clients: IntArray) -> FloatArray:
     return np.full(len(clients), 1 / len(clients))
 
 

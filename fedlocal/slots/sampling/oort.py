@@ -16,21 +16,21 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
 
 # Quantile at which utilities are clipped.
-CLIP = 0.98
+CLIP_QUANTILE = 0.98
 # Number of rounds in each of the two windows whose utilities are compared.
-WINDOW = 20
+PACER_WINDOW = 20
 # Increase of `percentile` if the utility changes by at most 10% between these windows.
-SLOWER = 5.0
+PACER_STEP = 5.0
 
 
-class Known(NamedTuple):
+class OortState(NamedTuple):
     """State of `Oort`: the client statistics from earlier rounds.
 
     Attributes:
         utility: Each client's utility in its last round, [K]; NaN if it has not taken part.
         seconds: Duration of that round, [K].
         last: Number of that round, counted from 1, [K].
-        means: Mean utility of the cohorts of the last rounds, [2 `WINDOW`].
+        means: Mean utility of the cohorts of the last rounds, [2 `PACER_WINDOW`].
         percentile: Percentile of all durations that is the preferred duration.
     """
 
@@ -77,12 +77,14 @@ class Oort(Choice):
         check_number("sampling.penalty", self.penalty, least=0)
         check_number("sampling.percentile", self.percentile, least=0)
 
-    def init(self, num_clients: int) -> Known:
+    def init(self, num_clients: int) -> OortState:
         unknown = np.full(num_clients, np.nan)
         never = np.zeros(num_clients, dtype=np.int64)
-        return Known(unknown, unknown, never, np.zeros(2 * WINDOW), float(self.percentile))
+        return OortState(
+            unknown, unknown, never, np.zeros(2 * PACER_WINDOW), float(self.percentile)
+        )
 
-    def choose(self, state: Known, candidates: Candidates) -> IntArray:
+    def choose(self, state: OortState, candidates: Candidates) -> IntArray:
         clients = candidates.clients
         wanted = candidates.wanted
         is_new = np.isnan(state.utility[clients])
@@ -100,12 +102,12 @@ class Oort(Choice):
             cohort = np.union1d(cohort, smallest(keys, known[eligible], num_exploited))
         return cohort
 
-    def scores(self, state: Known, clients: IntArray, number: int) -> FloatArray:
+    def scores(self, state: OortState, clients: IntArray, number: int) -> FloatArray:
         """Return the scores [S] of clients that have taken part; `number` counts rounds from 1."""
         utility = state.utility[clients]
         seconds = state.seconds[clients]
         lowest = utility.min()
-        cap = np.quantile(utility, CLIP)
+        cap = np.quantile(utility, CLIP_QUANTILE)
         scaled = (np.minimum(utility, cap) - lowest) / max(cap - lowest, 1e-12)
         scores = scaled + np.sqrt(0.1 * np.log(number) / state.last[clients])
         if state.percentile >= 100:
@@ -113,7 +115,7 @@ class Oort(Choice):
         preferred = float(np.percentile(seconds, state.percentile))
         return scores * compute_speed_factor(seconds, preferred, self.penalty)
 
-    def observe(self, state: Known, attendance: Attendance) -> Known:
+    def observe(self, state: OortState, attendance: Attendance) -> OortState:
         clients = attendance.clients
         number = attendance.round_index + 1
         if len(clients) == 0:
@@ -125,14 +127,14 @@ class Oort(Choice):
         seconds[clients] = attendance.seconds
         last[clients] = number
         means = np.append(state.means[1:], utility[clients].mean())
-        previous = means[:WINDOW].sum()
-        recent = means[WINDOW:].sum()
+        previous = means[:PACER_WINDOW].sum()
+        recent = means[PACER_WINDOW:].sum()
         stalls = (
-            number >= 2 * WINDOW
-            and number % WINDOW == 0
+            number >= 2 * PACER_WINDOW
+            and number % PACER_WINDOW == 0
             and abs(recent - previous) <= previous / 10
         )
-        return Known(utility, seconds, last, means, state.percentile + SLOWER * stalls)
+        return OortState(utility, seconds, last, means, state.percentile + PACER_STEP * stalls)
 
 
 def compute_statistical_utility(examples: IntArray, losses: FloatArray) -> FloatArray:

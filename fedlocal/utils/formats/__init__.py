@@ -17,11 +17,11 @@ from fedlocal.utils.reading import FileRefused
 FORMAT = 7
 # Key of the loader version, for files that releases of fedlocal read differently; docs/upgrading.md
 # lists the differences.
-READING = "dataset.reading"
+LOADER_VERSION_KEY = "dataset.reading"
 # Maps the version that added a setting, then the `_target_` that takes it, to the value that gives
 # the legacy behavior. Runs that an earlier version began keep that value. The name of a config
 # group stands for all custom components in that group.
-FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
+LEGACY_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
     (0, 3): {
         f"fedlocal.data.{name}": {"reading": 1}
         for name in ("imagefolder", "npz", "text", "text_csv")
@@ -74,13 +74,13 @@ LATER_DEFAULTS: Mapping[str, Any] = {
     "batch_order": "round",
 }
 # Prefixes of `_target_` values that are not user-defined components.
-KNOWN = ("fedlocal.", "strategies.", "partitions.", "torch.")
+LIBRARY_TARGET_PREFIXES = ("fedlocal.", "strategies.", "partitions.", "torch.")
 # Key of `partition` that keeps the clients' test examples of a run that began before 0.8.
-FORMER_CLIENT_TESTS = "_former_client_tests_"
+LEGACY_CLIENT_TESTS_KEY = "_former_client_tests_"
 # Names of all settings that select legacy behavior.
-BROUGHT = frozenset(
-    name for parts in FORMER_SETTINGS.values() for settings in parts.values() for name in settings
-) | {FORMER_CLIENT_TESTS}
+LEGACY_SETTING_NAMES = frozenset(
+    name for parts in LEGACY_SETTINGS.values() for settings in parts.values() for name in settings
+) | {LEGACY_CLIENT_TESTS_KEY}
 
 
 def check_format(path: Path, number: int) -> None:
@@ -109,47 +109,47 @@ def parse_release(version: str) -> tuple[int, ...]:
     return tuple(map(int, version.split(".")[:2]))
 
 
-def writing_version(stated: str, number: int) -> str:
+def infer_writer_version(stated: str, number: int) -> str:
     """Return the version of fedlocal that wrote a file, given its stated version and its format.
 
     Releases up to 0.4 stated the version of the installed metadata, which may be that of later
     code. Release 0.n wrote format n, and releases from 0.5 on write format 5 or later.
 
-    >>> writing_version("0.5.0.dev0", 3), writing_version("0.2.0", 2)
+    >>> infer_writer_version("0.5.0.dev0", 3), infer_writer_version("0.2.0", 2)
     ('0.3.0', '0.2.0')
     """
     return f"0.{number}.0" if number < 5 and parse_release(stated) >= (0, 5) else stated
 
 
-def with_present_targets(config: Any) -> Any:
+def update_target_paths(config: Any) -> Any:
     """Return a stored configuration with each legacy `_target_` replaced by its current path.
 
-    >>> with_present_targets({"law": {"_target_": "fedlocal.clock.Pareto", "shape": 2}})
+    >>> update_target_paths({"law": {"_target_": "fedlocal.clock.Pareto", "shape": 2}})
     {'law': {'_target_': 'fedlocal.rounds.clock.Pareto', 'shape': 2}}
     """
     if isinstance(config, list):
-        return [with_present_targets(each) for each in config]
+        return [update_target_paths(each) for each in config]
     if not isinstance(config, dict):
         return config
     target = config.get("_target_")
     renamed = {"_target_": present_name(target) or target} if isinstance(target, str) else {}
-    return {key: with_present_targets(each) for key, each in config.items()} | renamed
+    return {key: update_target_paths(each) for key, each in config.items()} | renamed
 
 
-def with_former_settings(config: Any, version: str) -> Any:
+def apply_legacy_settings(config: Any, version: str) -> Any:
     """Return a stored configuration with the settings that reproduce the behavior of `version`.
 
-    >>> with_former_settings({"dataset": {"_target_": "fedlocal.data.npz"}}, "0.2.0")
+    >>> apply_legacy_settings({"dataset": {"_target_": "fedlocal.data.npz"}}, "0.2.0")
     {'dataset': {'_target_': 'fedlocal.data.npz', 'reading': 1}}
     """
     run_release = parse_release(version)
-    later = [settings for release, settings in FORMER_SETTINGS.items() if run_release < release]
-    if has_former_client_tests(config, version):
-        config = config | {"partition": config["partition"] | {FORMER_CLIENT_TESTS: True}}
+    later = [settings for release, settings in LEGACY_SETTINGS.items() if run_release < release]
+    if has_legacy_client_tests(config, version):
+        config = config | {"partition": config["partition"] | {LEGACY_CLIENT_TESTS_KEY: True}}
     return _add_legacy_settings(config, later) if later else config
 
 
-def has_former_client_tests(config: Any, version: str) -> bool:
+def has_legacy_client_tests(config: Any, version: str) -> bool:
     """Return whether a run of `version` may have used other client test sets than it would now.
 
     Before 0.8, only `partition=natural` used the test examples of named clients, and `ri_sgd` added
@@ -165,21 +165,21 @@ def has_former_client_tests(config: Any, version: str) -> bool:
         return str(settings.get("strategy._target_")).endswith(".ri_sgd")
     return any(
         str(value).endswith((".natural", "NaturalIdPartitioner"))
-        or (key.endswith("_target_") and not str(value).startswith(KNOWN))
+        or (key.endswith("_target_") and not str(value).startswith(LIBRARY_TARGET_PREFIXES))
         for key, value in flatten(config["partition"]).items()
     )
 
 
-def find_lacking_settings(config: Any) -> dict[str, Any]:
-    """Return the `FORMER_SETTINGS` that a stored configuration lacks, by their dotted keys.
+def find_missing_legacy_settings(config: Any) -> dict[str, Any]:
+    """Return the `LEGACY_SETTINGS` that a stored configuration lacks, by their dotted keys.
 
     Each value reproduces the behavior from before the setting was first added.
 
-    >>> find_lacking_settings({"dataset": {"_target_": "fedlocal.data.leaf"}})
+    >>> find_missing_legacy_settings({"dataset": {"_target_": "fedlocal.data.leaf"}})
     {'dataset.reading': 1}
     """
     stored = flatten(config)
-    completed = flatten(_add_legacy_settings(config, [*FORMER_SETTINGS.values()]))
+    completed = flatten(_add_legacy_settings(config, [*LEGACY_SETTINGS.values()]))
     return {key: value for key, value in completed.items() if key not in stored}
 
 
@@ -190,7 +190,7 @@ def _add_legacy_settings(
 
     Args:
         config: A stored configuration, or a node of it.
-        later: The `FORMER_SETTINGS` of the versions after the run's version, oldest first.
+        later: The `LEGACY_SETTINGS` of the versions after the run's version, oldest first.
         group: The node's key in its parent, under which custom components are looked up.
     """
     if isinstance(config, list):
@@ -199,7 +199,7 @@ def _add_legacy_settings(
         return config
     target = str(config.get("_target_"))
     name = present_name(target) or target
-    component = name if name.startswith(KNOWN) else group
+    component = name if name.startswith(LIBRARY_TARGET_PREFIXES) else group
     # The first change after the run began tells what was done then.
     legacy = {
         key: value for each in reversed(later) for key, value in each.get(component, {}).items()
@@ -210,12 +210,12 @@ def _add_legacy_settings(
     return {key: _add_legacy_settings(each, later, key) for key, each in config.items()} | legacy
 
 
-def with_lost_metrics(row: dict[str, Any]) -> dict[str, Any]:
+def mask_diverged_metrics(row: dict[str, Any]) -> dict[str, Any]:
     """Return a row of metrics whose accuracy is NaN if the model had diverged.
 
     Formats 1 and 2 gave a model whose parameters are not finite the accuracy of the first class.
 
-    >>> with_lost_metrics({"test_loss": nan, "test_accuracy": 0.9})
+    >>> mask_diverged_metrics({"test_loss": nan, "test_accuracy": 0.9})
     {'test_loss': nan, 'test_accuracy': nan}
     """
     diverged = [name for name in ("test_", "validation_") if isnan(row.get(f"{name}loss") or 0)]

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from fedlocal.cli.check import cases, comparison, report, speed
-from fedlocal.cli.check.cases import Case, list_all_cases, quick_cases
+from fedlocal.cli.check.cases import Case, list_all_cases, list_quick_cases
 from fedlocal.cli.check.command import main
-from fedlocal.cli.check.comparison import compare
+from fedlocal.cli.check.comparison import compare_with_cpu
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
 from fedlocal.cli.check.peak_memory import track_peak_memory
 from fedlocal.runtime.tracing import backends
@@ -49,7 +49,7 @@ def test_a_case_has_the_numbers_of_the_cpu(here, name, float64):
     if "causal_lm" in name:
         write_language_model(here)
     with fake_cuda.present(float64=float64, reordered=True, atomic=True):
-        outcome = compare(CASES[name], torch.device("gpu:0"))
+        outcome = compare_with_cpu(CASES[name], torch.device("gpu:0"))
     assert outcome.status == "passed", outcome.detail
     assert "capturing" not in outcome.detail and "graph capture" not in outcome.detail
     assert name not in SAMPLE or "captured as a CUDA graph" in outcome.detail
@@ -58,14 +58,14 @@ def test_a_case_has_the_numbers_of_the_cpu(here, name, float64):
 @pytest.mark.parametrize("name", ["precision=bf16", "precision=tf32"])
 def test_mixed_precision_is_compared_with_float32(here, monkeypatch, name):
     write_inputs(here)
-    cpu, run = torch.device("cpu"), comparison._run_here
-    outcome = compare(CASES[name], cpu)
+    cpu, run = torch.device("cpu"), comparison._run_in_process
+    outcome = compare_with_cpu(CASES[name], cpu)
     assert outcome.status == "passed" and (outcome.difference > 0.001 or "tf32" in name)
     # The tolerance still shows steps that are a tenth too short.
     monkeypatch.setattr(
-        comparison, "_run_here", lambda line: run(line + " lr=0.45" * (name in line))
+        comparison, "_run_in_process", lambda line: run(line + " lr=0.45" * (name in line))
     )
-    assert compare(CASES[name], cpu).status == "failed"
+    assert compare_with_cpu(CASES[name], cpu).status == "failed"
 
 
 def refuse_to_compile(graph, inputs):
@@ -96,17 +96,19 @@ def test_a_step_that_runs_uncompiled_does_not_pass(check, gpu, monkeypatch, comp
 
 def test_flowers_nodes_must_train_on_the_device(here, gpu, engine_in_process, monkeypatch):
     write_inputs(here)
-    outcome = compare(FLOWER, torch.device("gpu:0"))
+    outcome = compare_with_cpu(FLOWER, torch.device("gpu:0"))
     assert outcome.status == "passed" and engine_in_process[0].gpus == 0.5, outcome.detail
     monkeypatch.setattr("fedlocal.flower.client.handlers.describe_device", lambda device: "cpu")
-    assert compare(FLOWER, torch.device("gpu:0")).detail.endswith("the nodes trained on cpu, cpu")
+    assert compare_with_cpu(FLOWER, torch.device("gpu:0")).detail.endswith(
+        "the nodes trained on cpu, cpu"
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", [COMPILED, FLOWER], ids=["compiled", "flower"])
 def test_the_real_compiler_and_engine_on_the_cpu(here, case):
     write_inputs(here)
-    outcome = compare(case, torch.device("cpu"))
+    outcome = compare_with_cpu(case, torch.device("cpu"))
     assert outcome.status == "passed", outcome.detail
 
 
@@ -120,8 +122,8 @@ def test_every_method_and_group_is_among_the_cases():
     assert {f"strategy={name}" for name in NAMES} <= CASES.keys()
     on_host = {"dataset", "partition", "tracking", "experiment", "runtime", "__pycache__"}
     assert {path.name for path in CONF.iterdir() if path.is_dir()} - on_host == {*cases.GROUPS}
-    assert {*cases._NEEDS, *report.REPEATED} <= CASES.keys()
-    assert {*quick_cases()} <= {*CASES.values()} and len(quick_cases()) == 10
+    assert {*cases._REQUIRED_OVERRIDES, *report.REPRODUCIBILITY_CASES} <= CASES.keys()
+    assert {*list_quick_cases()} <= {*CASES.values()} and len(list_quick_cases()) == 10
 
 
 @pytest.fixture
@@ -134,10 +136,10 @@ def check(monkeypatch, capsys, here):
     monkeypatch.setattr(socket.socket, "connect", refuse)
     monkeypatch.setattr(backends, "can_compile", lambda: False)
     for name in ("ON_GPU", "ON_CPU"):
-        monkeypatch.setattr(report, name, speed.Size(2, 1, 3))
+        monkeypatch.setattr(report, name, speed.BenchmarkSize(2, 1, 3))
 
     def run(device, *chosen):
-        monkeypatch.setattr(report, "quick_cases", lambda: chosen)
+        monkeypatch.setattr(report, "list_quick_cases", lambda: chosen)
         with pytest.raises(SystemExit) as stop:
             main(["--device", device, "--quick"])
         assert Path.cwd() == here and not [*here.iterdir()]
@@ -177,7 +179,7 @@ def test_runs_with_other_bits_are_reported(check, gpu, monkeypatch):
 def test_tf32_is_off_in_comparisons(here):
     write_inputs(here)
     with fake_cuda.present(float64=False, tf32=True):
-        assert compare(CASES["model=lenet5"], torch.device("gpu:0")).difference < 0.003
+        assert compare_with_cpu(CASES["model=lenet5"], torch.device("gpu:0")).difference < 0.003
 
 
 def test_a_refusal_is_a_failure_and_a_missing_extra_a_skip(check, monkeypatch):
@@ -190,7 +192,9 @@ def test_a_refusal_is_a_failure_and_a_missing_extra_a_skip(check, monkeypatch):
 
 @pytest.mark.parametrize("found", [float("nan"), float("inf")])
 def test_numbers_that_are_not_finite_differ(found):
-    assert comparison._difference(torch.tensor([1.0, found]), torch.ones(2)) == float("inf")
+    assert comparison._compute_relative_error(torch.tensor([1.0, found]), torch.ones(2)) == float(
+        "inf"
+    )
 
 
 def test_an_unknown_device_is_refused(check):

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal import Clients
-from fedlocal.data.clients.batches import LARGE_POOL
-from fedlocal.runs.checkpoints.changed_draws import changed_draws
+from fedlocal.data.clients.batches import LARGE_POOL_SIZE
+from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.sampling import PowerOfChoice
@@ -62,7 +62,7 @@ def test_batches_are_keyed_by_seed_client_and_round():
     assert len(drawn) == len(keys)
 
 
-@pytest.mark.parametrize("size", [20, LARGE_POOL])
+@pytest.mark.parametrize("size", [20, LARGE_POOL_SIZE])
 def test_more_steps_begin_with_the_same_batches(size):
     clients = holding([size])
     long = clients.batches(0, 30, 6, 1, 0)
@@ -71,7 +71,7 @@ def test_more_steps_begin_with_the_same_batches(size):
 
 def test_few_of_many_examples_are_drawn_without_replacement_and_equally_often():
     """30 rounds of 2,048 of 65,536 examples, as many as are drawn in this way."""
-    clients, counts = holding([LARGE_POOL]), np.zeros(LARGE_POOL)
+    clients, counts = holding([LARGE_POOL_SIZE]), np.zeros(LARGE_POOL_SIZE)
     for t in range(30):
         drawn = clients.batches(0, 64, 32, 0, t)
         assert drawn.shape == (64, 32) and len(np.unique(drawn)) == 2048
@@ -79,7 +79,7 @@ def test_few_of_many_examples_are_drawn_without_replacement_and_equally_often():
     # In each place of the order, and in all.
     parts = counts.reshape(64, -1).sum(1)
     assert np.abs(parts - 960).max() < 5 * np.sqrt(960)
-    assert abs(np.mean(drawn[0]) - np.mean(drawn[-1])) < 5 * LARGE_POOL / np.sqrt(12 * 16)
+    assert abs(np.mean(drawn[0]) - np.mean(drawn[-1])) < 5 * LARGE_POOL_SIZE / np.sqrt(12 * 16)
 
 
 def test_a_round_costs_what_it_draws():
@@ -98,10 +98,10 @@ def test_a_run_of_an_earlier_version_is_told_that_its_batches_change():
         sim = SimpleNamespace(
             clients=holding([size]), strategy=strategy, hooks=hooks, batch_size=10
         )
-        return changed_draws(Identity("", "", 1, version), sim)
+        return describe_changed_sampling(Identity("", "", 1, version), sim)
 
-    assert told("0.2.0", LARGE_POOL).startswith("; clients that hold 65,536 examples or more")
-    assert told("0.2.0", 40) == told("0.3.0", LARGE_POOL) == ""
+    assert told("0.2.0", LARGE_POOL_SIZE).startswith("; clients that hold 65,536 examples or more")
+    assert told("0.2.0", 40) == told("0.3.0", LARGE_POOL_SIZE) == ""
     assert "; clients whose two mini-batches of a step had common" in told("0.3.0.dev0", 39, True)
     assert told("0.3.0.dev0", 40, True) == told("0.4.0", 39, True) == ""
     assert "sampled in a different order" in told(

@@ -75,9 +75,11 @@ def test_a_weighted_sampler_keeps_its_probabilities(order, replacement, shares):
 
 @pytest.mark.parametrize(("order", "blocks"), [("epoch", 1), ("replacement", 4)])
 def test_single_steps_of_a_large_client_share_their_draws(order, blocks, monkeypatch):
-    monkeypatch.setattr(sequences, "_CACHED_CLIENTS", 0)
+    monkeypatch.setattr(sequences, "_MAX_CACHED_CLIENTS", 0)
     source = BatchSequences(create_client(10**6), 1, order, SEED)
-    with patch.object(sequences, "generator", side_effect=sequences.generator) as generator:
+    with patch.object(
+        sequences, "create_generator", side_effect=sequences.create_generator
+    ) as generator:
         rows = {source.draw(0, step, 1).item() for step in range(2000)}
     assert generator.call_count == blocks
     assert len(rows) > 1990 and max(rows) > 990_000

@@ -83,7 +83,10 @@ def test_a_dataset_that_will_not_fit_is_refused_before_it_is_read(strategy):
 
 
 def test_a_full_device_names_the_key():
-    with pytest.raises(torch.OutOfMemoryError) as raised, memory_check.explain_full_device(9e9):
+    with (
+        pytest.raises(torch.OutOfMemoryError) as raised,
+        memory_check.suggest_streaming_on_oom(9e9),
+    ):
         raise torch.OutOfMemoryError("CUDA out of memory")
     assert (
         "take 9 GB" in raised.value.__notes__[0] and "dataset.stream" in raised.value.__notes__[0]
@@ -91,8 +94,8 @@ def test_a_full_device_names_the_key():
 
 
 def test_a_read_that_will_not_fit_is_refused(monkeypatch):
-    monkeypatch.setattr(inputs, "_LARGE_READ", 0)
-    monkeypatch.setattr(inputs, "free_memory", lambda: 2 * 200 * 5 * 8)
+    monkeypatch.setattr(inputs, "_LARGE_READ_BYTES", 0)
+    monkeypatch.setattr(inputs, "read_available_memory", lambda: 2 * 200 * 5 * 8)
     clients = [Noisy(TEST[0].repeat(10, 1), TEST[1].repeat(10))]
     simulate(FEDAVG, clients, stream=True, evaluate=Evaluate(batch_size=50))
     with pytest.raises(ValueError, match="400 streamed examples are needed at once"):

@@ -62,8 +62,8 @@ def test_compiled_steps():
 
 
 def test_images_are_augmented_and_trained_in_threads(monkeypatch):
-    monkeypatch.setattr(execution_plan, "HEAVY", 1)
-    monkeypatch.setattr(execution_plan, "width_of_heavy", lambda *_: 1)
+    monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 1)
+    monkeypatch.setattr(execution_plan, "choose_threaded_group_size", lambda *_: 1)
     layers = nn.Conv2d(3, 2, 3), nn.Flatten(), nn.Linear(2 * 4 * 4, 3)
     pairs = draw_clients((3, 6, 6))
     given = {"model": nn.Sequential(*layers), "augment": CropFlip(2), "dtype": "float32"}

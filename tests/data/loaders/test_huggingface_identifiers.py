@@ -8,7 +8,7 @@ import torch
 
 from fedlocal.data import huggingface
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
-from fedlocal.utils.formats import with_former_settings
+from fedlocal.utils.formats import apply_legacy_settings
 from tests.support.data.huggingface import table
 
 pytestmark = pytest.mark.skipif(find_spec("datasets") is None, reason="an extra")
@@ -90,7 +90,7 @@ def test_table_of_only_indices_keeps_them(tmp_path):
 
 def test_stored_runs_keep_their_reading():
     config = {"_target_": "fedlocal.data.huggingface", "reading": 6}
-    assert with_former_settings(config, "0.6.0")["reading"] == 5
+    assert apply_legacy_settings(config, "0.6.0")["reading"] == 5
 
 
 @pytest.mark.parametrize("last", [None, False, True])

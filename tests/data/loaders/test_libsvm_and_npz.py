@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedlocal.data import libsvm, npz
-from fedlocal.data.loaders.nodes.local_files import load_local
+from fedlocal.data.loaders.nodes.local_files import load_local_tensors
 from tests.support.paths import ROOT
 
 SHARED = ROOT.parent / "shared/data"
@@ -319,7 +319,7 @@ def test_npz_labels_in_a_column(tmp_path):
     data = npz(saved(tmp_path, **arrays(**column)))
     assert (data.y_train.tolist(), data.num_classes) == ([0, 1, 2, 0, 1, 2], 4)
     np.savez(tmp_path / "node.npz", x=np.zeros((3, 2)), y=np.array([[0], [2], [1]]))
-    assert load_local(tmp_path / "node.npz")[1].tolist() == [0, 2, 1]
+    assert load_local_tensors(tmp_path / "node.npz")[1].tolist() == [0, 2, 1]
 
 
 @pytest.mark.parametrize("num_classes", [None, 3])
@@ -343,7 +343,7 @@ def test_npz_pictures_with_channels_last(tmp_path, caplog, dtype):
         f"{path}: x_train is [6, 8, 5, 3], so it is treated as channels-last images"
     )
     np.savez(tmp_path / "node.npz", x=x, y=np.arange(6))
-    assert np.allclose(load_local(tmp_path / "node.npz")[0], first)
+    assert np.allclose(load_local_tensors(tmp_path / "node.npz")[0], first)
 
 
 def test_npz_half_precision_is_widened(tmp_path):

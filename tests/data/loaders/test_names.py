@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from fedlocal.data import csv, huggingface, imagefolder, leaf, npz, text_csv
-from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 
 NAME = "Zürich A"
 SPELLINGS = [NAME, normalize("NFD", NAME), f"{NAME} ", "Zürich\xa0A", "Zürich \uff21", "Bern"]
@@ -68,7 +68,7 @@ def test_imagefolder(tmp_path):
 @pytest.mark.parametrize("classes", [None, ["Bern", NAME]])
 def test_data_of_a_node(tmp_path, classes):
     np.savez(tmp_path / "a.npz", x=X, y=SPELLINGS)
-    assert read_local(tmp_path / "a.npz", classes).y_train.tolist() == IDS
+    assert read_local_dataset(tmp_path / "a.npz", classes).y_train.tolist() == IDS
 
 
 def test_columns_that_name_clients_or_splits_are_named(tmp_path, caplog):

@@ -5,9 +5,9 @@ import pandas as pd
 import pytest
 
 from fedlocal.data import csv, on_nodes, read_table
-from fedlocal.data.loaders.nodes.local_files import read_local
-from fedlocal.data.tables.machines.description import describe
-from fedlocal.data.tables.machines.joining import join
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
+from fedlocal.data.tables.machines.description import describe_table
+from fedlocal.data.tables.machines.joining import join_descriptions
 
 RNG = np.random.default_rng(0)
 CHOL = RNG.normal(240, 40, 200).round()
@@ -92,8 +92,10 @@ def test_test_files_and_machines_have_the_codes(saved, tmp_path, caplog):
     path, other = saved(patients(np.r_[CHOL, -999])), saved(patients([-999, 9999]), "other.csv")
     median = (np.median(CHOL) - CHOL.mean()) / CHOL.std()
     assert csv(path, test=str(other), missing=[-999]).x_test[0, 0] == pytest.approx(median)
-    (tmp_path / "columns.json").write_text(join({"a": describe(path, missing=["-999"])}).to_json())
-    assert read_local(other).x_train[0, 0] == pytest.approx(median)
+    (tmp_path / "columns.json").write_text(
+        join_descriptions({"a": describe_table(path, missing=["-999"])}).to_json()
+    )
+    assert read_local_dataset(other).x_train[0, 0] == pytest.approx(median)
     assert "9999 to 9999 in" in caplog.text
     found = on_nodes(1, own=str(other), missing=[9999], reading=1).x_train
     assert found[:, 0].tolist() == pytest.approx([median] * 2)
@@ -115,7 +117,9 @@ def test_a_setting_of_a_run_acts_as_in_describe_or_is_refused(saved, tmp_path, s
     path = saved(patients(chol, weight=weight, ward=np.arange(200) % 25))
 
     def load(described, given):
-        (tmp_path / "columns.json").write_text(join({"a": describe(path, **described)}).to_json())
+        (tmp_path / "columns.json").write_text(
+            join_descriptions({"a": describe_table(path, **described)}).to_json()
+        )
         data = on_nodes(1, own=str(path), **given)
         return data.x_train.tolist(), data.y_train.tolist()
 
@@ -134,7 +138,9 @@ def test_indicators_mark_missing_numbers(saved):
     assert table.x[:, -1].tolist() == [0, 1, 0, 1]
     assert table.x[:, :-1].tolist() == read_table(path, missing=-9).x.tolist()
     assert table.preparation.inputs(pd.read_csv(path)).tolist() == table.x.tolist()
-    assert join({"a": describe(path, least=1)}, indicators=True).marked == ("chol",)
+    assert join_descriptions({"a": describe_table(path, least=1)}, indicators=True).marked == (
+        "chol",
+    )
 
 
 def test_no_row_decides_on_the_indicators_of_public_knowledge(saved):

@@ -10,10 +10,10 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv, heart_disease, leaf, read_table, text, text_csv
 from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
-from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.tables.public_file import read_public_file
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from tests.support.data.frames import read_frame
 
 KNOWN = {
@@ -143,7 +143,9 @@ def moved(folder, before, after, settings):
             " privacy.clip=0.01 privacy.noise=1 privacy.delta=0.01"
         )
         simulation = build(compose(line).cfg).simulation
-        models.append(run(simulation, initial_progress(simulation)).state.server.anchor[0])
+        models.append(
+            run_to_completion(simulation, initial_progress(simulation)).state.server.anchor[0]
+        )
     return simulation, float((models[0] - models[1]).norm()) / 0.01
 
 
@@ -249,7 +251,9 @@ def test_the_preparation_of_other_rows(tmp_path, caplog):
     again = csv(tmp_path / "theirs.csv", preparation=str(tmp_path / "p.json"))
     assert again.learnt == theirs.preparation.learnt != ()
     assert "p.json was derived from theirs.csv, so it is not public knowledge" in caplog.text
-    machine = read_local(tmp_path / "theirs.csv", columns=read_public_file(tmp_path / "p.json"))
+    machine = read_local_dataset(
+        tmp_path / "theirs.csv", columns=read_public_file(tmp_path / "p.json")
+    )
     assert machine.learnt == again.learnt
 
 

@@ -101,9 +101,9 @@ def test_a_layout_stands_in_place_of_all_guesses(tmp_path, monkeypatch):
         **{"header": True, "units": True, "totals": 1, "below": 1},
     }
     for module, guesses in (
-        (layout, ("find_separator", "decimal_sign")),
-        (header, ("_count_titles", "_has_header", "_has_units")),
-        (examples, ("_is_note", "_is_totals")),
+        (layout, ("find_separator", "infer_decimal_sign")),
+        (header, ("_count_titles", "_is_header_row", "_has_units")),
+        (examples, ("_is_last_row_footnote", "_is_last_row_totals")),
     ):
         for guess in guesses:
             monkeypatch.setattr(module, guess, None)
@@ -144,7 +144,7 @@ def test_an_example_gives_no_units(tmp_path, first):
     assert (len(sheet.frame), sheet.units, [*sheet.non_numeric]) == (21, {}, ["a", "b"])
 
 
-@pytest.mark.parametrize("width", [0, parsing.WIDE])
+@pytest.mark.parametrize("width", [0, parsing.WIDE_TABLE_COLUMNS])
 def test_names_in_other_letter_case(tmp_path, caplog, width):
     names, more = "".join(f",x{k}" for k in range(width)), ",1" * width
     rows = f"01,None,1,2,3{more}\n1,ill,4,5,{more}\n,,4,5,6{more}\n"
@@ -209,9 +209,9 @@ def test_values_that_are_mostly_below_a_limit_are_named_in_few_columns(tmp_path,
 
 
 @pytest.mark.parametrize(("separator", "decimal"), [(",", "."), (";", ","), ("\t", ",")])
-@pytest.mark.parametrize("at_once", [0, parsing.AT_ONCE])
+@pytest.mark.parametrize("at_once", [0, parsing.MAX_UNCHUNKED_BYTES])
 def test_a_wide_table(tmp_path, monkeypatch, separator, decimal, at_once):
-    monkeypatch.setattr(parsing, "AT_ONCE", at_once)
+    monkeypatch.setattr(parsing, "MAX_UNCHUNKED_BYTES", at_once)
     rng = np.random.default_rng(0)
     columns = {f"x{k}": rng.integers(0, 9, 30) for k in range(1500)}
     # The ends of the rows show neither the decimal sign nor the text.

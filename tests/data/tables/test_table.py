@@ -14,7 +14,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data import csv, read_table
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 
 
 @pytest.fixture
@@ -316,7 +316,7 @@ def test_a_logistic_regression_is_that_of_scikit_learn(written):
     path = written(frame.to_csv(index=False))
     line = f"dataset=csv dataset.path={path} model=logistic rounds=40 evaluate.every=40"
     simulation = build(compose(f"{line} partition=iid device=cpu").cfg).simulation
-    found = run(simulation, initial_progress(simulation)).history[-1]["test_accuracy"]
+    found = run_to_completion(simulation, initial_progress(simulation)).history[-1]["test_accuracy"]
     train, test = simulation.train, simulation.test
     assert len(test.y) == 114
     # Two of 114 examples.

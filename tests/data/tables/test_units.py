@@ -7,11 +7,11 @@ import pandas as pd
 import pytest
 
 from fedlocal.data import csv, read_table
-from fedlocal.data.loaders.nodes.local_files import read_local
-from fedlocal.data.tables.differences import between
-from fedlocal.data.tables.machines.agreement import check_machines_agree, outline
-from fedlocal.data.tables.machines.description import describe
-from fedlocal.data.tables.machines.joining import join
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
+from fedlocal.data.tables.differences import describe_client_differences
+from fedlocal.data.tables.machines.agreement import build_data_outline, check_machines_agree
+from fedlocal.data.tables.machines.description import describe_table
+from fedlocal.data.tables.machines.joining import join_descriptions
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public_file import read_public_file
 
@@ -60,15 +60,17 @@ def test_a_test_file(case):
 def test_machines(case, tmp_path):
     first, other, equation = case
     with pytest.raises(ValueError, match=r"size .* in b, and is in .* in a"):
-        join({"a": describe(first), "b": describe(other)})
+        join_descriptions({"a": describe_table(first), "b": describe_table(other)})
     columns = tmp_path / "columns.json"
-    columns.write_text(join({"a": describe(first)}).to_json())
+    columns.write_text(join_descriptions({"a": describe_table(first)}).to_json())
     with pytest.raises(ValueError, match=r"size .*b\.csv, and is in"):
-        read_local(other, columns=columns)
+        read_local_dataset(other, columns=columns)
     columns.write_text(
-        join({"a": describe(first), "b": describe(other, units=[equation])}).to_json()
+        join_descriptions(
+            {"a": describe_table(first), "b": describe_table(other, units=[equation])}
+        ).to_json()
     )
-    a, b = (read_local(file, columns=columns).x_train.numpy() for file in (first, other))
+    a, b = (read_local_dataset(file, columns=columns).x_train.numpy() for file in (first, other))
     assert a == pytest.approx(b, abs=1e-5) and a.std() == pytest.approx(1)
 
 
@@ -78,7 +80,10 @@ def test_machines_without_descriptions_compare_their_units(saved, columns):
         {"columns": columns, "target": {"label": ["ill", "well"]}}
     )
     files = {unit: saved(people(VALUES, unit), f"{unit}.csv") for unit in ("kg", "lb")}
-    told = {unit: outline(read_local(f, columns=public).preparation) for unit, f in files.items()}
+    told = {
+        unit: build_data_outline(read_local_dataset(f, columns=public).preparation)
+        for unit, f in files.items()
+    }
     with pytest.raises(ValueError, match="size is in lb in two, and is in kg in one"):
         check_machines_agree({"one": told["kg"], "two": told["lb"]})
 
@@ -159,7 +164,10 @@ LOADS = 15 - np.random.default_rng(0).exponential(8, 2000)
 )
 def test_only_a_difference_that_units_explain_is_named(first, second, warns):
     frame = pd.DataFrame({"x": np.r_[first, second]})
-    assert bool(between(frame, ["x"], np.arange(4000) // 2000, ["a", "b"])) == warns
+    assert (
+        bool(describe_client_differences(frame, ["x"], np.arange(4000) // 2000, ["a", "b"]))
+        == warns
+    )
 
 
 def test_ranges_that_do_not_overlap_are_named(saved, caplog):
@@ -168,7 +176,7 @@ def test_ranges_that_do_not_overlap_are_named(saved, caplog):
     for read in (
         lambda: read_table(first.parent),
         lambda: csv(first, test=str(other)),
-        lambda: join({"a": describe(first), "b": describe(other)}),
+        lambda: join_descriptions({"a": describe_table(first), "b": describe_table(other)}),
     ):
         caplog.clear()
         read()

@@ -19,13 +19,13 @@ from fedlocal.data.windows import (
     window_source,
     window_table,
 )
-from fedlocal.data.windows.lazy_windows import fingerprint_windows, subset_of
+from fedlocal.data.windows.lazy_windows import fingerprint_windows, select_subset
 from fedlocal.data.windows.token_stream import TokenStream
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.objective.checks.padding_check import is_mean_over_examples
 from fedlocal.objective.losses import CrossEntropy
-from fedlocal.runs.checkpoints.fingerprint import examples_digest
-from fedlocal.runtime.tracing.trace import record
+from fedlocal.runs.checkpoints.fingerprint import digest_examples
+from fedlocal.runtime.tracing.trace import trace_function
 from fedlocal.runtime.tracing.window_reads import index_window_reads
 from tests.support import fake_cuda
 
@@ -42,9 +42,9 @@ ROWS = torch.tensor([[3, 15], [-1, 10]])
 def files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(scan_cache, "LARGE", 0)
+    monkeypatch.setattr(scan_cache, "MIN_CACHED_TOKENS", 0)
     for module in (token_stream, window_source):
-        monkeypatch.setattr(module, "BLOCK", 8)
+        monkeypatch.setattr(module, "BLOCK_TOKENS", 8)
     FILES["a.bin"].tofile("a.bin")
     np.save("b.npy", FILES["b.npy"])
 
@@ -179,12 +179,12 @@ WRITES = {
 @pytest.mark.parametrize("name", WRITES)
 def test_a_write_reaches_all_views_the_digest_and_a_trace_but_not_the_file(name):
     (x, y), (expected_x, expected_y) = lazy(), in_memory()
-    earlier, digest = x[3:6], examples_digest(x, y)
-    graph, _ = record(lambda rows: (y[rows],), (ROWS,))
+    earlier, digest = x[3:6], digest_examples(x, y)
+    graph, _ = trace_function(lambda rows: (y[rows],), (ROWS,))
     WRITES[name](x), WRITES[name](expected_x)
     assert y.tolist() == expected_y.tolist() and earlier.tolist() == expected_x[3:6].tolist()
     assert x.amax() == expected_x.amax() and graph(ROWS + 0)[0].equal(expected_y[ROWS])
-    assert digest != examples_digest(x, y) == examples_digest(expected_x, expected_y)
+    assert digest != digest_examples(x, y) == digest_examples(expected_x, expected_y)
     assert lazy()[0].tolist() == in_memory()[0].tolist()
 
 
@@ -198,7 +198,7 @@ def test_loading_keeps_the_fingerprint_and_other_windows_have_another():
     before = fingerprint_windows(x)
     x.sum()
     others = y, lazy()[0][1:], lazy(context=3)[0], lazy(max_tokens=30)[0]
-    subsets = (subset_of(lazy()[0], np.array(rows)) for rows in ([1, 2], [1, 3]))
+    subsets = (select_subset(lazy()[0], np.array(rows)) for rows in ([1, 2], [1, 3]))
     assert fingerprint_windows(x) == before
     assert len({None, before, *map(fingerprint_windows, (*others, *subsets))}) == 8
 
@@ -213,7 +213,10 @@ def test_windows_are_compared_without_loading():
 def test_a_subset_is_lazy_and_contiguous(read):
     rows, y = np.array([1, 4, 9, 12]), lazy()[1]
     read.clear()
-    part, expected = subset_of(subset_of(y, rows), np.array([0, 2, 3])), in_memory()[1][[1, 9, 12]]
+    part, expected = (
+        select_subset(select_subset(y, rows), np.array([0, 2, 3])),
+        in_memory()[1][[1, 9, 12]],
+    )
     assert not read
     assert (part.amin(), part.amax()) == (expected.amin(), expected.amax())
     assert part[torch.tensor([2, 0])].equal(expected[[2, 0]])
@@ -230,7 +233,7 @@ def test_extremes_of_any_range(values, data):
 
 def test_a_trace_reads_at_every_call_and_has_as_many_operations_as_in_memory():
     def traced(x):
-        return record(torch.vmap(lambda rows: (x[rows] + 1,)), (ROWS,))[0]
+        return trace_function(torch.vmap(lambda rows: (x[rows] + 1,)), (ROWS,))[0]
 
     x, expected = lazy()[0], in_memory()[0]
     # The size of a group of clients, and so the rounding, depends on the number of operations.
@@ -247,7 +250,7 @@ def test_few_windows_are_copied_to_a_device_and_many_are_read_on_the_host(monkey
         device = torch.device("gpu:0")
         few = y.to("gpu")
         assert type(few) is fake_cuda.GpuTensor and few.tolist() == expected.tolist()
-        monkeypatch.setattr(lazy_windows, "COPIED_TO_DEVICE", y.nbytes - 1)
+        monkeypatch.setattr(lazy_windows, "MAX_DEVICE_COPY_BYTES", y.nbytes - 1)
         read.clear()
         many = y.to("gpu")
         batch = many[ROWS.to(device)]
@@ -258,8 +261,8 @@ def test_few_windows_are_copied_to_a_device_and_many_are_read_on_the_host(monkey
 
 
 def test_too_many_windows_at_once_are_refused_with_a_number_that_fits(monkeypatch):
-    monkeypatch.setattr(window_table, "_LARGE_READ", 0)
-    monkeypatch.setattr(window_table, "free_memory", lambda: 600)
+    monkeypatch.setattr(window_table, "_LARGE_READ_BYTES", 0)
+    monkeypatch.setattr(window_table, "read_available_memory", lambda: 600)
     x, _ = lazy("a.bin")
     assert x[ROWS % 10].shape == (2, 2, CONTEXT)
     with pytest.raises(ValueError, match=r"10 windows are needed at once .*max_tokens=20$"):
@@ -268,7 +271,7 @@ def test_too_many_windows_at_once_are_refused_with_a_number_that_fits(monkeypatc
 
 
 def test_a_large_read_is_reported_once(monkeypatch, caplog):
-    monkeypatch.setattr(window_table, "_LARGE_READ", 200)
+    monkeypatch.setattr(window_table, "_LARGE_READ_BYTES", 200)
     x, _ = lazy("a.bin")
     assert len(x[torch.arange(2)]) == 2 and "read into memory" not in caplog.text
     assert x[torch.arange(10)].equal(x[torch.arange(10)])
@@ -277,7 +280,7 @@ def test_a_large_read_is_reported_once(monkeypatch, caplog):
 
 def forget():
     """Leave what another process would find."""
-    token_stream._MAPPED.clear()
+    token_stream._OPEN_STREAMS.clear()
 
 
 def test_a_file_is_scanned_once_whatever_its_windows(scans):
@@ -298,11 +301,11 @@ def test_a_file_is_scanned_again_when_its_size_or_time_of_change_differs(scans):
 
 
 def test_the_digest_of_all_windows_is_that_in_memory_and_is_computed_once(read):
-    expected = examples_digest(*in_memory(), ROWS)
-    assert examples_digest(*lazy(), ROWS) == expected
+    expected = digest_examples(*in_memory(), ROWS)
+    assert digest_examples(*lazy(), ROWS) == expected
     forget(), read.clear()
-    assert examples_digest(*lazy(), ROWS) == expected and not sum(read)
-    assert examples_digest(*lazy(), ROWS + 1) == examples_digest(*in_memory(), ROWS + 1)
+    assert digest_examples(*lazy(), ROWS) == expected and not sum(read)
+    assert digest_examples(*lazy(), ROWS + 1) == digest_examples(*in_memory(), ROWS + 1)
 
 
 @pytest.mark.parametrize("damage", [lambda text: text[:30], lambda t: t.replace("47", "99"), len])
@@ -341,9 +344,9 @@ def test_datasets_of_one_file_share_its_map():
 
 @pytest.mark.parametrize("loss", [torch.nn.CrossEntropyLoss(), CrossEntropy(ignore_index=11)])
 def test_checks_of_a_loss_do_not_load_the_targets(loss, monkeypatch):
-    monkeypatch.setattr(target_check, "_BLOCK", 8)
+    monkeypatch.setattr(target_check, "_TARGETS_PER_BLOCK", 8)
     y = lazy("b.npy")[1]
-    target_check.check_indices((2, 125, CONTEXT), y)
+    target_check.check_torch_class_targets((2, 125, CONTEXT), y)
     CrossEntropy().fit(torch.zeros(2, CONTEXT, 125), y)
     assert is_mean_over_examples(loss, y) and not is_mean_over_examples(
         CrossEntropy(ignore_index=124), y

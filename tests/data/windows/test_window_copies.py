@@ -10,7 +10,7 @@ from fedlocal.data.windows.lazy_windows import (
     append_changed_rows,
     append_copies,
     fingerprint_windows,
-    subset_of,
+    select_subset,
 )
 
 ROWS, LABELS = np.array([7, 0, 7]), torch.arange(10) + 20
@@ -20,7 +20,7 @@ ROWS, LABELS = np.array([7, 0, 7]), torch.arange(10) + 20
 def targets(request, tmp_path):
     np.random.default_rng(0).integers(0, 10, 81, dtype="<u2").tofile(tmp_path / "train.bin")
     y = tokens(tmp_path / "train.bin", context=4, test_fraction=0).y_train
-    return y if request.param is None else subset_of(y, request.param)
+    return y if request.param is None else select_subset(y, request.param)
 
 
 @pytest.mark.parametrize("labels", [None, LABELS])
@@ -31,7 +31,7 @@ def test_copies_are_read_on_demand(targets, labels):
     assert wanted[-3:].equal(values[ROWS] + (0 if labels is None else 20))
     assert both[torch.arange(len(wanted))].equal(wanted) and both.max() == wanted.max()
     some = np.array([len(targets) + 1, 2], np.int32)
-    assert subset_of(both, some).tolist() == wanted[some].tolist()
+    assert select_subset(both, some).tolist() == wanted[some].tolist()
     assert both._table.loaded is None
 
 

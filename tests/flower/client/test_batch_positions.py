@@ -6,7 +6,7 @@ import pytest
 from flwr.app import ConfigRecord, RecordDict
 
 import strategies
-from fedlocal.flower.records import POSITIONS, read_request_positions
+from fedlocal.flower.records import POSITIONS, read_batch_positions
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.node_runs import assert_same
 from tests.support.flower.rig import Rig, in_process
@@ -28,7 +28,7 @@ def test_nodes_have_the_bits_of_one_process(name, participation, order):
 def test_a_request_needs_a_position_for_each_member(positions):
     head = {"members": [0, 1]} | ({} if positions is None else {POSITIONS: positions})
     with pytest.raises(ValueError, match="batch_order=epoch needs each client's position"):
-        read_request_positions(RecordDict({"pact": ConfigRecord(head)}), "epoch")
+        read_batch_positions(RecordDict({"pact": ConfigRecord(head)}), "epoch")
 
 
 def test_a_node_with_masks_does_not_rely_on_the_servers_check(lab, monkeypatch):

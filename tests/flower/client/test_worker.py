@@ -19,14 +19,14 @@ from time import monotonic, sleep
 import pytest
 
 from fedlocal.flower.client.worker import (
+    NODE_PROGRAMS,
     PROC,
-    PROGRAMS,
     Process,
     WorkerError,
-    call,
+    call_in_worker,
     echo_worker_log,
+    find_process,
     is_process_alive,
-    process,
 )
 
 pytestmark = pytest.mark.skipif(not PROC.is_dir(), reason="without /proc there are no workers")
@@ -66,8 +66,8 @@ def meet(folder, name):
 CALLER = """
 import signal, sys
 from pathlib import Path
-from fedlocal.flower.client.worker import call, process
-print(call(Path(sys.argv[1]), "os:getpid", node=process(int(sys.argv[2]))), flush=True)
+from fedlocal.flower.client.worker import call_in_worker, find_process
+print(call_in_worker(Path(sys.argv[1]), "os:getpid", node=find_process(int(sys.argv[2]))), flush=True)
 signal.pause() if sys.argv[3:] else None
 """
 
@@ -81,7 +81,7 @@ class Node:
 
     def start(self) -> Process:
         self.handles.append(subprocess.Popen(["sleep", "600"]))
-        found = process(self.handles[-1].pid)
+        found = find_process(self.handles[-1].pid)
         assert found is not None
         return found
 
@@ -135,7 +135,7 @@ def node(monkeypatch) -> Iterator[Node]:
 
 @pytest.fixture
 def run(node):
-    return partial(call, node.folder, node=node.start())
+    return partial(call_in_worker, node.folder, node=node.start())
 
 
 def test_worker_keeps_what_it_has_loaded(run):
@@ -175,7 +175,7 @@ def test_error_at_the_start_of_a_long_request_comes_back(run):
 
 def test_worker_with_another_protocol_is_replaced(run, monkeypatch):
     pid = run("os:getpid")
-    monkeypatch.setattr("fedlocal.flower.client.worker._PROTOCOL", 0)
+    monkeypatch.setattr("fedlocal.flower.client.worker._PROTOCOL_VERSION", 0)
     assert run("os:getpid") != pid
 
 
@@ -199,7 +199,7 @@ def test_worker_files_are_for_their_user_alone(node, run):
 
 
 def test_worker_can_be_left_out():
-    assert call(None, "os:getpid") == os.getpid()
+    assert call_in_worker(None, "os:getpid") == os.getpid()
 
 
 def callers(node: Node, of: Process, *more: str, count: int = 1) -> list[subprocess.Popen[str]]:
@@ -275,7 +275,7 @@ def test_worker_killed_in_the_middle_of_a_call(run):
 
 
 def test_idle_worker_ends(node):
-    idle = partial(call, node.folder, node=node.start(), idle_seconds=0.0)
+    idle = partial(call_in_worker, node.folder, node=node.start(), idle_seconds=0.0)
     pid = idle("os:getpid")
     until(lambda: not node.workers())
     assert not (node.folder / "socket").exists() and not (node.folder / "key").exists()
@@ -283,13 +283,13 @@ def test_idle_worker_ends(node):
 
 
 def test_worker_is_not_idle_during_a_call(node):
-    idle = partial(call, node.folder, node=node.start(), idle_seconds=0.0)
+    idle = partial(call_in_worker, node.folder, node=node.start(), idle_seconds=0.0)
     assert idle("time:sleep", 1.2) is None
 
 
 def test_worker_of_another_node_is_replaced(node, run):
     pid = run("os:getpid")
-    assert call(node.folder, "os:getpid", node=node.start()) != pid
+    assert call_in_worker(node.folder, "os:getpid", node=node.start()) != pid
     until(lambda: pid not in node.workers())
     assert (node.folder / "socket").exists() and (node.folder / "key").exists()
 
@@ -320,15 +320,15 @@ def test_worker_that_cannot_start_says_where_to_look(node, monkeypatch):
     monkeypatch.setattr(sys, "path", ["/nowhere"])
     monkeypatch.setattr(sys, "executable", "/bin/false")
     with pytest.raises(WorkerError, match=r"did not start; \S+/log says why"):
-        call(node.folder, "os:getpid", node=of)
+        call_in_worker(node.folder, "os:getpid", node=of)
 
 
 def test_folders_that_do_not_do(tmp_path):
     tmp_path.chmod(0o755)
     with pytest.raises(PermissionError, match="chmod 700"):
-        call(tmp_path, "os:getpid")
+        call_in_worker(tmp_path, "os:getpid")
     with pytest.raises(ValueError, match="96 bytes"):
-        call(tmp_path / ("x" * 100), "os:getpid")
+        call_in_worker(tmp_path / ("x" * 100), "os:getpid")
 
 
 def test_caller_imports_the_standard_library_alone():
@@ -340,9 +340,9 @@ def test_caller_imports_the_standard_library_alone():
     assert ran.stdout.strip() == b"set()"
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", NODE_PROGRAMS)
 def test_node_process_is_found_above_the_caller(tmp_path, name):
-    inner = "from fedlocal.flower.client.worker import node_process as n; print(*n())"
+    inner = "from fedlocal.flower.client.worker import find_node_process as n; print(*n())"
     between = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {inner!r}])"
     program = tmp_path / name
     program.write_text(
@@ -355,13 +355,13 @@ def test_node_process_is_found_above_the_caller(tmp_path, name):
 
 
 def test_node_process_is_the_parent_where_there_is_no_flower():
-    script = "from fedlocal.flower.client.worker import node_process as n; print(*n())"
+    script = "from fedlocal.flower.client.worker import find_node_process as n; print(*n())"
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
     assert int(ran.stdout.split()[0]) == os.getpid()
 
 
 def test_process_is_told_from_its_successor():
-    own = process(os.getpid())
+    own = find_process(os.getpid())
     assert own is not None and is_process_alive(own)
     assert not is_process_alive(own._replace(start_ticks=own.start_ticks - 1))
 

@@ -15,13 +15,13 @@ from flwr.app import RecordDict
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
-from fedlocal.flower.client.worker import PROC, call
-from fedlocal.flower.client_app import ANSWER
-from fedlocal.flower.handshake import write_handshake
+from fedlocal.flower.client.worker import PROC, call_in_worker
+from fedlocal.flower.client_app import HANDLER_ENTRY_POINT
+from fedlocal.flower.handshake import encode_handshake
 from fedlocal.flower.node import Delivery
-from fedlocal.flower.node_models import write_closing_records, write_global_model
-from fedlocal.flower.records import RunSpec, TrainRequest, write_train_request
-from fedlocal.flower.refusals import read_refusal
+from fedlocal.flower.node_models import encode_closing_records, encode_global_model
+from fedlocal.flower.records import RunSpec, TrainRequest, encode_train_request
+from fedlocal.flower.refusals import decode_refusal
 from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.rounds.messages.payload import pack_broadcast
 from fedlocal.rounds.run_state import RoundPlan
@@ -38,20 +38,25 @@ def serve_run(folder: Path, width: int) -> None:
 
     def send(kind: str, content: RecordDict) -> None:
         request = NodeRequest(kind, content, RecordDict(), 0, 3)
-        assert read_refusal(call(folder, ANSWER, request, OwnSite("a", str(folder)))[0]) is None
+        assert (
+            decode_refusal(
+                call_in_worker(folder, HANDLER_ENTRY_POINT, request, OwnSite("a", str(folder)))[0]
+            )
+            is None
+        )
 
     def write_request(index: int) -> RecordDict:
         plan = partial(RoundPlan, invited=ids, members=ids, steps=ids + 2, current=ids > 0)
         data = pack_broadcast(sim, init_run_state(sim)._replace(round_index=index), 0, True)
         delivery = Delivery(plan(round_index=index, first_step=0), ids - 1, ids, True, (data,))
-        return write_train_request(TrainRequest("run", spec, delivery))
+        return encode_train_request(TrainRequest("run", spec, delivery))
 
-    send("query", write_handshake(spec, "run"))
+    send("query", encode_handshake(spec, "run"))
     for index in range(ROUNDS):
         send("train", write_request(index))
     closing = {
-        **write_closing_records("run", True),
-        **write_global_model(sim, sim.start, (), ROUNDS),
+        **encode_closing_records("run", True),
+        **encode_global_model(sim, sim.start, (), ROUNDS),
     }
     send("evaluate", RecordDict({**write_request(ROUNDS), **closing}))
 
@@ -61,7 +66,7 @@ def serve_run(folder: Path, width: int) -> None:
 def test_worker_holds_at_most_six_models() -> None:
     # The folder of pytest can be too long for a socket.
     with TemporaryDirectory(prefix="flw") as place:
-        pid, peaks = call(Path(place), "os:getpid"), []
+        pid, peaks = call_in_worker(Path(place), "os:getpid"), []
         try:
             for width in (64, 4962):
                 serve_run(Path(place), width)

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from fedlocal.flower.deploy.folders import create_deployment
-from fedlocal.flower.deploy.proxy import software
+from fedlocal.flower.deploy.proxy import get_software_versions
 
 HOST = "127.0.0.1"
 
@@ -48,7 +48,7 @@ class Quiet(ThreadingHTTPServer):
 @contextmanager
 def answering(certificate_folder=None, status=200, **said):
     """The port of a server that answers as /about does, but for what is `said`."""
-    about = {"software": software(), "time": time.time()} | said
+    about = {"software": get_software_versions(), "time": time.time()} | said
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):

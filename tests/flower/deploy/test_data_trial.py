@@ -15,7 +15,7 @@ STREAM = "Rows([(torch.tensor([0.0, 255.0]), k % 2) for k in range(300)])"
 
 
 def describe(folder, result):
-    return checks.data({"data": write_function(folder, f"return {result}")})
+    return checks.check_local_data({"data": write_function(folder, f"return {result}")})
 
 
 def test_the_manual_shows_the_line_of_a_frame(tmp_path):
@@ -48,4 +48,6 @@ def test_images_keep_their_range_whatever_their_sizes(tmp_path, width):
         image = Image.new("RGB", (size, 8))
         image.paste("white", (0, 0, size, 4))
         image.save(tmp_path / name / "0.png")
-    assert "inputs from -2.118 to 2.64 with mean 0.22" in checks.data({"data": str(tmp_path)})
+    assert "inputs from -2.118 to 2.64 with mean 0.22" in checks.check_local_data(
+        {"data": str(tmp_path)}
+    )

@@ -85,7 +85,7 @@ def test_a_service_whose_program_hangs_can_clean_up(tmp_path, monkeypatch):
 def test_the_demo_trains_on_the_users_tables(place):
     names = [f"{site}'s $rows.csv" for site in demo.SITES]
     for site, name in zip(demo.SITES, names, strict=True):
-        table = pd.read_csv(place / demo.write_table(place, site)).head(50)
+        table = pd.read_csv(place / demo.write_synthetic_table(place, site)).head(50)
         table.rename(columns={"outcome": "a b"}).iloc[:, ::-1].to_csv(place / name, index=False)
     with start_demo(place, "--data", *names, "--target", "a b", "--folder", "d") as process:
         out = process.communicate(timeout=900)[0]

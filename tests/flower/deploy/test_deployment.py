@@ -20,11 +20,11 @@ import pytest
 
 from fedlocal.flower.client.worker import PROC
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.doctor import examine
-from fedlocal.flower.deploy.folders import create_deployment, renew
-from fedlocal.flower.deploy.machine_settings import load_node
-from fedlocal.flower.deploy.processes import MARK, find_marked
-from fedlocal.flower.isolation import free_port
+from fedlocal.flower.deploy.doctor import diagnose_folder
+from fedlocal.flower.deploy.folders import create_deployment, renew_certificate
+from fedlocal.flower.deploy.machine_settings import load_node_settings
+from fedlocal.flower.deploy.processes import MARKER_VARIABLE, find_marked_processes
+from fedlocal.flower.isolation import find_free_port
 from tests.support.deploy.loopback import LocalDeployment
 from tests.support.flower import parity
 
@@ -121,7 +121,7 @@ def test_a_run_with_tls_and_authentication(tmp_path, place):
         mark = deployment.mark
         strangers_are_refused(deployment, tmp_path)
         only_this_machine_gets_beyond_the_nodes_interface(deployment)
-        assert all(check.ok for check in examine(deployment.folder / "superlink"))
+        assert all(check.ok for check in diagnose_folder(deployment.folder / "superlink"))
         assert all(check.ok for check in examine_node(deployment))
         assert "/v1/fleet/activate-node" in deployment.logs()
 
@@ -133,10 +133,10 @@ def test_a_run_with_tls_and_authentication(tmp_path, place):
         assert f"run folder: {elsewhere}" in lines
         expected = parity.here(tmp_path, "vmapped", parity.FEW)
         parity.assert_same(parity.there(elsewhere, parity.FEW), expected, parity.FEW)
-        assert find_marked(mark)
+        assert find_marked_processes(mark)
         if PROC.is_dir():
             a_node_ends_gracefully_with_its_worker(deployment, config["worker"])
-    assert find_marked(mark) == []
+    assert find_marked_processes(mark) == []
 
 
 # Runs programs of one environment, which import Flower once for all; prints their exit codes.
@@ -158,13 +158,13 @@ print([os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids])
 def strangers_are_refused(deployment, tmp_path):
     create_deployment(tmp_path / "other", ["127.0.0.1"], 1, port=8000, days=30)
     other, node = tmp_path / "other/nodes/0", deployment.folder / "nodes/0"
-    settings = replace(load_node(node), superlink=deployment.address)
+    settings = replace(load_node_settings(node), superlink=deployment.address)
 
     def stranger(name, **files):
         folder = shutil.copytree(node, tmp_path / f"stranger-{name}")
         for file, content in files.items():
             (folder / file.replace("_", ".")).write_bytes(content)
-        _, *words = programs.supernode_program(folder, settings, free_port()).command
+        _, *words = programs.build_supernode_program(folder, settings, find_free_port()).command
         if not (folder / "node.key").stat().st_size:
             at = words.index("--auth-supernode-private-key")
             words = words[:at] + words[at + 2 :]
@@ -179,7 +179,11 @@ def strangers_are_refused(deployment, tmp_path):
         stranger("second"),
     ]
     command = [sys.executable, "-P", "-c", SIDE_BY_SIDE, json.dumps(strangers)]
-    environment = os.environ | programs.environment(tmp_path / "home") | {MARK: deployment.mark}
+    environment = (
+        os.environ
+        | programs.build_flower_env(tmp_path / "home")
+        | {MARKER_VARIABLE: deployment.mark}
+    )
     ran = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True)
     assert ran.stdout == "[1, 1, 1, 1]\n"
     unregistered, keyless, misled, second = outputs = [
@@ -214,7 +218,7 @@ def examine_node(deployment):
     file = node / "node.toml"
     superlink = f'superlink = "{deployment.address}"'
     file.write_text(re.sub(r'superlink = ".*"', superlink, file.read_text()))
-    return examine(node)
+    return diagnose_folder(node)
 
 
 def a_node_ends_gracefully_with_its_worker(deployment, worker):
@@ -245,13 +249,13 @@ def test_an_insecure_run_only_if_asked_for_and_a_failure_is_told(tmp_path, app):
         run = deployment.run(app)
         next(run)
         run.close()
-        assert find_marked(mark)
-    assert find_marked(mark) == []
+        assert find_marked_processes(mark)
+    assert find_marked_processes(mark) == []
 
 
 @pytest.mark.slow  # the programs run above; test_command.py and test_watchdog.py have the commands
 def test_the_commands(tmp_path):
-    folder, port = tmp_path / "d", free_port()
+    folder, port = tmp_path / "d", find_free_port()
     create_deployment(folder, ["127.0.0.1"], 1, port=port, days=30)
     command = [sys.executable, "-m", "fedlocal.flower.deploy.command"]
 
@@ -274,15 +278,15 @@ def test_the_commands(tmp_path):
     for again in range(2):
         if again:
             # A new certificate changes nothing for the nodes, which the SuperLink still knows.
-            renew(folder, None, 30)
+            renew_certificate(folder, None, 30)
         with ExitStack() as stack:
             listen = ["--listen", "127.0.0.1"]
             superlink = run(f"link{again}", "superlink", str(folder / "superlink"), *listen)
             await_line(f"link{again}", f"node 0: {'known' if again else 'registered'}", superlink)
             node = run(f"node{again}", "supernode", str(folder / "nodes/0"))
             ids.add(await_line(f"node{again}", r"SuperNode ID: \d+", node))
-            assert all(check.ok for check in examine(folder / "nodes/0"))
-            assert all(check.ok for check in examine(folder / "superlink"))
+            assert all(check.ok for check in diagnose_folder(folder / "nodes/0"))
+            assert all(check.ok for check in diagnose_folder(folder / "superlink"))
             # First the node, which says goodbye; else its key is refused for a minute.
             assert [stop(node, signal.SIGINT), stop(superlink)] == [0, 0]
         assert processes_within(folder) == []

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from fedlocal.flower.deploy import certificates, checks, doctor
-from fedlocal.flower.deploy.folders import create_deployment, renew
+from fedlocal.flower.deploy.folders import create_deployment, renew_certificate
 from fedlocal.flower.deploy.network_checks import query_superlink
-from fedlocal.flower.deploy.proxy import software
+from fedlocal.flower.deploy.proxy import get_software_versions
 from tests.support.deploy.commands import (
     findings,
     served,
@@ -142,7 +142,7 @@ def test_another_authority(deployment, superlink_like, tmp_path):
 
 def test_another_name(deployment, superlink_like, monkeypatch):
     monkeypatch.setattr(certificates, "LOOPBACK", ())
-    renew(deployment, ["link.example.org"], 30)
+    renew_certificate(deployment, ["link.example.org"], 30)
     with served(deployment, superlink_like) as node:
         assert "IP address mismatch" in failures(node)["SuperLink"]
 
@@ -169,16 +169,16 @@ def test_another_server(deployment, superlink_like, said):
         ("python", "3.9.1", False),
         ("flwr", "1.0.0", False),
         ("fedlocal", "not installed", False),
-        ("torch", software()["torch"] + "+cu130", True),
-        ("python", software()["python"].rpartition(".")[0] + ".999", True),
+        ("torch", get_software_versions()["torch"] + "+cu130", True),
+        ("python", get_software_versions()["python"].rpartition(".")[0] + ".999", True),
     ],
 )
 def test_versions(deployment, superlink_like, name, version, ok):
-    there = software() | {name: version}
+    there = get_software_versions() | {name: version}
     with served(deployment, superlink_like, software=there) as node:
         check = findings(node)["software"]
     assert check.ok == ok
-    assert ok or f"{name} {software()[name]} here and {version} there" in check.text
+    assert ok or f"{name} {get_software_versions()[name]} here and {version} there" in check.text
 
 
 @pytest.mark.parametrize(("ahead", "ok"), [(-200, True), (-400, False), (0, True), (60, False)])
@@ -234,11 +234,11 @@ def test_bad_settings_are_a_finding(deployment):
 
 def test_what_is_no_folder(tmp_path):
     with pytest.raises(FileNotFoundError, match=r"holds neither superlink\.toml nor node\.toml"):
-        doctor.examine(tmp_path)
+        doctor.diagnose_folder(tmp_path)
 
 
 def test_programs_that_are_missing(deployment, monkeypatch):
-    monkeypatch.setattr(doctor, "software", lambda: {"torch": "not installed"})
+    monkeypatch.setattr(doctor, "get_software_versions", lambda: {"torch": "not installed"})
     assert "not installed here: torch" in failures(deployment / "superlink")["programs"]
 
 

@@ -6,15 +6,15 @@ import stat
 
 import pytest
 
-from fedlocal.flower.deploy.certificates import hosts_of, public_key_of
+from fedlocal.flower.deploy.certificates import derive_public_key, list_hosts
 from fedlocal.flower.deploy.folders import (
     create_deployment,
+    list_node_folders,
+    list_public_key_files,
     load_certificate,
-    node_folders,
-    public_keys,
-    renew,
+    renew_certificate,
 )
-from fedlocal.flower.deploy.machine_settings import load_node, load_port
+from fedlocal.flower.deploy.machine_settings import load_node_settings, load_port
 
 
 def modes(folder):
@@ -45,20 +45,22 @@ def test_secrets_are_secret_whatever_the_umask(tmp_path):
 
 def test_a_node_is_complete_alone(deployment, tmp_path):
     alone = shutil.copytree(deployment / "nodes/1", tmp_path / "elsewhere")
-    settings = load_node(alone)
+    settings = load_node_settings(alone)
     assert settings.superlink == "127.0.0.1:8000"
     assert settings.node_config == {"partition-id": 1, "num-partitions": 2}
     known = (deployment / "superlink/nodes/1.pub").read_bytes()
-    assert public_key_of((alone / "node.key").read_bytes()) == known
+    assert derive_public_key((alone / "node.key").read_bytes()) == known
     assert (alone / "ca.crt").read_bytes() == (deployment / "superlink/ca.crt").read_bytes()
     assert load_port(deployment / "superlink") == 8000
 
 
 def test_nodes_come_in_the_order_of_their_numbers(tmp_path):
     create_deployment(tmp_path / "d", ["::1"], 11, port=1, days=30)
-    assert [key.stem for key in public_keys(tmp_path / "d/superlink")] == list(map(str, range(11)))
-    assert [node.name for node in node_folders(tmp_path / "d")] == list(map(str, range(11)))
-    assert load_node(tmp_path / "d/nodes/10").superlink == "[::1]:1"
+    assert [key.stem for key in list_public_key_files(tmp_path / "d/superlink")] == list(
+        map(str, range(11))
+    )
+    assert [node.name for node in list_node_folders(tmp_path / "d")] == list(map(str, range(11)))
+    assert load_node_settings(tmp_path / "d/nodes/10").superlink == "[::1]:1"
 
 
 def test_nothing_is_overwritten(deployment, tmp_path):
@@ -85,30 +87,30 @@ def test_renewal_keeps_hosts_and_nodes(deployment):
     kept = [*deployment.glob("*.*"), *deployment.glob("nodes/*/*"), *superlink.glob("nodes/*")]
     before = {path: path.read_bytes() for path in kept}
     old = load_certificate(superlink / "server.crt")
-    assert renew(deployment, None, 100) == superlink
+    assert renew_certificate(deployment, None, 100) == superlink
     new = load_certificate(superlink / "server.crt")
-    assert hosts_of(new) == hosts_of(old)
+    assert list_hosts(new) == list_hosts(old)
     assert new.public_key() != old.public_key()
     assert new.not_valid_after_utc > old.not_valid_after_utc
     assert before == {path: path.read_bytes() for path in kept}
     assert modes(superlink)["server.key"] == 0o600
-    renew(deployment, ["b"], 100)
-    assert hosts_of(load_certificate(superlink / "server.crt"))[0] == "b"
+    renew_certificate(deployment, ["b"], 100)
+    assert list_hosts(load_certificate(superlink / "server.crt"))[0] == "b"
 
 
 def test_renewal_needs_the_authority(deployment, tmp_path):
     with pytest.raises(FileNotFoundError, match=r"no file .*ca\.crt; `fedlocal-deploy init"):
-        renew(tmp_path, None, 100)
+        renew_certificate(tmp_path, None, 100)
     (deployment / "superlink/server.crt").write_text("none")
     with pytest.raises(ValueError, match="not a certificate"):
-        renew(deployment, None, 100)
+        renew_certificate(deployment, None, 100)
 
 
 def test_paths_of_a_node_are_absolute(deployment):
     node = deployment / "nodes/0"
     with (node / "node.toml").open("a") as file:
         file.write('data = "d/x.csv"\nstate = "/var/s"\nclasses = "../c"\nother = "d/x"\n')
-    config = load_node(node).node_config
+    config = load_node_settings(node).node_config
     assert config["data"] == str(node / "d/x.csv")
     assert config["state"] == "/var/s"
     assert config["classes"] == str(deployment / "nodes/c")
@@ -120,10 +122,10 @@ def test_settings_of_another_editor(deployment):
     text = file.read_text() + 'name = "Gen\u00e8ve"\n'
     for encoding in ("utf-8-sig", "utf-16"):
         file.write_text(text, encoding=encoding)
-        assert load_node(deployment / "nodes/0").node_config["name"] == "Gen\u00e8ve"
+        assert load_node_settings(deployment / "nodes/0").node_config["name"] == "Gen\u00e8ve"
     file.write_text(text, encoding="cp1252")
     with pytest.raises(ValueError, match=r"node\.toml: not UTF-8 text .*; save it as UTF-8"):
-        load_node(deployment / "nodes/0")
+        load_node_settings(deployment / "nodes/0")
 
 
 @pytest.mark.parametrize(
@@ -137,7 +139,7 @@ def test_settings_of_another_editor(deployment):
 def test_bad_settings_are_named(deployment, text, reason):
     (deployment / "nodes/0/node.toml").write_text(text)
     with pytest.raises(ValueError, match=rf"node\.toml.*{reason}"):
-        load_node(deployment / "nodes/0")
+        load_node_settings(deployment / "nodes/0")
 
 
 def test_bad_ports_are_named(deployment):

@@ -8,7 +8,7 @@ from threading import Thread
 
 import pytest
 
-from fedlocal.flower.deploy.network_checks import answer, reachable
+from fedlocal.flower.deploy.network_checks import check_reachable, fetch_superlink_info
 from fedlocal.flower.deploy.proxy_server import STARTING_SECONDS
 from tests.support.deploy import http_proxy
 from tests.support.deploy.hosts import ADDRESS, LINK, deployed_hosts, ip
@@ -34,28 +34,28 @@ def ports(deployment, superlink_like, monkeypatch):
 def test_doctor_uses_the_proxy(deployment, ports, monkeypatch):
     superlink, proxy = f"localhost:{ports[0]}", f"{HOST}:{ports[1]}"
     monkeypatch.setenv("HTTPS_PROXY", f"http://{LOGIN}@{proxy}")
-    assert reachable(superlink) == f"the HTTP proxy {proxy}, for {superlink}"
-    assert reachable(superlink, is_encrypted=False) == superlink
-    assert answer(superlink, deployment / "ca.crt").software
+    assert check_reachable(superlink) == f"the HTTP proxy {proxy}, for {superlink}"
+    assert check_reachable(superlink, is_encrypted=False) == superlink
+    assert fetch_superlink_info(superlink, deployment / "ca.crt").software
     monkeypatch.setenv("HTTPS_PROXY", proxy)
     with pytest.raises(OSError, match="the HTTP proxy answers '407"):
-        answer(superlink, deployment / "ca.crt")
+        fetch_superlink_info(superlink, deployment / "ca.crt")
 
 
 @pytest.mark.parametrize("host", ["localhost", HOST])
 def test_loopback_and_excluded_hosts_are_reached_directly(deployment, ports, monkeypatch, host):
     monkeypatch.setenv("HTTPS_PROXY", f"{HOST}:{ports[1]}")
     monkeypatch.setenv("NO_PROXY", "localhost")
-    assert reachable(superlink := f"{host}:{ports[0]}") == superlink
-    assert answer(superlink, deployment / "ca.crt").software
+    assert check_reachable(superlink := f"{host}:{ports[0]}") == superlink
+    assert fetch_superlink_info(superlink, deployment / "ca.crt").software
 
 
 @pytest.mark.parametrize("url", [f"http://{LOGIN}@{HOST}:secret", f"ftp://{LOGIN}@{HOST}:{{}}"])
 def test_an_invalid_proxy_is_reported_without_its_password(deployment, ports, monkeypatch, url):
     monkeypatch.setenv("HTTPS_PROXY", url.format(ports[1]))
     with pytest.raises((OSError, ValueError), match="correct HTTPS_PROXY") as caught:
-        reachable(superlink := f"localhost:{ports[0]}")
-        answer(superlink, deployment / "ca.crt")
+        check_reachable(superlink := f"localhost:{ports[0]}")
+        fetch_superlink_info(superlink, deployment / "ca.crt")
     assert "secret" not in str(caught.value)
 
 

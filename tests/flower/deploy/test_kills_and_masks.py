@@ -10,9 +10,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from fedlocal.flower.deploy.allow.app_hash import app_hash
+from fedlocal.flower.deploy.allow.app_hash import compute_app_hash
 from fedlocal.flower.deploy.machine_settings import choose_node_folders
-from fedlocal.flower.deploy.manager import managed
+from fedlocal.flower.deploy.manager import manage_runs
 from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import load_submission
 from tests.support.deploy.commands import called
@@ -52,7 +52,7 @@ def test_a_run_resumes_by_itself_after_the_superlink_and_its_node_are_killed(pla
         place / "d", node_configs=[choose_node_folders(place / "d/nodes/0")]
     )
     with deployment:
-        with managed(superlink):
+        with manage_runs(superlink):
             submit_run(capsys, superlink, folder, overrides)
             submission = await_run(deployment, folder, rounds=2)
         deployment.stop_superlink()
@@ -61,7 +61,7 @@ def test_a_run_resumes_by_itself_after_the_superlink_and_its_node_are_killed(pla
     # With its wall time, which would differ if the run started again from the beginning.
     first_row = (folder / "metrics.csv").read_text().splitlines()[1]
 
-    with deployment, managed(superlink):
+    with deployment, manage_runs(superlink):
         resumed = await_run(deployment, folder)
     assert resumed.state == "finished" and resumed.run_id != submission.run_id, resumed
     assert (folder / "metrics.csv").read_text().splitlines()[1] == first_row
@@ -73,7 +73,7 @@ def test_sites_that_require_masks_refuse_a_plain_run_and_train_in_a_secure_run(p
     sites = [place / name for name in NAMES]
     for site in sites:
         with (site / "node.toml").open("a") as file:
-            file.write(f'[allow]\napps = ["{app_hash(None)}"]\nsecure_aggregation = true\n')
+            file.write(f'[allow]\napps = ["{compute_app_hash(None)}"]\nsecure_aggregation = true\n')
     configs = [lab.configs[site.name] | choose_node_folders(site) for site in sites]
     deployment = LocalDeployment(place / "deployment", node_configs=configs, node_folders=sites)
     superlink = deployment.folder / "superlink"
@@ -84,7 +84,7 @@ def test_sites_that_require_masks_refuse_a_plain_run_and_train_in_a_secure_run(p
         submit_run(capsys, superlink, place / name, f"{lab.data} {lab.model} {overrides}")
         return await_run(deployment, place / name)
 
-    with deployment, managed(superlink):
+    with deployment, manage_runs(superlink):
         masked = run("masked", secure)
         assert masked.state == "finished", masked
         refused = run("plain", plain)

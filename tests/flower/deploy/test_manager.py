@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from fedlocal.flower.deploy import command, manager, run_commands
-from fedlocal.flower.deploy.certificates import ssh_as_pem
+from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.control_api import FlowerRun
-from fedlocal.flower.deploy.manager import MOST_STARTS, RAISED, Manager
+from fedlocal.flower.deploy.manager import EXCEPTION_PREFIX, MAX_STARTS, RunManager
 from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions, locate_submission
 from fedlocal.flower.deploy.submitted_app import store_app
 from fedlocal.flower.event_log import append_event
@@ -28,7 +28,7 @@ class Played:
         self.restart()
 
     def restart(self):
-        self.manager = Manager(self.superlink, self)
+        self.manager = RunManager(self.superlink, self)
         self.manager._submit = self.submit
 
     def submit(self, submission):
@@ -113,9 +113,9 @@ def test_a_restart_ends_the_earlier_attempt_and_resumes_the_run(link):
     [
         ("completed", "", "stopped", "stopped"),
         ("stopped", "", "stopped", "stopped"),
-        ("failed", f"{RAISED}K must be positive", "failed", "failed"),
-        ("failed", f"{RAISED}no answer. {RESUMABLE}", "failed", "running"),
-        ("failed", f"{RAISED}{SUPERLINK_FAILED}: 500", "running", "running"),
+        ("failed", f"{EXCEPTION_PREFIX}K must be positive", "failed", "failed"),
+        ("failed", f"{EXCEPTION_PREFIX}no answer. {RESUMABLE}", "failed", "running"),
+        ("failed", f"{EXCEPTION_PREFIX}{SUPERLINK_FAILED}: 500", "running", "running"),
         ("failed", "No heartbeat received", "running", "running"),
     ],
 )
@@ -128,14 +128,14 @@ def test_which_runs_are_started_again(link, end, details, state, after_restart):
 
 
 def test_only_attempts_without_a_round_are_limited(link):
-    for rounds in range(2 * MOST_STARTS):
+    for rounds in range(2 * MAX_STARTS):
         link.complete_rounds(rounds)
         assert link.poll_submissions().state == "running"
         link.end("failed", "killed")
     while link.poll_submissions().state == "running":
         link.end("failed", "killed")
     link.restart()
-    assert len(link.attempts) == 3 * MOST_STARTS - 1
+    assert len(link.attempts) == 3 * MAX_STARTS - 1
     assert link.poll_submissions().message.endswith(
         "completed no round; the last ended with: killed"
     )
@@ -157,7 +157,7 @@ def test_run_follows_every_attempt_and_tells_how_it_ended(
 def test_run_shows_an_error_once(link, capsys, monkeypatch):
     link.poll_submissions()
     link.stream_log = lambda _, after: [] if after else [("ERROR :   there is no key k\n", 1.0)]
-    link.end("failed", f"{RAISED}there is no key k")
+    link.end("failed", f"{EXCEPTION_PREFIX}there is no key k")
     monkeypatch.setattr(run_commands, "sleep", lambda _: link.poll_submissions())
     code, output = called(capsys, *link.command)
     assert code == 1 and "ERROR :   there is no key k\n" in output
@@ -183,7 +183,7 @@ def test_stop_waits_for_the_run_which_can_be_submitted_again(link, capsys, monke
 
 def test_stop_keeps_a_run_that_lacked_sites_from_resuming(link, capsys):
     link.poll_submissions()
-    link.end("failed", f"{RAISED}{RESUMABLE}")
+    link.end("failed", f"{EXCEPTION_PREFIX}{RESUMABLE}")
     link.poll_submissions()
     assert "will not resume by itself" in called(capsys, "stop", link.superlink)[1]
     link.restart()
@@ -197,7 +197,7 @@ def test_status_shows_the_run_and_every_site(link, capsys):
     sites = [Site("0", version="0.5.0", last_answer="2027-01-02T03:04:05+00:00"), Site("1")]
     sites[1].is_awaited = True
     save_sites(link.folder, sites)
-    link.online = [ssh_as_pem((link.superlink / "nodes/0.pub").read_bytes())]
+    link.online = [ssh_to_pem((link.superlink / "nodes/0.pub").read_bytes())]
     assert called(capsys, "status", link.superlink)[1].splitlines()[-7:] == [
         f"run {link.folder}: running, 2 of 7 rounds done",
         "  test_loss 0.5",
@@ -258,10 +258,10 @@ def test_a_server_app_that_never_starts_is_reported_and_given_up(link, capsys, m
     )
     monkeypatch.setattr(run_commands, "sleep", lambda _: link.poll_submissions())
     code, output = called(capsys, *link.command)
-    assert code == 1 and output.count("; the run starts again") == MOST_STARTS - 1
+    assert code == 1 and output.count("; the run starts again") == MAX_STARTS - 1
     assert "has failed: 5 attempts completed no round; the last ended with: the ServerApp" in output
-    assert [one.end for one in link.list_runs()] == ["stopped"] * MOST_STARTS
-    assert (link.folder / "events.log").read_text().count("is queued: the ServerApp") == MOST_STARTS
+    assert [one.end for one in link.list_runs()] == ["stopped"] * MAX_STARTS
+    assert (link.folder / "events.log").read_text().count("is queued: the ServerApp") == MAX_STARTS
     assert "the run has failed: 5 attempts" in (link.folder / "events.log").read_text()
 
 
@@ -300,5 +300,5 @@ def test_status_shows_a_node(deployment, capsys, monkeypatch):
     found = json.loads(called(capsys, "status", node, "--json")[1])
     assert [int(line.split()[-1]) for line in found["events"]] == [*range(2, 12)]
     assert found["models"] == [str(node / "models/first")]
-    monkeypatch.setattr(command, "supervise", lambda *_: run_commands.status(node, False))
+    monkeypatch.setattr(command, "supervise", lambda *_: run_commands.print_status(node, False))
     assert "the SuperNode is running" in called(capsys, "supernode", node)[1]

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedlocal.flower.deploy.certificates import ssh_as_pem
-from fedlocal.flower.deploy.folders import public_keys, site_names
-from fedlocal.flower.deploy.machine_settings import load_node
-from fedlocal.flower.deploy.manager import Manager
+from fedlocal.flower.deploy.certificates import ssh_to_pem
+from fedlocal.flower.deploy.folders import list_public_key_files, list_site_names
+from fedlocal.flower.deploy.machine_settings import load_node_settings
+from fedlocal.flower.deploy.manager import RunManager
 from fedlocal.flower.deploy.run_sites import list_original_sites
 from fedlocal.flower.deploy.submissions import (
     SUBMITTED,
@@ -51,7 +51,7 @@ def test_only_public_files_travel_and_all_sites_see_one_fingerprint(command):
     for partition, name in enumerate(NAMES):
         assert load_roster(ROSTER).fingerprint in command(f"pin {name} {ROSTER}")
         assert load_roster(ROSTER).fingerprint in command(f"pin {name}")
-        settings = load_node(Path(name))
+        settings = load_node_settings(Path(name))
         assert settings.superlink == "127.0.0.1:8123"
         assert settings.node_config["partition-id"] == partition
         assert Path(name, "ca.crt").read_bytes() == (LINK / "ca.crt").read_bytes()
@@ -91,7 +91,7 @@ def test_a_bad_request_changes_nothing(command, change, message):
     file, before = Path("east/request.json"), ROSTER.read_text()
     file.write_text(json.dumps(json.loads(file.read_text()) | change))
     assert message in command(f"admit {LINK} {file}", 2)
-    assert ROSTER.read_text() == before and len(public_keys(LINK)) == 3
+    assert ROSTER.read_text() == before and len(list_public_key_files(LINK)) == 3
     assert "does not have this site's key" in command(f"pin east {ROSTER}", 2)
 
 
@@ -132,21 +132,23 @@ def test_a_key_is_neither_overwritten_nor_shared(command):
     command(f"admit {LINK} north/request.json")
     Path("copy.json").write_text(Path("north/request.json").read_text().replace("north", "east"))
     assert "north and east have the same key" in command(f"admit {LINK} copy.json", 2)
-    assert site_names(LINK) == NAMES
+    assert list_site_names(LINK) == NAMES
 
 
 def test_a_revoked_key_is_unregistered_when_the_superlink_starts(command):
     key, calls = (LINK / "nodes/west.pub").read_bytes(), []
     output = command(f"revoke {LINK} west")
     assert "no SuperLink is running" in output and "needs at least 3 sites" in output
-    assert site_names(LINK) == [file.stem for file in public_keys(LINK)] == NAMES[1:]
+    assert list_site_names(LINK) == [file.stem for file in list_public_key_files(LINK)] == NAMES[1:]
     assert "this key was revoked" in command(f"admit {LINK} west/request.json", 2)
     assert "there is no site west" in command(f"revoke {LINK} west", 2)
-    Manager(LINK, SimpleNamespace(update_nodes=lambda *keys: calls.append(keys))).poll_submissions()
-    assert calls == [([], [ssh_as_pem(key)])]
+    RunManager(
+        LINK, SimpleNamespace(update_nodes=lambda *keys: calls.append(keys))
+    ).poll_submissions()
+    assert calls == [([], [ssh_to_pem(key)])]
     command("request again --name west")
     command(f"admit {LINK} again/request.json")
-    assert site_names(LINK) == ["north", "south", "west"]
+    assert list_site_names(LINK) == ["north", "south", "west"]
 
 
 def test_a_superlink_that_restarts_itself_registers_the_present_sites(command, monkeypatch):
@@ -163,7 +165,7 @@ def test_a_superlink_that_restarts_itself_registers_the_present_sites(command, m
 
     monkeypatch.setattr("fedlocal.flower.deploy.command.supervise", supervise)
     monkeypatch.setattr("fedlocal.flower.deploy.command._STARTING_SECONDS", 0)
-    monkeypatch.setattr("fedlocal.flower.deploy.manager.managed", nullcontext)
+    monkeypatch.setattr("fedlocal.flower.deploy.manager.manage_runs", nullcontext)
     assert "starts again" in command(f"superlink {LINK}")
     assert [*map(set, registered)] == [{*NAMES}, {"north", "south"}]
 
@@ -220,6 +222,6 @@ def test_a_site_sees_which_keys_a_new_roster_changes(command):
 def test_a_deployment_of_init_gains_a_site(command, deployment):
     command(f"admit {deployment}/superlink north/request.json")
     command(f"pin {deployment}/nodes/1 {deployment}/superlink/roster.json")
-    config = load_node(deployment / "nodes/1").node_config
+    config = load_node_settings(deployment / "nodes/1").node_config
     assert [config[key] for key in ("site-name", "partition-id", "num-partitions")] == ["1", 1, 3]
     assert "none failed" in command(f"doctor {deployment}")

@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from fedlocal.flower.deploy import processes, superlink_and_supernode
-from fedlocal.flower.deploy.allow.app_hash import app_hash, build_bundle
-from fedlocal.flower.deploy.machine_settings import load_node
-from fedlocal.flower.isolation import free_port
+from fedlocal.flower.deploy.allow.app_hash import build_bundle, compute_app_hash
+from fedlocal.flower.deploy.machine_settings import load_node_settings
+from fedlocal.flower.isolation import find_free_port
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
@@ -34,15 +34,19 @@ def test_later_runs_get_their_replies(deployment, tmp_path, monkeypatch, has_rul
     folder = deployment / "nodes/0"
     if has_rules:
         with (folder / "node.toml").open("a") as file:
-            file.write(f"[allow]\napps = {[app_hash(source)]}\n")
+            file.write(f"[allow]\napps = {[compute_app_hash(source)]}\n")
     shutil.copy(ROOT / "tests/support/deploy/scripted_supernode.py", tmp_path / "flower-supernode")
-    monkeypatch.setattr(superlink_and_supernode, "flower", lambda name: str(tmp_path / name))
+    monkeypatch.setattr(
+        superlink_and_supernode, "find_flower_program", lambda name: str(tmp_path / name)
+    )
     monkeypatch.setenv("FAILING", call)
     monkeypatch.setenv("FAILURE", failure)
 
-    program = superlink_and_supernode.supernode_program(folder, load_node(folder), free_port())
-    node = processes.start(program, processes.new_mark(), cwd=tmp_path)
+    program = superlink_and_supernode.build_supernode_program(
+        folder, load_node_settings(folder), find_free_port()
+    )
+    node = processes.start_program(program, processes.create_marker(), cwd=tmp_path)
     try:
         assert node.process.wait(180) == 0
     finally:
-        processes.kill(node)
+        processes.kill_program(node)

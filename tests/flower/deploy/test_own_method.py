@@ -10,7 +10,7 @@ import pytest
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 
 from fedlocal.flower.deploy.allow.admission import CLIENT_TASK, Task, check_task
-from fedlocal.flower.deploy.allow.app_hash import app_hash, build_bundle
+from fedlocal.flower.deploy.allow.app_hash import build_bundle, compute_app_hash
 from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.literals import parse_settings
 from fedlocal.flower.deploy.allow.overrides import check_overrides
@@ -18,9 +18,9 @@ from fedlocal.flower.deploy.allow.reply import reply_to
 from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import choose_node_folders
-from fedlocal.flower.deploy.manager import managed
-from fedlocal.flower.flower_internals import server_identity
-from fedlocal.flower.refusals import read_refusal
+from fedlocal.flower.deploy.manager import manage_runs
+from fedlocal.flower.flower_internals import use_server_identity
+from fedlocal.flower.refusals import decode_refusal
 from fedlocal.report.runs import read_rows
 from fedlocal.utils.run_layout import CLIENT_MODELS, MODEL
 from tests.support.deploy.hosts import DEPLOY
@@ -110,13 +110,13 @@ def app(tmp_path):
 def test_a_node_refuses_an_installed_class_without_importing_it(app, tmp_path, monkeypatch):
     (tmp_path / "installed.py").write_text("raise SystemExit")
     monkeypatch.syspath_prepend(tmp_path)
-    (tmp_path / "node.toml").write_text(f"[allow]\napps = ['{app_hash(app)}']")
-    with server_identity(1):
+    (tmp_path / "node.toml").write_text(f"[allow]\napps = ['{compute_app_hash(app)}']")
+    with use_server_identity(1):
         pact = ConfigRecord({"overrides": "strategy=installed.Mine"})
         message = Message(RecordDict({"pact": pact}), 9, "query")
     context = Context(1, 9, {}, RecordDict(), {})
     reply = reply_to(tmp_path, CLIENT_TASK, build_bundle(app), message, context)
-    assert "allow.settings: strategy=installed.Mine is not a" in str(read_refusal(reply.content))
+    assert "allow.settings: strategy=installed.Mine is not a" in str(decode_refusal(reply.content))
     assert not (tmp_path / "allowed-apps").exists()
 
 
@@ -174,7 +174,7 @@ def test_a_deployment_with_rules_gives_the_bits_of_the_local_run(app, place, mon
     superlink, nodes = place / "d/superlink", [place / f"d/nodes/{k}" for k in (0, 1)]
     # One site has rules, and the other runs any app.
     with (nodes[0] / "node.toml").open("a") as file:
-        file.write(f"[allow]\napps = ['{app_hash(app)}']\n")
+        file.write(f"[allow]\napps = ['{compute_app_hash(app)}']\n")
 
     def submit(name, overrides):
         words = "--folder", name, "--app", str(app), *overrides.split()
@@ -182,7 +182,7 @@ def test_a_deployment_with_rules_gives_the_bits_of_the_local_run(app, place, mon
 
     with (
         LocalDeployment(place / "d", node_configs=[*map(choose_node_folders, nodes)]),
-        managed(superlink),
+        manage_runs(superlink),
     ):
         code, output = submit("global", f"{STATEFUL} rounds=2")
         assert code == 0, output

@@ -7,7 +7,7 @@ from urllib.parse import unquote
 
 import pytest
 
-from fedlocal.flower.deploy.proxy import proxy, software
+from fedlocal.flower.deploy.proxy import get_software_versions, proxy
 
 HERE = ("127.0.0.1", 5000)
 
@@ -83,6 +83,6 @@ def test_everybody_may_ask_what_this_is():
     assert start["status"] == 200
     assert dict(start["headers"])[b"content-length"] == str(len(body["body"])).encode()
     about = json.loads(body["body"])
-    assert about["software"] == software()
+    assert about["software"] == get_software_versions()
     assert before <= about["time"] <= time.time()
-    assert set(software()) == {"python", "fedlocal", "flwr", "torch"}
+    assert set(get_software_versions()) == {"python", "fedlocal", "flwr", "torch"}

@@ -8,7 +8,7 @@ import pytest
 from flwr.proto.fleet_pb2 import ActivateNodeRequest
 
 from fedlocal.flower.deploy import proxy_server
-from fedlocal.flower.deploy.certificates import ssh_as_pem
+from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.membership import revoke_sites
 
 
@@ -17,7 +17,7 @@ def test_a_node_is_told_to_try_again_while_the_superlink_starts(monkeypatch, sec
     monkeypatch.setattr(proxy_server, "STARTING_SECONDS", seconds)
     refusing = httpx.MockTransport(lambda _: httpx.Response(412, stream=httpx.ByteStream(b"no")))
     link = httpx.AsyncClient(transport=refusing, base_url="http://127.0.0.1")
-    proxy = httpx.ASGITransport(proxy_server.forward(link))
+    proxy = httpx.ASGITransport(proxy_server.create_forwarding_app(link))
     node = httpx.AsyncClient(transport=proxy, base_url="http://127.0.0.1")
     assert asyncio.run(node.post("/v1/fleet/activate-node")).status_code == status
 
@@ -29,9 +29,9 @@ def activate(deployment, monkeypatch):
     monkeypatch.setattr(proxy_server, "time", SimpleNamespace(monotonic=lambda: state.now))
     mock = httpx.MockTransport(lambda _: httpx.Response(state.status, stream=httpx.ByteStream(b"")))
     link = httpx.AsyncClient(transport=mock, base_url="http://127.0.0.1")
-    proxy = httpx.ASGITransport(proxy_server.forward(link, deployment / "superlink"))
+    proxy = httpx.ASGITransport(proxy_server.create_forwarding_app(link, deployment / "superlink"))
     client = httpx.AsyncClient(transport=proxy, base_url="http://127.0.0.1")
-    keys = [ssh_as_pem((deployment / f"superlink/nodes/{n}.pub").read_bytes()) for n in (0, 1)]
+    keys = [ssh_to_pem((deployment / f"superlink/nodes/{n}.pub").read_bytes()) for n in (0, 1)]
 
     def post(now, status, node=0):
         state.now, state.status = now, status
@@ -61,13 +61,13 @@ def test_a_revoked_node_ends_at_once(activate, deployment):
 
 
 def test_a_node_is_told_to_try_again_after_some_internal_errors(monkeypatch):
-    monkeypatch.setattr(proxy_server, "MOST_ERRORS", 2)
+    monkeypatch.setattr(proxy_server, "MAX_ERRORS", 2)
     codes = iter([500, 500, 500, 200, 500, 500])
     failing = httpx.MockTransport(
         lambda _: httpx.Response(next(codes), stream=httpx.ByteStream(b""))
     )
     link = httpx.AsyncClient(transport=failing, base_url="http://127.0.0.1")
-    proxy = httpx.ASGITransport(proxy_server.forward(link))
+    proxy = httpx.ASGITransport(proxy_server.create_forwarding_app(link))
     node = httpx.AsyncClient(transport=proxy, base_url="http://127.0.0.1")
     paths = ["/v1/fleet/pull-messages"] * 5 + ["/v1/control/list-runs"]
     answers = [asyncio.run(node.post(path)).status_code for path in paths]

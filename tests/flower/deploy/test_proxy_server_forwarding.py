@@ -4,7 +4,7 @@ import asyncio
 
 import httpx
 
-from fedlocal.flower.deploy.proxy_server import forward
+from fedlocal.flower.deploy.proxy_server import create_forwarding_app
 
 
 def scope(**given):
@@ -54,7 +54,7 @@ def through(server, given, received, stays=True):
 
         transport = httpx.MockTransport(server)
         async with httpx.AsyncClient(transport=transport, base_url="https://inner:1") as client:
-            await asyncio.wait_for(forward(client)(given, receive, send), 10)
+            await asyncio.wait_for(create_forwarding_app(client)(given, receive, send), 10)
 
     asyncio.run(run())
     return sent

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from fedlocal.flower.deploy import register_keys
-from fedlocal.flower.isolation import free_port
+from fedlocal.flower.isolation import find_free_port
 
 # A flwr that answers from a list, one line per call, and notes how it was called.
 FLWR = """
@@ -29,7 +29,7 @@ def flwr(tmp_path):
     def answers(*lines):
         (tmp_path / "flwr").write_text(FLWR)
         (tmp_path / "answers").write_text("\n".join(lines))
-        host, port = "127.0.0.1", free_port()
+        host, port = "127.0.0.1", find_free_port()
         command = [sys.executable, "-P", register_keys.__file__, host, str(port)]
         with subprocess.Popen(
             [*command, "flwr", "dep", "k/0.pub", "k/1.pub"],

@@ -52,7 +52,7 @@ def test_doctor_warns_about_other_versions(deployment, superlink_like, machine):
         }.items():
             file.write_bytes(content)
             found = findings(file.parent)["versions"]
-            assert isinstance(found, doctor.Caution) and found.ok and text in found.text
+            assert isinstance(found, doctor.CheckWarning) and found.ok and text in found.text
         # As in the folders of earlier releases.
         file.unlink()
         assert "versions" not in findings(file.parent)

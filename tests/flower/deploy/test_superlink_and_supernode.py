@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.folders import public_keys
-from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.flower.deploy.folders import list_public_key_files
+from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.processes import Program
 from fedlocal.flower.deploy.superlink_and_supernode import (
     format_flower_config,
-    shown,
+    format_program,
     write_connection,
 )
 
@@ -32,7 +32,7 @@ def flags(program):
 
 def test_superlink_is_encrypted_and_asks_nodes(deployment):
     folder = deployment / "superlink"
-    before, after = flags(programs.superlink_program(folder, 8123, "0.0.0.0"))
+    before, after = flags(programs.build_superlink_program(folder, 8123, "0.0.0.0"))
     assert before[-2:] == ["--proxy", "0.0.0.0:8123"]
     *after, own_port = after
     assert int(own_port) != 8123
@@ -47,12 +47,16 @@ def test_superlink_is_encrypted_and_asks_nodes(deployment):
 
 def test_less_only_if_asked_for(deployment):
     folder = deployment / "superlink"
-    before, after = flags(programs.superlink_program(folder, 1, "::", insecure=True, is_open=True))
+    before, after = flags(
+        programs.build_superlink_program(folder, 1, "::", insecure=True, is_open=True)
+    )
     assert before[-2:] == ["--open-proxy", "[::]:1"]
     assert after[0] == "--insecure"
     assert not any(word.startswith(("--ssl", "--enable")) for word in after)
     node = deployment / "nodes/0"
-    _, after = flags(programs.supernode_program(node, load_node(node), 9, insecure=True))
+    _, after = flags(
+        programs.build_supernode_program(node, load_node_settings(node), 9, insecure=True)
+    )
     assert after[:2] == ["--insecure", "--superlink"]
 
 
@@ -60,7 +64,7 @@ def test_supernode(deployment, monkeypatch):
     monkeypatch.chdir(deployment)
     node = deployment / "nodes/1"
     before, after = flags(
-        programs.supernode_program(node.relative_to(deployment), load_node(node), 9)
+        programs.build_supernode_program(node.relative_to(deployment), load_node_settings(node), 9)
     )
     assert before[-1].endswith("watchdog.py")
     assert after == [
@@ -72,13 +76,15 @@ def test_supernode(deployment, monkeypatch):
 
 
 def test_a_deployed_server_polls_once_a_second(deployment):
-    program = programs.superlink_program(deployment / "superlink", 8123, "127.0.0.1")
+    program = programs.build_superlink_program(deployment / "superlink", 8123, "127.0.0.1")
     assert program.environment["FEDLOCAL_POLL_SECONDS"] == "1"
 
 
 def test_registration(deployment):
     folder = deployment / "superlink"
-    command = programs.register_program(folder, 8, "::", public_keys(folder)).command
+    command = programs.build_registration_program(
+        folder, 8, "::", list_public_key_files(folder)
+    ).command
     assert list(command)[-6:-4] == ["::1", "8"]
     assert list(command)[-3:] == ["fedlocal", f"{folder}/nodes/0.pub", f"{folder}/nodes/1.pub"]
 
@@ -86,7 +92,7 @@ def test_registration(deployment):
 def test_machines_have_their_own_files_and_find_the_programs(deployment, monkeypatch):
     monkeypatch.setenv("PATH", "/nowhere")
     node = deployment / "nodes/1"
-    environment = programs.supernode_program(node, load_node(node), 9).environment
+    environment = programs.build_supernode_program(node, load_node_settings(node), 9).environment
     assert environment["FLWR_HOME"] == f"{node}/flwr"
     assert environment["FLWR_TELEMETRY_ENABLED"] == "0"
     # Flower starts this by name.
@@ -95,7 +101,7 @@ def test_machines_have_their_own_files_and_find_the_programs(deployment, monkeyp
 
 def test_the_user_has_the_last_word_on_telemetry(deployment, monkeypatch):
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "1")
-    assert programs.environment(deployment)["FLWR_TELEMETRY_ENABLED"] == "1"
+    assert programs.build_flower_env(deployment)["FLWR_TELEMETRY_ENABLED"] == "1"
 
 
 @pytest.mark.parametrize(
@@ -152,11 +158,13 @@ def test_what_flower_would_misread_is_refused(config):
 
 def test_what_is_shown_can_be_run(tmp_path):
     program = Program(["sh", "-c", 'echo "$FLWR_A" "$1"', "sh", "a 'b"], {"FLWR_A": "x y"})
-    done = subprocess.run(shown(program), shell=True, capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        format_program(program), shell=True, capture_output=True, text=True, check=True
+    )
     assert done.stdout == "x y a 'b\n"
-    assert shlex.split(shown(program))[0].startswith("PATH=")
+    assert shlex.split(format_program(program))[0].startswith("PATH=")
 
 
 def test_a_missing_program_is_named():
     with pytest.raises(FileNotFoundError, match="there is no program flower-nothing"):
-        programs.flower("flower-nothing")
+        programs.find_flower_program("flower-nothing")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.flower.deploy import watchdog
-from fedlocal.flower.deploy.superlink_and_supernode import free_port
+from fedlocal.flower.deploy.superlink_and_supernode import find_free_port
 
 # Says what reached it: the path, who asked, the body.
 SERVER = """
@@ -111,7 +111,7 @@ def test_a_server_that_is_told_to_stop_may_finish(tmp_path):
 @pytest.mark.parametrize(("proxy", "far"), [("--proxy", 403), ("--open-proxy", 200)])
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_the_proxy_is_in_front(tmp_path, deployment, proxy, far, encrypted):
-    port, own = free_port(), free_port()
+    port, own = find_free_port(), find_free_port()
     flags = ["--port", str(own), "--database", str(tmp_path / "state.db")]
     files = [deployment / "superlink" / name for name in ("server.crt", "server.key", "ca.crt")]
     for flag, file in zip(TLS, files, strict=True):
@@ -140,7 +140,7 @@ def test_a_server_without_its_proxy_ends(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         with hosted(
-            tmp_path, SERVER, "--port", str(free_port()), proxy=["--proxy", address]
+            tmp_path, SERVER, "--port", str(find_free_port()), proxy=["--proxy", address]
         ) as one:
             assert one.wait() == 1
             assert "the proxy has ended" in one.stderr.read()

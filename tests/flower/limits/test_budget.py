@@ -18,13 +18,13 @@ from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.rules import load_rules
 from fedlocal.flower.limits.budget import (
     charge_budget,
-    choose_order,
+    choose_renyi_order,
     describe_budget,
     read_budget,
 )
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node
-from fedlocal.flower.records import checksum
+from fedlocal.flower.records import compute_checksum
 from fedlocal.flower.refusals import BudgetSpent, Declined
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.objective import Objective
@@ -51,8 +51,8 @@ def read_record(lab):
 
 
 def examine_west(lab, monkeypatch):
-    monkeypatch.setattr(doctor, "_connection", lambda *_: [])
-    return {check.name: check for check in doctor.examine(lab.home / "west")}
+    monkeypatch.setattr(doctor, "_check_connection", lambda *_: [])
+    return {check.name: check for check in doctor.diagnose_folder(lab.home / "west")}
 
 
 def test_three_runs_with_a_kill_between_record_and_reply(lab, monkeypatch):
@@ -157,7 +157,7 @@ def test_the_node_judges_the_request_that_it_receives(lab, change, charged):
             head.update(
                 change | {"overrides": f"{head['overrides']} {change.get('overrides', '')}"}
             )
-            head["checksum"] = checksum(head)
+            head["checksum"] = compute_checksum(head)
         return (message,)
 
     lab.carry = carry
@@ -303,7 +303,7 @@ def test_the_manuals_rules_are_valid_and_its_figures_are_dp_accountings(tmp_path
         assert load_rules(tmp_path).limits.list_active_keys()
     for row in rows:
         budget, count, steps, noise, own = map(float, row.replace(",", "").split("|"))
-        order, rest = choose_order(budget, 1e-5), (32 / count, int(steps))
+        order, rest = choose_renyi_order(budget, 1e-5), (32 / count, int(steps))
         enough, less = (compute_filter_epsilon(order, (z, *rest)) for z in (noise, noise - 0.01))
         assert enough <= budget < less
         assert round(is_epsilon_of(noise, int(steps), 32 / count).expected, 2) == own

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.client.node_build import forget_nodes
+from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.limits.budget import charge_budget, describe_budget, read_budget
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node
@@ -33,7 +33,7 @@ def interrupt(lab, monkeypatch, line, call):
     monkeypatch.setattr(Node, "train", train_or_die)
     with pytest.raises(KeyboardInterrupt):
         lab.run(line)
-    forget_nodes()
+    clear_node_caches()
 
 
 def read_charged_noises(lab, name):

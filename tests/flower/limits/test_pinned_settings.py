@@ -8,7 +8,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.allow.app_hash import build_bundle
 from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.rules import load_rules
-from fedlocal.flower.records import checksum
+from fedlocal.flower.records import compute_checksum
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.ruled_lab import PRIVATE, write_budget
 from tests.support.flower.traffic import SECURE, site_of
@@ -105,7 +105,7 @@ def test_masks_do_not_cancel_between_sites_with_different_settings(lab, caplog):
     def carry(message):
         if "terms" in message.content and site_of(lab, message) == "west":
             message.content["pact"]["restart-seed"] = 1
-            message.content["pact"]["checksum"] = checksum(message.content["pact"])
+            message.content["pact"]["checksum"] = compute_checksum(message.content["pact"])
         return (message,)
 
     lab.carry = carry

@@ -15,7 +15,7 @@ def integers(numbers):
 
 
 def test_values_are_rounded_to_the_nearest_step(words):
-    rng, edge = np.random.default_rng(0), np.nextafter(fixed.largest(words), 0)
+    rng, edge = np.random.default_rng(0), np.nextafter(fixed.compute_magnitude_bound(words), 0)
     values = rng.uniform(-1, 1, 500) * edge * 2.0 ** -rng.integers(0, 140, 500)
     values = np.concatenate([values, [0, -0.0, edge, -edge, -(2.0**-16), -5e-324]])
     exact = [round(Fraction(value) * 2 ** (40 * words)) for value in values]
@@ -36,4 +36,4 @@ def test_sums_carry_and_wrap(words):
 @pytest.mark.parametrize("factor", [1, -1, np.nan, np.inf, -np.inf])
 def test_numbers_that_could_wrap_are_refused(words, factor):
     with pytest.raises(OverflowError):
-        fixed.check_range(np.array([0, factor * fixed.largest(words), 1]), words)
+        fixed.check_range(np.array([0, factor * fixed.compute_magnitude_bound(words), 1]), words)

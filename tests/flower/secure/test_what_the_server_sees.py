@@ -153,7 +153,9 @@ def test_sites_with_different_rosters_send_nothing(lab, caplog):
         run(lab, "")
 
 
-@pytest.mark.parametrize("failing_step", [(Node, "train"), (local_files, "prepared")])
+@pytest.mark.parametrize(
+    "failing_step", [(Node, "train"), (local_files, "read_preprocessed_table")]
+)
 def test_the_text_of_an_error_stays_at_the_site(lab, failing_step, monkeypatch, caplog, capsys):
     def failing(*_):
         raise IndexError("Target 71 is out of bounds")

@@ -9,7 +9,7 @@ from rich.filesize import decimal
 
 import fedlocal
 from fedlocal.flower.client_app import app as client_app
-from fedlocal.flower.inline_payloads import bytes_array, inline_payloads
+from fedlocal.flower.inline_payloads import bytes_to_array, inline_payloads
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.flower.sites import load_payload_count
@@ -44,7 +44,7 @@ def test_every_kind_of_value_has_its_size():
         {
             "config": ConfigRecord({"a": "", "b": [], "c": True, "d": ["é", "x"], "e": b"123"}),
             "metrics": MetricRecord({"f": 1, "g": [0.5, 2.0]}),
-            "arrays": ArrayRecord({"payloads": bytes_array(bytes(100))}),
+            "arrays": ArrayRecord({"payloads": bytes_to_array(bytes(100))}),
         }
     )
     expected = (5 + 1 + 3 + 3) + (2 + 24) + (8 + 100)

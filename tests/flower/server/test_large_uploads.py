@@ -30,7 +30,7 @@ from tests.support.strategies_in_conf import NAMES, strategy_of
 
 @pytest.fixture(autouse=True)
 def large(monkeypatch):
-    monkeypatch.setattr(quorum, "LARGEST_STACK", 0)
+    monkeypatch.setattr(quorum, "MAX_STACK_ELEMENTS", 0)
     with as_if_large():
         yield
 
@@ -120,7 +120,7 @@ def test_earlier_replies_are_freed_before_the_next_download(tmp_path, monkeypatc
 @pytest.mark.parametrize(("method", "is_kept"), [(strategy_of("fedavg"), False), (STATEFUL, True)])
 def test_the_change_of_a_large_model_is_kept_only_if_it_is_sent(method, is_kept, monkeypatch):
     sim, expected, ledger = in_process(simulation(method, rounds=3))
-    monkeypatch.setattr(synchronous, "LARGEST_STACK", 0)
+    monkeypatch.setattr(synchronous, "MAX_STACK_ELEMENTS", 0)
     _, state, other = Rig(sim, 3).run()
     assert (state.broadcast != ()) == is_kept
     assert torch.equal(state.server.anchor, expected.server.anchor)

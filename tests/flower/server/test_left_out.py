@@ -7,9 +7,9 @@ import pytest
 from flwr.app import RecordDict
 
 from fedlocal.flower.client import node_build
-from fedlocal.flower.handshake import write_greeting
+from fedlocal.flower.handshake import encode_handshake_reply
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.refusals import BROKEN, DIFFERENT, add_sender, write_refusal
+from fedlocal.flower.refusals import REQUEST_FAILED, RUN_MISMATCH, add_sender, encode_refusal
 from fedlocal.flower.server import site_registry
 from fedlocal.flower.sites import Stopped, load_sites
 from fedlocal.flower.transport import Machine, NodesMissing
@@ -19,14 +19,16 @@ METHOD = "strategy=tests.support.flower.own_methods.Stateful"
 OUTDATED = r"site south cannot take part: it has fedlocal 0\.6\.0, .* runtime\.min_nodes"
 
 
-def refuse(name, cause=DIFFERENT):
-    refusal = add_sender(write_refusal(cause, "another digest"), name)
+def refuse(name, cause=RUN_MISMATCH):
+    refusal = add_sender(encode_refusal(cause, "another digest"), name)
     refusal["sender"]["version"] = "0.6.0"
     return refusal
 
 
 def greet(name, partition, count=2):
-    return add_sender(write_greeting(Machine(0, partition, count, 0, ""), "cpu", 0, True), name)
+    return add_sender(
+        encode_handshake_reply(Machine(0, partition, count, 0, ""), "cpu", 0, True), name
+    )
 
 
 def downgrade_south(lab, kinds=("query", "train", "evaluate")):
@@ -48,7 +50,7 @@ def nodes():
 @pytest.fixture
 def registry(nodes, monkeypatch):
     """A run without `min_nodes`, whose nodes give the replies in `nodes`."""
-    monkeypatch.setattr(site_registry, "exchange", lambda *_: nodes)
+    monkeypatch.setattr(site_registry, "exchange_messages", lambda *_: nodes)
     grid = SimpleNamespace(get_node_ids=nodes.keys)
     created = site_registry.SiteRegistry(grid, RunSpec("", ""), names=["north", "south"])
     created.faults.are_tolerated = False
@@ -95,7 +97,7 @@ def test_a_site_that_greets_but_refuses_every_round_stops_the_run(lab):
 
 
 def test_a_transient_error_of_a_restarted_site_is_lasting_in_the_third_round(lab, monkeypatch):
-    build = node_build._node
+    build = node_build._build_cached_node
 
     def fail(overrides, partition, *others):
         if partition == 1 and lab.rounds_done():
@@ -103,7 +105,7 @@ def test_a_transient_error_of_a_restarted_site_is_lasting_in_the_third_round(lab
         return build(overrides, partition, *others)
 
     fail.cache_clear = build.cache_clear
-    monkeypatch.setattr(node_build, "_node", fail)
+    monkeypatch.setattr(node_build, "_build_cached_node", fail)
     with pytest.raises(NodesMissing, match="site south has failed in 3 consecutive rounds"):
         lab.run()
     assert lab.answered() == [3, 2, 2]
@@ -131,7 +133,13 @@ def test_each_kind_of_objection_stops_a_run_that_asks_the_site(registry, nodes, 
 
 @pytest.mark.parametrize(
     "reply",
-    [refuse("east"), refuse("north"), refuse("2"), refuse("east", BROKEN), greet("east", 2, 3)],
+    [
+        refuse("east"),
+        refuse("north"),
+        refuse("2"),
+        refuse("east", REQUEST_FAILED),
+        greet("east", 2, 3),
+    ],
 )
 def test_a_surplus_node_does_not_stand_for_an_absent_site(registry, nodes, reply):
     nodes[3] = reply

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 import fedlocal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.runs.results.model_privacy import UNPROTECTED, read_guarantee
 from fedlocal.utils.run_layout import STOP
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
@@ -26,7 +26,9 @@ def simulated(lab, overrides):
     """The same run with the sites' rows in this process."""
     model = "dtype=float64 model=mlp model.hidden=[3] H=2"
     sim = build(compose(f"{lab.data} {model} {overrides}").cfg).simulation
-    tables = [read_local(lab.table(name), columns=lab.home / "columns.json") for name in NAMES]
+    tables = [
+        read_local_dataset(lab.table(name), columns=lab.home / "columns.json") for name in NAMES
+    ]
     personal = {"personal": [*sim.personal.names]} if sim.personal else {}
     return fedlocal.simulate(
         sim.objective.model, [(one.x_train, one.y_train) for one in tables], sim.strategy, rounds=6,

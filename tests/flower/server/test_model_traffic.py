@@ -13,7 +13,7 @@ from fedlocal.config.compose import compose
 from fedlocal.flower.transport import count_payload_bytes
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.utils.run_layout import STOP
 from tests.support.flower.lab import NAMES, Lab
 from tests.support.flower.traffic import SECURE
@@ -118,7 +118,7 @@ def test_all_columns_of_a_state_share_one_fetch_and_equal_the_simulation(lab):
     assert read_count(lab)["evaluation"] == count_bytes(lab, "models", "scores")
     line = f"{lab.data} {lab.model} H=2 batch_size=8 dtype=float64 runtime=loop {overrides}"
     sim = build(compose(line).cfg).strategy_simulation
-    expected = run(sim, initial_progress(sim)).history
+    expected = run_to_completion(sim, initial_progress(sim)).history
     for row, simulated in zip(read_rows(lab.folder), expected, strict=True):
         del row["wall_seconds"], simulated["wall_seconds"]
         assert row == pytest.approx(simulated, abs=1e-12)

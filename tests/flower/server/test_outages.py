@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.client import handlers, slot_responder
-from fedlocal.flower.refusals import DIFFERENT, add_sender, write_refusal
+from fedlocal.flower.refusals import RUN_MISMATCH, add_sender, encode_refusal
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.version import __version__
@@ -146,14 +146,14 @@ def test_a_misconfigured_site_that_connects_first_does_not_decide(lab, count):
 
 
 def test_a_site_that_fails_for_a_while_is_waited_for(lab, monkeypatch):
-    trained, failures = slot_responder._uploads, iter(range(5))
+    trained, failures = slot_responder._encode_upload_reply, iter(range(5))
 
     def failing(node, *others):
         if node.clients[0] == 1 and next(failures, None) is not None:
             raise OSError("the disk is full")
         return trained(node, *others)
 
-    monkeypatch.setattr(slot_responder, "_uploads", failing)
+    monkeypatch.setattr(slot_responder, "_encode_upload_reply", failing)
     lab.run("strategy=vrl_sgd rounds=2")
     assert lab.answered() == [3, 3] and next(failures, None) is None
 
@@ -183,7 +183,7 @@ def test_a_site_that_returns_with_another_version_is_named(lab, caplog, monkeypa
     def of_other_version(request, site, limits):
         if site.name != "south":
             return answer(request, site, limits)
-        refusal = add_sender(write_refusal(DIFFERENT, "another digest"), site.name)
+        refusal = add_sender(encode_refusal(RUN_MISMATCH, "another digest"), site.name)
         refusal["sender"]["version"] = "9.9.0"
         return refusal, request.kept
 

@@ -21,7 +21,7 @@ from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import checkpoints
 from fedlocal.runs.results.run_result import build_consensus_model
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from tests.support.flower.delays import (
     Killed,
     delay_replies,
@@ -51,7 +51,7 @@ def check_simulation(lab, overrides):
     common = f"{lab.data} H=2 rounds=6 batch_size=8 dtype=float64 {lab.model} runtime=loop"
     line = f"{common} {overrides} clock=arrivals clock.path={lab.folder}"
     sim = build(compose(line).cfg).simulation
-    progress = run(sim, initial_progress(sim))
+    progress = run_to_completion(sim, initial_progress(sim))
     weights = build_consensus_model(sim, progress.state).state_dict()
     assert lab.weights() == {name: weights[name].tolist() for name in lab.weights()}
     rows = read_rows(lab.folder)
@@ -176,14 +176,14 @@ def test_sites_that_answer_only_handshakes_end_the_run(shared):
 def test_a_site_that_crashes_in_every_handshake_stops_the_run(shared, monkeypatch, runtime):
     overrides = PLAIN if runtime == REAL else ""
     shared.run(f"{overrides} rounds=1", runtime)
-    node_of = handlers.node_of
+    node_of = handlers.get_or_build_node
 
     def crash(request, limits):
         if request.partition == 1:
             raise MemoryError
         return node_of(request, limits)
 
-    monkeypatch.setattr(handlers, "node_of", crash)
+    monkeypatch.setattr(handlers, "get_or_build_node", crash)
     delay_replies(shared, monkeypatch, north=50, west=50)
     with pytest.raises(NodesMissing, match="site south has failed in 3"):
         shared.run(overrides, runtime)

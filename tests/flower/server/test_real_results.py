@@ -1,10 +1,10 @@
 """The report and the log of a run with real arrivals."""
 
-from fedlocal.flower.runtime import _show
+from fedlocal.flower.runtime import _print_relevant_line
 from fedlocal.report.analysis.measured_seconds import has_measured_seconds
 from fedlocal.report.analysis.update_shares import note_update_shares
 from fedlocal.report.figures import curves
-from fedlocal.report.figures.panels import plot_of
+from fedlocal.report.figures.panels import build_metric_plot
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_run
 from fedlocal.report.tabular.for_paper import build_paper_tables
@@ -26,17 +26,17 @@ def test_a_report_has_measured_seconds_and_the_shares(lab, monkeypatch):
     for text in (page, build_paper_tables(report).results.to_markdown()):
         assert text.count("measured seconds") and not text.count("simulated seconds")
         assert text.count("run 6: site north sent 50%, site south sent 50%, site west sent 0%")
-    plot = plot_of(report.groups, "test_loss", "seconds", report.figure_options.names)
+    plot = build_metric_plot(report.groups, "test_loss", "seconds", report.figure_options.names)
     figures = []
-    monkeypatch.setattr(curves, "save_picture", lambda figure, path: figures.append(figure))
-    curves.draw(report.groups, lab.home / "curves.png")
+    monkeypatch.setattr(curves, "save_png", lambda figure, path: figures.append(figure))
+    curves.draw_training_curves(report.groups, lab.home / "curves.png")
     assert plot.x_label == figures[0].axes[-1].get_xlabel() == "measured seconds"
 
 
 def test_the_log_of_the_engine_shows_the_shares(lab, capsys):
     lab.run(JOB, REAL)
     for line in capsys.readouterr().out.splitlines():
-        _show("", line)
+        _print_relevant_line("", line)
     assert capsys.readouterr().out.count("sent 2 of 6 updates (33%)") == 3
 
 

@@ -10,7 +10,7 @@ from PIL import Image
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
-from fedlocal.flower.client.node_build import forget_nodes
+from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.node import Node
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.lab import NAMES
@@ -113,7 +113,7 @@ def test_masked_and_private_runs_refuse_a_replaced_file(study, protection, monke
 
 
 def test_a_table_that_is_damaged_at_a_restart_stops_the_run(lab):
-    lab.events[1] = lambda: (lab.table("north").write_text("age\n"), forget_nodes())
+    lab.events[1] = lambda: (lab.table("north").write_text("age\n"), clear_node_caches())
     for _ in range(2):
         with pytest.raises(NodesMissing, match=FAULT) as stop:
             lab.run("rounds=2")

@@ -34,7 +34,7 @@ def test_a_site_neither_resizes_nor_splits_by_default(tmp_path):
     assert site.y_train.tolist() == [0, 1] and site.x_test is None
     with pytest.raises(ValueError, match=r"1.png is 7 x 6 but .*needs dataset.size"):
         on_nodes(1, [3, 5, 7], 2, own=write_images(tmp_path / "two"))
-    assert "dataset.size" in checks.data({"data": str(tmp_path / "two")})
+    assert "dataset.size" in checks.check_local_data({"data": str(tmp_path / "two")})
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedlocal.cli.check.cases import AUTOCAST, list_all_cases
-from fedlocal.cli.check.comparison import compare
+from fedlocal.cli.check.comparison import compare_with_cpu
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
 
 CASES = {case.name: case for case in list_all_cases()}
@@ -29,7 +29,7 @@ def run_case(case):
     write_inputs_once(Path())
     if case.name == "model=causal_lm":
         write_language_model(Path())
-    return compare(case, torch.device("cuda"))
+    return compare_with_cpu(case, torch.device("cuda"))
 
 
 @pytest.mark.parametrize("name", [*SAMPLE, *OTHERS])

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 import fedlocal
 from fedlocal.data.lazy.structures import place_batch
 from fedlocal.objective import construction
-from fedlocal.objective.checks.alignment import find_aligned
+from fedlocal.objective.checks.alignment import find_parameters_to_align
 from fedlocal.objective.checks.dry_run import DryRun
 from strategies import fedavg
 from tests.support import fake_cuda
@@ -32,7 +32,7 @@ class Pooling(nn.Module):
 
 def test_only_a_direct_argument_of_fused_attention_needs_alignment():
     model = Pooling(F.scaled_dot_product_attention)
-    assert find_aligned(DryRun(model, F.cross_entropy, X, Y)) == {"query"}
+    assert find_parameters_to_align(DryRun(model, F.cross_entropy, X, Y)) == {"query"}
 
 
 @pytest.mark.parametrize("forward", [None, lambda model, batch: (model(batch[0]), batch[1])])
@@ -46,7 +46,7 @@ def test_such_a_parameter_is_aligned_and_trained(forward, monkeypatch):
         return fedlocal.simulate(Pooling(attend), [(X, Y)], fedavg(0.1, 2), 1, 4, **options).params
 
     # This device has no fused attention.
-    monkeypatch.setattr(construction, "find_aligned", lambda _: {"query"})
+    monkeypatch.setattr(construction, "find_parameters_to_align", lambda _: {"query"})
     with fake_cuda.present():
         found = run("gpu").cpu()
     torch.testing.assert_close(found, run("cpu"))

@@ -10,7 +10,7 @@ from torch.backends import cudnn
 import fedlocal
 from fedlocal.objective.checks.rowwise_check import is_rowwise
 from fedlocal.objective.checks.tolerances import observe_precision
-from fedlocal.objective.checks.varying_sums import varies_by_rounding
+from fedlocal.objective.checks.varying_sums import has_only_rounding_noise
 from fedlocal.objective.network.upcasting import enable_upcasting
 from strategies import fedavg
 
@@ -68,7 +68,7 @@ def test_outputs_may_vary_within_a_coarse_dtype(kind):
         return (vary(COARSE.get(kind, torch.clone)(X)),)
 
     NOISE.seed(0)
-    assert varies_by_rounding(call(), call, call, [torch.float32]) == (kind in COARSE)
+    assert has_only_rounding_noise(call(), call, call, [torch.float32]) == (kind in COARSE)
 
 
 def test_a_coarse_dtype_hides_no_listed_parameter_with_a_small_gradient():

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
 from fedlocal.objective.checks import batch_checks, gradient_check
-from fedlocal.objective.checks.trial_memory import retry_smaller, run_check
+from fedlocal.objective.checks.trial_memory import retry_with_smaller_batches, run_check
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.rounding import EagerCall
 from strategies import fedavg
@@ -109,7 +109,7 @@ def test_a_loaders_batch_that_only_hooks_can_split_is_tried_in_parts():
 @pytest.mark.parametrize(
     ("owner", "name", "message"),
     [
-        (batch_checks, "inspect", "skipped the check of the model's state"),
+        (batch_checks, "inspect_model", "skipped the check of the model's state"),
         (gradient_check, "deep_copy", "skipped the check that all parameters get"),
         (EagerCall, "find_difference", "not enough memory to check a trace"),
     ],
@@ -177,7 +177,7 @@ def test_a_retry_has_the_memory_of_the_failed_trial():
         held[size] = weakref.ref(cycle[0])
         return exhaust() if size > 2 else size
 
-    assert retry_smaller(trial, 5) == 2
+    assert retry_with_smaller_batches(trial, 5) == 2
     assert [*held] == [5, 4, 2]
 
 

@@ -24,7 +24,7 @@ CPU = {"device": "cpu", "progress": False}
 @pytest.fixture(autouse=True)
 def as_if_large(monkeypatch):
     """Treat tiny tensors as large ones: share them, and read and convert them in blocks."""
-    monkeypatch.setattr(placement, "_COPIED_BYTES", 0)
+    monkeypatch.setattr(placement, "_MAX_COPIED_BYTES", 0)
     monkeypatch.setattr(upcasting, "_BLOCK_ON_CPU", 400)
 
 
@@ -142,7 +142,7 @@ def test_a_result_notices_that_the_initial_model_has_changed(tmp_path, monkeypat
     model = make_network()
     shared, read = (train(model, frozen_dtype="float32") for _ in "ab")
     default, state = train(model), copy_state(read.model)
-    monkeypatch.setattr(placement, "_COPIED_BYTES", 1 << 20)
+    monkeypatch.setattr(placement, "_MAX_COPIED_BYTES", 1 << 20)
     small = train(model, frozen_dtype="float32")
     model[1][0].weight.data[-1, -1] += 1
     for use in (
@@ -160,7 +160,7 @@ def test_a_result_notices_that_the_initial_model_has_changed(tmp_path, monkeypat
 
 
 def test_a_model_whose_copy_does_not_fit_shares_with_a_warning(monkeypatch, caplog):
-    monkeypatch.setattr(frozen, "free_memory", lambda: 0)
+    monkeypatch.setattr(frozen, "read_available_memory", lambda: 0)
     model = make_network()
     assert train(model).model[1][0].weight.data_ptr() == model[1][0].weight.data_ptr()
     assert "so this model shares them" in caplog.text

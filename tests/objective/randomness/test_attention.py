@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from fedlocal import simulate
-from fedlocal.objective.randomness.keyed_random import Keyed
+from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
 from strategies import local_sgd
 
 QUERIES, KEYS, WIDTH = 5, 6, 3
@@ -52,7 +52,7 @@ def outcome(mask: str, heads: int, dropout: float, value: Tensor) -> list[Tensor
     RNG.manual_seed(3)
     given = numbers(2, 4, QUERIES, WIDTH), numbers(2, heads, KEYS, WIDTH), value
     parts = [part.clone().requires_grad_() for part in given]
-    with Keyed(torch.tensor(5)):
+    with KeyedRandomMode(torch.tensor(5)):
         found = F.scaled_dot_product_attention(
             *parts, dropout_p=dropout, enable_gqa=heads < 4, **MASKS[mask]
         )

@@ -13,8 +13,8 @@ from torch.utils.checkpoint import checkpoint
 from torchvision.ops import StochasticDepth
 
 from fedlocal import simulate
-from fedlocal.objective.randomness.keyed_random import Keyed
-from fedlocal.objective.randomness.random_stream import Stream
+from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
+from fedlocal.objective.randomness.random_stream import KeyedStream
 from fedlocal.runtime import Vmapped
 from fedlocal.vectors.rng import Purpose, derive_step_keys
 from strategies import local_sgd, mime
@@ -250,7 +250,7 @@ ONES = torch.ones(N, 1, 1, dtype=torch.float64)
 
 
 def drawn(function: Callable[[], Tensor], key: int = 7) -> Tensor:
-    with Keyed(torch.tensor(key)):
+    with KeyedRandomMode(torch.tensor(key)):
         return function().double()
 
 
@@ -289,7 +289,7 @@ def test_no_draw_is_at_the_end_of_its_range(dtype, monkeypatch):
     """All bits set are the largest uniform number, and none the smallest."""
     for bits in (0, 2**53 - 1):
         monkeypatch.setattr(
-            Stream, "draw_bits", lambda self, shape, bits=bits: torch.full(shape, bits)
+            KeyedStream, "draw_bits", lambda self, shape, bits=bits: torch.full(shape, bits)
         )
         assert 0 <= drawn(lambda: torch.rand(3, dtype=dtype)).max() < 1
         assert drawn(lambda: torch.randn(3, dtype=dtype)).isfinite().all()

@@ -3,10 +3,10 @@
 import pytest
 import torch
 
-from fedlocal.objective.accuracy import Rule
+from fedlocal.objective.accuracy import PredictionRule
 from fedlocal.objective.metrics import AUROC, BalancedAccuracy, Evaluated, MacroF1, TopK
 from fedlocal.objective.scoring.metric_counts import MetricCounts, can_compute_from_counts
-from fedlocal.rounds.evaluations.extra_metrics import value_of
+from fedlocal.rounds.evaluations.extra_metrics import compute_metric
 
 
 def outcome(compute, *arguments):
@@ -23,12 +23,14 @@ def test_parts_give_the_value_or_the_error_of_the_whole(metric, case):
     outputs = torch.randn(40, 3, 25, generator=rng)
     targets = torch.randint(1 if case == "all ignored" else 20, (40, 3), generator=rng)
     outputs[9, 1] = torch.nan if case == "nan" else 0.0
-    rule = Rule(1 if case == "classes first" else 2, ignored=0 if "ignored" in case else None)
+    rule = PredictionRule(
+        1 if case == "classes first" else 2, ignored=0 if "ignored" in case else None
+    )
     outputs, counts = outputs.movedim(2, rule.axis), MetricCounts([metric])
     for part in zip(outputs.split(7), targets.split(7), strict=True):
         counts.add(Evaluated(*part, rule))
     whole = Evaluated(outputs, targets, rule)
-    assert outcome(counts.compute, metric) == outcome(value_of, metric, whole)
+    assert outcome(counts.compute, metric) == outcome(compute_metric, metric, whole)
 
 
 def test_other_metrics_and_subclasses_need_the_whole_set():

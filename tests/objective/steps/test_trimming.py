@@ -13,11 +13,11 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import CausalLM
 from fedlocal.objective import construction
-from fedlocal.objective.checks.trimming_check import LENGTHS, trimming_of
+from fedlocal.objective.checks.trimming_check import BUCKET_LENGTHS, detect_trimming
 from fedlocal.objective.gradients import NO_PARTS, Batch
 from fedlocal.objective.losses import CrossEntropy, cross_entropy
 from fedlocal.rounds.evaluations import batching
-from fedlocal.rounds.evaluations.scoring import score
+from fedlocal.rounds.evaluations.scoring import score_model
 from fedlocal.runtime import Loop, Vmapped, execution_plan
 from fedlocal.runtime.tracing import trace
 from strategies import fedavg, mime, per_fedavg
@@ -94,7 +94,7 @@ def prepared(lengths, runtime, strategy=None, rounds=2):
 
 
 def lengths_of(model, loss=LOSS):
-    trimming = trimming_of(model, loss, *padded((5,)))
+    trimming = detect_trimming(model, loss, *padded((5,)))
     return trimming and trimming.lengths
 
 
@@ -104,7 +104,7 @@ def untrimmed(monkeypatch):
 
     def without(*given, **options):
         with monkeypatch.context() as patch:
-            patch.setattr(construction, "trimming_of", lambda *_: None)
+            patch.setattr(construction, "detect_trimming", lambda *_: None)
             return run(*given, **options)
 
     return without
@@ -186,7 +186,7 @@ def test_each_step_is_as_long_as_its_longest_example(runtime, monkeypatch):
         SEEN.clear()
         result = runner_run(runner, states, broadcast, plan)
         needed = [lengths[batch].max() for batches in plan.indices for batch in batches]
-        expected.extend(min(each for each in LENGTHS if each >= one) for one in needed)
+        expected.extend(min(each for each in BUCKET_LENGTHS if each >= one) for one in needed)
         assert SEEN == [(2, length) for length in expected[-6:]]
         return result
 
@@ -195,11 +195,13 @@ def test_each_step_is_as_long_as_its_longest_example(runtime, monkeypatch):
     assert set(expected) == {17, 37, 67}
 
 
-@pytest.mark.parametrize("heavy", [execution_plan.HEAVY, 0], ids=["light", "traced by planning"])
+@pytest.mark.parametrize(
+    "heavy", [execution_plan.MIN_THREADED_FLOPS, 0], ids=["light", "traced by planning"]
+)
 def test_a_step_is_traced_once_for_each_length(monkeypatch, heavy):
-    monkeypatch.setattr(execution_plan, "HEAVY", heavy)
+    monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", heavy)
     sim = prepared(MIXED, Vmapped(1, program="recorded"), rounds=4)
-    record, traced = trace.record, []
+    record, traced = trace.trace_function, []
 
     def counting(function, trees):
         before = len(SEEN)
@@ -207,7 +209,7 @@ def test_a_step_is_traced_once_for_each_length(monkeypatch, heavy):
         traced.extend(length for _, length in SEEN[before:])
         return result
 
-    monkeypatch.setattr(trace, "record", counting)
+    monkeypatch.setattr(trace, "trace_function", counting)
     final(sim)
     assert sorted(traced) == [17, 37, 67]
 
@@ -221,11 +223,11 @@ def test_trials_are_trimmed():
 
 def test_evaluations_group_examples_by_length(monkeypatch):
     sim = prepared(MIXED, Loop())
-    scored = partial(score, sim.objective, sim.start, NO_PARTS, sim.train, 500)
+    scored = partial(score_model, sim.objective, sim.start, NO_PARTS, sim.train, 500)
     SEEN.clear()
     whole = scored()
     assert [shape for shape in SEEN if shape[0] > 1] == [(9, 17), (2, 37)] and (1, 67) in SEEN
-    monkeypatch.setattr(batching, "NUMBERS", 2 * 17 * TOKENS)
+    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 2 * 17 * TOKENS)
     SEEN.clear()
     assert scored() == pytest.approx(whole, rel=1e-12) and max(SEEN)[0] == 2
 
@@ -241,7 +243,7 @@ def test_a_size_of_the_model_is_not_taken_for_a_length():
 
 
 def test_lengths_are_primes():
-    assert all(length % factor for length in LENGTHS for factor in range(2, length))
+    assert all(length % factor for length in BUCKET_LENGTHS for factor in range(2, length))
 
 
 def dropout_with_positions_first(module, output):
@@ -427,7 +429,7 @@ def test_a_model_that_counts_the_padding_token_of_the_data_keeps_its_bits(counte
         return simulate(model, [padded_with(40_123)], fedavg(0.1, 1), 1, **options)
 
     ours = result()
-    monkeypatch.setattr(construction, "trimming_of", lambda *_: None)
+    monkeypatch.setattr(construction, "detect_trimming", lambda *_: None)
     theirs = result()
     assert torch.equal(ours.params, theirs.params)
     assert_close(ours, theirs)

@@ -17,7 +17,7 @@ TARGETS = (RNG.random(300) < 1 / (1 + np.exp(0.3 - 0.6 * LOGITS))).astype(int)
 
 def of(targets, logits):
     targets, logits = np.array(targets), np.array(logits, dtype=float)
-    return classifier.Tested(targets, (logits > 0).astype(int), logits)
+    return classifier.LabeledPredictions(targets, (logits > 0).astype(int), logits)
 
 
 def test_scores():
@@ -42,9 +42,9 @@ def test_the_variance_of_the_auc():
 
 def test_curves():
     tested = of(TARGETS, LOGITS)
-    assert np.trapezoid(tested.compute_roc_curve(), classifier.RATES) == pytest.approx(
-        tested.compute_auc()[0], abs=2e-3
-    )
+    assert np.trapezoid(
+        tested.compute_roc_curve(), classifier.FALSE_POSITIVE_RATES
+    ) == pytest.approx(tested.compute_auc()[0], abs=2e-3)
     predicted, observed = tested.compute_calibration_curve(5)
     assert (np.diff(predicted) > 0).all() and observed.mean() == pytest.approx(TARGETS.mean())
 

@@ -8,8 +8,8 @@ from matplotlib.colors import to_hex
 
 from fedlocal.report import write
 from fedlocal.report.figures import heat_maps as drawing
-from fedlocal.report.figures.heat_maps import heat_maps
-from fedlocal.report.figures.panels import plot_of
+from fedlocal.report.figures.heat_maps import build_heat_maps
+from fedlocal.report.figures.panels import build_metric_plot
 from fedlocal.report.webpage.page_curves import build_line_styles
 from fedlocal.report.webpage.page_tables import render_heat_tables, render_target_tables
 from tests.support.report.folders import method_folder, run_folder
@@ -32,7 +32,7 @@ def maps(found):
     """Return the values of each heat map by its title."""
     return {
         one.title: [[cell and cell.value for cell in row] for row in one.cells]
-        for one in heat_maps(found.groups, found.heat_map_keys, found.metric)
+        for one in build_heat_maps(found.groups, found.heat_map_keys, found.metric)
     }
 
 
@@ -44,7 +44,7 @@ def cheapest(found):
 
 
 def lines_over_periods(found):
-    curves = plot_of(found.displayed_groups, "test_accuracy", "H").curves
+    curves = build_metric_plot(found.displayed_groups, "test_accuracy", "H").curves
     return [(curve.settings, curve.series.x, curve.series.mean) for curve in curves]
 
 
@@ -89,7 +89,7 @@ def test_methods_with_their_own_learning_rates_are_compared(tmp_path, is_tuned_b
     lines = lines_over_periods(found)
     assert [(x, y) for _, x, y in lines] == [([1, 5], [end, end]) for end in (0.9, 0.8, 0.85)]
     assert all(("lr" in settings) != is_tuned_by_period for settings, *_ in lines)
-    note = plot_of(found.displayed_groups, "test_accuracy", "H").note
+    note = build_metric_plot(found.displayed_groups, "test_accuracy", "H").note
     assert ("each point with its own lr" in note) == is_tuned_by_period
     drawn = build_line_styles(found.displayed_groups)
     assert len({line.panel for line in drawn}) == 1 and len({line[1:3] for line in drawn}) == 6
@@ -114,8 +114,8 @@ def test_the_best_cell_of_a_heat_map_is_the_brightest(tmp_path, monkeypatch, met
     row, column = re.search(rf"row(\d)_col(\d) {{\s*background-color: {BRIGHTEST}", table).groups()
     assert float(cells(table)[int(row) + 1][int(column)]) == best
 
-    monkeypatch.setattr(write, "draw", lambda *_: None)
-    monkeypatch.setattr(drawing, "save_picture", lambda figure, path: figures.append(figure))
+    monkeypatch.setattr(write, "draw_training_curves", lambda *_: None)
+    monkeypatch.setattr(drawing, "save_png", lambda figure, path: figures.append(figure))
     write.write_report(found, tmp_path)
     plot = figures[0].axes[0]
     assert to_hex(plot.images[0].to_rgba(best)) == BRIGHTEST

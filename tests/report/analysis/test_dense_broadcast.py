@@ -26,7 +26,7 @@ def read_notes(folder, **options):
 
 
 def test_every_form_of_table_marks_the_rows_and_has_the_note(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(write, "draw", lambda groups, path, *_: path.touch())
+    monkeypatch.setattr(write, "draw_training_curves", lambda groups, path, *_: path.touch())
     for method in ("cser", "local_sgd", "power_sgd"):
         for seed in (0, 1):
             write_run(tmp_path, method, seed=seed)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.units import bytes_per_second, seconds
+from fedlocal.report.units import parse_bandwidth, parse_seconds
 from fedlocal.rounds.ledger import REGION_BYTES, RegionRecord, load_ledger, save_ledger
 from tests.support.report.folders import run_folder
 
@@ -35,7 +35,7 @@ def fingerprint(folder):
      ("10ms,20ms", [0.01, 0.02])],
 )  # fmt: skip
 def test_times(text, value):
-    assert seconds(text) == pytest.approx(value)
+    assert parse_seconds(text) == pytest.approx(value)
 
 
 @pytest.mark.parametrize(
@@ -44,19 +44,19 @@ def test_times(text, value):
      ("2kB/s", 2e3), ("12.5MB", 12.5e6), (".5GB", 5e8), ("1MB,2MB", [1e6, 2e6])],
 )  # fmt: skip
 def test_bandwidths(text, value):
-    assert bytes_per_second(text) == pytest.approx(value)
+    assert parse_bandwidth(text) == pytest.approx(value)
 
 
 @pytest.mark.parametrize("text", ["50", "ms", "-1ms", "50 m", "50MS", "", "nan s", "1ms,"])
 def test_what_is_no_time_is_refused(text):
     with pytest.raises(ValueError, match="is not a time: write a number and one of us, ms, s"):
-        seconds(text)
+        parse_seconds(text)
 
 
 @pytest.mark.parametrize("text", ["100Mb", "100mbit", "100", "100Mbit/h", "inf"])
 def test_what_is_no_bandwidth_is_refused(text):
     with pytest.raises(ValueError, match=r"is not a bandwidth: .*, as in 100Mbit or 12\.5MB"):
-        bytes_per_second(text)
+        parse_bandwidth(text)
 
 
 def test_what_is_named_is_replaced_and_the_rest_stays(tmp_path):

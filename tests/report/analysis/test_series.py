@@ -3,15 +3,15 @@ import pytest
 from fedlocal.report.analysis.series import (
     AXES,
     collect_metric_names,
-    series,
+    compute_series,
     summarize_last_values,
 )
 from fedlocal.report.command import main
-from fedlocal.report.figures.curves import draw
+from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.tables import tabulate_groups
-from fedlocal.report.webpage.page_curves import BAND
+from fedlocal.report.webpage.page_curves import BAND_CAPTION
 from tests.support.report.folders import run_folder
 
 BY_KEY = {axis.key: axis for axis in AXES}
@@ -25,7 +25,7 @@ def test_mean_and_sample_deviation_where_all_seeds_have_a_value(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.1, None, 0.5, 0.9))
     run_folder(tmp_path / "1", "seed=1", accuracies=(0.3, 0.4, None, 0.5))
     (group,) = groups(tmp_path)
-    one = series(group, "test_accuracy", BY_KEY["rounds"])
+    one = compute_series(group, "test_accuracy", BY_KEY["rounds"])
     assert one.x == [1, 4]
     assert one.mean == pytest.approx([0.2, 0.7])
     assert one.deviation == pytest.approx([0.2 / 2**0.5, 0.4 / 2**0.5])
@@ -42,7 +42,7 @@ def test_mean_and_sample_deviation_where_all_seeds_have_a_value(tmp_path):
 )
 def test_the_four_axes(tmp_path, axis, places):
     run_folder(tmp_path / "0")
-    one = series(groups(tmp_path)[0], "train_loss", BY_KEY[axis])
+    one = compute_series(groups(tmp_path)[0], "train_loss", BY_KEY[axis])
     assert one.x == pytest.approx(places)
     assert one.mean == pytest.approx([0.5, 0.2, 0.1])
     assert one.deviation == []
@@ -54,7 +54,7 @@ def test_positions_are_averaged_too(tmp_path):
     metrics = tmp_path / "1/metrics.csv"
     # As if a trigger had sent less.
     metrics.write_text(metrics.read_text().replace(",4000,4000,", ",2000,4000,"))
-    one = series(groups(tmp_path)[0], "test_accuracy", BY_KEY["bytes"])
+    one = compute_series(groups(tmp_path)[0], "test_accuracy", BY_KEY["bytes"])
     assert one.x == pytest.approx([0.007, 0.016, 0.024])
 
 
@@ -62,15 +62,15 @@ def test_a_mean_ends_where_a_seed_diverges(tmp_path):
     nan = float("nan")
     run_folder(tmp_path / "0", accuracies=(0.1, nan))
     run_folder(tmp_path / "1", "seed=1")
-    one = series(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"])
+    one = compute_series(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"])
     assert one.mean[0] == pytest.approx(0.3) and one.mean[1] != one.mean[1]
 
 
 def test_seeds_without_a_common_round_have_no_curve(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.1, None))
     run_folder(tmp_path / "1", "seed=1", accuracies=(None, 0.2))
-    assert series(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"]) == ([], [], [])
-    draw(groups(tmp_path), tmp_path / "curves.png")
+    assert compute_series(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"]) == ([], [], [])
+    draw_training_curves(groups(tmp_path), tmp_path / "curves.png")
 
 
 def test_usual_metrics_come_first_and_axes_are_none(tmp_path):
@@ -91,7 +91,7 @@ def test_the_legend_says_which_lines_are_not_seen(tmp_path, monkeypatch):
     for clients, losses in ((2, (2.0, 1.0)), (3, (nan, nan)), (4, (1e20, 1e28)), (5, (2.0, 1e28))):
         columns = {"train_loss": losses}
         run_folder(tmp_path / str(clients), f"K={clients}", accuracies=(0.5, 0.6), columns=columns)
-    draw(groups(tmp_path), tmp_path / "curves.png")
+    draw_training_curves(groups(tmp_path), tmp_path / "curves.png")
     names = [text.get_text() for text in drawn[0].legends[0].get_texts()]
     assert names == ["K = 2", "K = 3 (diverged)", "K = 4 (diverged)", "K = 5"]
     assert drawn[0].axes[0].get_ylim()[1] < 2.1
@@ -104,7 +104,7 @@ def test_labels_are_inside_the_picture(tmp_path, monkeypatch):
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
     for at, losses in enumerate([(1e28, 1e20), (1e-5, 2e-5), (1.0, 1e28)]):
         run_folder(tmp_path / str(at), accuracies=(0.5, 0.5001), columns={"train_loss": losses})
-        draw(groups(tmp_path / str(at)), tmp_path / "curves.png")
+        draw_training_curves(groups(tmp_path / str(at)), tmp_path / "curves.png")
         drawn[-1].draw_without_rendering()
         assert all(plot.yaxis.label.get_window_extent().x0 > 0 for plot in drawn[-1].axes[::4])
 
@@ -116,7 +116,7 @@ def test_the_picture_has_four_axes_and_the_bands_of_several_seeds(tmp_path, monk
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
     for number, (clients, seed) in enumerate([(2, 0), (2, 1), (3, 0)]):
         run_folder(tmp_path / str(number), f"K={clients}", f"seed={seed}")
-    draw(groups(tmp_path), tmp_path / "curves.png")
+    draw_training_curves(groups(tmp_path), tmp_path / "curves.png")
     (figure,) = drawn
     assert len(figure.axes) == 8
     assert [plot.get_xlabel() for plot in figure.axes[4:]] == [axis.label for axis in AXES]
@@ -138,7 +138,7 @@ def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch, caps
     run_folder(tmp_path / "1", "seed=1", accuracies=(0.4, 0.6))
     run_folder(tmp_path / "2", "seed=2", accuracies=(0.3, None, 0.3))
     (group,) = groups(tmp_path)
-    one = series(group, "test_accuracy", BY_KEY["rounds"])
+    one = compute_series(group, "test_accuracy", BY_KEY["rounds"])
     assert one.x == [1, 3, 4, 5]
     assert one.mean == pytest.approx([0.3, 0.5, 1.6 / 3, 0.6])
     # The curve ends at the means of the tables.
@@ -149,14 +149,14 @@ def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch, caps
         (one.mean[-1], one.deviation[-1])
     )
     # A longer run sends 0.008 MB a round.
-    sent = series(group, "test_accuracy", BY_KEY["bytes"]).x
+    sent = compute_series(group, "test_accuracy", BY_KEY["bytes"]).x
     assert sent == pytest.approx([0.008, 0.024, 0.032, 0.04])
     drawn, note = [], "a run that ended early keeps its last value"
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
     main([str(tmp_path), "--figure", "curve.pdf", "--y", "test_accuracy"])
     overview, for_paper = sorted(drawn, key=lambda one: not one.legends)
     assert note in overview.legends[0].get_title().get_text().replace("\n", " ")
-    assert not for_paper.legends and note in capsys.readouterr().err and note in BAND
+    assert not for_paper.legends and note in capsys.readouterr().err and note in BAND_CAPTION
 
 
 def test_positions_move_on_as_those_of_the_longer_runs_do(tmp_path):
@@ -167,5 +167,5 @@ def test_positions_move_on_as_those_of_the_longer_runs_do(tmp_path):
     metrics.write_text(metrics.read_text().replace("1,10,", "1,4,").replace("2,20,", "2,8,"))
     summary = tmp_path / "1/summary.json"
     summary.write_text(summary.read_text().replace('"local_steps": 20', '"local_steps": 8'))
-    one = series(groups(tmp_path)[0], "test_accuracy", BY_KEY["local_steps"])
+    one = compute_series(groups(tmp_path)[0], "test_accuracy", BY_KEY["local_steps"])
     assert one.x == pytest.approx([7, 14, 24, 34])

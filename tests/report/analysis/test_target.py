@@ -5,7 +5,7 @@ import pytest
 from fedlocal.report.analysis.target import (
     choose_target_accuracy,
     find_shared_target,
-    tabulate_target,
+    tabulate_target_costs,
 )
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
@@ -19,7 +19,7 @@ def groups(folder):
 
 
 def rows(folder, target):
-    return tabulate_target(groups(folder), target).to_dict("records")
+    return tabulate_target_costs(groups(folder), target).to_dict("records")
 
 
 def test_costs_are_means_over_all_seeds_or_none(tmp_path):

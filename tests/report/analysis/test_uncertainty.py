@@ -9,7 +9,7 @@ from scipy import stats
 
 from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.analysis.uncertainty import (
-    Sample,
+    MetricSample,
     compare_paired,
     compute_paired_differences,
     compute_sign_flip_p_value,
@@ -42,7 +42,7 @@ def compared(folder, *options):
 
 def sample(values):
     by_seed = {Repeat(seed, -1): float(value) for seed, value in enumerate(values)}
-    return Sample(np.mean(values), np.std(values, ddof=1), len(values), by_seed)
+    return MetricSample(np.mean(values), np.std(values, ddof=1), len(values), by_seed)
 
 
 def exact_p(each):

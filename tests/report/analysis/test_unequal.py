@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 
 import fedlocal
 import strategies
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.report import write
 from fedlocal.report.analysis.protocols import UNKNOWN, read_protocol
 from fedlocal.report.command import main
@@ -91,7 +91,7 @@ def test_a_copy_of_the_data_is_equal_but_another_split_is_not(tmp_path):
 
 
 def test_every_form_of_table_has_the_note(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(write, "draw", lambda groups, path, *_: path.touch())
+    monkeypatch.setattr(write, "draw_training_curves", lambda groups, path, *_: path.touch())
     config = {"clip_norm": 2, "strategy": {"momentum": 0.9}, "rate": {"factor": 0.5}, "H": 3}
     write_sweep(tmp_path, config, {"rate": "exponential"})
     main([str(tmp_path), "--html", "--compare", "strategy", "--table", str(tmp_path / "t.tex")])
@@ -168,11 +168,11 @@ def test_the_settings_of_an_earlier_run_give_the_stored_protocol(name):
     key = "local_momentum" if name == "bmuf" else "momentum"
     usual, cfg.strategy[key] = cfg.strategy[key], 0.5
     try:
-        strategy = strategy_of(cfg)
+        strategy = build_configured_strategy(cfg)
     except ValueError:
         # The method takes no momentum.
         cfg.strategy[key] = usual
-        strategy = strategy_of(cfg)
+        strategy = build_configured_strategy(cfg)
     sim = SimpleNamespace(strategy=strategy, objective=SimpleNamespace(clip_norm=None))
     summary = {"config": {"strategy": OmegaConf.to_container(cfg.strategy, resolve=True)}}
     earlier, stored = (

@@ -4,7 +4,12 @@ import pytest
 from matplotlib.image import imread
 
 from fedlocal.report.figures import lines
-from fedlocal.report.figures.heat_maps import HeatMap, choose_heat_map_keys, draw_heat, heat_maps
+from fedlocal.report.figures.heat_maps import (
+    HeatMap,
+    build_heat_maps,
+    choose_heat_map_keys,
+    draw_heat_maps,
+)
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
@@ -29,7 +34,7 @@ def test_means_over_seeds_in_the_order_of_numbers_and_no_run_no_cell(tmp_path):
             tmp_path / str(number), f"K={clients}", f"H={steps}", f"seed={seed}",
             accuracies=(0.1, best),
         )  # fmt: skip
-    (one,) = heat_maps(groups(tmp_path), ("K", "H"), "test_accuracy")
+    (one,) = build_heat_maps(groups(tmp_path), ("K", "H"), "test_accuracy")
     assert (one.title, one.rows, one.columns) == ("", ["9", "10"], ["5", "20"])
     assert values(one) == [[0.4, None], [pytest.approx(0.6), 0.3]]
 
@@ -44,12 +49,12 @@ def test_a_map_for_each_setting_of_the_other_keys(tmp_path):
     found = groups(tmp_path)
     # More values of another key do not matter where K and H vary.
     assert choose_heat_map_keys(found, None) == ("K", "H")
-    maps = heat_maps(found, ("K", "H"), "train_loss")
+    maps = build_heat_maps(found, ("K", "H"), "train_loss")
     assert [one.title for one in maps] == ["alpha = 1", "alpha = 2"]
     assert choose_heat_map_keys(found, "alpha, K") == ("partition.alpha", "K")
-    maps = heat_maps(found, ("partition.alpha", "K"), "train_loss")
+    maps = build_heat_maps(found, ("partition.alpha", "K"), "train_loss")
     assert [(one.title, one.row_key) for one in maps] == [("H = 5", "alpha"), ("H = 6", "alpha")]
-    draw_heat(maps, "train loss", tmp_path / "heat.png")
+    draw_heat_maps(maps, "train loss", tmp_path / "heat.png")
     assert (tmp_path / "heat.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -72,10 +77,10 @@ def test_a_seed_that_diverged_is_said_and_not_left_out(tmp_path):
     for number, (clients, steps) in enumerate([(2, 5), (3, 6)]):
         run_folder(tmp_path / str(number), f"K={clients}", f"H={steps}", "seed=0")
     run_folder(tmp_path / "2", "K=3", "H=6", "seed=1", accuracies=(0.1, float("nan")))
-    (one,) = heat_maps(groups(tmp_path), ("K", "H"), "test_accuracy")
+    (one,) = build_heat_maps(groups(tmp_path), ("K", "H"), "test_accuracy")
     texts = [[cell and cell.text for cell in row] for row in one.cells]
     assert texts == [["0.900", None], [None, "diverged"]]
-    draw_heat([one], "test accuracy", tmp_path / "heat.png")
+    draw_heat_maps([one], "test accuracy", tmp_path / "heat.png")
 
 
 def test_a_search_over_real_numbers_is_no_heat_map(tmp_path):
@@ -93,8 +98,10 @@ def test_a_search_over_real_numbers_is_no_heat_map(tmp_path):
 
 
 def test_a_very_large_picture_has_fewer_pixels(tmp_path, monkeypatch):
-    monkeypatch.setattr(lines, "PIXELS", 1e6)
-    draw_heat([HeatMap("", "K", "H", ["a " * 9999], ["1"], [[None]])], "loss", tmp_path / "a.png")
+    monkeypatch.setattr(lines, "MAX_PIXELS", 1e6)
+    draw_heat_maps(
+        [HeatMap("", "K", "H", ["a " * 9999], ["1"], [[None]])], "loss", tmp_path / "a.png"
+    )
     height, width, _ = imread(tmp_path / "a.png").shape
     assert 9e5 < height * width <= 1e6
 
@@ -109,7 +116,7 @@ def test_the_path_of_an_option_is_no_further_key(tmp_path):
         (folder / "summary.json").write_text(json.dumps(read_json(folder / "summary.json") | given))
     found = build_report(read_runs([tmp_path]), ReportOptions())
     assert found.heat_map_keys is not None and not found.notes
-    (heat,) = heat_maps(found.groups, found.heat_map_keys, "test_accuracy")
+    (heat,) = build_heat_maps(found.groups, found.heat_map_keys, "test_accuracy")
     assert (heat.title, len(heat.rows) * len(heat.columns)) == ("", 6)
     table = build_paper_tables(found, ["test_accuracy"], ["loss"]).results.texts
     assert [*table] == ["H", "loss = mse", "loss = mae", "loss = own"] and len(table) == 2

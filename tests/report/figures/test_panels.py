@@ -9,8 +9,8 @@ from matplotlib.figure import Figure
 from fedlocal.report.analysis.series import Series
 from fedlocal.report.command import main
 from fedlocal.report.figures import panels
-from fedlocal.report.figures.lines import Design
-from fedlocal.report.figures.panels import Curve, Plot, draw_groups
+from fedlocal.report.figures.lines import FigureOptions
+from fedlocal.report.figures.panels import Curve, Plot, draw_paper_figure
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from tests.support.report.folders import amended, run_folder
@@ -31,7 +31,7 @@ def curves():
 
 def figure_of(drawn, x, y, panel=None, markers=False, width=7.0):
     plot = Plot(drawn, x, y, markers, is_loss="loss" in y)
-    return panels.figure_of(plot, Design([panel] if panel else [], width))
+    return panels.render_figure(plot, FigureOptions([panel] if panel else [], width))
 
 
 def draw_panels(drawn, path, x, y):
@@ -177,7 +177,7 @@ def test_every_value_of_a_setting_is_marked(tmp_path, monkeypatch):
     for steps in (5, 20):
         run_folder(tmp_path / str(steps), f"H={steps}")
     for axis in ("rounds", "H"):
-        draw_groups(group_runs(read_runs([tmp_path])), tmp_path / "f.svg", "train_loss", axis)
+        draw_paper_figure(group_runs(read_runs([tmp_path])), tmp_path / "f.svg", "train_loss", axis)
     assert [figure.axes[0].get_lines()[0].get_marker() for figure in drawn] == ["o", "."]
     assert [figure.axes[0].get_lines()[0].get_markevery() for figure in drawn] == [(0, 1), None]
 
@@ -203,10 +203,13 @@ def test_a_run_that_missed_its_target_has_no_cost(tmp_path, stop, steps):
     run_folder(tmp_path / "0", "K=1", accuracies=(0.5, 0.6, 0.7), config=config)
     run_folder(tmp_path / "1", "K=4", accuracies=(0.5, 0.9), config=config)
     groups = group_runs(read_runs([tmp_path]))
-    plot = panels.plot_of(groups, "local_steps", "K")
+    plot = panels.build_metric_plot(groups, "local_steps", "K")
     assert plot.curves[0].series.mean == pytest.approx(steps, nan_ok=True)
     assert ("missed its target" in plot.note) == stop
-    assert panels.plot_of(groups, "test_accuracy", "K").curves[0].series.mean == [0.7, 0.9]
+    assert panels.build_metric_plot(groups, "test_accuracy", "K").curves[0].series.mean == [
+        0.7,
+        0.9,
+    ]
 
 
 def test_the_caption_names_lines_that_hide_each_other(tmp_path):
@@ -220,5 +223,5 @@ def test_a_run_that_ended_far_from_its_budget_has_no_cost(tmp_path):
     budget = {"column": "local_steps", "limit": 30}
     amended(run_folder(tmp_path / "0", "K=1", accuracies=(0.5, 0.6, 0.7)), cost_budget=budget)
     amended(run_folder(tmp_path / "1", "K=4", accuracies=(0.5, 0.9)), cost_budget=budget)
-    plot = panels.plot_of(group_runs(read_runs([tmp_path])), "local_steps", "K")
+    plot = panels.build_metric_plot(group_runs(read_runs([tmp_path])), "local_steps", "K")
     assert plot.curves[0].series.mean == pytest.approx([30, nan], nan_ok=True)

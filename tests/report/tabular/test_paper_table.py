@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.printing import PLAIN, read_strategy_spellings
-from fedlocal.report.tabular.paper_table import build_setting_columns, paper_table
+from fedlocal.report.printing import DEFAULT_NAMES, read_strategy_spellings
+from fedlocal.report.tabular.paper_table import build_setting_columns, build_table_from_means
 from tests.support.report.folders import amended, cells, method_folder, run_folder
 from tests.support.strategies_in_conf import FILES
 
@@ -80,7 +80,9 @@ def test_moments_alone_never_mark_a_worse_mean_beside_a_better_one():
     rows = [{"strategy": name} for name in "abcd"]
     values = [(0.9044, 0.0073), (0.8986, 0.0035), (0.8963, 0.0112), (0.88, 0.01)]
     for seeds, bold in ((1, 1), (3, 3), (99, 1)):
-        best = paper_table(rows, {"test_accuracy": [(*one, seeds) for one in values]}).is_bold
+        best = build_table_from_means(
+            rows, {"test_accuracy": [(*one, seeds) for one in values]}
+        ).is_bold
         assert best["test accuracy"].tolist() == [row < bold for row in range(4)]
 
 
@@ -141,12 +143,14 @@ def test_another_file_or_metric_is_refused(sweep, file, column, words, capsys):
     ],
 )
 def test_the_best_value_depends_on_the_metric(metric, best):
-    table = paper_table([{"H": "1"}, {"H": "2"}], {metric: [(1.0, 0.1), (2.0, 0.1)]})
+    table = build_table_from_means([{"H": "1"}, {"H": "2"}], {metric: [(1.0, 0.1), (2.0, 0.1)]})
     assert table.is_bold.iloc[:, 1].tolist() == [row == best for row in (0, 1)]
 
 
 def test_a_value_that_is_missing_is_never_the_best():
-    table = paper_table([{"H": "1"}, {"H": "2"}], {"train_loss": [(float("nan"), 0.0), (2.0, 0.1)]})
+    table = build_table_from_means(
+        [{"H": "1"}, {"H": "2"}], {"train_loss": [(float("nan"), 0.0), (2.0, 0.1)]}
+    )
     assert table.texts["train loss"].tolist() == ["-", "2.0 ± 0.1"]
     # A single value has none to be better than.
     assert not table.is_bold["train loss"].any()
@@ -172,5 +176,5 @@ def test_a_variant_of_fedopt_has_its_own_name():
     rows = [
         {"strategy": s, "strategy.optimiser": o} for s, o in (("fedavg", ""), ("fedopt", "yogi"))
     ]
-    (column,) = build_setting_columns(rows, [*rows[0]], PLAIN)
+    (column,) = build_setting_columns(rows, [*rows[0]], DEFAULT_NAMES)
     assert column.texts == ["FedAvg", "FedYogi"]

@@ -12,7 +12,7 @@ from fedlocal.config.compose import compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.report.command import main as report
 from fedlocal.report.runs import FinishedRun, read_rows
-from fedlocal.report.tabular.published import statistic
+from fedlocal.report.tabular.published import compute_run_statistic
 from fedlocal.utils.published import PublishedResult
 
 RECIPE = """# @package _global_
@@ -215,7 +215,9 @@ def test_images_from_an_npz_file(cli, here, recipe, count, text):
 def test_statistics(options, expected):
     values = [None, 0.5, None, 0.9, None, 0.7]
     rows = [{"round": at, "test_accuracy": x} for at, x in enumerate(values, 1)]
-    found = statistic(FinishedRun(Path(), "", rows, {}), PublishedResult("", 1, **options))
+    found = compute_run_statistic(
+        FinishedRun(Path(), "", rows, {}), PublishedResult("", 1, **options)
+    )
     assert isnan(found) if expected is None else found == pytest.approx(expected)
 
 

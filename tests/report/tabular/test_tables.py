@@ -10,8 +10,8 @@ from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.show import print_rows, show_rounds
 from fedlocal.report.tabular.tables import (
+    compute_column_statistics,
     format_table,
-    means,
     tabulate_groups,
     tabulate_runs,
     to_latex,
@@ -71,9 +71,11 @@ def test_metrics_that_were_cut_are_refused(tmp_path):
 
 
 def test_a_mean_over_a_missing_value_is_missing():
-    assert means({"x": [1.0, None], "y": []}) == dict.fromkeys(("x", "x_std", "y", "y_std"))
-    assert means({"x": [2, 4]}) == {"x": 3, "x_std": 1.41421}
-    assert means({"x": [2.5]}) == {"x": 2.5, "x_std": None}
+    assert compute_column_statistics({"x": [1.0, None], "y": []}) == dict.fromkeys(
+        ("x", "x_std", "y", "y_std")
+    )
+    assert compute_column_statistics({"x": [2, 4]}) == {"x": 3, "x_std": 1.41421}
+    assert compute_column_statistics({"x": [2.5]}) == {"x": 2.5, "x_std": None}
 
 
 def test_a_setting_whose_name_ends_as_a_deviation_stays(tmp_path):

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from partitions import Partition
 from tests.support.report.folders import run_folder
 from tests.support.report.texts import TEXTS
@@ -220,7 +220,9 @@ def test_texts_are_shown_as_they_were_typed(drawn):
     parts = [re.sub("<[^>]*>", "", section(found["html"], name)) for name in names]
     for part in (*map(html.unescape, parts), found["names"]):
         shown = "".join(part.split())
-        assert [one for one in map(visible, MARKUP) if "".join(one.split()) not in shown] == []
+        assert [
+            one for one in map(escape_controls, MARKUP) if "".join(one.split()) not in shown
+        ] == []
 
 
 def test_another_clock_is_said_on_the_page(drawn):

@@ -2,8 +2,8 @@
 
 from fedlocal.report.webpage.page_tables import (
     render_heat_tables,
+    render_result_table,
     render_target_tables,
-    result_table,
 )
 from tests.support.report.folders import run_folder
 from tests.support.report.html_tables import (
@@ -52,7 +52,7 @@ def test_results_have_megabytes_and_a_heat_map_its_colours(tmp_path):
             tmp_path / str(number), f"K={clients}", f"H={steps}", accuracies=(0.5, 0.6, accuracy)
         )
     found = report(tmp_path)
-    heads, first, *_ = cells(result_table(found.group_table, ["H"], "groups"))
+    heads, first, *_ = cells(render_result_table(found.group_table, ["H"], "groups"))
     row = dict(zip(heads, first, strict=True))
     assert "H" not in row and (row["K"], row["MB up"], row["MB down"]) == ("2", "0.006", "0.006")
     ((title, table),) = render_heat_tables(found)["test accuracy"]

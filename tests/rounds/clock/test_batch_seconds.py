@@ -15,7 +15,7 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import Ledger, load_ledger, save_ledger
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.results.retimed import replay
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.slots import Timing
 from strategies import async_local_sgd, local_sgd
 from tests.support.problems import ragged
@@ -108,7 +108,7 @@ def test_a_run_that_an_earlier_version_began_keeps_its_clock(caplog):
     sim = replace(ragged.simulation(local_sgd(0.1, 5)), clients=copies(), clock=FREE, batch_size=4)
     new, before = initial_progress(sim), initial_progress(sim)
     before = before._replace(state=before.state._replace(present_clock=False))
-    ends = [run(sim, progress).state for progress in (new, before)]
+    ends = [run_to_completion(sim, progress).state for progress in (new, before)]
     assert [end.sim_seconds for end in ends] == pytest.approx([4 * 1.5, 4 * 0.5])
     assert [end.present_clock for end in ends] == [True, False]
     (line,) = caplog.messages
@@ -118,12 +118,12 @@ def test_a_run_that_an_earlier_version_began_keeps_its_clock(caplog):
 def test_rounds_that_an_earlier_version_overlapped_stay_so():
     clock = replace(FREE, latency_seconds=0.25)
     sim = replace(ragged.simulation(local_sgd(0.1, 5), rounds=2), clock=clock)
-    first = run(replace(sim, rounds=1), initial_progress(sim))
-    assert run(sim, first).state.sim_seconds == pytest.approx(2.0)
+    first = run_to_completion(replace(sim, rounds=1), initial_progress(sim))
+    assert run_to_completion(sim, first).state.sim_seconds == pytest.approx(2.0)
     former = first._replace(
         state=first.state._replace(present_clock=False, sim_seconds=0.5),
         records=[first.records[0]._replace(overlapped=True)],
         history=first.history[:1],
     )
-    assert run(sim, former).state.sim_seconds == pytest.approx(1.0)
+    assert run_to_completion(sim, former).state.sim_seconds == pytest.approx(1.0)
     assert sim.strategy.timing is Timing.BARRIER

@@ -11,13 +11,13 @@ import fedlocal
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.data.clients import Clients
-from fedlocal.data.held_out import hold_out
+from fedlocal.data.held_out import hold_out_client_examples
 from fedlocal.objective.metrics import MacroF1
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.client_columns import average_extreme_decile
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from strategies import choco_sgd, fedavg, local_sgd, vrl_sgd
 from tests.support.flower.rig import Rig
@@ -95,13 +95,13 @@ def simulation(strategy, runtime=None, options=None, steps: int = 2, **evaluate)
 )
 def test_all_runtimes_have_the_same_scores(strategy, options):
     sim = simulation(strategy, options=options)
-    *_, here = run(sim, initial_progress(sim)).history
+    *_, here = run_to_completion(sim, initial_progress(sim)).history
     other = simulation(strategy, Vmapped(), options)
-    *_, vmapped = run(other, initial_progress(other)).history
+    *_, vmapped = run_to_completion(other, initial_progress(other)).history
     rig = Rig(sim, 3)
     with rig.grid.use_run_identity():
         away = rig.over_nodes()
-        *_, nodes = run(away, initial_progress(away)).history
+        *_, nodes = run_to_completion(away, initial_progress(away)).history
     columns = [name for name in here if name.startswith("client_")]
     assert len(columns) == 40 and not any(here[name] is None for name in columns)
     for name in columns:
@@ -137,7 +137,9 @@ def test_an_evaluation_changes_nothing_in_the_training():
     plain, tuned = (
         simulation(vrl_sgd(0.1, 3), steps=steps, client_fraction=0.3) for steps in (0, 3)
     )
-    ends = [run(sim, initial_progress(sim)).state.server.anchor for sim in (plain, tuned)]
+    ends = [
+        run_to_completion(sim, initial_progress(sim)).state.server.anchor for sim in (plain, tuned)
+    ]
     assert torch.equal(*ends)
 
 
@@ -155,7 +157,7 @@ def test_nobody_trains_on_what_anybody_is_tested_on(chunks, fraction):
     counts = np.array([sum(1 / holders[i] for chunk in own for i in chunk) for own in chunks])
     parts = tuple(tuple(np.array(chunk) for chunk in own) for own in chunks)
     clients = Clients(torch.arange(8.0)[:, None], torch.zeros(8, dtype=int), parts, counts)
-    trained, test = hold_out(clients, fraction, seed=1)
+    trained, test = hold_out_client_examples(clients, fraction, seed=1)
     out = {int(i) for rows in test.rows for i in rows}
     for k, rows in enumerate(test.rows):
         own, kept = {*clients.examples(k).tolist()}, {*trained.examples(k).tolist()}

@@ -46,15 +46,17 @@ def by_hand(result, x, y):
 
 @pytest.fixture(autouse=True)
 def _parts_of_three(monkeypatch):
-    monkeypatch.setattr(batching, "NUMBERS", 3 * T * V)
+    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 3 * T * V)
 
 
 @pytest.mark.parametrize("ignoring", [False, True])
 def test_means_are_over_the_targets_that_count(ignoring, monkeypatch):
     from fedlocal.rounds.evaluations import scoring
 
-    sizes, counting = [], scoring.count_right
-    monkeypatch.setattr(scoring, "count_right", lambda *a: sizes.append(len(a[0])) or counting(*a))
+    sizes, counting = [], scoring.count_correct
+    monkeypatch.setattr(
+        scoring, "count_correct", lambda *a: sizes.append(len(a[0])) or counting(*a)
+    )
     result, sets = run(CrossEntropy(ignore_index=-100) if ignoring else cross_entropy, ignoring)
     row, (loss, accuracy) = result.history[-1], by_hand(result, *sets[2])
     assert max(sizes) == 3

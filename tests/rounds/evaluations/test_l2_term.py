@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 
 import strategies
 from fedlocal import Checkpointing, Evaluate, Goal, Method
-from fedlocal.report.analysis.final_metrics import direction
+from fedlocal.report.analysis.final_metrics import get_metric_direction
 from fedlocal.rounds.empty_columns import check_columns_measured
 from fedlocal.rounds.evaluations.l2_term import sum_squares
 from fedlocal.rounds.extensions.base import Extension
@@ -107,7 +107,7 @@ def test_lower_is_better(method, settings):
     result = run(method, goal=Goal(COLUMN, values[1]), checkpoint=best, **settings)
     assert values[0] > values[1]
     assert len(result.history) == result.summary()["best_round"] == 2
-    assert direction(COLUMN) == -1
+    assert get_metric_direction(COLUMN) == -1
 
 
 def test_a_goal_needs_an_l2_term():

@@ -83,7 +83,7 @@ def test_personal_and_tuned_models_are_scored(kind):
 
 @KINDS
 def test_it_gets_the_evaluation_batches_of_held_out_sets_only(kind, monkeypatch):
-    monkeypatch.setattr(batching, "NUMBERS", 6 * 3)
+    monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 6 * 3)
     seen = []
     metric = ModelMetric(lambda model, batches: seen.append([len(y) for _, y in batches]) or 0)
     run(kind, {"sizes": metric}, 1)

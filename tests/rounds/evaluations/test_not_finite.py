@@ -24,10 +24,10 @@ from fedlocal.objective.metrics import (
     MacroF1,
     TopK,
 )
-from fedlocal.rounds.evaluations.extra_metrics import value_of
+from fedlocal.rounds.evaluations.extra_metrics import compute_metric
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.results.result_files import last
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.results.result_files import get_final_value_if_finite
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.inner.lr_schedules import step_rate
 from strategies import fedavg, local_sgd
@@ -50,13 +50,13 @@ def test_one_example_without_a_prediction_leaves_a_set_without_metrics(broken):
     scores[4] = broken
     given = evaluated(scores, CLASSES)
     for metric in (TopK(2), MacroF1(), BalancedAccuracy(), AUROC(), right_share):
-        assert isnan(value_of(metric, given)), metric
-    assert isnan(value_of(MulticlassAccuracy(3), given))
+        assert isnan(compute_metric(metric, given)), metric
+    assert isnan(compute_metric(MulticlassAccuracy(3), given))
     assert isnan(accuracy(*given[:2]))
     # An example that the loss leaves out needs none.
     ignored = torch.tensor(CLASSES).index_fill(0, torch.tensor([4]), -100)
     expected = (np.delete(scores, 4, 0).argmax(1) == np.delete(CLASSES, 4)).mean()
-    found = value_of(BalancedAccuracy(), evaluated(scores, ignored, nn.CrossEntropyLoss()))
+    found = compute_metric(BalancedAccuracy(), evaluated(scores, ignored, nn.CrossEntropyLoss()))
     balanced = sk.balanced_accuracy_score(np.delete(CLASSES, 4), np.delete(SCORES, 4, 0).argmax(1))
     assert found == pytest.approx(balanced, abs=1e-12) and 0 < expected < 1
 
@@ -65,16 +65,18 @@ def test_infinite_scores_that_name_a_class_are_predictions():
     scores = SCORES.copy()
     scores[:, 2] = -inf  # A class that the model excludes.
     expected = (SCORES[:, :2].argmax(1) == CLASSES).mean()
-    assert value_of(right_share, evaluated(scores, CLASSES)) == pytest.approx(expected)
+    assert compute_metric(right_share, evaluated(scores, CLASSES)) == pytest.approx(expected)
     assert float(accuracy(torch.tensor(scores), torch.tensor(CLASSES))) == pytest.approx(expected)
     one, right = np.array([-inf, -1.0, 2.0, inf, 0.5]), np.array([0, 1, 1, 1, 0])
     for loss in (cross_entropy, BinaryCrossEntropy()):
         given = evaluated(one[:, None], right, loss)
-        assert value_of(AUROC(), given) == pytest.approx(sk.roc_auc_score(right, [0, 1, 3, 4, 2]))
-        assert value_of(MacroF1(), given) == pytest.approx(
+        assert compute_metric(AUROC(), given) == pytest.approx(
+            sk.roc_auc_score(right, [0, 1, 3, 4, 2])
+        )
+        assert compute_metric(MacroF1(), given) == pytest.approx(
             sk.f1_score(right, one > 0, average="macro")
         )
-    assert isnan(value_of(MacroF1(), evaluated([[nan], [1.0]], [0, 1])))
+    assert isnan(compute_metric(MacroF1(), evaluated([[nan], [1.0]], [0, 1])))
 
 
 def test_metrics_of_numbers_are_not_finite_where_outputs_are_not():
@@ -82,7 +84,7 @@ def test_metrics_of_numbers_are_not_finite_where_outputs_are_not():
     for bad, expected in ((nan, (nan, nan, nan)), (inf, (inf, inf, -inf))):
         numbers[2] = bad
         found = [
-            value_of(m, Evaluated(*map(torch.tensor, (numbers, wanted)), None))
+            compute_metric(m, Evaluated(*map(torch.tensor, (numbers, wanted)), None))
             for m in (MSE(), MAE(), R2())
         ]
         assert np.array_equal(found, expected, equal_nan=True)
@@ -138,7 +140,10 @@ def test_a_goal_counts_no_value_that_is_not_finite():
 
 def test_a_search_gets_no_value_of_a_model_that_is_not_finite():
     rows = [{"test_loss": value} for value in (0.5, nan, None)]
-    assert last(rows, "test_loss") is None and last(rows[:1], "test_loss") == 0.5
+    assert (
+        get_final_value_if_finite(rows, "test_loss") is None
+        and get_final_value_if_finite(rows[:1], "test_loss") == 0.5
+    )
 
 
 class Root(nn.Sequential):
@@ -161,11 +166,11 @@ def test_a_client_without_predictions_leaves_the_clients_without_a_mean():
         )
         for runtime in (Loop(), Vmapped())
     ]
-    rows = [run(sim, initial_progress(sim)).history[-1] for sim in sims]
+    rows = [run_to_completion(sim, initial_progress(sim)).history[-1] for sim in sims]
     rig = Rig(sims[0], 3)
     with rig.grid.use_run_identity():
         away = rig.over_nodes()
-        rows += run(away, initial_progress(away)).history
+        rows += run_to_completion(away, initial_progress(away)).history
     for row in rows:
         for metric in ("accuracy", "theirs"):
             kinds = ("mean", "min", "p10", "worst10", "best10", "pooled")

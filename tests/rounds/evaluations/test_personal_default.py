@@ -8,9 +8,9 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.callbacks.progress_bar import status
+from fedlocal.runs.callbacks.progress_bar import format_round_metrics
 from fedlocal.runs.results.run_result import build_run_result
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.slots.mixing import Median
 
 COMMON = "K=4 rounds=3 H=5 strategy=fedavg model.hidden=[8]"
@@ -58,7 +58,7 @@ def test_what_is_measured_by_default(overrides, clients, metric):
 
 def test_the_clients_have_the_accuracy_of_their_own_models():
     sim = simulation(f"{HEAD} {CLIENTS} goal.patience=9")
-    progress = run(sim, initial_progress(sim))
+    progress = run_to_completion(sim, initial_progress(sim))
     result, row = build_run_result(sim, progress), progress.history[-1]
     x, y, held = sim.client_test
     own, shared = [], []
@@ -71,7 +71,7 @@ def test_the_clients_have_the_accuracy_of_their_own_models():
     assert row["client_accuracy_mean"] == pytest.approx(np.mean(own), abs=1e-12)
     assert row["test_accuracy"] == pytest.approx(np.mean(shared), abs=1e-12)
     assert np.mean(own) > np.mean(shared) + 0.1
-    assert f"client acc {row['client_accuracy_mean']:.4g}" in status(row)
+    assert f"client acc {row['client_accuracy_mean']:.4g}" in format_round_metrics(row)
     accuracies = [each["client_accuracy_mean"] for each in progress.history]
     best = result.summary()
     assert best["best_client_accuracy_mean"] == max(accuracies)

@@ -8,7 +8,7 @@ from torch.nn import functional as F
 import fedlocal
 from fedlocal.models.convolutional import cnn
 from fedlocal.models.residual import resnet20_gn
-from fedlocal.objective.network.evaluation_state import has_only_known_code
+from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
 
@@ -115,9 +115,9 @@ def replaced() -> nn.Module:
 
 def test_threads_call_known_code_only():
     known = [layers(), cnn((1, 28, 28), 10), resnet20_gn((3, 32, 32), 10)]
-    assert [has_only_known_code(model) for model in known] == [True] * 3
+    assert [has_only_builtin_layers(model) for model in known] == [True] * 3
     own = [ByView(1), layers(ByView(1)), hooked(), replaced()]
-    assert [has_only_known_code(model) for model in own] == [False] * 4
+    assert [has_only_builtin_layers(model) for model in own] == [False] * 4
 
 
 @pytest.mark.parametrize("model", [layers(), ByView(1)], ids=["layers", "own"])

@@ -13,7 +13,7 @@ from fedlocal.rounds import in_flight, receivers, single_round, synchronous
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import is_evaluation_due
 from fedlocal.rounds.progress import Progress
-from fedlocal.runs.callbacks.progress_checks import Duration
+from fedlocal.runs.callbacks.progress_checks import DurationEstimator
 from fedlocal.utils import device
 from strategies import async_local_sgd, local_sgd
 from tests.support.problems.ragged import ragged_clients, small_model
@@ -92,7 +92,7 @@ def test_a_run_of_an_earlier_version_has_no_parts():
 def told(capsys, rounds, every, first, each, evaluation, until=20) -> str:
     """What a run says in its first rounds, whose seconds are given."""
     schedule = Evaluate(every=every)
-    callback, evaluated = Duration(schedule), 0
+    callback, evaluated = DurationEstimator(schedule), 0
 
     def at(done):
         wall = first + each * (done - 1) + evaluated * evaluation if done else 0.0
@@ -135,7 +135,7 @@ def test_evaluations_are_counted_as_they_are_due(every, rounds):
     schedule, run = Evaluate(every=every), SimpleNamespace(rounds=rounds)
     for after, until in ((0, rounds), (2, rounds), (1, 4)):
         due = sum(is_evaluation_due(schedule, done, rounds) for done in range(after + 1, until + 1))
-        assert Duration(schedule)._count_evaluations(run, after, until) == due
+        assert DurationEstimator(schedule)._count_evaluations(run, after, until) == due
 
 
 def test_a_short_run_says_nothing(capsys):

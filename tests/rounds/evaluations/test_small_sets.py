@@ -18,8 +18,8 @@ from fedlocal.objective.metrics import (
     MacroF1,
     TopK,
 )
-from fedlocal.rounds.evaluations.extra_metrics import value_of
-from fedlocal.utils.formats import with_former_settings
+from fedlocal.rounds.evaluations.extra_metrics import compute_metric
+from fedlocal.utils.formats import apply_legacy_settings
 from strategies import local_sgd
 from tests.support.rounds.evaluated import evaluated
 
@@ -73,7 +73,7 @@ def test_unknown_labels_count_in_no_metric():
         (BalancedAccuracy(), [sk.balanced_accuracy_score(y, s > 0) for y, s in each]),
         (AUROC(), [sk.roc_auc_score(y, s) for y, s in each]),
     ):
-        assert value_of(metric, given) == pytest.approx(np.mean(expected), abs=1e-12)
+        assert compute_metric(metric, given) == pytest.approx(np.mean(expected), abs=1e-12)
 
 
 def test_a_client_without_a_counted_target_has_no_metrics():
@@ -90,7 +90,7 @@ def test_r2_is_that_of_targets_that_vary():
     wanted, numbers = rng.normal(size=(7, 3)), rng.normal(size=(7, 3))
     # Their mean is another number by rounding.
     wanted[:, 0] = 0.1
-    found = value_of(R2(), evaluated(numbers, wanted, nn.MSELoss()))
+    found = compute_metric(R2(), evaluated(numbers, wanted, nn.MSELoss()))
     assert found == pytest.approx(sk.r2_score(wanted[:, 1:], numbers[:, 1:]), abs=1e-12)
     x = torch.tensor(numbers[:, :1]).float()
     tests = [(x, x + 0.1 * torch.arange(7.0)[:, None]), (x[:3], torch.ones(3, 1)), (x[:1], x[:1])]
@@ -114,9 +114,9 @@ def test_runs_of_earlier_versions_keep_their_metrics():
         (R2, (numbers, wanted, nn.MSELoss()), sk.r2_score(wanted, numbers)),
     ):
         stored = {"_target_": f"fedlocal.objective.metrics.{metric.__name__}"}
-        settings = {k: v for k, v in with_former_settings(stored, "0.3.0").items() if k[0] != "_"}
-        assert value_of(metric(**settings), evaluated(*given)) == pytest.approx(expected)
-        assert value_of(metric(), evaluated(*given)) != pytest.approx(expected)
+        settings = {k: v for k, v in apply_legacy_settings(stored, "0.3.0").items() if k[0] != "_"}
+        assert compute_metric(metric(**settings), evaluated(*given)) == pytest.approx(expected)
+        assert compute_metric(metric(), evaluated(*given)) != pytest.approx(expected)
 
 
 def test_clients_of_one_example_count_in_pooled_metrics():
@@ -135,7 +135,7 @@ def test_clients_of_one_example_count_in_pooled_metrics():
 def test_the_best_of_two_classes_by_one_score():
     scores, right = rng.normal(size=40), rng.integers(0, 2, 40)
     given = evaluated(scores[:, None], right, BinaryCrossEntropy())
-    assert value_of(TopK(1), given) == pytest.approx(sk.accuracy_score(right, scores > 0))
+    assert compute_metric(TopK(1), given) == pytest.approx(sk.accuracy_score(right, scores > 0))
 
 
 def hinge(output, target):
@@ -152,7 +152,7 @@ def test_classes_of_minus_one_and_one_all_count():
         (BalancedAccuracy(), sk.balanced_accuracy_score(right, signs)),
         (AUROC(), sk.roc_auc_score(right, scores)),
     ):
-        assert value_of(metric, given) == pytest.approx(expected), metric
+        assert compute_metric(metric, given) == pytest.approx(expected), metric
     x, y = torch.tensor(scores)[:, None].float(), torch.tensor(right)
     row, _ = scored(scaled(), [(x[:9], y[:9]), (x[9:], y[9:])], hinge)
     assert row["client_accuracy_pooled"] == pytest.approx(sk.accuracy_score(right, signs))

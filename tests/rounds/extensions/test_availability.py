@@ -16,7 +16,7 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.identity import identify_run
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.sampling import Oort, PowerOfChoice, RoundRobin, Sampling, UniformSampling
 from strategies import async_local_sgd, local_sgd, scaffold, vrl_sgd
@@ -135,13 +135,15 @@ def test_the_same_in_every_runtime_on_nodes_and_after_a_resume(availability, tmp
         return ragged.with_options(sim, availability=availability)
 
     sim = simulation(Vmapped())
-    whole = run(sim, initial_progress(sim))
+    whole = run_to_completion(sim, initial_progress(sim))
     assert len({row["available"] for row in whole.history}) > 1
-    loop = run(simulation(Loop()), initial_progress(sim)).state
+    loop = run_to_completion(simulation(Loop()), initial_progress(sim)).state
     assert largest_difference(loop, whole.state) < 1e-12
     half = replace(sim, rounds=4)
-    save_checkpoint(tmp_path, Checkpoint(identify_run(sim), run(half, initial_progress(half))))
-    again = run(sim, load_checkpoint(tmp_path, torch.device("cpu")).progress)
+    save_checkpoint(
+        tmp_path, Checkpoint(identify_run(sim), run_to_completion(half, initial_progress(half)))
+    )
+    again = run_to_completion(sim, load_checkpoint(tmp_path, torch.device("cpu")).progress)
     assert largest_difference(again.state, whole.state) == 0
     _, remote, _ = Rig(simulation(), 2).run()
     assert remote.downlink_bytes == whole.state.downlink_bytes

@@ -19,10 +19,10 @@ from fedlocal.flower.server_app import app as server_app
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.extensions.base import RoundHooks
-from fedlocal.rounds.extensions.contract import points_of
+from fedlocal.rounds.extensions.contract import collect_round_hooks
 from fedlocal.rounds.extensions.guard import leave_out
 from fedlocal.rounds.privacy import ClientPrivacy
-from fedlocal.runs.results.retimed import clock_decided
+from fedlocal.runs.results.retimed import explain_clock_dependence
 from strategies import async_local_sgd, local_sgd, scaffold, vrl_sgd
 from tests.support.paths import ROOT
 from tests.support.problems.ragged import ragged_clients, simulation, small_model, with_options
@@ -48,7 +48,7 @@ def names(sim):
 
 def test_a_plain_run_has_the_guard_alone():
     assert names(build(compose("rounds=1").cfg).simulation) == ["StopOnDivergence"]
-    assert not any(points_of(build(compose("rounds=1 guard=off").cfg).simulation))
+    assert not any(collect_round_hooks(build(compose("rounds=1 guard=off").cfg).simulation))
 
 
 def test_one_order_whatever_is_given():
@@ -226,8 +226,10 @@ def test_an_update_that_is_left_out_is_as_none(share):
 
 def test_a_run_that_an_extension_steered_gets_no_other_clock():
     sim = simulation(local_sgd(0.1, 2))
-    assert clock_decided(with_options(sim, extensions=[Norm()])) == ""
-    assert "an extension" in clock_decided(with_options(sim, extensions=[watcher([], ["plan"])]))
+    assert explain_clock_dependence(with_options(sim, extensions=[Norm()])) == ""
+    assert "an extension" in explain_clock_dependence(
+        with_options(sim, extensions=[watcher([], ["plan"])])
+    )
 
 
 def test_the_extension_of_the_page_benches_a_client_and_goes_on_to_the_bit(cli, here):

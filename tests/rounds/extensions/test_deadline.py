@@ -10,7 +10,7 @@ import pytest
 from fedlocal import Clock, DropOut
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean
@@ -204,8 +204,8 @@ def test_a_pickled_run_goes_on_to_the_same_bits(late):
     sim = with_options(simulation(strategy, rounds=6), clock=slow, deadline=Deadline(0.19, late))
     straight, resumed, kept = init_run_state(sim), init_run_state(sim), 0
     for _ in range(6):
-        straight = advance(sim, straight)[0]
-        resumed = pickle.loads(pickle.dumps(advance(sim, resumed)[0]))
+        straight = run_single_round(sim, straight)[0]
+        resumed = pickle.loads(pickle.dumps(run_single_round(sim, resumed)[0]))
         kept += straight.late != ()
     assert distance(straight.server.anchor, resumed.server.anchor) == 0
     assert straight.sim_seconds == resumed.sim_seconds

@@ -6,7 +6,7 @@ import pytest
 from fedlocal import Clock, DropOut
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.extensions.diagnostics import NAMES, names_of
+from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS, resolve_diagnostic_names
 from fedlocal.slots.compress import TopK
 from strategies.double_compression import double_compression
 from strategies.easgd import easgd
@@ -52,7 +52,7 @@ def test_against_numpy(runtime):
             "update_cosine": cosines.mean(),
             "staleness": 0.0,
         }
-        assert list(expected) == list(NAMES)
+        assert list(expected) == list(DIAGNOSTIC_COLUMNS)
         for name, value in expected.items():
             assert row[name] == pytest.approx(value, rel=1e-11, abs=1e-12), name
 
@@ -86,8 +86,8 @@ def test_none_where_nothing_is_defined():
     at_evaluations = ("gradient_diversity", "gradient_variance", "consensus_distance")
     for row in history:
         due = row["round"] != 1
-        assert [row[name] is not None for name in NAMES] == [
-            due and name in at_evaluations for name in NAMES
+        assert [row[name] is not None for name in DIAGNOSTIC_COLUMNS] == [
+            due and name in at_evaluations for name in DIAGNOSTIC_COLUMNS
         ]
 
 
@@ -105,7 +105,7 @@ def test_asking_changes_nothing_else(asked):
     plain = simulate(PROBLEM, local_sgd(LR, 3, momentum=0.9), 4, **options)
     told = simulate(PROBLEM, local_sgd(LR, 3, momentum=0.9), 4, diagnostics=asked, **options)
     assert distance(plain.params, told.params) == 0
-    names = names_of(asked)
+    names = resolve_diagnostic_names(asked)
     for before, after in zip(plain.history, told.history, strict=True):
         assert list(after) == [*list(before)[:9], *names, *list(before)[9:]]
         assert {key: after[key] for key in before if key != "wall_seconds"} == {
@@ -114,11 +114,15 @@ def test_asking_changes_nothing_else(asked):
 
 
 def test_names():
-    assert names_of(False) == names_of([]) == ()
-    assert names_of(True) == tuple(NAMES)
-    assert names_of("staleness") == names_of(["staleness", "staleness"]) == ("staleness",)
+    assert resolve_diagnostic_names(False) == resolve_diagnostic_names([]) == ()
+    assert resolve_diagnostic_names(True) == tuple(DIAGNOSTIC_COLUMNS)
+    assert (
+        resolve_diagnostic_names("staleness")
+        == resolve_diagnostic_names(["staleness", "staleness"])
+        == ("staleness",)
+    )
     for given in ("stalenes", ["drift_norm", "stalenes"]):
         with pytest.raises(
             ValueError, match=r"no diagnostic stalenes \(did you mean staleness\?\)"
         ):
-            names_of(given)
+            resolve_diagnostic_names(given)

@@ -12,7 +12,7 @@ from fedlocal import DropOut, Evaluate
 from fedlocal.rounds.extensions.guard import Guard, find_bad_updates, is_finite
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.synchronous import plan_round
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.utils.folder_lock import lock_folder
 from strategies import (
@@ -60,7 +60,7 @@ def spoiled(sim, value=np.inf):
 
 
 def finished(sim):
-    return run(sim, initial_progress(sim))
+    return run_to_completion(sim, initial_progress(sim))
 
 
 def over_nodes(sim):
@@ -114,9 +114,11 @@ def test_a_client_returns_with_the_state_of_its_last_counted_round():
     silent = finished(with_options(sim, faults=DropOut(outages=[[BAD, 2, 3]])))
 
     def with_bad_third_round(sim):
-        progress = run(replace(sim, rounds=2), initial_progress(sim))
-        progress = run(replace(spoiled(sim), rounds=3, population=sim.population), progress)
-        return run(sim, progress)
+        progress = run_to_completion(replace(sim, rounds=2), initial_progress(sim))
+        progress = run_to_completion(
+            replace(spoiled(sim), rounds=3, population=sim.population), progress
+        )
+        return run_to_completion(sim, progress)
 
     ended = with_bad_third_round(sim)
     assert [row["left_out"] for row in ended.history] == [0, 0, 1, 0, 0, 0]

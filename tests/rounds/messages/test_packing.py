@@ -15,7 +15,7 @@ from fedlocal.rounds.messages.packing import (
     Header,
     build_dense_layout,
     count_bytes_per_message,
-    nbytes,
+    count_message_bytes,
     pack,
     unpack,
 )
@@ -77,7 +77,7 @@ def test_integers_of_any_width(width, length, data):
     )
     codes, layout = torch.tensor(numbers, dtype=torch.int64), (Field(length, width),)
     packed = pack(HEADER, (codes,), layout, torch.float32)
-    assert len(packed) == 32 + -(-length * width // 8) == nbytes(layout, torch.float32)
+    assert len(packed) == 32 + -(-length * width // 8) == count_message_bytes(layout, torch.float32)
     (back,) = unpack(packed, layout, torch.float32)[1]
     assert back.dtype == torch.int64 and back.tolist() == numbers
 
@@ -120,18 +120,18 @@ def test_a_tree_of_tensors_in_full():
 
 def test_nothing_but_a_header():
     packed = pack(HEADER, (), (), torch.float32)
-    assert len(packed) == nbytes((), torch.float32) == 32
+    assert len(packed) == count_message_bytes((), torch.float32) == 32
     assert unpack(packed, (), torch.float32) == (HEADER, ())
 
 
 def test_lengths_by_hand():
     """32 bytes of header, and each field rounded up to whole bytes."""
-    assert nbytes(Identity().layout(1000), torch.float32) == 32 + 4000
-    assert nbytes(Identity().layout(1000), torch.float64) == 32 + 8000
+    assert count_message_bytes(Identity().layout(1000), torch.float32) == 32 + 4000
+    assert count_message_bytes(Identity().layout(1000), torch.float64) == 32 + 8000
     # 10 values of 4 bytes, and 10 indices below 1000, of 10 bits.
-    assert nbytes(TopK(0.01).layout(1000), torch.float32) == 32 + 40 + 13
+    assert count_message_bytes(TopK(0.01).layout(1000), torch.float32) == 32 + 40 + 13
     # A norm, and 1000 codes of 1 sign and 5 bits for 0..16.
-    assert nbytes(QSGD(16).layout(1000), torch.float32) == 32 + 4 + 750
+    assert count_message_bytes(QSGD(16).layout(1000), torch.float32) == 32 + 4 + 750
 
 
 @given(

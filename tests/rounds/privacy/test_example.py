@@ -15,14 +15,14 @@ import fedlocal
 from fedlocal import Checkpointing, Evaluate, Goal
 from fedlocal.data.clients.poisson import draw_poisson
 from fedlocal.objective.losses import CrossEntropy
-from fedlocal.objective.randomness.random_stream import Stream
+from fedlocal.objective.randomness.random_stream import KeyedStream
 from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.extensions.availability import Markov
-from fedlocal.rounds.population import InProcess
+from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.privacy import ExamplePrivacy
 from fedlocal.rounds.privacy.checks import find_resume_obstacle
 from fedlocal.rounds.privacy.example import LocalBatches
-from fedlocal.rounds.privacy.tally import Tally
+from fedlocal.rounds.privacy.tally import ReleaseCounter
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction
 from strategies.anytime_minibatch import anytime_minibatch
@@ -177,7 +177,7 @@ def test_a_batch_of_one_takes_steps_of_the_length_of_the_clip():
 def test_one_example_moves_the_sum_by_no_more_than_the_clip():
     rows = torch.tensor([[3.0, 4.0], [float("nan"), 0.0], [0.0, 1e10], [7.0, 7.0]])
     mean = PrivateGradients(clip=1, noise=0).compute_noisy_mean(
-        rows, torch.tensor([3, 2]), Stream(torch.tensor(0))
+        rows, torch.tensor([3, 2]), KeyedStream(torch.tensor(0))
     )
     torch.testing.assert_close(mean, torch.tensor([0.3, 0.9]))
 
@@ -193,7 +193,7 @@ def test_an_example_without_a_finite_loss_does_not_stop_its_client():
 def test_the_noise_has_the_deviation_of_the_formula_in_an_empty_batch_too():
     private, rows = PrivateGradients(clip=2, noise=1.5), torch.ones(4, 40_000)
     first, second = (
-        private.compute_noisy_mean(rows, torch.tensor([0, 5]), Stream(torch.tensor(key)))
+        private.compute_noisy_mean(rows, torch.tensor([0, 5]), KeyedStream(torch.tensor(key)))
         for key in (1, 2)
     )
     assert first.std().item() == pytest.approx(0.6, rel=0.02)
@@ -216,7 +216,7 @@ def test_each_example_joins_a_batch_independently():
 def test_the_worked_examples_of_the_account(sizes, epsilon):
     """B = 32, z = 1.1 and 200 steps: the smallest client decides."""
     everyone = np.arange(len(sizes))
-    taken = Tally(len(sizes), lambda _: (everyone, np.full(len(sizes), 10)))
+    taken = ReleaseCounter(len(sizes), lambda _: (everyone, np.full(len(sizes), 10)))
     batches = LocalBatches(len(sizes), 1.0, 32 / np.array(sizes), taken, len(sizes))
     assert batches.curve(1.1, 1e-4)(20) == pytest.approx(epsilon, abs=0.05)
 
@@ -258,7 +258,7 @@ def test_a_run_goes_on_after_an_interruption(tmp_path):
 
 
 def test_a_round_is_not_repeated_with_another_result():
-    run = cast(Any, SimpleNamespace(account=object(), population=InProcess()))
+    run = cast(Any, SimpleNamespace(account=object(), population=InProcessPopulation()))
     assert find_resume_obstacle(run, "1.0", "1.0") == ""
     assert "fedlocal 1.1 may compute it differently" in find_resume_obstacle(run, "1.0", "1.1")
     run.population = object()

@@ -29,7 +29,7 @@ def noise_of_the_model(cohorts: EpochsOfCohorts, rounds: int, monkeypatch) -> np
     def one_hot(like: torch.Tensor, seed: int, stream: int, round_index: int) -> torch.Tensor:
         return torch.eye(like.shape[1], dtype=like.dtype)[draws[stream, round_index]]
 
-    monkeypatch.setattr(private, "standard_normal", one_hot)
+    monkeypatch.setattr(private, "draw_standard_normal", one_hot)
     mean = TreeMean(noise=1, expected=1, num_clients=cohorts.num_clients, epoch=cohorts.epoch)
     ones = torch.ones(1, dtype=torch.float64)
     rows = torch.zeros(1, 2 * rounds, dtype=torch.float64)

@@ -17,7 +17,7 @@ from fedlocal.config.compose import compose
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohort import build_cohort_work
-from fedlocal.rounds.extensions.server_training import of_server
+from fedlocal.rounds.extensions.server_training import build_server_simulation
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.privacy.checks import find_resume_obstacle
 from fedlocal.rounds.privacy.restarts import Restart, apply_restarts, can_restart
@@ -27,7 +27,7 @@ from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints import private_resume
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.slots.mixing import PrivateMean, private
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS, SIMULATE_PRIVATE
 from tests.support.rounds.private_runs import (
@@ -150,7 +150,7 @@ def test_a_goal_of_epsilon_includes_the_charge(resume):
 
 def test_examples_pay_for_the_steps_of_their_client_in_both_attempts(resume):
     summary, sim = resume("example"), simulation(PRIVATE_RUNS["example"])
-    first = run(replace(sim, rounds=8), initial_progress(sim))
+    first = run_to_completion(replace(sim, rounds=8), initial_progress(sim))
     # These are the rounds of 0.4.
     assert first.history[5]["train_loss"] == pytest.approx(
         read_rows(STORED / "example")[5]["train_loss"]
@@ -165,15 +165,15 @@ def test_examples_pay_for_the_steps_of_their_client_in_both_attempts(resume):
 
 
 def test_ftrl_starts_a_new_tree_and_pays_for_the_nodes_of_both(resume, monkeypatch):
-    nodes, draw = set(), private.standard_normal
+    nodes, draw = set(), private.draw_standard_normal
 
     def recorded(like, seed, stream, first):
-        nodes.add((seed, stream - private.TREE, first))
+        nodes.add((seed, stream - private.FIRST_TREE_STREAM, first))
         return draw(like, seed, stream, first)
 
-    monkeypatch.setattr(private, "standard_normal", recorded)
+    monkeypatch.setattr(private, "draw_standard_normal", recorded)
     sim = simulation(PRIVATE_RUNS["ftrl"])
-    run(replace(sim, rounds=8), initial_progress(sim))
+    run_to_completion(replace(sim, rounds=8), initial_progress(sim))
     old = set(nodes)
     nodes.clear()
     summary = resume("ftrl")
@@ -264,7 +264,7 @@ def test_a_stored_epsilon_above_the_account_is_refused(resume, cli):
 def test_a_budget_that_allows_no_round_is_refused(tmp_path):
     sim = simulation(PRIVATE_RUNS["client"])
     with pytest.raises(ValueError, match="16 rounds that it may have computed spend its privacy"):
-        private_resume.restart(sim, initial_progress(sim), 16, tmp_path)
+        private_resume.restart_private_run(sim, initial_progress(sim), 16, tmp_path)
 
 
 def test_a_mechanism_of_the_user_is_refused():
@@ -288,7 +288,8 @@ def test_cohorts_batches_and_the_noise_of_steps_are_drawn_anew():
     assert [plan.members.tolist() for plan in old] != [plan.members.tolist() for plan in new]
     plan = old[0]._replace(members=np.array([0]), steps=np.array([2]))
     works = [
-        build_cohort_work(each, plan) for each in (sim, again, of_server(sim), of_server(again))
+        build_cohort_work(each, plan)
+        for each in (sim, again, build_server_simulation(sim), build_server_simulation(again))
     ]
     assert len({key for work in works for key in work.keys.ravel()}) == 8
     assert len({work.indices[0].tobytes() for work in works}) == 4
@@ -296,15 +297,15 @@ def test_cohorts_batches_and_the_noise_of_steps_are_drawn_anew():
 
 @pytest.mark.parametrize("settings", ["", "privacy.clip=adaptive", "privacy.place=clients"])
 def test_no_noise_of_the_server_has_the_first_seed(settings, monkeypatch):
-    seeds, generator = [], private.generator
+    seeds, generator = [], private.create_generator
 
     def recorded(seed, *stream):
         seeds.append(seed)
         return generator(seed, *stream)
 
     sim = apply_restarts(simulation(f"privacy=client {settings}"), [Restart(0, 4, "0.5.0")])
-    monkeypatch.setattr(private, "generator", recorded)
-    run(replace(sim, rounds=2), initial_progress(sim))
+    monkeypatch.setattr(private, "create_generator", recorded)
+    run_to_completion(replace(sim, rounds=2), initial_progress(sim))
     assert len(seeds) >= 2 and sim.seed not in seeds
 
 

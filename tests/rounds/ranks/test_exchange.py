@@ -6,7 +6,7 @@ import pytest
 
 import strategies as s
 from fedlocal.rounds.attacks import LabelFlip
-from fedlocal.rounds.extensions.diagnostics import NAMES
+from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS
 from fedlocal.rounds.ranks.exchange import choose_exchange
 from fedlocal.rounds.ranks.notice import describe_simulated_savings
 from fedlocal.slots.compress import TopK
@@ -28,7 +28,7 @@ CASES = [
     (COCOD, {}, ("sums", True), ""),
     (OVERLAP, {}, ("messages", True), ""),
     (COCOD, {"attack": LabelFlip(clients=[0])}, ("messages", False), "overlap (attack"),
-    (DOUBLE, {"diagnostics": NAMES}, ("states", False), "bit packing"),
+    (DOUBLE, {"diagnostics": DIAGNOSTIC_COLUMNS}, ("states", False), "bit packing"),
     (s.async_local_sgd(0.1, 2), {}, ("states", False), "asynchrony"),
     (s.choco_sgd(0.1, 2), {}, ("messages", False), "neighbors"),
     (strategy_of("des_loc"), {}, ("sums", False), "optimizer states"),

@@ -64,7 +64,7 @@ def test_a_log_has_a_line_for_rounds_that_take_long(monkeypatch, capsys):
 
 
 def test_a_log_says_that_the_first_round_is_under_way(monkeypatch, capsys):
-    monkeypatch.setattr(progress_bar, "QUIET", 0.01)
+    monkeypatch.setattr(progress_bar, "MIN_LOG_SECONDS", 0.01)
     log = create_progress_display("K=4", Console(file=StringIO(), force_terminal=False))
     log.on_start(SimpleNamespace(round=0, rounds=7, row={}))
     log._display._first_round_timer.join()

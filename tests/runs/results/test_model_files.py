@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 from torch.nn import functional as F
 
-from fedlocal.runs.results.save_warnings import warn_of_earlier_scores
+from fedlocal.runs.results.save_warnings import warn_of_stale_scores
 
 MODEL = """
 from torch import nn
@@ -135,5 +135,5 @@ def test_a_run_that_its_goal_ends_between_evaluations_is_evaluated(summary, here
 
 
 def test_an_interruption_between_evaluations_is_named(caplog):
-    warn_of_earlier_scores([{"round": 2, "test_loss": 0.5}, {"round": 3, "test_loss": None}])
+    warn_of_stale_scores([{"round": 2, "test_loss": 0.5}, {"round": 3, "test_loss": None}])
     assert "model is from round 3, but the last scores are from round 2" in caplog.text

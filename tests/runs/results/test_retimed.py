@@ -10,7 +10,7 @@ from fedlocal.rounds.clock import Pareto
 from fedlocal.rounds.extensions.availability import Day, Markov
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import Ledger, load_ledger, pack_records, save_ledger, unpack_records
-from fedlocal.runs.results.retimed import clock_decided, replay
+from fedlocal.runs.results.retimed import explain_clock_dependence, replay
 from fedlocal.slots.period import AdaComm
 from fedlocal.slots.sampling import Oort, PowerOfChoice
 from strategies.anytime_minibatch import anytime_minibatch
@@ -100,5 +100,5 @@ def test_where_the_clock_decided_it_is_said():
         (replace(local_sgd(0.1, 3), sampling=PowerOfChoice()), {}, ""),
         (replace(local_sgd(0.1, 3), sampling=Oort()), {}, "client selection used the simulated"),
     ]:
-        said = clock_decided(ragged.with_options(ragged.simulation(strategy), **options))
+        said = explain_clock_dependence(ragged.with_options(ragged.simulation(strategy), **options))
         assert said.startswith(reason) and bool(said) == bool(reason)

@@ -10,11 +10,11 @@ from torch import nn
 
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batcher import SweepBatcher
 from fedlocal.runtime.stacked.scheduling import run_in_lockstep
-from fedlocal.runtime.stacked.varying_numbers import split, with_values
+from fedlocal.runtime.stacked.varying_numbers import replace_hyperparameters, split_client_fields
 from fedlocal.runtime.vmapped import VmappedRunner
 from fedlocal.slots import Correction, Timing
 from fedlocal.slots.component import Component
@@ -182,7 +182,7 @@ def test_an_error_of_a_run_is_its_own_and_spares_the_other_runs():
 
     def guarded(sim):
         try:
-            return run(sim, initial_progress(sim)).state
+            return run_to_completion(sim, initial_progress(sim)).state
         except AttributeError as error:
             errors.append(error)
             return None
@@ -203,7 +203,7 @@ def test_an_error_in_a_batch_is_raised_in_each_of_its_runs(monkeypatch):
 
     def guarded(sim):
         with pytest.raises(OverflowError, match="a bug"):
-            run(sim, initial_progress(sim))
+            run_to_completion(sim, initial_progress(sim))
         ended.append(sim.seed)
 
     run_in_lockstep([partial(guarded, sim) for sim in sims], SweepBatcher().train)
@@ -249,7 +249,7 @@ def cases():
     }
     seen = set()
     for name, strategy in {**ours, **others}.items():
-        for path in split(strategy).varying:
+        for path in split_client_fields(strategy).varying:
             owner = strategy
             for field in path[:-1]:
                 owner = getattr(owner, field)
@@ -262,8 +262,8 @@ def cases():
 
 @pytest.mark.parametrize(("strategy", "path"), sample(cases(), 4))
 def test_every_declared_number_may_differ_in_a_batch(strategy, path):
-    value = split(strategy).varying[path]
-    other = with_values(strategy, [path], [value / 2 if value else 0.125])
+    value = split_client_fields(strategy).varying[path]
+    other = replace_hyperparameters(strategy, [path], [value / 2 if value else 0.125])
     batcher = assert_same([simulation(strategy), simulation(other)])
     assert len(batcher.runners) == 1 and None not in batcher.runners.values()
 
@@ -277,16 +277,18 @@ def test_declared_fields_exist():
 
 def test_numbers_of_a_strategy():
     strategy = fedprox(0.1, 3, mu=0.5)
-    found = split(strategy)
+    found = split_client_fields(strategy)
     assert found.varying == {("inner", "lr"): 0.1, ("correction", "mu"): 0.5}
-    fixed = [split(s).fixed for s in (strategy, fedprox(1, 3, mu=0.1), local_sgd(0.1, 3))]
+    fixed = [
+        split_client_fields(s).fixed for s in (strategy, fedprox(1, 3, mu=0.1), local_sgd(0.1, 3))
+    ]
     assert fixed[0] == fixed[1] != fixed[2]
     two = torch.tensor(2.0)
-    changed = with_values(strategy, [("correction", "mu")], [two])
+    changed = replace_hyperparameters(strategy, [("correction", "mu")], [two])
     assert changed.correction.mu is two and strategy.correction.mu == 0.5
 
 
 def test_numbers_inside_of_wrapped_pieces():
     link = replace(local_sgd(0.1, 3), uplink=ErrorFeedback(QSGD(4)))
     other = replace(link, uplink=ErrorFeedback(QSGD(8)))
-    assert split(link).fixed != split(other).fixed
+    assert split_client_fields(link).fixed != split_client_fields(other).fixed

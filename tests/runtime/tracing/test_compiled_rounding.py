@@ -11,7 +11,7 @@ from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import backends, large_updates
 from fedlocal.runtime.tracing.backends import compile_graph
 from fedlocal.runtime.tracing.rounding import EagerCall
-from fedlocal.runtime.tracing.traced_function import Traced, TraceMismatch
+from fedlocal.runtime.tracing.traced_function import TracedFunction, TraceMismatch
 from strategies import diloco
 from tests.support.usercode import plain
 
@@ -129,7 +129,7 @@ def test_intermediate_results_may_be_more_accurate_than_bfloat16():
         def finish(graph, inputs):
             return lambda vector: [factor * vector.sin().exp()]
 
-        return Traced(lambda vector: vector.bfloat16().sin().exp().float(), finish)
+        return TracedFunction(lambda vector: vector.bfloat16().sin().exp().float(), finish)
 
     vector = torch.linspace(0, 3, 100)[None]
     assert torch.equal(fuse(1.0)(vector), vector.sin().exp())
@@ -145,9 +145,9 @@ def test_integers_must_be_equal():
 @pytest.mark.parametrize(("large", "compilations"), [(1 << 60, 1), (1, 0)])
 def test_auto_does_not_compile_the_step_of_a_large_gpt(monkeypatch, large, compilations):
     graphs = []
-    monkeypatch.setattr(large_updates, "LARGE", large)
-    monkeypatch.setattr("fedlocal.runtime.execution_plan.RECORD_FROM", 0)
-    monkeypatch.setattr(backends, "COMPILE_FROM", 0)
+    monkeypatch.setattr(large_updates, "LARGE_MODEL_SIZE", large)
+    monkeypatch.setattr("fedlocal.runtime.execution_plan.MIN_TRACED_STEPS", 0)
+    monkeypatch.setattr(backends, "MIN_COMPILED_FLOPS", 0)
     monkeypatch.setattr(backends, "can_compile", lambda: True)
     monkeypatch.setattr(backends, "compile_graph", lambda graph, _: graphs.append(graph))
     assert "recorded" in train(gpt, tokens(), "auto").executor

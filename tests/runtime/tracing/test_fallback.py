@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from fedlocal import simulate
-from fedlocal.flower.client.node_build import forget_nodes
+from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
@@ -58,7 +58,7 @@ def list_warnings(caplog):
 @contextmanager
 def spoil_steps(place=0, applies=lambda tensors: True):
     """Let traced steps add an error to the last entry of the result at this place."""
-    optimize = backends._optimized_for_cpu
+    optimize = backends._optimize_for_cpu
 
     def spoil(graph):
         step = optimize(graph)
@@ -71,7 +71,7 @@ def spoil_steps(place=0, applies=lambda tensors: True):
 
         return run
 
-    with patch.object(backends, "_optimized_for_cpu", spoil):
+    with patch.object(backends, "_optimize_for_cpu", spoil):
         yield
 
 
@@ -104,8 +104,8 @@ def test_a_small_tensor_does_not_hide_behind_a_large_change():
 @pytest.mark.parametrize("cohort", [nullcontext, as_if_large])
 @pytest.mark.parametrize("threads", [1, 2])
 def test_the_graph_of_a_later_group_is_checked(monkeypatch, request, cohort, threads):
-    monkeypatch.setattr(execution_plan, "HEAVY", 0)
-    monkeypatch.setattr(group_size, "LEAST_FLOPS", 0)
+    monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
+    monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)
     request.addfinalizer(lambda before=torch.get_num_threads(): torch.set_num_threads(before))  # noqa: B008
     torch.set_num_threads(threads)
     clients = [(x[:n], y[:n]) for (x, y), n in zip(CLIENTS, (6, 4, 6), strict=True)]
@@ -117,7 +117,7 @@ def test_the_graph_of_a_later_group_is_checked(monkeypatch, request, cohort, thr
 
 
 def test_the_form_in_place_is_checked(monkeypatch):
-    monkeypatch.setattr(large_updates, "LARGE", 1)
+    monkeypatch.setattr(large_updates, "LARGE_MODEL_SIZE", 1)
     monkeypatch.setattr(OverwritingStep, "in_place", lambda self, x, *rest: self(2 * x, *rest))
     assert_equal(train(Vmapped(1, program="recorded")), train(Vmapped(1, program="direct")))
 
@@ -127,7 +127,7 @@ def test_a_wrong_begin_or_end_of_a_round_is_never_used(monkeypatch, huge_from):
     def double(graph, inputs):
         return lambda *tensors: [2 * result for result in graph(*tensors)]
 
-    monkeypatch.setattr("fedlocal.rounds.trace_status._HUGE", huge_from)
+    monkeypatch.setattr("fedlocal.rounds.trace_status._HUGE_MODEL_SIZE", huge_from)
     expected = train(RECORDED if huge_from == 1 else DIRECT)
     monkeypatch.setattr(round_parts, "eager_backend", double)
     assert_equal(train(RECORDED), expected)
@@ -150,7 +150,7 @@ def test_a_step_that_ignores_its_momentum_is_found(monkeypatch, rounds, end):
     def forget(graph):
         return lambda x, momentum, *rest: graph(x, 0 * momentum, *rest)
 
-    monkeypatch.setattr(backends, "_optimized_for_cpu", forget)
+    monkeypatch.setattr(backends, "_optimize_for_cpu", forget)
     assert end in train(RECORDED, rounds).executor
 
 
@@ -174,11 +174,11 @@ def test_a_late_error_in_generated_code_affects_no_round(caplog):
 @pytest.mark.parametrize(
     ("owner", "name", "value"),
     [
-        (torch_private, "UNSAFE_VIEW", torch_private._find_operation("_renamed")),
+        (torch_private, "UNSAFE_VIEW", torch_private._find_aten_operation("_renamed")),
         (torch_private, "_get_schema", lambda operation: None),
         (torch._subclasses, "FakeTensorMode", lambda: torch.Renamed),
-        (backends, "lay_out", None),
-        (execution_plan, "peak_bytes", None),
+        (backends, "optimize_cpu_layouts", None),
+        (execution_plan, "estimate_peak_bytes", None),
     ],
     ids=["operation", "schema", "mode", "pass", "planning"],
 )
@@ -299,7 +299,7 @@ def test_a_node_tells_the_server_unless_the_run_is_private(tmp_path, request, pr
         run_in_process(server_app, client_app, 2, config)
         return json.loads((tmp_path / program / "summary.json").read_text())
 
-    request.addfinalizer(forget_nodes)
+    request.addfinalizer(clear_node_caches)
     with spoil_steps():
         summary = serve("recorded")
     assert ("tracing failed in round 1 at site" in summary["executor"]) == (not privacy)

@@ -2,8 +2,8 @@ import pytest
 import torch
 
 from fedlocal.runtime.tracing.backends import eager_backend
-from fedlocal.runtime.tracing.fast_functions import FUNCTIONS
-from fedlocal.runtime.tracing.trace import record
+from fedlocal.runtime.tracing.fast_functions import FAST_FUNCTIONS
+from fedlocal.runtime.tracing.trace import trace_function
 
 aten = torch.ops.aten
 A, B, C = torch.randn(2, 3, 4), torch.randn(2, 3, 4), torch.randn(2, 4, 3)
@@ -41,10 +41,10 @@ GIVEN = {
 }
 
 
-@pytest.mark.parametrize("operation", FUNCTIONS, ids=str)
+@pytest.mark.parametrize("operation", FAST_FUNCTIONS, ids=str)
 def test_a_function_does_what_the_operation_does(operation):
     for args, kwargs in GIVEN[operation]:
-        expected, ours = operation(*args, **kwargs), FUNCTIONS[operation](*args, **kwargs)
+        expected, ours = operation(*args, **kwargs), FAST_FUNCTIONS[operation](*args, **kwargs)
         if isinstance(expected, torch.Tensor):
             expected, ours = [expected], [ours]
         for a, b in zip(ours, expected, strict=True):
@@ -55,7 +55,7 @@ def test_a_loss_with_another_default_keeps_its_operation():
     """torch's function sums nothing where the operation takes the mean."""
     loss = torch.nn.functional.binary_cross_entropy_with_logits
     logits, targets = torch.randn(5), torch.rand(5)
-    graph, _ = record(loss, (logits, targets))
+    graph, _ = trace_function(loss, (logits, targets))
     assert torch.equal(eager_backend(graph, [])(logits, targets)[0], loss(logits, targets))
 
 
@@ -67,7 +67,7 @@ def test_rows_are_copied_and_normalised_as_the_operations_do(rows):
         picked = aten.index.Tensor(x, [rows])
         return picked, aten.index.Tensor(x, [None, rows]), picked.log_softmax(-2)
 
-    graph, _ = record(function, (A, rows))
+    graph, _ = trace_function(function, (A, rows))
     ours = eager_backend(graph, [])(A, rows)
     assert all(map(torch.equal, ours, function(A, rows)))
     assert ours[0].untyped_storage().data_ptr() != A.untyped_storage().data_ptr()

@@ -9,11 +9,11 @@ from torch import nn
 from fedlocal import simulate
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.backends import eager_backend
-from fedlocal.runtime.tracing.concatenations import in_parts
-from fedlocal.runtime.tracing.constant_folding import LARGEST, fold
-from fedlocal.runtime.tracing.graph_passes import lay_out, writes
-from fedlocal.runtime.tracing.trace import record
-from fedlocal.runtime.tracing.traced_function import Traced
+from fedlocal.runtime.tracing.concatenations import hoist_ops_before_concats
+from fedlocal.runtime.tracing.constant_folding import MAX_CONSTANT_BYTES, fold_constants
+from fedlocal.runtime.tracing.graph_passes import has_in_place_ops, optimize_cpu_layouts
+from fedlocal.runtime.tracing.trace import trace_function
+from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.utils.torch_private import is_fake_tensor
 from fedlocal.vectors.trees import leaves, scan
 from strategies import local_sgd
@@ -21,7 +21,7 @@ from tests.support.usercode import plain
 
 
 def recorded(function):
-    return Traced(function, eager_backend)
+    return TracedFunction(function, eager_backend)
 
 
 def test_one_tensor_in_two_places_is_two_arguments():
@@ -85,7 +85,7 @@ def test_what_does_nothing_is_taken_out_and_nothing_else():
         return torch.mul(same, b) + torch.mul(same, b) + torch.add(a, 1) + torch.add(a, 1.5)
 
     a, b = torch.rand(2, 3), torch.rand(2, 3)
-    graph, _ = record(function, (a, b))
+    graph, _ = trace_function(function, (a, b))
     assert torch.equal(graph(a, b)[0], function(a, b))
     names = [node.target for node in graph.graph.nodes if node.op == "call_function"]
     aten = torch.ops.aten
@@ -95,7 +95,7 @@ def test_what_does_nothing_is_taken_out_and_nothing_else():
 
 def test_constants_that_look_alike_are_kept_apart():
     a = torch.tensor([1, 2])
-    graph, _ = record(lambda a: (a * 1, a * 1.0, a * True), (a,))
+    graph, _ = trace_function(lambda a: (a * 1, a * 1.0, a * True), (a,))
     assert [t.dtype for t in graph(a)] == [torch.int64, torch.float32, torch.int64]
 
 
@@ -106,7 +106,7 @@ def test_a_graph_that_writes_keeps_all_of_its_operations():
         return first, second
 
     a = torch.rand(3)
-    graph, _ = record(function, (a,))
+    graph, _ = trace_function(function, (a,))
     first, second = graph(a)
     assert torch.equal(first, a) and torch.equal(second, torch.zeros(3))
 
@@ -122,8 +122,8 @@ def test_writes_into_new_tensors_are_none():
         return torch.vmap(torch.func.grad(loss))(a)
 
     a = torch.randn(3, 4)
-    graph, _ = record(function, (a,))
-    assert not writes(graph)
+    graph, _ = trace_function(function, (a,))
+    assert not has_in_place_ops(graph)
     assert torch.equal(graph(a)[0], function(a))
 
 
@@ -134,8 +134,8 @@ def test_layers_in_place_write_into_new_tensors():
         return nn.functional.relu(nn.functional.hardswish(h, inplace=True), inplace=True) + before
 
     a = torch.randn(3, 4)
-    graph, _ = record(function, (a,))
-    assert not writes(graph)
+    graph, _ = trace_function(function, (a,))
+    assert not has_in_place_ops(graph)
     assert torch.equal(graph(a)[0], function(a))
 
 
@@ -152,9 +152,9 @@ def test_layers_in_place_write_into_new_tensors():
 )
 def test_writes_into_memory_that_is_read_later_are_kept(function):
     a, b = torch.rand(3, 2), torch.rand(3, 2)
-    graph, _ = record(function, (a, b.clone()))
+    graph, _ = trace_function(function, (a, b.clone()))
     assert torch.equal(graph(a, b.clone())[0], function(a, b.clone()))
-    assert writes(graph)
+    assert has_in_place_ops(graph)
 
 
 def test_a_comparison_in_place_gives_numbers():
@@ -162,7 +162,7 @@ def test_a_comparison_in_place_gives_numbers():
         return (a + 0).gt_(0.5)
 
     a = torch.rand(5)
-    graph, _ = record(function, (a,))
+    graph, _ = trace_function(function, (a,))
     assert torch.equal(graph(a)[0], function(a)) and graph(a)[0].dtype == a.dtype
 
 
@@ -229,7 +229,9 @@ def test_an_error_of_the_users_is_no_reason_not_to_record(error):
     assert not kept.untraceable_reason
 
 
-@pytest.mark.parametrize("rewrite", [in_parts, lay_out, fold])
+@pytest.mark.parametrize(
+    "rewrite", [hoist_ops_before_concats, optimize_cpu_layouts, fold_constants]
+)
 def test_a_graph_that_writes_is_not_rewritten(rewrite):
     def function(a, b):
         both = torch.cat([a, b], 1)
@@ -238,7 +240,7 @@ def test_a_graph_that_writes_is_not_rewritten(rewrite):
         return both + 1, a * 1.0, view
 
     given = torch.rand(3, 2), torch.rand(3, 4)
-    graph, _ = record(function, given)
+    graph, _ = trace_function(function, given)
     before = [node.target for node in graph.graph.nodes]
     rewrite(graph)
     assert [node.target for node in graph.graph.nodes] == before
@@ -257,9 +259,9 @@ def test_channels_last_change_the_layout_only(groups):
         return torch.func.grad_and_value(loss)(weight)
 
     given = conv.weight.detach(), torch.rand(4, 3, 8, 8, dtype=torch.float64)
-    graph, _ = record(gradient, given)
+    graph, _ = trace_function(gradient, given)
     before = graph(*given)
-    lay_out(graph)
+    optimize_cpu_layouts(graph)
     for a, b in zip(leaves(tuple(graph(*given))), before, strict=True):
         assert torch.allclose(a, b, rtol=1e-12, atol=1e-12)
 
@@ -275,9 +277,9 @@ def test_pictures_of_many_clients_are_pooled_together(how):
     shapes = (channels, 2, 3, 3), (2, channels, 2, 2), (5, 2, 12, 12)
     given = tuple(torch.randn(clients, *shape, dtype=torch.float64) for shape in shapes)
     gradient = torch.vmap(torch.func.grad(loss, argnums=(0, 1, 2)))
-    graph, _ = record(gradient, given)
+    graph, _ = trace_function(gradient, given)
     before = graph(*given)
-    lay_out(graph)
+    optimize_cpu_layouts(graph)
     for a, b in zip(graph(*given), before, strict=True):
         assert torch.allclose(a, b, rtol=1e-12, atol=1e-12)
     pooled = torch.ops.aten.max_pool2d_with_indices.default
@@ -295,9 +297,9 @@ def test_elementwise_steps_on_parts_are_those_on_the_whole():
         return x - lr * buffer, buffer, grad.sum(1), rows * lr, x - grad[:, :1]
 
     given = torch.rand(3, 5), torch.rand(3, 1), torch.rand(3, 2), torch.rand(3, 3)
-    graph, _ = record(function, given)
+    graph, _ = trace_function(function, given)
     before = graph(*given)
-    in_parts(graph)
+    hoist_ops_before_concats(graph)
     assert all(torch.equal(a, b) for a, b in zip(graph(*given), before, strict=True))
     aten = torch.ops.aten
     widths = [
@@ -319,8 +321,8 @@ def test_what_no_input_is_in_is_computed_once():
         return a * (-ones / 4).expand(2, 3), torch.zeros_like(a) + a, a.new_full((2,), 7).sum() + a
 
     a = torch.rand(2, 3)
-    graph, _ = record(function, (a,))
-    fold(graph)
+    graph, _ = trace_function(function, (a,))
+    fold_constants(graph)
     for given in (a, torch.rand(2, 3)):
         assert all(torch.equal(x, y) for x, y in zip(graph(given), function(given), strict=True))
     aten = torch.ops.aten
@@ -332,7 +334,7 @@ def test_what_no_input_is_in_is_computed_once():
 
 
 def test_what_is_drawn_and_what_is_large_is_made_anew():
-    wide = LARGEST // 4 + 1
+    wide = MAX_CONSTANT_BYTES // 4 + 1
 
     def function(a):
         zeros = torch.zeros_like(a)
@@ -340,8 +342,8 @@ def test_what_is_drawn_and_what_is_large_is_made_anew():
         return *drawn, a.new_zeros(wide) + a[0]
 
     a = torch.rand(3)
-    graph, _ = record(function, (a,))
-    fold(graph)
+    graph, _ = trace_function(function, (a,))
+    fold_constants(graph)
     first, second = graph(a), graph(a)
     assert not torch.equal(first[0], second[0]) and not torch.equal(first[0], first[1])
     assert torch.equal(first[2], second[2])
@@ -353,9 +355,9 @@ def test_a_product_with_one_is_no_copy_where_layouts_are_free():
         return torch.mul(a[:, 1:], 1).reshape(-1) + 1, b * 1.0
 
     given = torch.rand(3, 4), torch.ones(3, dtype=torch.int64)
-    graph, _ = record(function, given)
+    graph, _ = trace_function(function, given)
     before = graph(*given)
-    lay_out(graph)
+    optimize_cpu_layouts(graph)
     after = graph(*given)
     assert all(torch.equal(x, y) for x, y in zip(after, before, strict=True))
     assert [t.dtype for t in after] == [torch.float32, torch.float32]
@@ -368,8 +370,8 @@ def test_layouts_that_are_counted_on_are_left():
         return torch.mul(a.T, 1).as_strided((4,), (1,)) + 0
 
     a = torch.rand(2, 3)
-    graph, _ = record(function, (a,))
+    graph, _ = trace_function(function, (a,))
     before = operations(graph)
-    lay_out(graph)
+    optimize_cpu_layouts(graph)
     assert operations(graph) == before
     assert torch.equal(graph(a)[0], function(a))

@@ -11,10 +11,10 @@ from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import large_updates, traced_function
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.trace import OverwritingStep
-from fedlocal.runtime.tracing.traced_function import Traced
+from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.slots import Correction
 from fedlocal.slots.period import Epochs
-from fedlocal.utils.threads import Stopped
+from fedlocal.utils.threads import TaskCanceled
 from fedlocal.vectors.trees import leaves, scan, tree_map
 from strategies import diloco, fedavg, local_sgd, scaffold
 from tests.support.choices import sample
@@ -29,9 +29,9 @@ P, STEPS = 12, 5
 @pytest.fixture(autouse=True)
 def overwritten(monkeypatch):
     """Treat every model as large; list the number of overwritten vectors of each update."""
-    monkeypatch.setattr(large_updates, "LARGE", 1)
-    monkeypatch.setattr(large_updates, "BLOCK", 5)
-    counts, forward = [], large_updates.InBlocks.forward
+    monkeypatch.setattr(large_updates, "LARGE_MODEL_SIZE", 1)
+    monkeypatch.setattr(large_updates, "BLOCK_SIZE", 5)
+    counts, forward = [], large_updates.BlockwiseUpdate.forward
 
     def counting(self, parts, vectors, numbers, reusable, in_place):
         results = forward(self, parts, vectors, numbers, reusable, in_place)
@@ -39,7 +39,7 @@ def overwritten(monkeypatch):
         counts.append(sum(result.data_ptr() in olds for result in results))
         return results
 
-    monkeypatch.setattr(large_updates.InBlocks, "forward", counting)
+    monkeypatch.setattr(large_updates.BlockwiseUpdate, "forward", counting)
     return counts
 
 
@@ -127,7 +127,7 @@ def arguments():
 
 
 def traced(step):
-    return Traced(step, BackendSelector("recorded", STEPS))
+    return TracedFunction(step, BackendSelector("recorded", STEPS))
 
 
 def equal(ours, theirs):
@@ -185,12 +185,12 @@ def test_a_single_call_changes_no_argument(overwritten):
 def test_an_interrupted_scan_changes_no_argument(monkeypatch, overwritten):
     def raise_if_cancelled():
         if len(overwritten) == 4:
-            raise Stopped
+            raise TaskCanceled
 
     given, steps = arguments(), traced(momentum)
     before = tree_map(torch.clone, given)
-    with monkeypatch.context() as patch, pytest.raises(Stopped):
-        patch.setattr(traced_function, "raise_if_cancelled", raise_if_cancelled)
+    with monkeypatch.context() as patch, pytest.raises(TaskCanceled):
+        patch.setattr(traced_function, "raise_if_canceled", raise_if_cancelled)
         steps.scan(*given)
     assert overwritten == [2, 0, 2, 2] and equal(given, before)
     assert equal(steps.scan(*given), scan(momentum, *before))
@@ -218,7 +218,7 @@ def test_a_masked_scan_keeps_the_state_of_finished_steps(overwritten):
 
 @pytest.mark.parametrize("name", sample(one_of_each("inner", "correction", "companion"), 4))
 def test_every_kind_of_step_gives_the_bits_of_new_memory(monkeypatch, overwritten, name):
-    monkeypatch.setattr(large_updates, "BLOCK", 13)
+    monkeypatch.setattr(large_updates, "BLOCK_SIZE", 13)
 
     def run():
         runtime = Vmapped(1, program="recorded")
@@ -259,7 +259,7 @@ class Extrapolated(Correction):
 def test_a_run_changes_no_tensor_that_a_scan_received_or_returned(
     monkeypatch, overwritten, strategy, options, reused
 ):
-    handed, taken = [], Traced.scan
+    handed, taken = [], TracedFunction.scan
 
     def watched(self, *given):
         before = tree_map(torch.clone, given)
@@ -273,7 +273,7 @@ def test_a_run_changes_no_tensor_that_a_scan_received_or_returned(
         return simulate(model, clients, strategy, 3, 2, dtype=torch.float64, **options).params
 
     clients = [(torch.randn(n, 4), torch.arange(n) % 3) for n in (4, 6, 14)]
-    monkeypatch.setattr(Traced, "scan", watched)
+    monkeypatch.setattr(TracedFunction, "scan", watched)
     assert torch.allclose(run("recorded", **options), run("direct", **options), rtol=0, atol=1e-12)
     assert max(overwritten) == reused
     assert all(equal(*pair) for pair in handed)

@@ -17,7 +17,7 @@ from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing import backends as program
 from fedlocal.runtime.tracing import large_updates
 from fedlocal.runtime.tracing.backends import compile_graph
-from fedlocal.runtime.tracing.trace import record
+from fedlocal.runtime.tracing.trace import trace_function
 from fedlocal.slots import Correction
 from fedlocal.vectors.trees import leaves
 from strategies import diloco, local_sgd, scaffold
@@ -91,14 +91,14 @@ def test_updates_of_large_models_in_blocks_differ_only_by_the_rounding_of_produc
     monkeypatch, strategy, clip_norm, batch_size, rounding
 ):
     # Blocks end within layers, and within a row of the gradient's product.
-    monkeypatch.setattr(large_updates, "BLOCK", 13)
+    monkeypatch.setattr(large_updates, "BLOCK_SIZE", 13)
     # Plain SGD has no blocks otherwise; test_temporaries.py compares its products with numpy.
-    monkeypatch.setattr(large_updates, "_is_descent", lambda *update: False)
-    monkeypatch.setattr(large_updates, "LARGE", 1 << 60)
+    monkeypatch.setattr(large_updates, "_is_plain_sgd", lambda *update: False)
+    monkeypatch.setattr(large_updates, "LARGE_MODEL_SIZE", 1 << 60)
     used = []
-    forward = large_updates.InBlocks.forward
+    forward = large_updates.BlockwiseUpdate.forward
     monkeypatch.setattr(
-        large_updates.InBlocks, "forward", lambda *given: used.append(1) or forward(*given)
+        large_updates.BlockwiseUpdate, "forward", lambda *given: used.append(1) or forward(*given)
     )
 
     def run():
@@ -112,7 +112,7 @@ def test_updates_of_large_models_in_blocks_differ_only_by_the_rounding_of_produc
 
     whole = run()
     assert not used
-    monkeypatch.setattr(large_updates, "LARGE", 1)
+    monkeypatch.setattr(large_updates, "LARGE_MODEL_SIZE", 1)
     blocks = run()
     assert used and largest_difference(whole, blocks) <= (0 if clip_norm else rounding)
 
@@ -131,7 +131,7 @@ GIVEN = [torch.arange(3.0)]
 
 
 def graph_of(function):
-    return record(function, tuple(GIVEN))[0]
+    return trace_function(function, tuple(GIVEN))[0]
 
 
 def test_a_compiler_that_fails_is_not_used(caplog):
@@ -168,7 +168,7 @@ def test_a_compiler_that_rounds_otherwise_is_used(caplog):
 
 def test_a_compiler_is_given_the_examples_and_cannot_copy_them():
     data = torch.rand(4)
-    graph = record(lambda a: data[a] + data.sum(), (torch.arange(2),))[0]
+    graph = trace_function(lambda a: data[a] + data.sum(), (torch.arange(2),))[0]
 
     def given(graph, inputs):
         assert list(graph.buffers()) == [] and inputs[-1].data_ptr() == data.data_ptr()
@@ -194,7 +194,7 @@ def test_convolutions_are_left_to_the_libraries(device, groups, compiles, monkey
     monkeypatch.setattr(program, "can_compile", lambda: True)
     weight = torch.rand(4, 4 // groups, 3, 3, device=device)
     x = torch.rand(2, 4, 8, 8, device=device)
-    graph = record(lambda x: nn.functional.conv2d(x, weight, groups=groups), (x,))[0]
+    graph = trace_function(lambda x: nn.functional.conv2d(x, weight, groups=groups), (x,))[0]
     finish = program.BackendSelector("auto", 10**12)
     finish(graph, [x])
     assert finish.has_compiled == compiles

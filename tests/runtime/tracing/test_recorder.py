@@ -8,7 +8,7 @@ from torch import nn
 from torch.func import grad, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
 
-from fedlocal.runtime.tracing.recorder import recorded
+from fedlocal.runtime.tracing.recorder import record_graph
 
 HELD = torch.tensor([1.0, 2.0, 3.0])
 
@@ -54,7 +54,7 @@ def functions_in_place(x):
 )
 def test_operations_and_results_are_those_of_torch(function):
     x = torch.tensor([[3.0, -1.0, 2.0], [0.5, 4.0, -2.0]])
-    graph = recorded(function, [x])
+    graph = record_graph(function, [x])
     theirs = make_fx(function, tracing_mode="fake", _allow_non_fake_inputs=True)(x)
     ours, theirs = (
         Counter(node.target for node in one.graph.nodes if node.op == "call_function")

@@ -8,7 +8,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.objective.checks.trial_examples import count_trial_examples
 from fedlocal.runs.local_run import run_to_result
-from fedlocal.runtime.tracing.recorder import recorded
+from fedlocal.runtime.tracing.recorder import record_graph
 
 
 def train(line):
@@ -34,7 +34,7 @@ def test_repeated_normalizations_get_their_own_results():
         views = x.view(2, 3, 4), (2 * x + x * x).view(2, 3, 4), x[12:].view(3, 1, 4)
         return [torch.layer_norm(view, (4,)) for view in views]
 
-    graph = recorded(normalize, [x := torch.randn(24)])
+    graph = record_graph(normalize, [x := torch.randn(24)])
     assert all(map(torch.equal, graph(x), normalize(x)))
     outputs = [node.meta["val"] for node in graph.graph.output_node().args[0]]
     assert [one.stride() for one in outputs] == [one.stride() for one in normalize(x)]

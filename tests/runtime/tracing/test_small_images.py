@@ -23,7 +23,7 @@ from tests.support.runtime.convolutions import (
 def optimized(function, tensors):
     """Return the traced function, and its numbers of replaced convolutions and gradients."""
     step, nodes = optimize(function, tensors)
-    return step, count_calls(nodes, small_images._convolution, small_images._gradients)
+    return step, count_calls(nodes, small_images._convolve, small_images._compute_gradients)
 
 
 def pairs(least, most):
@@ -51,7 +51,7 @@ def test_any_geometry(image, kernel, stride, padding, channels, batch, has_bias,
     tensors = tensors[: 2 + has_bias]
     function = with_gradients(lambda *at: F.conv2d(*at, stride=stride, padding=padding), wanted)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(small_images, "PIXELS", 1000)
+        patch.setattr(small_images, "MAX_OUTPUT_PIXELS", 1000)
         patch.setattr(small_images, "WEIGHTS_PER_PIXEL", 0)
         step, replaced = optimized(function, tensors)
     assert replaced == (1, 1)
@@ -131,8 +131,10 @@ def test_gradients_of_resnet18_with_batch_normalization_equal_those_of_torch():
 def test_a_run_with_products_equals_the_plain_runtime(monkeypatch):
     monkeypatch.setattr(small_images, "WEIGHTS_PER_PIXEL", 0)
     graphs = []
-    replace = backends.convolve_by_products
-    monkeypatch.setattr(backends, "convolve_by_products", lambda g: (replace(g), graphs.append(g)))
+    replace = backends.use_matmul_convolutions
+    monkeypatch.setattr(
+        backends, "use_matmul_convolutions", lambda g: (replace(g), graphs.append(g))
+    )
 
     def model():
         first = nn.Conv2d(2, 4, 3, 2, 1), nn.BatchNorm2d(4), nn.ReLU(inplace=True)

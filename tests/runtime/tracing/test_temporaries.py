@@ -12,7 +12,7 @@ import strategies
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import large_updates, temporaries
 from fedlocal.runtime.tracing.backends import eager_backend
-from fedlocal.runtime.tracing.traced_function import Traced
+from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.utils.buffer_pool import BufferPool
 from tests.support.large_cohorts import PeakBytes, as_if_large
 
@@ -44,8 +44,10 @@ def widened(x, y):
     ("function", "vectors"), [(chain, 2), (read_later, 2), (returned, 2), (viewed, 2), (widened, 5)]
 )
 def test_the_same_bits_in_fewer_vectors(function, vectors):
-    given = torch.randn(2, large_updates.LARGE, generator=torch.Generator().manual_seed(0))
-    before, traced = given.clone(), Traced(function, eager_backend)
+    given = torch.randn(
+        2, large_updates.LARGE_MODEL_SIZE, generator=torch.Generator().manual_seed(0)
+    )
+    before, traced = given.clone(), TracedFunction(function, eager_backend)
     traced(*given)
     with PeakBytes() as counted:
         found = traced(*given)
@@ -54,10 +56,10 @@ def test_the_same_bits_in_fewer_vectors(function, vectors):
 
 
 def test_plain_sgd_on_dense_layers_is_that_of_numpy(monkeypatch):
-    monkeypatch.setattr(large_updates, "LARGE", 1)
-    calls, write = [], large_updates._Descent._write_results
+    monkeypatch.setattr(large_updates, "LARGE_MODEL_SIZE", 1)
+    calls, write = [], large_updates._FusedSGDUpdate._write_results
     monkeypatch.setattr(
-        large_updates._Descent, "_write_results", lambda *a: calls.append(1) or write(*a)
+        large_updates._FusedSGDUpdate, "_write_results", lambda *a: calls.append(1) or write(*a)
     )
     rng = np.random.default_rng(0)
     x, y = rng.normal(size=(6, 4)), rng.normal(size=(6, 3))
@@ -75,7 +77,7 @@ def test_plain_sgd_on_dense_layers_is_that_of_numpy(monkeypatch):
 @pytest.mark.parametrize("method", [strategies.vrl_sgd, strategies.scaffold])
 def test_large_states_are_stored_without_a_copy(method, monkeypatch):
     for module in (large_updates, temporaries):
-        monkeypatch.setattr(module, "LARGE", 10)
+        monkeypatch.setattr(module, "LARGE_MODEL_SIZE", 10)
     sizes, copy = [], BufferPool.copy
     monkeypatch.setattr(BufferPool, "copy", lambda p, t: sizes.append(t.numel()) or copy(p, t))
     model, clients = nn.Linear(9, 3), [(torch.randn(6, 9), torch.arange(6) % 3) for _ in range(4)]

@@ -21,7 +21,7 @@ PERIODS = StepPeriod((3, 4, 5, 6), at=(1, 2, 3))
 @pytest.fixture
 def traces(monkeypatch):
     """Count the traces of `begin`, `step` and `end`, which are told apart by their results."""
-    counts, record = Counter(), trace.record
+    counts, record = Counter(), trace.trace_function
 
     def counting(function, trees):
         graph, result = record(function, trees)
@@ -29,7 +29,7 @@ def traces(monkeypatch):
         counts["step" if is_step else "end" if isinstance(result[1], Upload) else "begin"] += 1
         return graph, result
 
-    monkeypatch.setattr(trace, "record", counting)
+    monkeypatch.setattr(trace, "trace_function", counting)
     return counts
 
 

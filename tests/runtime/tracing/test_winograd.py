@@ -24,12 +24,12 @@ LAYOUTS = [torch.contiguous_format, torch.channels_last]
 def optimized(function, tensors):
     """Return the traced function, and its numbers of replaced convolutions and gradients."""
     step, nodes = optimize(function, tensors)
-    return step, count_calls(nodes, winograd._convolve, winograd._differentiate)
+    return step, count_calls(nodes, winograd._convolve, winograd._compute_gradients)
 
 
 def allow_any_size(patch):
-    patch.setattr(winograd, "FEWEST_CHANNELS", 1)
-    patch.setattr(winograd, "FEWEST_TILES", 1)
+    patch.setattr(winograd, "MIN_CHANNELS", 1)
+    patch.setattr(winograd, "MIN_TILES", 1)
 
 
 def convolve(*tensors):
@@ -55,7 +55,7 @@ def test_any_geometry(tiles, channels, batch, block, has_bias, wanted, layout):
     function = with_gradients(convolve, wanted)
     with pytest.MonkeyPatch.context() as patch:
         allow_any_size(patch)
-        patch.setattr(winograd, "BLOCK", block)
+        patch.setattr(winograd, "TILES_PER_BLOCK", block)
         step, replaced = optimized(function, tensors)
         assert replaced == (1, 1)
         assert_equal(step(*tensors), function(*tensors))
@@ -121,8 +121,10 @@ def test_other_convolutions_are_left_to_torch(image, weight, options):
 def test_a_run_equals_the_plain_runtime(monkeypatch):
     allow_any_size(monkeypatch)
     graphs = []
-    replace = backends.convolve_by_winograd
-    monkeypatch.setattr(backends, "convolve_by_winograd", lambda g: (replace(g), graphs.append(g)))
+    replace = backends.use_winograd_convolutions
+    monkeypatch.setattr(
+        backends, "use_winograd_convolutions", lambda g: (replace(g), graphs.append(g))
+    )
 
     def model():
         first = nn.Conv2d(2, 4, 3, 1, 1), nn.BatchNorm2d(4), nn.ReLU(inplace=True), nn.MaxPool2d(2)

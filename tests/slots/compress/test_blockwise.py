@@ -9,7 +9,7 @@ import fedlocal.slots.compress.sparse as sparse
 import fedlocal.utils.threads as threads
 from fedlocal.slots.compress import QSGD, Natural, RandomK, ScaledSign, TernGrad, TopK
 from fedlocal.slots.compress.blockwise import apply_in_blocks
-from fedlocal.slots.compress.sparse import largest
+from fedlocal.slots.compress.sparse import find_top_indices
 from tests.support.slots.zoo import DTYPES, bits, name, normals, tensors, uniforms
 
 SIZE = 1000
@@ -20,11 +20,11 @@ QUANTISERS += [ScaledSign(), ScaledSign(toss=True)]
 @pytest.fixture
 def tiny(monkeypatch):
     """Vectors of more than 64 scalars are long, blocks have 48, and every job has its thread."""
-    monkeypatch.setattr(blocks, "LONG", 64)
-    monkeypatch.setattr(blocks, "BLOCK", 48)
-    monkeypatch.setattr(sparse, "BLOCK", 48)
-    monkeypatch.setattr(sparse, "SHORT", 64)
-    monkeypatch.setattr(threads, "WORTHWHILE", 1)
+    monkeypatch.setattr(blocks, "LONG_VECTOR_SIZE", 64)
+    monkeypatch.setattr(blocks, "BLOCK_SIZE", 48)
+    monkeypatch.setattr(sparse, "BLOCK_SIZE", 48)
+    monkeypatch.setattr(sparse, "MAX_FULL_SORT_SIZE", 64)
+    monkeypatch.setattr(threads, "MIN_THREADED_SCALARS", 1)
 
 
 def rows(dtype):
@@ -64,7 +64,7 @@ def test_blocks_take_what_is_batched_or_not_at_any_depth(tiny):
 @pytest.mark.parametrize("values", ["normals", "ties", "nan", "zeros"])
 @pytest.mark.parametrize("short", [64, SIZE])
 def test_the_largest_are_those_of_a_stable_sort(k, values, short, tiny, monkeypatch):
-    monkeypatch.setattr(sparse, "SHORT", short)
+    monkeypatch.setattr(sparse, "MAX_FULL_SORT_SIZE", short)
     v = normals(3, SIZE)
     if values == "ties":
         v = (4 * v).round()
@@ -72,10 +72,10 @@ def test_the_largest_are_those_of_a_stable_sort(k, values, short, tiny, monkeypa
         v = torch.zeros_like(v)
     elif values == "nan":
         v[:, 5:900:9] = float("nan")
-    ours = torch.vmap(lambda row: largest(torch.abs, row, k))(v)
+    ours = torch.vmap(lambda row: find_top_indices(torch.abs, row, k))(v)
     wanted = torch.sort(v.abs(), dim=1, descending=True, stable=True).indices[:, :k]
     assert torch.equal(ours, wanted)
-    assert torch.equal(largest(torch.abs, v[1], k), wanted[1])
+    assert torch.equal(find_top_indices(torch.abs, v[1], k), wanted[1])
 
 
 @pytest.mark.parametrize("ratio", [0.001, 0.01, 0.3, 1.0])

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.rounds.messages.packing import OVERHEAD, Header, nbytes, pack, unpack
+from fedlocal.rounds.messages.packing import OVERHEAD, Header, count_message_bytes, pack, unpack
 from fedlocal.slots.compress import (
     DCT,
     QSGD,
@@ -68,7 +68,10 @@ def test_packed_and_batched_messages_arrive_the_same(compressor, scale):
 
 def test_a_kept_value_of_a_full_chunk_takes_fourteen_bits():
     bound = ChunkedTopK(1 / 32, quantiser=BinMeans()).bind(ParamSpec(("w",), ((128, 192),)))
-    assert nbytes(bound.layout(128 * 192), torch.float32) == OVERHEAD + 4 * 4 + 6 * 128 * 14 // 8
+    assert (
+        count_message_bytes(bound.layout(128 * 192), torch.float32)
+        == OVERHEAD + 4 * 4 + 6 * 128 * 14 // 8
+    )
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)

@@ -3,7 +3,13 @@
 import pytest
 import torch
 
-from fedlocal.rounds.messages.packing import Header, count_bytes_per_message, nbytes, pack, unpack
+from fedlocal.rounds.messages.packing import (
+    Header,
+    count_bytes_per_message,
+    count_message_bytes,
+    pack,
+    unpack,
+)
 from fedlocal.slots.compress import QSGD, ErrorReset, Identity, RandomK, ScaledSign, TopK
 from tests.support.slots.zoo import RESET, SIZE, name, normals, uniforms
 
@@ -73,7 +79,7 @@ def test_what_does_not_travel_is_not_counted(dtype):
         lengths.append(len(data))
         _, again = unpack(data, layout, dtype)
         assert torch.equal(compressor.decode(again, uniforms(0, dtype=dtype), SIZE), arrived)
-    assert lengths[0] < lengths[1] == nbytes(layout, dtype)
+    assert lengths[0] < lengths[1] == count_message_bytes(layout, dtype)
     stacked = torch.vmap(compressor.encode)(
         normals(2, SIZE, dtype=dtype),
         torch.vmap(compressor.init)(torch.zeros(2, SIZE, dtype=dtype)),

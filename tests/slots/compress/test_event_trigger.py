@@ -6,7 +6,13 @@ import pickle
 import pytest
 import torch
 
-from fedlocal.rounds.messages.packing import Header, count_bytes_per_message, nbytes, pack, unpack
+from fedlocal.rounds.messages.packing import (
+    Header,
+    count_bytes_per_message,
+    count_message_bytes,
+    pack,
+    unpack,
+)
 from fedlocal.slots import Field, OptionalField, compress
 from fedlocal.slots.compress import (
     QSGD,
@@ -157,7 +163,10 @@ def test_on_the_wire_silence_is_one_byte(inside, dtype):
         messages.append(message)
     layout = Triggered(inside, 0.0).layout(SIZE)
     assert layout.flag == Field(1, bits=1)
-    assert lengths == [nbytes(inside.layout(SIZE), dtype) + 1, nbytes((), dtype) + 1]
+    assert lengths == [
+        count_message_bytes(inside.layout(SIZE), dtype) + 1,
+        count_message_bytes((), dtype) + 1,
+    ]
     for message, length in zip(messages, lengths, strict=True):
         assert count_bytes_per_message(stack([message]), layout, dtype, 1).tolist() == [length]
 

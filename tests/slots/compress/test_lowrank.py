@@ -6,7 +6,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedlocal.rounds.messages.packing import OVERHEAD, Header, nbytes, pack, unpack
+from fedlocal.rounds.messages.packing import OVERHEAD, Header, count_message_bytes, pack, unpack
 from fedlocal.slots.compress import ErrorFeedback, PerLayer, PowerSGD
 from fedlocal.vectors.trees import ParamSpec
 from tests.oracles.power_sgd import Worker
@@ -137,7 +137,7 @@ def test_a_message_is_two_thin_matrices(dtype):
     layout = compressor.layout(len(v))
     data = pack(Header(0, 0), message, layout, dtype)
     scalars = 2 * (10 + 8) + 10 + 2 * (4 + 9) + (1 + 6)
-    assert len(data) == nbytes(layout, dtype) == OVERHEAD + scalars * dtype.itemsize
+    assert len(data) == count_message_bytes(layout, dtype) == OVERHEAD + scalars * dtype.itemsize
     _, again = unpack(data, layout, dtype)
     assert torch.equal(compressor.decode(again, NOISE, len(v)), sent(compressor, v, NOISE))
 

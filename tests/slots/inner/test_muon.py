@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal.config.components import strategy_of
+from fedlocal.config.components import build_configured_strategy
 from fedlocal.slots.inner import Muon
 from fedlocal.vectors.trees import ParamSpec
 from strategies import diloco
@@ -50,7 +50,7 @@ def by_torch(model, clients, layers, dtype=torch.float64, **options):
 
 
 def chosen(*overrides):
-    return strategy_of(composed("inner=muon", *overrides, f"strategy.lr={LR}"))
+    return build_configured_strategy(composed("inner=muon", *overrides, f"strategy.lr={LR}"))
 
 
 @pytest.mark.parametrize("dtype, tolerance", [(torch.float64, 1e-11), (torch.bfloat16, 2e-2)])

@@ -6,7 +6,11 @@ import pytest
 import torch
 
 from fedlocal.slots.mixing import ErdosRenyi, Given, as_graph, check_graph, describe, spectral_gap
-from fedlocal.slots.mixing.graph import build_adjacency, pull, spread
+from fedlocal.slots.mixing.graph import (
+    build_adjacency,
+    compute_gossip_update,
+    compute_laplacian_norm,
+)
 
 STATIC = ["complete", "ring", "torus", "star", "exponential", "hypercube", "chain", "binary_tree"]
 RANDOM = "erdos_renyi:0.5:3"
@@ -205,7 +209,9 @@ def test_formulas_agree_with_the_matrices(name, nodes):
     except ValueError:
         pytest.skip("no such graph")
     assert spectral_gap(graph, nodes) == pytest.approx(spectral_gap(same, nodes), abs=1e-8)
-    assert spread(graph, nodes) == pytest.approx(spread(same, nodes), abs=1e-12)
+    assert compute_laplacian_norm(graph, nodes) == pytest.approx(
+        compute_laplacian_norm(same, nodes), abs=1e-12
+    )
 
 
 # Large graphs.
@@ -216,12 +222,12 @@ def test_formulas_agree_with_the_matrices(name, nodes):
 def test_few_links_pull_as_the_whole_matrix_does(name, dtype):
     nodes, graph = 1200, as_graph(name)
     models = torch.randn(nodes, 40, generator=torch.Generator().manual_seed(0), dtype=dtype)
-    found = pull(graph, 0, models, 0.5)
+    found = compute_gossip_update(graph, 0, models, 0.5)
     expected = 0.5 * torch.from_numpy(graph.matrix(0, nodes) - np.eye(nodes)) @ models.double()
     assert (found - expected).abs().max() < 20 * torch.finfo(dtype).eps
     threads = torch.get_num_threads()
     torch.set_num_threads(threads + 1)
-    assert torch.equal(pull(graph, 0, models, 0.5), found)
+    assert torch.equal(compute_gossip_update(graph, 0, models, 0.5), found)
     torch.set_num_threads(threads)
 
 
@@ -260,8 +266,10 @@ class Lazy(ErdosRenyi):
 def test_a_kind_may_be_given_other_weights():
     graph = Lazy(0.5, 3)
     models = torch.eye(6, dtype=torch.float64)
-    found = pull(graph, 0, models)
-    assert torch.allclose(found, 0.5 * pull(ErdosRenyi(0.5, 3), 0, models), atol=1e-15)
+    found = compute_gossip_update(graph, 0, models)
+    assert torch.allclose(
+        found, 0.5 * compute_gossip_update(ErdosRenyi(0.5, 3), 0, models), atol=1e-15
+    )
     assert spectral_gap(graph, 6) < spectral_gap(ErdosRenyi(0.5, 3), 6)
 
 

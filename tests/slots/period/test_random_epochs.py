@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from fedlocal.rounds.cohort import local_steps
+from fedlocal.rounds.cohort import plan_local_steps
 from fedlocal.rounds.privacy.example import build_local_batches
 from fedlocal.slots.period import Epochs, Quorum
 from strategies import fedavg
@@ -19,7 +19,7 @@ EVERYONE = np.arange(len(SIZES))
 
 def drawn_steps(period, rounds, clients=EVERYONE, seed=0):
     sim = replace(simulation(fedavg(0.1, period)), batch_size=1, seed=seed)
-    return np.array([local_steps(sim, (), t, clients) for t in range(rounds)])
+    return np.array([plan_local_steps(sim, (), t, clients) for t in range(rounds)])
 
 
 def test_epochs_are_uniform_and_independent_between_clients_and_rounds():

@@ -12,7 +12,7 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.config.errors import instantiate_group
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Vmapped
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies_in_conf import CONF, NAMES, strategy_of
@@ -55,5 +55,5 @@ def test_runs_or_is_refused(name):
                 assert Path(place).relative_to(CONF.parent).parts[0] == "fedlocal", refusal
                 assert "\n" not in str(refusal)
                 continue
-            rows = run(sim, initial_progress(sim)).history
+            rows = run_to_completion(sim, initial_progress(sim)).history
             assert math.isfinite(rows[-1]["train_loss"]), (name, path.stem)

@@ -16,7 +16,7 @@ from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.identity import identify_run
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Median
 from fedlocal.slots.sampling import (
@@ -267,8 +267,10 @@ def test_in_every_runtime_and_after_a_resume(sampling, tmp_path):
     assert loop.downlink_bytes == whole.downlink_bytes
     sim = ragged.simulation(method, Vmapped(), 6, **options)
     half = replace(sim, rounds=3)
-    save_checkpoint(tmp_path, Checkpoint(identify_run(sim), run(half, initial_progress(half))))
-    again = run(sim, load_checkpoint(tmp_path, torch.device("cpu")).progress).state
+    save_checkpoint(
+        tmp_path, Checkpoint(identify_run(sim), run_to_completion(half, initial_progress(half)))
+    )
+    again = run_to_completion(sim, load_checkpoint(tmp_path, torch.device("cpu")).progress).state
     assert largest_difference(again, whole) == 0
 
 

@@ -72,7 +72,7 @@ def watch_rows(monkeypatch) -> None:
     """Let each job that starts or resumes add the rows of its sets to a file in its folder."""
     from fedlocal.jobs import run
 
-    write_data = run.write_data
+    write_data = run.write_data_description
 
     def record(job, folder):
         sim = job.simulation
@@ -88,7 +88,7 @@ def watch_rows(monkeypatch) -> None:
             print(json.dumps(sets), file=file)
         write_data(job, folder)
 
-    monkeypatch.setattr(run, "write_data", record)
+    monkeypatch.setattr(run, "write_data_description", record)
 
 
 def read_sets(folder: Path) -> list[dict[str, set[int]]]:

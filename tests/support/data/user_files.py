@@ -12,7 +12,7 @@ import numpy as np
 from PIL import Image
 
 from fedlocal import data
-from fedlocal.data.loaders.nodes.local_files import load_local
+from fedlocal.data.loaders.nodes.local_files import load_local_tensors
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.report.command import main
 from fedlocal.report.figures.graphs import rebuild_graphs
@@ -130,10 +130,11 @@ MATRIX = "0.5,0.25,0.25\n0.25,0.5,0.25\n0.25,0.25,0.5\n"
 KINDS = {
     "npz": Kind(examples, lambda at: data.npz(at / "d.npz")),
     "own npz": Kind(
-        lambda at: arrays(at / "d.npz", x=np.eye(12), y=LABELS), lambda at: load_local(at / "d.npz")
+        lambda at: arrays(at / "d.npz", x=np.eye(12), y=LABELS),
+        lambda at: load_local_tensors(at / "d.npz"),
     ),
-    "own csv": Kind(text("d.csv", CSV), lambda at: load_local(at / "d.csv")),
-    "own pictures": Kind(pictures, load_local),
+    "own csv": Kind(text("d.csv", CSV), lambda at: load_local_tensors(at / "d.csv")),
+    "own pictures": Kind(pictures, load_local_tensors),
     "libsvm": Kind(text("d.txt", SPARSE), lambda at: data.libsvm(at / "d.txt")),
     "libsvm gz": Kind(text("d.gz", SPARSE, True), lambda at: data.libsvm(at / "d.gz")),
     "text": Kind(text("d.txt", PLAY), lambda at: data.text(at / "d.txt", 10, 3)),

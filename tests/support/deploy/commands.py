@@ -17,7 +17,7 @@ def called(capsys, *arguments):
 
 
 def findings(folder, **named):
-    return {check.name: check for check in doctor.examine(folder, **named)}
+    return {check.name: check for check in doctor.diagnose_folder(folder, **named)}
 
 
 def set_node(node, **changes):

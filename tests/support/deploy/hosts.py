@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.data.tables.machines.description import describe
-from fedlocal.data.tables.machines.joining import join
+from fedlocal.data.tables.machines.description import describe_table
+from fedlocal.data.tables.machines.joining import join_descriptions
 from tests.support.flower.lab import NAMES, ROWS, write_table
 
 LINK, ADDRESS = "link", "10.77.0.1"
@@ -86,7 +86,9 @@ class Hosts:
             if has_tables:
                 write_table(self.home / name / "train.csv", ROWS[name], seed)
         if has_tables:
-            columns = join({n: describe(self.home / n / "train.csv", "outcome") for n in NAMES})
+            columns = join_descriptions(
+                {n: describe_table(self.home / n / "train.csv", "outcome") for n in NAMES}
+            )
             for host in (LINK, *NAMES):
                 (self.home / host / "columns.json").write_text(columns.to_json())
 

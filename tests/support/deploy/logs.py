@@ -3,15 +3,15 @@
 import time
 from pathlib import Path
 
-from fedlocal.flower.deploy.processes import Program, Running, start
+from fedlocal.flower.deploy.processes import Program, RunningProgram, start_program
 
 
-def start_logged(folder: Path, name: str, program: Program, mark: str) -> Running:
+def start_logged(folder: Path, name: str, program: Program, mark: str) -> RunningProgram:
     """Start a program whose output goes to a new file in `folder`/logs."""
     logs = folder / "logs"
     logs.mkdir(exist_ok=True)
     with (logs / f"{name}.{len(list(logs.iterdir())):04d}.log").open("wb") as output:
-        return start(program, mark, output)
+        return start_program(program, mark, output)
 
 
 def latest_log(folder: Path, name: str) -> str:

@@ -16,10 +16,16 @@ import psutil
 
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.machine_settings import Value, address, load_node
+from fedlocal.flower.deploy.machine_settings import ConfigValue, format_address, load_node_settings
 from fedlocal.flower.deploy.network_checks import query_superlink
-from fedlocal.flower.deploy.processes import Program, Running, find_marked, kill, new_mark
-from fedlocal.flower.isolation import free_port
+from fedlocal.flower.deploy.processes import (
+    Program,
+    RunningProgram,
+    create_marker,
+    find_marked_processes,
+    kill_program,
+)
+from fedlocal.flower.isolation import find_free_port
 from tests.support.deploy import runs
 from tests.support.deploy.logs import latest_log, pause, start_logged, whole_log
 
@@ -30,9 +36,9 @@ _LET_IN = re.compile(r"SuperNode ID: (\d+)")
 # Ends the deployment when its input is closed, which happens at any end of its parent.
 _WATCHDOG = """
 import sys
-from fedlocal.flower.deploy.processes import kill_marked
+from fedlocal.flower.deploy.processes import kill_marked_processes
 sys.stdin.read()
-kill_marked(sys.argv[1])
+kill_marked_processes(sys.argv[1])
 """
 
 
@@ -43,14 +49,14 @@ class LocalDeployment:
 
     Attributes:
         folder: Folder of the files of `fedlocal-deploy init`, and of logs.
-        mark: Mark of every process of the deployment; see `processes.find_marked`.
+        mark: Mark of every process of the deployment; see `processes.find_marked_processes`.
     """
 
     def __init__(
         self,
         folder: Path,
         supernodes: int = 2,
-        node_configs: Sequence[Mapping[str, Value]] = (),
+        node_configs: Sequence[Mapping[str, ConfigValue]] = (),
         insecure: bool = False,
         node_folders: Sequence[Path] = (),
     ) -> None:
@@ -65,23 +71,23 @@ class LocalDeployment:
             node_folders: Folder of each node, if the sites have made their own keys.
         """
         self.folder = folder.absolute()
-        self._home = programs.home_of(self.folder / folders.SUPERLINK)
-        self._state = self.folder / folders.SUPERLINK / programs.STATE
+        self._home = programs.get_flower_home(self.folder / folders.SUPERLINK)
+        self._state = self.folder / folders.SUPERLINK / programs.DATABASE
         self._insecure = insecure
         self._node_configs = list(node_configs) or [{}] * supernodes
         self._node_folders = list(node_folders) or [
             self.folder / folders.NODES / str(index) for index in range(len(self._node_configs))
         ]
-        self.mark = new_mark()
+        self.mark = create_marker()
         self._port = 0
-        self._superlink: Running | None = None
-        self._nodes: dict[int, Running] = {}
+        self._superlink: RunningProgram | None = None
+        self._nodes: dict[int, RunningProgram] = {}
         self._node_ids: dict[int, int] = {}
 
     @property
     def address(self) -> str:
         """Address of the SuperLink, HOST:PORT."""
-        return address(_HOST, self._port)
+        return format_address(_HOST, self._port)
 
     def __enter__(self) -> Self:
         """Start everything; return when every node is connected.
@@ -90,7 +96,7 @@ class LocalDeployment:
             RuntimeError: A program does not start; the message holds its log.
         """
         number = len(self._node_configs)
-        if not (self.folder / folders.CA).exists():
+        if not (self.folder / folders.CA_CERT).exists():
             folders.create_deployment(self.folder, [_HOST], number, port=8000, days=30)
         if self._state.exists():
             self.expire_node()
@@ -129,9 +135,11 @@ class LocalDeployment:
         folder, old_port = self.folder / folders.SUPERLINK, self._port
         # Another program may take the free port before it is used.
         for _ in range(3):
-            self._port = old_port or free_port()
+            self._port = old_port or find_free_port()
             programs.write_connection(folder, self._port, _HOST, insecure=self._insecure)
-            program = programs.superlink_program(folder, self._port, _HOST, insecure=self._insecure)
+            program = programs.build_superlink_program(
+                folder, self._port, _HOST, insecure=self._insecure
+            )
             self._superlink = self._start(program, "superlink")
             if self._is_up(self._superlink):
                 return self.revive_nodes()
@@ -141,7 +149,7 @@ class LocalDeployment:
     def stop_superlink(self) -> None:
         """Kill the SuperLink at once, with the ServerApp that may run."""
         if self._superlink is not None:
-            kill(self._superlink)
+            kill_program(self._superlink)
             self._superlink = None
 
     def start_node(self, index: int) -> None:
@@ -158,7 +166,7 @@ class LocalDeployment:
 
     def stop_node(self, index: int) -> None:
         """Kill a node at once, with the ClientApp that may run."""
-        kill(self._nodes.pop(index))
+        kill_program(self._nodes.pop(index))
 
     def expire_node(self, index: int | None = None) -> None:
         """Mark a node as gone at the SuperLink, at once instead of within a minute; None: all."""
@@ -182,7 +190,7 @@ class LocalDeployment:
                 self.expire_node(index)
                 self.start_node(index)
 
-    def run(self, app: Path, run_config: Mapping[str, Value] | None = None) -> Iterator[str]:
+    def run(self, app: Path, run_config: Mapping[str, ConfigValue] | None = None) -> Iterator[str]:
         """Start a run of the app in a folder; yield the lines of its ServerApp as they are printed.
 
         Raises:
@@ -194,11 +202,11 @@ class LocalDeployment:
         """Return the log of a node over all its starts; None for the SuperLink."""
         return whole_log(self.folder, "superlink" if index is None else f"node-{index}")
 
-    def _is_up(self, superlink: Running) -> bool:
+    def _is_up(self, superlink: RunningProgram) -> bool:
         """Wait until the SuperLink answers and knows its nodes; return False if it ends."""
         end = time.monotonic() + PATIENCE_SECONDS
-        keys = folders.public_keys(self.folder / folders.SUPERLINK)
-        program = programs.register_program(
+        keys = folders.list_public_key_files(self.folder / folders.SUPERLINK)
+        program = programs.build_registration_program(
             self.folder / folders.SUPERLINK, self._port, _HOST, keys
         )
         helper = None if self._insecure else self._start(program, "register")
@@ -211,10 +219,10 @@ class LocalDeployment:
             return False
         finally:
             if helper is not None:
-                kill(helper)
+                kill_program(helper)
 
     def _answers(self) -> bool:
-        ca = None if self._insecure else self.folder / folders.CA
+        ca = None if self._insecure else self.folder / folders.CA_CERT
         try:
             return bool(query_superlink(_HOST, self._port, ca))
         except (OSError, ValueError):
@@ -223,7 +231,7 @@ class LocalDeployment:
     def find_processes(self, word: str) -> list[psutil.Process]:
         """Return the deployment's running processes that have a word in their command line."""
         found = []
-        for process in find_marked(self.mark):
+        for process in find_marked_processes(self.mark):
             # The process of a message may end at any moment.
             with suppress(psutil.NoSuchProcess):
                 if word in " ".join(process.cmdline()):
@@ -232,10 +240,12 @@ class LocalDeployment:
 
     def _launch_node(self, index: int) -> None:
         folder = self._node_folders[index]
-        settings = load_node(folder)
+        settings = load_node_settings(folder)
         config = {**settings.node_config, **self._node_configs[index]}
         settings = replace(settings, superlink=self.address, node_config=config)
-        program = programs.supernode_program(folder, settings, free_port(), insecure=self._insecure)
+        program = programs.build_supernode_program(
+            folder, settings, find_free_port(), insecure=self._insecure
+        )
         self._nodes[index] = self._start(program, f"node-{index}")
 
     def _await_node(self, index: int) -> None:
@@ -249,13 +259,13 @@ class LocalDeployment:
             pause(end, self.folder, f"node-{index}")
         self._node_ids[index] = int(found[1])
 
-    def _start(self, program: Program, name: str) -> Running:
-        return start_logged(self.folder, name, program, new_mark(self.mark))
+    def _start(self, program: Program, name: str) -> RunningProgram:
+        return start_logged(self.folder, name, program, create_marker(self.mark))
 
     def _end(self) -> None:
         for running in (*self._nodes.values(), self._superlink):
             if running is not None:
-                kill(running)
+                kill_program(running)
         self._nodes, self._superlink = {}, None
         # Runs that are still followed, and all other processes with the mark.
         self._watchdog.communicate()

@@ -5,12 +5,12 @@ import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from fedlocal.flower.deploy.machine_settings import Value
-from fedlocal.flower.deploy.processes import Program, kill, new_mark, start
+from fedlocal.flower.deploy.machine_settings import ConfigValue
+from fedlocal.flower.deploy.processes import Program, create_marker, kill_program, start_program
 from fedlocal.flower.deploy.superlink_and_supernode import (
     CONNECTION,
-    environment,
-    flower,
+    build_flower_env,
+    find_flower_program,
     format_flower_config,
 )
 
@@ -18,7 +18,7 @@ GOOD_END = "finished:completed"
 
 
 def follow(
-    home: Path, mark: str, app: Path, run_config: Mapping[str, Value] | None
+    home: Path, mark: str, app: Path, run_config: Mapping[str, ConfigValue] | None
 ) -> Iterator[str]:
     """Start a run of an app; yield the lines of its ServerApp as they are printed.
 
@@ -47,9 +47,9 @@ def follow(
 
 
 def _lines(home: Path, mark: str, *arguments: str) -> Iterator[str]:
-    variables = environment(home) | {"PYTHONUNBUFFERED": "1"}
-    program = Program([flower("flwr"), *arguments], variables)
-    running = start(program, new_mark(mark), subprocess.PIPE, cwd=home)
+    variables = build_flower_env(home) | {"PYTHONUNBUFFERED": "1"}
+    program = Program([find_flower_program("flwr"), *arguments], variables)
+    running = start_program(program, create_marker(mark), subprocess.PIPE, cwd=home)
     output = running.process.stdout
     assert output is not None
     try:
@@ -57,7 +57,7 @@ def _lines(home: Path, mark: str, *arguments: str) -> Iterator[str]:
             yield line.decode(errors="replace").rstrip()
         code = running.process.wait()
     finally:
-        kill(running)
+        kill_program(running)
         output.close()
     if code:
         raise RuntimeError(f"flwr {arguments[0]} failed with exit code {code}")

@@ -20,7 +20,7 @@ from flwr.supercore.run import Run, RunNotRunningException
 from flwr.supernode import start_client_internal
 from flwr.supernode.cli import flower_supernode
 
-from fedlocal.flower.flower_internals import server_identity
+from fedlocal.flower.flower_internals import use_server_identity
 
 NODE = 9
 APP = Path("app.fab")
@@ -31,7 +31,7 @@ waiting, objects = [1, 2], {}
 def receive():
     if not waiting:
         return None
-    with server_identity(run := waiting.pop(0)):
+    with use_server_identity(run := waiting.pop(0)):
         message = Message(RecordDict({"run": ConfigRecord({"id": run})}), NODE, "query")
     message.metadata.__dict__["_message_id"] = message.object_id
     objects.update(get_all_nested_objects(message))

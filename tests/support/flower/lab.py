@@ -7,12 +7,12 @@ import numpy as np
 import pandas as pd
 from safetensors.torch import load_file
 
-from fedlocal.data.tables.machines.description import describe
-from fedlocal.data.tables.machines.joining import join
-from fedlocal.flower.client.node_build import forget_nodes
+from fedlocal.data.tables.machines.description import describe_table
+from fedlocal.data.tables.machines.joining import join_descriptions
+from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.deploy.folders import create_deployment
-from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.membership import admit_sites, create_site, pin_roster
 from fedlocal.flower.inprocess import InProcessGrid
 from fedlocal.flower.inprocess_node import create_context
@@ -53,7 +53,9 @@ class Lab:
         for seed, (name, rows) in enumerate(sizes.items()):
             (home / name).mkdir(parents=True)
             write_table(self.table(name), rows, seed)
-        columns = join({name: describe(self.table(name), "outcome") for name in self.names})
+        columns = join_descriptions(
+            {name: describe_table(self.table(name), "outcome") for name in self.names}
+        )
         (home / "columns.json").write_text(columns.to_json())
         self.configs = {
             name: {
@@ -76,7 +78,7 @@ class Lab:
     def replace_data(self, name: str, rows: int, seed: int = 9) -> None:
         """Give a site other rows, and restart its node."""
         write_table(self.table(name), rows, seed)
-        forget_nodes()
+        clear_node_caches()
 
     def pin_keys(self) -> None:
         """Let each site make its key and pin the roster."""
@@ -87,7 +89,7 @@ class Lab:
         admit_sites(superlink, [self.home / name / "request.json" for name in self.names])
         for name in self.names:
             pin_roster(self.home / name, superlink / "roster.json")
-            self.configs[name] |= load_node(self.home / name).node_config
+            self.configs[name] |= load_node_settings(self.home / name).node_config
 
     def share_data(self, data: str) -> None:
         """Use a dataset that all machines have, in place of the sites' tables."""

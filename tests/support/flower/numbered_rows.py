@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader, Dataset, random_split
 from fedlocal.data.lazy.sources import Source
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.flower.client import handlers
-from fedlocal.flower.client.node_build import forget_nodes
-from fedlocal.flower.refusals import read_refusal
+from fedlocal.flower.client.node_build import clear_node_caches
+from fedlocal.flower.refusals import decode_refusal
 from tests.support.flower.lab import Lab
 
 PLAIN = "dataset.input_shape=[2] dataset.num_classes=2"
@@ -140,15 +140,15 @@ class NumberedLab(Lab):
             self.data += f" dataset.preparation={home}/public.json"
         for name in names:
             self.write(create_rows(range(40)), name)
-        answer = handlers.answer_as
+        answer = handlers.handle_with_node
 
         def observe(node, digest, request, site, *others):
             reply, kept = answer(node, digest, request, site, *others)
-            if site.name == "south" and request.kind != "query" and not read_refusal(reply):
+            if site.name == "south" and request.kind != "query" and not decode_refusal(reply):
                 self._note_split(node, request.partition)
             return reply, kept
 
-        monkeypatch.setattr(handlers, "answer_as", observe)
+        monkeypatch.setattr(handlers, "handle_with_node", observe)
 
     def write(self, rows, name="south"):
         """Give a site these rows, and restart its node."""
@@ -169,7 +169,7 @@ class NumberedLab(Lab):
             call = f"load_form({self.form!r}, {str(folder)!r})"
             (folder / "loader.py").write_text(f"from {__name__} import *\nload = lambda: {call}")
         self.configs[name] |= {"data": str(data), "columns": ""}
-        forget_nodes()
+        clear_node_caches()
 
     def _note_split(self, node, client):
         def read_numbers(examples, rows):

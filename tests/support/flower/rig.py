@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from fedlocal.flower.client.handlers import answer_as
+from fedlocal.flower.client.handlers import handle_with_node
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.inprocess import InProcessGrid, faultless
 from fedlocal.flower.node import Node, list_partition_clients
@@ -17,7 +17,7 @@ from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.payload import check_flower_messages
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 
 Carry = Callable[[Message], Iterable[Message]]
 
@@ -59,7 +59,7 @@ class Rig:
                 kind, message.content, context.state, partition, self.num_nodes, state=folder
             )
             digest = self.digest(partition, DIGEST)
-            content, kept = answer_as(node, digest, node_request, OwnSite(str(partition)))
+            content, kept = handle_with_node(node, digest, node_request, OwnSite(str(partition)))
             context.state = RecordDict(dict(kept))
             return Message(self.tamper(partition, kind, content), reply_to=message)
 
@@ -90,7 +90,7 @@ class Rig:
 def advanced(sim: Simulation, state: RunState, rounds: int) -> tuple[RunState, Ledger]:
     records = []
     for _ in range(rounds):
-        state, _, record = advance(sim, state)
+        state, _, record = run_single_round(sim, state)
         records.append(record)
     return state, Ledger(tuple(records))
 

@@ -11,7 +11,7 @@ from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
 from fedlocal.flower.deploy.allow.app_hash import build_bundle
 from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.reply import reply_to
-from fedlocal.flower.refusals import read_refusal
+from fedlocal.flower.refusals import decode_refusal
 from tests.support.flower.lab import Lab
 
 PUBLIC = {"target": {"outcome": ["well", "ill"]}, "columns": {"age": [0, 100], "dose": [0, 2]}}
@@ -56,7 +56,7 @@ class RuledLab(Lab):
         return [one for one in self.messages if one.metadata.reply_to_message_id]
 
     def list_refusals(self):
-        return [*filter(None, (read_refusal(one.content) for one in self.list_replies()))]
+        return [*filter(None, (decode_refusal(one.content) for one in self.list_replies()))]
 
     def _answer(self, message, context):
         home = Path(context.node_config["site-folder"])

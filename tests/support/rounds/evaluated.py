@@ -4,10 +4,10 @@ import torch
 
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.metrics import Evaluated
-from fedlocal.objective.scoring.decision import OPEN
+from fedlocal.objective.scoring.decision import OPEN_DECISION
 from fedlocal.objective.scoring.inference import interpret_outputs
 
 
 def evaluated(outputs, targets, loss=cross_entropy) -> Evaluated:
     outputs, targets = torch.as_tensor(outputs), torch.as_tensor(targets)
-    return interpret_outputs(OPEN, loss, outputs, targets)
+    return interpret_outputs(OPEN_DECISION, loss, outputs, targets)

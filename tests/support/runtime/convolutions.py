@@ -5,7 +5,7 @@ import torch
 from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing.backends import BackendSelector
-from fedlocal.runtime.tracing.trace import record
+from fedlocal.runtime.tracing.trace import trace_function
 from strategies import fedavg
 from tests.support.usercode import plain
 
@@ -14,7 +14,7 @@ DOUBLE = {"dtype": torch.float64}
 
 def optimize(function, tensors):
     """Return the traced function, and the nodes of its graph."""
-    graph, _ = record(function, tuple(tensors))
+    graph, _ = trace_function(function, tuple(tensors))
     return BackendSelector("recorded", 1)(graph, list(tensors)), list(graph.graph.nodes)
 
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 from fedlocal.runtime.stacked.batcher import SweepBatcher
@@ -21,13 +21,13 @@ def stack(sims):
     """The runs' final states, and what trained them together."""
     batcher = SweepBatcher()
     courses = run_in_lockstep(
-        [partial(run, sim, initial_progress(sim)) for sim in sims], batcher.train
+        [partial(run_to_completion, sim, initial_progress(sim)) for sim in sims], batcher.train
     )
     return [progress.state for progress in courses], batcher
 
 
 def alone(sims):
-    return [run(sim, initial_progress(sim)).state for sim in sims]
+    return [run_to_completion(sim, initial_progress(sim)).state for sim in sims]
 
 
 def simulation(strategy, seed=3, **options):

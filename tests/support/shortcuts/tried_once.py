@@ -31,7 +31,7 @@ def try_once() -> None:
         (construction, "is_rowwise", lambda model, inputs: (_model(model), inputs.shape[1:])),
         (construction, "check_gradient", lambda objective, *_: _objective(objective)),
         (cohort_runner, "padding_is_exact", _of_padding),
-        (execution_plan, "why_not_batched", _of_vmap),
+        (execution_plan, "find_batching_obstacle", _of_vmap),
     ):
         setattr(owner, name, _once(getattr(owner, name), key))
     convex.FlatLinear.tried_once = True  # type: ignore[attr-defined]

@@ -4,7 +4,7 @@ import numpy as np
 
 from fedlocal.slots.compress import RandomK
 from fedlocal.slots.inner.lr_schedules import StepRate
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from tests.support.problems.least_squares import least_squares, simulate
 
 PROBLEM = least_squares()
@@ -18,7 +18,7 @@ RANDOM = RandomK(0.3)
 
 def random_k(purpose=Purpose.UPLINK, scale=7 / 3):
     def compress(v, t, i):
-        ranks = generator(0, purpose, i, t).random(7).argsort().argsort()
+        ranks = create_generator(0, purpose, i, t).random(7).argsort().argsort()
         return np.where(ranks < 3, scale * v, 0.0)
 
     return compress

@@ -17,15 +17,15 @@ from fedlocal.data.lazy.structures import iterate_values
 from fedlocal.data.loaders.nodes.site_function import read_single_example
 
 # Loaded inputs with up to this many values are summarized exactly, and all others by a sample.
-_MOST_VALUES = 1 << 24
+_MAX_EXACT_VALUES = 1 << 24
 _SAMPLE_SIZE = 256
 _SAMPLE_SECONDS = 5.0
 # Tensors of a structured batch that are shown.
-_MOST_TENSORS = 8
+_MAX_SHOWN_TENSORS = 8
 
 
 @dataclass
-class _Summary:
+class _TensorSummary:
     """Running statistics of one input tensor over several batches.
 
     Attributes:
@@ -65,11 +65,11 @@ class _Summary:
 
 def summarize_inputs(x: Tensor) -> str:
     """Describe the range and mean of inputs [n, ...], or of each tensor of structured batches."""
-    summaries = defaultdict[int, _Summary](_Summary)
+    summaries = defaultdict[int, _TensorSummary](_TensorSummary)
     count = 0
-    for size, batch in _read_sample(x):
+    for size, batch in _iterate_sample_batches(x):
         count += size
-        for place, tensor in enumerate(_list_tensors(batch)):
+        for place, tensor in enumerate(_list_dense_tensors(batch)):
             summaries[place].add(tensor)
     sample = f" (sample of {count})" if count < len(x) else ""
     if not isinstance(x, CollatedInputs):
@@ -78,9 +78,9 @@ def summarize_inputs(x: Tensor) -> str:
     return f"the smallest batches hold {', and '.join(parts) or 'no dense tensor'}{sample}"
 
 
-def _read_sample(x: Tensor) -> Iterator[tuple[int, Any]]:
+def _iterate_sample_batches(x: Tensor) -> Iterator[tuple[int, Any]]:
     """Yield (batch size, batch) for all of a small loaded tensor, or else for a random sample."""
-    if not isinstance(x, StreamedInputs) and x.numel() <= _MOST_VALUES:
+    if not isinstance(x, StreamedInputs) and x.numel() <= _MAX_EXACT_VALUES:
         yield len(x), x
         return
     deadline = monotonic() + _SAMPLE_SECONDS
@@ -95,8 +95,8 @@ def _read_sample(x: Tensor) -> Iterator[tuple[int, Any]]:
             return
 
 
-def _list_tensors(batch: Any) -> list[Tensor]:
+def _list_dense_tensors(batch: Any) -> list[Tensor]:
     """Return the first few dense, real-valued tensors in a possibly nested batch."""
     tensors = (one for one in iterate_values(batch) if isinstance(one, Tensor))
     dense = (one for one in tensors if one.layout == torch.strided and not one.is_nested)
-    return [one for one in dense if not one.is_complex()][:_MOST_TENSORS]
+    return [one for one in dense if not one.is_complex()][:_MAX_SHOWN_TENSORS]

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_float_tensor, to_channels_first
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import check_unpacked
+from fedlocal.data.loaders.download import reject_unsupported_compression
 from fedlocal.data.loaders.nodes.local_tables import (
-    prepared,
+    read_preprocessed_table,
     read_raw_table,
     read_shared_preprocessing,
 )
@@ -23,45 +23,45 @@ from fedlocal.data.loaders.nodes.local_targets import (
     read_class_names,
 )
 from fedlocal.data.loaders.nodes.node_dataset import FolderDataset
-from fedlocal.data.loaders.numpy_files import read_archive
+from fedlocal.data.loaders.numpy_files import read_npz_arrays
 from fedlocal.data.loaders.vision.image_cache import read_images, stretch
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.imagefolder import (
-    class_names,
     find_shared_subfolders,
-    find_splits,
     find_train_test_folders,
     list_class_images,
+    list_class_names,
+    resolve_split_folders,
 )
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import IMAGENET, standardize_bytes
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.tables.public import Public
+from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.sheets import SUFFIXES
 from fedlocal.data.tables.target import Target
-from fedlocal.data.target_check import single
+from fedlocal.data.target_check import squeeze_targets
 from fedlocal.utils.reading import require_regular_file
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 
-def load_local(
+def load_local_tensors(
     path: str | Path,
     classes: str | Path | Sequence[str] | None = None,
     num_classes: int | None = None,
     columns: str | Path | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Return the inputs and targets of one machine's local data; see `read_local`."""
-    data = read_local(path, classes, num_classes, columns)
+    """Return the inputs and targets of one machine's local data; see `read_local_dataset`."""
+    data = read_local_dataset(path, classes, num_classes, columns)
     return data.x_train, data.y_train
 
 
-def read_local(
+def read_local_dataset(
     path: str | Path,
     classes: str | Path | Sequence[str] | None = None,
     num_classes: int | None = None,
-    columns: str | Path | Preparation | Public | None = None,
+    columns: str | Path | Preparation | PublicKnowledge | None = None,
     regression: bool = False,
     stream: bool = False,
     workers: int = 0,
@@ -107,12 +107,16 @@ def read_local(
         raise FileNotFoundError(f"no local data at {path}; a table, a .npz or a folder is needed")
     is_table = not path.is_dir() and path.name.lower().endswith(SUFFIXES)
     if is_table and (shared := read_shared_preprocessing(path, columns)) is not None:
-        return prepared(path, shared)
+        return read_preprocessed_table(path, shared)
     names = read_class_names(path, classes)
     preprocessing = Preparation(Target("class"), (), {}, path.name)
     if path.is_dir():
         # A lone folder named train or test is a class.
-        splits = find_splits(path) if may_split and all(find_train_test_folders(path)) else None
+        splits = (
+            resolve_split_folders(path)
+            if may_split and all(find_train_test_folders(path))
+            else None
+        )
         listings = [_list_images(folder, names) for folder in splits or [path]]
         labels = np.concatenate([labels for _, labels in listings])
         targets, class_count, found_classes = encode_folder_labels(path, labels, names, num_classes)
@@ -136,7 +140,7 @@ def read_local(
         x, y, preprocessing = read_raw_table(path)
         y = y.astype(np.float64) if regression and y.dtype.kind == "i" else y
     else:
-        check_unpacked(require_regular_file(path))
+        reject_unsupported_compression(require_regular_file(path))
         raise ValueError(
             f"{path}: local data is a table ({', '.join(SUFFIXES)}), a .npz or a folder of images"
             + f"; name a function as {path.name}:NAME" * (path.suffix == ".py")
@@ -159,12 +163,14 @@ def read_local(
 
 def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
     """Return the array x of an .npz file as float32 inputs, and the array y as raw targets."""
-    x, y = read_archive(path, "x", "y").values()
+    x, y = read_npz_arrays(path, "x", "y").values()
     if x.dtype.kind not in "fiub" or y.dtype.kind not in "fiubU" or y.ndim == 0:
         raise ValueError(
             f"{path}: x must hold numbers and y numbers or names, got {x.dtype} and {y.dtype}"
         )
-    return as_float_tensor(to_channels_first(x, f"{path}: x"), f"{path}: x").float(), single(y)
+    return as_float_tensor(
+        to_channels_first(x, f"{path}: x"), f"{path}: x"
+    ).float(), squeeze_targets(y)
 
 
 def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDArray[np.str_]]:
@@ -172,7 +178,7 @@ def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDA
 
     `names` is the explicit class list. Without one, an ambiguous folder layout causes a warning.
     """
-    subfolders = class_names(folder)
+    subfolders = list_class_names(folder)
     images = list_class_images(folder)
     if not images:
         raise FileNotFoundError(

@@ -8,42 +8,42 @@ from typing import Any
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.hf_columns import columns_of, is_hugging_face
+from fedlocal.data.hf_columns import infer_column_selection, is_hugging_face
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.loaders.class_lists import ONE_LIST, list_numberings
-from fedlocal.data.loaders.custom_arrays import PARTS
+from fedlocal.data.loaders.class_lists import SHARED_CLASSES_ADVICE, list_numberings
+from fedlocal.data.loaders.custom_arrays import ARRAY_FIELDS
 from fedlocal.data.loaders.custom_clients import is_dataset
 from fedlocal.data.loaders.nodes.node_dataset import get_schema
 from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 from fedlocal.data.loaders.vision.scaling import get_image_scaling
 from fedlocal.data.pixels import IMAGENET
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.machines.class_numbering import (
-    Numbering,
+    ClassNumbering,
     find_conflict,
-    is_short,
-    number_names,
+    index_class_names,
+    is_partial_numbering,
 )
 from fedlocal.data.tables.machines.schema import Schema, are_permuted, digest_columns
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_SETS = ("the training set", "the test set")
+_SPLIT_DISPLAY_NAMES = ("the training set", "the test set")
 
 
-def describe_schema(data: Dataset) -> Schema:
+def infer_schema(data: Dataset) -> Schema:
     """Return a dataset's schema: class names, column digests and scaling, which sites compare."""
     return get_schema(data) or Schema(
-        classes=number_names(_list_stored_classes(data)),
+        classes=index_class_names(_list_stored_classes(data)),
         input_columns=digest_columns(list_stored_columns(data)),
         is_standardized=get_image_scaling(data) == IMAGENET,
     )
 
 
-def describe_function(
+def build_function_schema(
     data: Dataset,
-    numberings: Sequence[Numbering],
+    numberings: Sequence[ClassNumbering],
     columns: tuple[Sequence[str], Sequence[str]],
     num_classes: int | None,
 ) -> Schema:
@@ -51,16 +51,16 @@ def describe_function(
 
     Args:
         data: The function's result as a `Dataset`.
-        numberings: Its class numberings; see `find_numberings`.
-        columns: Its input column names and target column names; see `find_columns`.
+        numberings: Its class numberings; see `find_class_numberings`.
+        columns: Its input column names and target column names; see `find_column_names`.
         num_classes: The run's number of classes, if it is known.
     """
     classes = {name: number for one in numberings for name, number in one.numbers.items()}
     return replace(
-        describe_schema(data),
+        infer_schema(data),
         # The order of a dict may be that in which the classes occur in the rows.
         classes=dict(sorted(classes.items(), key=lambda item: item[::-1])),
-        is_short=is_short(classes, num_classes),
+        is_short=is_partial_numbering(classes, num_classes),
         input_columns=digest_columns(columns[0]),
         target_columns=digest_columns(columns[1]),
         is_function=True,
@@ -78,7 +78,9 @@ def list_stored_columns(data: Dataset) -> list[str]:
     return [column.name for column in data.preparation.columns] if data.preparation else []
 
 
-def find_numberings(result: Any, data: Dataset, num_classes: int | None) -> list[Numbering]:
+def find_class_numberings(
+    result: Any, data: Dataset, num_classes: int | None
+) -> list[ClassNumbering]:
     """Return the class numberings (class name to index) in the result of a site's data function.
 
     Args:
@@ -90,22 +92,26 @@ def find_numberings(result: Any, data: Dataset, num_classes: int | None) -> list
         ValueError: Two numberings conflict.
     """
     if names := _list_stored_classes(data):
-        return [Numbering(_SETS[0], number_names(names), is_strict=True)]
-    numberings = list[Numbering]()
+        return [ClassNumbering(_SPLIT_DISPLAY_NAMES[0], index_class_names(names), is_strict=True)]
+    numberings = list[ClassNumbering]()
     sets = result if isinstance(result, tuple) else (result,)
-    for name, dataset, y in zip(_SETS, sets, (data.y_train, data.y_test), strict=False):
+    for name, dataset, y in zip(
+        _SPLIT_DISPLAY_NAMES, sets, (data.y_train, data.y_test), strict=False
+    ):
         declared = list_numberings({name: dataset})
-        is_used = _can_explain_labels(declared, y, num_classes)
+        is_used = _is_consistent_with_labels(declared, y, num_classes)
         numberings += [one for one in declared if one.is_strict or is_used]
-    numberings = [one._replace(is_short=is_short(one.numbers, num_classes)) for one in numberings]
+    numberings = [
+        one._replace(is_short=is_partial_numbering(one.numbers, num_classes)) for one in numberings
+    ]
     for one, other in combinations(numberings, 2):
         if conflict := find_conflict(one, other):
-            raise ValueError(f"{conflict}; labels are joined by number, so {ONE_LIST}")
+            raise ValueError(f"{conflict}; labels are joined by number, so {SHARED_CLASSES_ADVICE}")
     return numberings
 
 
-def _can_explain_labels(
-    numberings: Sequence[Numbering], y: Tensor | None, num_classes: int | None
+def _is_consistent_with_labels(
+    numberings: Sequence[ClassNumbering], y: Tensor | None, num_classes: int | None
 ) -> bool:
     """Return whether the class numberings cover the labels `y` and fit within `num_classes`."""
     numbers = {number for one in numberings for number in one.numbers.values()}
@@ -115,53 +121,58 @@ def _can_explain_labels(
     return not is_too_long and all(label in numbers or label < 0 for label in labels)
 
 
-def find_columns(result: Any, data: Dataset) -> tuple[list[str], list[str]]:
+def find_column_names(result: Any, data: Dataset) -> tuple[list[str], list[str]]:
     """Return the input and the target column names in a data function's result; [] if unnamed.
 
     Raises:
         ValueError: The test set has the columns of the training set in another order.
     """
     parts = result if isinstance(result, tuple | list) else (result,)
-    names = [one for part in parts for one in _list_columns(part, data)]
+    names = [one for part in parts for one in _list_column_names(part, data)]
     # A function may return no test set.
     names += [[] for _ in range(4 - len(names))]
     x_train, y_train, x_test, y_test = names[:4]
-    _compare_columns(x_train, x_test)
-    _compare_columns(y_train, y_test)
+    _check_matching_columns(x_train, x_test)
+    _check_matching_columns(y_train, y_test)
     return x_train or x_test or list_stored_columns(data), y_train or y_test
 
 
-def _list_columns(element: Any, data: Dataset) -> list[list[str]]:
+def _list_column_names(element: Any, data: Dataset) -> list[list[str]]:
     """Return a list of column names for each array in one element of a data function's result.
 
     A dataset or an (x, y) pair gives two lists, for the inputs and for the targets.
     """
     if is_hugging_face(element):
         is_by_name = isinstance(data.x_train, CollatedInputs) or element.format["type"] == "custom"
-        return [[] if is_by_name else _select_names(columns_of(element, data.name).inputs), []]
+        return [
+            []
+            if is_by_name
+            else _to_column_names(infer_column_selection(element, data.name).inputs),
+            [],
+        ]
     if is_dataset(element):
         return [[], []]
     arrays = [element]
     if isinstance(element, tuple) and len(element) == 2:
         arrays = element
-    elif all(hasattr(element, part) for part in PARTS):
-        arrays = [getattr(element, part) for part in PARTS]
+    elif all(hasattr(element, part) for part in ARRAY_FIELDS):
+        arrays = [getattr(element, part) for part in ARRAY_FIELDS]
     # The `columns` of an Arrow table are its values.
     columns = (getattr(one, "column_names", getattr(one, "columns", ())) for one in arrays)
-    return [*map(_select_names, columns)]
+    return [*map(_to_column_names, columns)]
 
 
-def _select_names(columns: Sequence[Any]) -> list[str]:
+def _to_column_names(columns: Sequence[Any]) -> list[str]:
     """Return column names as strings; [] for a single column or for positional labels."""
     are_named = len(columns) > 1 and any(isinstance(name, str | tuple) for name in columns)
     return [*map(str, columns)] if are_named else []
 
 
-def _compare_columns(train: Sequence[str], test: Sequence[str]) -> None:
+def _check_matching_columns(train: Sequence[str], test: Sequence[str]) -> None:
     """Raise ValueError if the test columns are in another order; warn of other differences."""
     train_digest = digest_columns(train)
     test_digest = digest_columns(test)
-    difference = f"{_SETS[0]} has the columns {listed(train)}, and {_SETS[1]} has {listed(test)}"
+    difference = f"{_SPLIT_DISPLAY_NAMES[0]} has the columns {format_name_list(train)}, and {_SPLIT_DISPLAY_NAMES[1]} has {format_name_list(test)}"
     if are_permuted(train_digest, test_digest):
         raise ValueError(f"{difference}; give both the same order, as in test[train.columns]")
     if train and test and train_digest != test_digest:

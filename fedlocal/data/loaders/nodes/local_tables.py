@@ -11,17 +11,21 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.node_dataset import NamedTies
 from fedlocal.data.loaders.nodes.setup_checks import SetupError
-from fedlocal.data.tables.columns import Column, Frame, listed, texts_of
-from fedlocal.data.tables.files.cells import MISSING, is_number
+from fedlocal.data.tables.columns import Column, Frame, column_to_strings, format_name_list
+from fedlocal.data.tables.files.cells import MISSING_WORDS, is_number
 from fedlocal.data.tables.files.frames import warn_of_non_numeric
-from fedlocal.data.tables.identifiers import NAMELESS, record_names, suggest_group_column
+from fedlocal.data.tables.identifiers import (
+    UNNAMED_COLUMN_REASON,
+    find_identifier_columns,
+    suggest_group_column,
+)
 from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.machines.first_line import read_with_header_hint
 from fedlocal.data.tables.missing import suggest_missing_codes
 from fedlocal.data.tables.notation import Notation, match_column_case
 from fedlocal.data.tables.overview import build_local_overview
-from fedlocal.data.tables.preparation import COLUMNS, Preparation, read_preparation
-from fedlocal.data.tables.public import Public
+from fedlocal.data.tables.preparation import COLUMNS_FILE, Preparation, read_preparation
+from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import check_columns, locate_cell_errors
 from fedlocal.data.tables.splits import encode_group_column
@@ -31,38 +35,38 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Names of the target in a table without shared preprocessing, in lower case.
-_TARGETS = ("y", "label")
+_TARGET_COLUMN_NAMES = ("y", "label")
 # Names of a column that counts the rows.
-_COUNTERS = ("id", "index", "row")
-_DESCRIBE = (
+_ROW_COUNTER_NAMES = ("id", "index", "row")
+_SHARED_PREPROCESSING_ADVICE = (
     "`fedlocal-deploy describe` or dataset.preparation preprocesses such columns in the same way"
     " on every machine"
 )
 
 
 def read_shared_preprocessing(
-    data: str | Path | None, columns: str | Path | Preparation | Public | None = None
-) -> Preparation | Public | None:
+    data: str | Path | None, columns: str | Path | Preparation | PublicKnowledge | None = None
+) -> Preparation | PublicKnowledge | None:
     """Read the table preprocessing that all machines share; None if there is none.
 
     `columns` is the preprocessing or its file. None looks for columns.json next to `data`.
     """
-    if isinstance(columns, Preparation | Public):
+    if isinstance(columns, Preparation | PublicKnowledge):
         return columns
     if columns is None:
-        default_file = None if data is None else Path(data).expanduser().parent / COLUMNS
+        default_file = None if data is None else Path(data).expanduser().parent / COLUMNS_FILE
         return read_preparation(default_file) if default_file and default_file.is_file() else None
     return read_preparation(Path(columns).expanduser())
 
 
 def apply_table_settings(
-    shared: Preparation | Public | None,
+    shared: Preparation | PublicKnowledge | None,
     group: str | None,
     notation: Notation,
     positive: object,
     indicators: bool,
     reading: int,
-) -> Preparation | Public:
+) -> Preparation | PublicKnowledge:
     """Return the shared table preprocessing, extended by the run's dataset settings.
 
     Args:
@@ -79,13 +83,13 @@ def apply_table_settings(
             " dataset.columns or dataset.preparation; `fedlocal-deploy describe` writes the file"
             " for dataset.columns"
         )
-    target = shared.require_target() if isinstance(shared, Public) else shared.target
+    target = shared.require_target() if isinstance(shared, PublicKnowledge) else shared.target
     names = [column.name for column in shared.columns]
     numeric_columns = [column.name for column in shared.columns if not isinstance(column, Category)]
     if not any("*" in name for name in names):
         notation = notation.resolve_column_names([*names, target.name])
     if isinstance(shared, Preparation) and shared.learnt:
-        _check_statistics(shared, notation, group, reading)
+        _check_settings_match_statistics(shared, notation, group, reading)
         if reading > 1:
             numeric_columns = [
                 one.name for one in shared.columns if isinstance(one, Number) and one.missing
@@ -99,7 +103,7 @@ def apply_table_settings(
     )
 
 
-def _check_statistics(
+def _check_settings_match_statistics(
     preprocessing: Preparation, notation: Notation, group: str | None, reading: int
 ) -> None:
     """Reject settings that may invalidate the statistics from `fedlocal-deploy describe`.
@@ -115,7 +119,7 @@ def _check_statistics(
     }
     for key in filter(is_new.get, is_new):
         reason = (
-            f"the statistics in {COLUMNS} were computed without this dataset.{key}; describe the"
+            f"the statistics in {COLUMNS_FILE} were computed without this dataset.{key}; describe the"
             f" tables again with `fedlocal-deploy describe --{key}`, and merge the descriptions"
         )
         if reading > 1:
@@ -123,7 +127,9 @@ def _check_statistics(
         log.warning("%s", reason)
 
 
-def describe_raw_tables(test: Preparation | None, num_classes: int | None) -> Preparation | None:
+def build_raw_table_preprocessing(
+    test: Preparation | None, num_classes: int | None
+) -> Preparation | None:
     """Return the preprocessing to store for a run whose tables are read without a shared one.
 
     The result is `test`, the preprocessing of the server's test table, with unnamed classes named
@@ -136,12 +142,16 @@ def describe_raw_tables(test: Preparation | None, num_classes: int | None) -> Pr
     return replace(test, target=replace(test.target, classes=tuple(map(str, range(num_classes)))))
 
 
-def prepared(path: Path, shared: Preparation | Public) -> Dataset:
+def read_preprocessed_table(path: Path, shared: Preparation | PublicKnowledge) -> Dataset:
     """Read a table with the preprocessing that all machines share."""
-    preprocessing = shared.to_preparation() if isinstance(shared, Public) else shared
+    preprocessing = shared.to_preparation() if isinstance(shared, PublicKnowledge) else shared
     target = preprocessing.target.name
     group = preprocessing.group
-    keep = [target] if any(name in MISSING for name in preprocessing.target.classes or ()) else []
+    keep = (
+        [target]
+        if any(name in MISSING_WORDS for name in preprocessing.target.classes or ())
+        else []
+    )
     sheet = read_with_header_hint(
         path, [target.lower()], texts=preprocessing.text_columns, target=target, keep=keep
     )
@@ -149,13 +159,15 @@ def prepared(path: Path, shared: Preparation | Public) -> Dataset:
         sheet, [target, *filter(None, [group]), *(c.name for c in preprocessing.columns)]
     )
     check_columns([sheet], [target], "is the target")
-    if isinstance(shared, Public):
+    if isinstance(shared, PublicKnowledge):
         names = sheet.frame.columns.tolist()
         preprocessing = shared.build_preparation(
             path, names, [name for name in names if name not in (target, group)]
         )
         if preprocessing.left_out:
-            log.warning("%s: columns not used as inputs: %s", path, listed(preprocessing.left_out))
+            log.warning(
+                "%s: columns not used as inputs: %s", path, format_name_list(preprocessing.left_out)
+            )
     sheet = preprocessing.adapt_sheet(sheet, target)
     if not (has_target := sheet.frame[target].notna()).all():
         log.warning("%s: %d rows without %s are left out", path, (~has_target).sum(), target)
@@ -193,7 +205,7 @@ def prepared(path: Path, shared: Preparation | Public) -> Dataset:
 
 def _read_groups(column: Column) -> NamedTies:
     """Encode a group column, such as patient ids, as split constraints with the groups' names."""
-    names = [name.upper() if isinstance(name, str) else "" for name in texts_of(column)]
+    names = [name.upper() if isinstance(name, str) else "" for name in column_to_strings(column)]
     return NamedTies(encode_group_column(column), names=names)
 
 
@@ -203,14 +215,14 @@ def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
     Returns:
         The unscaled inputs, the raw targets, and a `Preparation` with the column names.
     """
-    sheet = read_with_header_hint(path, _TARGETS)
+    sheet = read_with_header_hint(path, _TARGET_COLUMN_NAMES)
     frame = sheet.frame
     warn_of_non_numeric(path, sheet.non_numeric)
     names = [str(name) for name in frame]
-    target = _target(path, names)
+    target = _choose_target_column(path, names)
     inputs = [name for name in names if name != target]
     for name in inputs:
-        _check_numbers(path, frame[name])
+        _check_numeric_column(path, frame[name])
     _check_identifiers(path, frame, inputs)
     y = frame[target]
     if y.isna().any():
@@ -227,17 +239,17 @@ def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
         x = torch.from_numpy(preprocessing.encode_rows(frame))
     for line in suggest_missing_codes(frame, names):
         log.warning("%s: %s", path, line)
-    raw_targets = y.to_numpy() if y.dtype.kind in "fi" else texts_of(y).to_numpy(object)
+    raw_targets = y.to_numpy() if y.dtype.kind in "fi" else column_to_strings(y).to_numpy(object)
     return x, raw_targets, preprocessing
 
 
-def _target(path: Path, names: list[str]) -> str:
+def _choose_target_column(path: Path, names: list[str]) -> str:
     """Choose the target column: the one named y or label, or else the last one."""
     if len(names) < 2:
         raise ValueError(
-            f"{path}: a target and an input are needed, but the columns are only: {listed(names)}"
+            f"{path}: a target and an input are needed, but the columns are only: {format_name_list(names)}"
         )
-    named = [name for name in names if name.lower() in _TARGETS]
+    named = [name for name in names if name.lower() in _TARGET_COLUMN_NAMES]
     if len(named) > 1:
         raise ValueError(
             f"{path}: has the columns {' and '.join(named)}; rename the one that is an input"
@@ -252,7 +264,7 @@ def _target(path: Path, names: list[str]) -> str:
     return target
 
 
-def _check_numbers(path: Path, column: Column) -> None:
+def _check_numeric_column(path: Path, column: Column) -> None:
     """Reject a column that needs preprocessing: categories, missing values or huge integers."""
     from pandas.api.types import is_integer_dtype, is_numeric_dtype
 
@@ -266,15 +278,17 @@ def _check_numbers(path: Path, column: Column) -> None:
         problem = f"has {column.abs().max()}, which float32 cannot represent"
     else:
         return
-    raise ValueError(f"{path}: the column {column.name} {problem}; {_DESCRIBE}")
+    raise ValueError(f"{path}: the column {column.name} {problem}; {_SHARED_PREPROCESSING_ADVICE}")
 
 
 def _check_identifiers(path: Path, frame: Frame, inputs: list[str]) -> None:
     """Reject row-index columns, and warn about columns that may be record identifiers."""
-    reason_by_column = record_names([frame], inputs)
+    reason_by_column = find_identifier_columns([frame], inputs)
     for name, reason in reason_by_column.items():
-        is_counter = name.lower() in _COUNTERS and bool((frame[name].diff()[1:] == 1).all())
-        if is_counter or reason == NAMELESS:
+        is_counter = name.lower() in _ROW_COUNTER_NAMES and bool(
+            (frame[name].diff()[1:] == 1).all()
+        )
+        if is_counter or reason == UNNAMED_COLUMN_REASON:
             raise ValueError(
                 f"{path}: the column {name} {reason}; delete it, or name it in the first line if it"
                 " is an input"
@@ -284,5 +298,5 @@ def _check_identifiers(path: Path, frame: Frame, inputs: list[str]) -> None:
             "%s: a model may memorize the examples from %s; `fedlocal-deploy describe` leaves such"
             " columns out",
             path,
-            listed([f"{name} ({reason})" for name, reason in reason_by_column.items()]),
+            format_name_list([f"{name} ({reason})" for name, reason in reason_by_column.items()]),
         )

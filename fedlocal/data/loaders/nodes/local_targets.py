@@ -19,8 +19,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Spellings of a missing value, in lower case.
-_MISSING = {"", "?", "n/a", "na", "nan", "none", "null"}
-_CLASSES = "classes.txt"
+_MISSING_SPELLINGS = {"", "?", "n/a", "na", "nan", "none", "null"}
+_CLASSES_FILE = "classes.txt"
 
 
 def read_class_names(path: Path, classes: str | Path | Sequence[str] | None) -> list[str] | None:
@@ -29,7 +29,7 @@ def read_class_names(path: Path, classes: str | Path | Sequence[str] | None) -> 
     The default is `classes.txt` in the folder of the data `path`; None if that file is missing.
     """
     if classes is None:
-        default_file = (path if path.is_dir() else path.parent) / _CLASSES
+        default_file = (path if path.is_dir() else path.parent) / _CLASSES_FILE
         if not default_file.is_file():
             return None
         classes = default_file
@@ -60,7 +60,7 @@ def encode_targets(
         two are None for regression.
     """
     if y.dtype.kind == "f":
-        return _encode_numbers(path, y, names), None, None
+        return _encode_regression_targets(path, y, names), None, None
     local_names = [normalize("NFC", str(name)) for name in np.unique(y)]
     # Reading 3 as an index or as a name must not depend on what else this machine holds.
     if y.dtype.kind in "iub" and not (names and all(name.isdigit() for name in names)):
@@ -88,7 +88,7 @@ def encode_targets(
     return indices, max(2, len(names)), tuple(names)
 
 
-def _encode_numbers(path: Path, y: NDArray[Any], names: list[str] | None) -> Tensor:
+def _encode_regression_targets(path: Path, y: NDArray[Any], names: list[str] | None) -> Tensor:
     """Return float targets as float32 [n, d]; raise ValueError if class names are given too."""
     if names is not None:
         raise ValueError(f"{path}: targets are fractions, but there are classes {names}")
@@ -106,7 +106,7 @@ def _check_class_names(
     path: Path, y: NDArray[Any], names: list[str], num_classes: int | None
 ) -> None:
     """Reject inferred class names that mean "missing", differ only in case, or are miscounted."""
-    missing = [name for name in names if name.strip().lower() in _MISSING]
+    missing = [name for name in names if name.strip().lower() in _MISSING_SPELLINGS]
     if missing:
         row = int((np.char.strip(y.astype(str)) == missing[0].strip()).argmax())
         detail = f", but {missing[0]!r}" if missing[0] else ""
@@ -115,7 +115,7 @@ def _check_class_names(
     if num_classes is not None and len(names) != num_classes:
         raise ValueError(
             f"{path}: has {len(names)} class names, but dataset.num_classes is {num_classes}; list"
-            f" all of them in {_CLASSES} next to the data, the same on every machine"
+            f" all of them in {_CLASSES_FILE} next to the data, the same on every machine"
         )
 
 
@@ -138,6 +138,6 @@ def encode_folder_labels(
             "%s: the classes are numbered in sorted order; for the order of %s, move that file"
             " into the folder on every machine",
             folder,
-            _CLASSES,
+            _CLASSES_FILE,
         )
     return encode_targets(folder, labels, sorted(names), num_classes)

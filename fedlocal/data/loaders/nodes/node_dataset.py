@@ -88,7 +88,7 @@ def get_schema(data: Dataset) -> Schema | None:
     return data.schema if isinstance(data, NodeDataset) else None
 
 
-def is_plain(data: Dataset) -> bool:
+def has_plain_examples(data: Dataset) -> bool:
     """Return whether each example is one float tensor with a scalar target."""
     x = data.x_train
     y = data.y_train
@@ -104,7 +104,7 @@ def create_placeholders(
     return x, target.expand(count, *target.shape[1:])
 
 
-def add_placeholders(local_data: Dataset, rows: IntArray, count: int) -> tuple[Tensor, Tensor]:
+def pad_with_placeholders(local_data: Dataset, rows: IntArray, count: int) -> tuple[Tensor, Tensor]:
     """Return `count` inputs and targets: local training examples at `rows`, else placeholders."""
     x = local_data.x_train
     y = local_data.y_train
@@ -116,7 +116,7 @@ def add_placeholders(local_data: Dataset, rows: IntArray, count: int) -> tuple[T
         nearest = (np.arange(count) - rows[0]).clip(0, len(rows) - 1)
         if isinstance(values, StreamedInputs):
             return values.select_rows(nearest)
-        if not is_plain(local_data):
+        if not has_plain_examples(local_data):
             # Zeros need not be valid examples.
             return values[torch.from_numpy(nearest)]
         zeros = values.new_zeros(count, *values.shape[1:])

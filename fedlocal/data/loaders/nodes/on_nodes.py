@@ -11,20 +11,20 @@ import numpy as np
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.custom import get_origin
-from fedlocal.data.loaders.nodes.local_files import read_local
-from fedlocal.data.loaders.nodes.local_schema import describe_schema
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
+from fedlocal.data.loaders.nodes.local_schema import infer_schema
 from fedlocal.data.loaders.nodes.local_tables import (
     apply_table_settings,
-    describe_raw_tables,
+    build_raw_table_preprocessing,
     read_shared_preprocessing,
 )
 from fedlocal.data.loaders.nodes.node_dataset import (
     NodeDataset,
-    add_placeholders,
     create_placeholders,
+    pad_with_placeholders,
 )
 from fedlocal.data.loaders.nodes.setup_checks import (
-    LOADING_NOTE,
+    LOADING_ERROR_NOTE,
     OwnTableError,
     SetupError,
     check_class_count,
@@ -35,14 +35,14 @@ from fedlocal.data.loaders.vision.scaling import get_image_scaling
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.preparation import COLUMNS
-from fedlocal.data.tables.public import Public
+from fedlocal.data.tables.preparation import COLUMNS_FILE
+from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.public_file import read_public_file
 from fedlocal.data.tables.sheets import SUFFIXES
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.spelling import accept_aliases
 
-_own_examples = ContextVar[list[Dataset]]("own_examples")
+_local_dataset_cache = ContextVar[list[Dataset]]("own_examples")
 
 
 @contextmanager
@@ -52,11 +52,11 @@ def cache_local_examples() -> Iterator[list[Dataset]]:
     Yields:
         The cache: a list that is empty at first, and then holds the dataset.
     """
-    token = _own_examples.set([])
+    token = _local_dataset_cache.set([])
     try:
-        yield _own_examples.get()
+        yield _local_dataset_cache.get()
     finally:
-        _own_examples.reset(token)
+        _local_dataset_cache.reset(token)
 
 
 @accept_aliases
@@ -96,13 +96,13 @@ def on_nodes(
         input_shape: Shape of one input, without the batch dimension; None if `columns` defines it.
         num_classes: Number of classes over all machines; None for regression, or if `columns`
             defines it.
-        test: On the server, a test set as `read_local` reads it; None for no test set.
+        test: On the server, a test set as `read_local_dataset` reads it; None for no test set.
         sizes: On the server, the number of examples of each machine, [K]; None before they are
             known.
         own: On a machine, the path of its local data, or its function as `FILE.py:NAME`.
         own_client: On a machine, its partition id.
-        own_classes: On a machine, a file with the names of all classes; see `read_local`.
-        columns: File with the preprocessing of the tables of all machines; see `read_local`.
+        own_classes: On a machine, a file with the names of all classes; see `read_local_dataset`.
+        columns: File with the preprocessing of the tables of all machines; see `read_local_dataset`.
         learnt: On the server, the statistics that the machines have computed from their examples;
             see `Dataset`.
         preparation: File with public knowledge about the tables of all machines, or its content; it
@@ -146,7 +146,9 @@ def on_nodes(
             indicators,
             reading,
         )
-    preprocessing = shared_spec.to_preparation() if isinstance(shared_spec, Public) else shared_spec
+    preprocessing = (
+        shared_spec.to_preparation() if isinstance(shared_spec, PublicKnowledge) else shared_spec
+    )
     if size is not None:
         check_integer("dataset.size", size, 1)
         input_shape = input_shape or (3, size, size)
@@ -165,7 +167,7 @@ def on_nodes(
                     " examples of another form, give dataset.structured=true"
                 )
             raise SetupError(
-                f"there is no {COLUMNS} next to {own}, and this run needs that file to"
+                f"there is no {COLUMNS_FILE} next to {own}, and this run needs that file to"
                 " preprocess tables; the coordinator of the run has a copy"
             )
         input_shape = [len(preprocessing.feature_names)]
@@ -174,7 +176,7 @@ def on_nodes(
         )
     shape = tuple(input_shape)
     is_regression = num_classes is None
-    cache = [] if own is None else _own_examples.get([])
+    cache = [] if own is None else _local_dataset_cache.get([])
     try:
         if cache:
             site_data = cache[0]
@@ -184,7 +186,7 @@ def on_nodes(
             )
             check_class_count(own, site_data, num_classes)
         elif own is not None:
-            site_data = read_local(
+            site_data = read_local_dataset(
                 own,
                 own_classes,
                 num_classes,
@@ -198,13 +200,13 @@ def on_nodes(
         else:
             site_data = None
     except Exception as error:
-        error.add_note(LOADING_NOTE)
+        error.add_note(LOADING_ERROR_NOTE)
         if isinstance(error, ValueError) and str(own).lower().endswith(SUFFIXES):
             raise OwnTableError(str(error)) from error
         raise
     server_test = None
     if test is not None:
-        server_test = read_local(
+        server_test = read_local_dataset(
             test, None, num_classes, shared_spec, is_regression, stream, workers, size
         )
     counts = list(sizes) if sizes is not None else [1] * num_clients
@@ -225,12 +227,12 @@ def on_nodes(
             x_test = site_data.x_test
             y_test = site_data.y_test
             test_client_ids = np.full(len(x_test), own_client)
-        x_train, y_train = add_placeholders(
+        x_train, y_train = pad_with_placeholders(
             site_data, np.flatnonzero(client_ids == own_client), len(client_ids)
         )
         preprocessing = site_data.preparation
     elif preprocessing is None and server_test is not None:
-        preprocessing = describe_raw_tables(server_test.preparation, num_classes)
+        preprocessing = build_raw_table_preprocessing(server_test.preparation, num_classes)
     elif (
         preprocessing is not None
         and server_test is not None
@@ -260,18 +262,18 @@ def on_nodes(
         else replace(preprocessing, learnt=fitted_statistics),
         learnt=fitted_statistics,
         set_aside=(),
-        ties=_build_ties(counts, own_client, site_data, tested),
+        ties=_build_split_constraints(counts, own_client, site_data, tested),
         overview=None if site_data is None else site_data.overview,
         scaling=IMAGENET
         if has_images and site_data is None
         else scaling_source and get_image_scaling(scaling_source),
         origin=replace(origin, lazy=lazy, is_structured=structured),
         stated_shape=shape if structured else None,
-        schema=None if local_data is None else describe_schema(local_data),
+        schema=None if local_data is None else infer_schema(local_data),
     )
 
 
-def _build_ties(
+def _build_split_constraints(
     counts: Sequence[int], client: int, site_data: Dataset | None, test_counts: Sequence[int] | None
 ) -> Ties | None:
     """Return the groups of rows that a train/test split must keep together; None if there are none.

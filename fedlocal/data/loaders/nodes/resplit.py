@@ -13,28 +13,28 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.examples import LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.own_generators import OwnGenerators
+from fedlocal.data.lazy.own_generators import DatasetGenerators
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.stream import Stream
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
-from fedlocal.data.loaders.nodes.row_keys import list_files
+from fedlocal.data.loaders.nodes.row_keys import list_example_files
 from fedlocal.data.loaders.nodes.row_sides import IMMOVABLE, TEST, TRAIN, UnknownSides
 from fedlocal.data.split_constraints import Ties
-from fedlocal.data.windows.lazy_windows import subset_of
+from fedlocal.data.windows.lazy_windows import select_subset
 from fedlocal.utils.arrays import IntArray
 
 
-def apply_sides(data: Dataset, assignment: IntArray) -> Dataset:
+def apply_split_assignment(data: Dataset, assignment: IntArray) -> Dataset:
     """Return the dataset with each row moved to its assigned training or test set.
 
     `assignment` holds `TRAIN`, `TEST` or `UNUSED` for each current training row, and then for each
-    current test row; see `assign_sides`.
+    current test row; see `assign_row_splits`.
 
     Raises:
         UnknownSides: A row would have to move between sets that are read in different ways.
     """
-    x_train, y_train = _select_side(data, assignment, TRAIN)
-    x_test, y_test = _select_side(data, assignment, TEST)
+    x_train, y_train = _select_split(data, assignment, TRAIN)
+    x_test, y_test = _select_split(data, assignment, TEST)
     return replace(
         data,
         x_train=x_train,
@@ -49,7 +49,7 @@ def apply_sides(data: Dataset, assignment: IntArray) -> Dataset:
     )
 
 
-def _select_side(data: Dataset, assignment: IntArray, split: int) -> tuple[Tensor, Tensor]:
+def _select_split(data: Dataset, assignment: IntArray, split: int) -> tuple[Tensor, Tensor]:
     """Return the inputs and targets of the rows whose entry in `assignment` equals `split`."""
     masks = np.split(assignment == split, [len(data.x_train)])
     sets = [(data.x_train, data.y_train)]
@@ -61,10 +61,10 @@ def _select_side(data: Dataset, assignment: IntArray, split: int) -> tuple[Tenso
     x, y = sets[0]
     if masks[1].any():
         _check_same_transforms(data)
-        x = _append_inputs(x, sets[1][0])
+        x = _concat_inputs(x, sets[1][0])
         y = torch.cat([y, sets[1][1]])
     rows = np.flatnonzero(np.concatenate(masks))
-    return subset_of(x, rows), subset_of(y, rows)
+    return select_subset(x, rows), select_subset(y, rows)
 
 
 def _check_same_transforms(data: Dataset) -> None:
@@ -72,7 +72,7 @@ def _check_same_transforms(data: Dataset) -> None:
 
     Rows without files need no check, since they are identified after their transforms.
     """
-    if isinstance(data, FunctionDataset) and list_files(data):
+    if isinstance(data, FunctionDataset) and list_example_files(data):
         if _unwrap_subsets(data.sets[0]) is not _unwrap_subsets(data.sets[1]):
             raise UnknownSides(IMMOVABLE)
 
@@ -82,17 +82,17 @@ def _unwrap_subsets(dataset: Any) -> Any:
     return _unwrap_subsets(dataset.dataset) if isinstance(dataset, Subset) else dataset
 
 
-def _append_inputs(x: Tensor, other: Tensor) -> Tensor:
+def _concat_inputs(x: Tensor, other: Tensor) -> Tensor:
     """Concatenate loaded or streamed inputs; raise `UnknownSides` if they are incompatible."""
     if type(x) is not type(other) or x.shape[1:] != other.shape[1:]:
         raise UnknownSides(IMMOVABLE)
     if not (isinstance(x, StreamedInputs) and isinstance(other, StreamedInputs)):
         return torch.cat([x, other])
     rows = np.concatenate([x.rows, len(x.stream.targets) + other.rows])
-    return x.create(_append_stream(x.stream, other.stream), rows, x)
+    return x.create(_concat_streams(x.stream, other.stream), rows, x)
 
 
-def _append_stream(stream: Stream, other: Stream) -> Stream:
+def _concat_streams(stream: Stream, other: Stream) -> Stream:
     """Concatenate two example streams, keeping the first one's collation and loader settings."""
     sets = [*stream.examples.sets, *other.examples.sets]
     has_weights = sets[0].options is not None and sets[0].options.weights is not None
@@ -100,7 +100,7 @@ def _append_stream(stream: Stream, other: Stream) -> Stream:
         raise UnknownSides(IMMOVABLE)
     generators = {id(each): each for one in sets for each in one.generators.generators}
     items = ConcatDataset[Any]([one.items for one in sets])
-    source = replace(sets[0], items=items, generators=OwnGenerators([*generators.values()]))
+    source = replace(sets[0], items=items, generators=DatasetGenerators([*generators.values()]))
     joined = copy(stream)
     Stream.__init__(joined, Prefetcher(LazyExamples([source]), stream.prefetcher.workers))
     joined.targets = torch.cat([stream.targets, other.targets])

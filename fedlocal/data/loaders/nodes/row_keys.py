@@ -11,53 +11,63 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.examples import LazyExamples, Request, open_set
+from fedlocal.data.lazy.examples import BatchRequest, LazyExamples, open_lazy_dataset
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.listings import find_file
-from fedlocal.data.lazy.stream import Pairs
+from fedlocal.data.lazy.listings import find_example_file
+from fedlocal.data.lazy.stream import PairBatch
 from fedlocal.data.lazy.structures import digest_values, is_plain_pair
 from fedlocal.data.loaders.nodes.node_dataset import FolderDataset, FunctionDataset, NamedTies
-from fedlocal.data.loaders.nodes.site_function import read_single_example, split_into_requests
+from fedlocal.data.loaders.nodes.site_function import read_single_example, split_into_blocks
 
 # Digests of a row's inputs, its target, its group's name and its file's path, or 0 for none; and
 # whether the row is in the site's own test set.
-KEYS = [("inputs", "<i8"), ("target", "<i8"), ("group", "<i8"), ("file", "<i8"), ("in_test", "?")]
+ROW_KEY_FIELDS = [
+    ("inputs", "<i8"),
+    ("target", "<i8"),
+    ("group", "<i8"),
+    ("file", "<i8"),
+    ("in_test", "?"),
+]
 
 
-def identify_rows(data: Dataset) -> NDArray[Any]:
+def compute_row_keys(data: Dataset) -> NDArray[Any]:
     """Return the digests that identify each of a site's training rows, and then each test row.
 
-    The result is a structured array with the fields `KEYS`.
+    The result is a structured array with the fields `ROW_KEY_FIELDS`.
     """
     sets = [(data.x_train, data.y_train)]
     if data.x_test is not None and data.y_test is not None:
         sets.append((data.x_test, data.y_test))
-    keys = np.zeros(sum(len(x) for x, _ in sets), KEYS)
+    keys = np.zeros(sum(len(x) for x, _ in sets), ROW_KEY_FIELDS)
     count = len(data.x_train)
     keys["in_test"][count:] = True
     keys["target"] = [key for _, y in sets for key in _digest_rows(y)]
-    if files := list_files(data):
-        keys["file"] = [_digest(ascii(file)) for file in files]
+    if files := list_example_files(data):
+        keys["file"] = [_hash_to_int(ascii(file)) for file in files]
         keys["inputs"] = [*map(_digest_file, files)]
     else:
-        parts = (_digest_inputs(x, _find_random_set(data, at)) for at, (x, _) in enumerate(sets))
+        parts = (
+            _digest_inputs(x, _find_randomized_dataset(data, at)) for at, (x, _) in enumerate(sets)
+        )
         keys["inputs"] = [key for part in parts for key in part]
     if isinstance(data.ties, NamedTies):
-        keys["group"][:count] = [_digest(ascii(name)) if name else 0 for name in data.ties.names]
+        keys["group"][:count] = [
+            _hash_to_int(ascii(name)) if name else 0 for name in data.ties.names
+        ]
     return keys
 
 
-def list_files(data: Dataset) -> Sequence[str]:
+def list_example_files(data: Dataset) -> Sequence[str]:
     """Return the file of each example; () unless every example has a distinct file."""
     if isinstance(data, FolderDataset):
         return data.files
     if not isinstance(data, FunctionDataset):
         return ()
-    files = [find_file(one, row) or "" for one in data.sets for row in range(len(one))]
+    files = [find_example_file(one, row) or "" for one in data.sets for row in range(len(one))]
     return files if len({*files}) == len(files) and all(map(isfile, files)) else ()
 
 
-def _find_random_set(data: Dataset, index: int) -> Any:
+def _find_randomized_dataset(data: Dataset, index: int) -> Any:
     """Return the user's training (`index` 0) or test (1) dataset if loading it is random.
 
     The loaded examples then depend on the order of reading. Otherwise the result is None.
@@ -74,17 +84,17 @@ def _digest_inputs(x: Tensor, random_set: Any) -> Iterable[int]:
     `random_set` is the dataset with random transforms that `x` was loaded from, or None.
     """
     if isinstance(x, StreamedInputs):
-        requests = [*map(_InputDigests, split_into_requests(x.rows))]
+        requests = [*map(_InputDigestRequest, split_into_blocks(x.rows))]
         return np.concatenate([*x.stream.prefetcher.iterate(requests)])
     if random_set is None:
         return _digest_rows(x)
     rows = np.arange(len(x))
-    examples = LazyExamples([open_set(random_set, "the site's data")])
-    with examples.locate_examples(Request(rows, np.zeros_like(rows))) as places:
+    examples = LazyExamples([open_lazy_dataset(random_set, "the site's data")])
+    with examples.locate_examples(BatchRequest(rows, np.zeros_like(rows))) as places:
         return [_digest_example(source.read_item(row, seed)) for source, row, seed in places]
 
 
-class _InputDigests(Request):
+class _InputDigestRequest(BatchRequest):
     """A data-loading request that returns a digest of each row's inputs instead of a batch."""
 
     def read_from(self, examples: LazyExamples) -> list[int]:
@@ -93,26 +103,28 @@ class _InputDigests(Request):
 
 def _digest_example(example: Any) -> int:
     """Hash the input of an (x, y) pair, or the whole example if it has another structure."""
-    return _digest(example[0] if isinstance(example, Pairs) or is_plain_pair(example) else example)
+    return _hash_to_int(
+        example[0] if isinstance(example, PairBatch) or is_plain_pair(example) else example
+    )
 
 
 def _digest_rows(values: Tensor) -> Iterator[int]:
     """Yield a digest of the raw bytes of each row of a tensor."""
-    for rows in split_into_requests(np.arange(len(values))):
+    for rows in split_into_blocks(np.arange(len(values))):
         raw = values[rows].detach().cpu().reshape(-1).view(torch.uint8).numpy()
-        yield from map(_digest, raw.reshape(len(rows), -1))
+        yield from map(_hash_to_int, raw.reshape(len(rows), -1))
 
 
 def _digest_file(path: str) -> int:
     """Hash a file's content, or its path if the file cannot be read."""
     try:
         with open(path, "rb") as file:
-            return _digest(file_digest(file, "sha256").digest())
+            return _hash_to_int(file_digest(file, "sha256").digest())
     except OSError:
         # The run reports a streamed file when a batch needs it.
-        return _digest(ascii(path))
+        return _hash_to_int(ascii(path))
 
 
-def _digest(value: Any) -> int:
+def _hash_to_int(value: Any) -> int:
     """Hash a value to a 60-bit integer."""
     return int(digest_values(value)[:15], 16)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.loaders.nodes.row_keys import KEYS
+from fedlocal.data.loaders.nodes.row_keys import ROW_KEY_FIELDS
 from fedlocal.data.split_constraints import Ties
 from fedlocal.utils.arrays import IntArray
 
@@ -19,13 +19,13 @@ from fedlocal.utils.arrays import IntArray
 TRAIN = 0
 TEST = 1
 UNUSED = 2
-ENTRY = np.dtype([*KEYS, ("side", "i1"), ("is_present", "?")])
+RECORD_DTYPE = np.dtype([*ROW_KEY_FIELDS, ("side", "i1"), ("is_present", "?")])
 # Causes of `UnknownSides`.
 UNRECOGNIZED = "unrecognized"
 MIXED_GROUP = "mixed group"
 IMMOVABLE = "immovable"
 # The keys in which a row may equal its entry, from the strongest evidence to the weakest.
-_MATCHES = (
+_MATCH_FIELDS = (
     ["inputs", "target", "group", "file", "in_test"],
     ["group", "inputs"],
     ["inputs", "target"],
@@ -41,23 +41,23 @@ class UnknownSides(Exception):
     """
 
 
-def create_record(keys: NDArray[Any], sides: IntArray) -> NDArray[Any]:
+def create_split_record(keys: NDArray[Any], sides: IntArray) -> NDArray[Any]:
     """Build a structured array with each row's digests (`keys`) and train/test assignment."""
-    record = np.ones(len(keys), ENTRY)
-    for name, _ in KEYS:
+    record = np.ones(len(keys), RECORD_DTYPE)
+    for name, _ in ROW_KEY_FIELDS:
         record[name] = keys[name]
     record["side"] = sides
     return record
 
 
-def assign_sides(
+def assign_row_splits(
     record: NDArray[Any], keys: NDArray[Any], ties: Ties | None, is_function: bool
 ) -> tuple[IntArray, NDArray[Any]]:
     """Assign each row to `TRAIN`, `TEST` or `UNUSED`, consistently with the run's earlier split.
 
     Args:
         record: The digests and assignments of all rows that the run has seen.
-        keys: The digests of the present rows; see `identify_rows`.
+        keys: The digests of the present rows; see `compute_row_keys`.
         ties: The groups of the rows outside the site's explicit test set, if they have any.
         is_function: Whether a site's data function has preprocessed the rows, and drawn any split.
 
@@ -78,7 +78,7 @@ def assign_sides(
     untrained = np.setdiff1d(record["inputs"][~was_trained], record["inputs"][was_trained])
     sides[is_new & np.isin(keys["inputs"], untrained)] = UNUSED
     if ties is not None:
-        rows = _find_held_out_groups(record, keys, ties, entries)
+        rows = _find_held_out_group_rows(record, keys, ties, entries)
         sides[rows[is_new[rows]]] = TEST
     # The earlier content of a replaced file keeps an entry, since it may return under any name.
     removed = np.delete(record, entries[~is_new & (record["inputs"][entries] == keys["inputs"])])
@@ -92,7 +92,7 @@ def assign_sides(
     if TRAIN not in sides or (TEST not in sides and TEST in record["side"]):
         raise UnknownSides(UNRECOGNIZED)
     removed["is_present"] = False
-    present = create_record(keys, sides)[~is_new | (sides != UNUSED)]
+    present = create_split_record(keys, sides)[~is_new | (sides != UNUSED)]
     return sides, np.concatenate([present, removed])
 
 
@@ -102,7 +102,7 @@ def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
     Duplicate rows are matched one to one, in order.
     """
     entries = np.full(len(keys), -1)
-    for names in _MATCHES:
+    for names in _MATCH_FIELDS:
         unmatched = np.setdiff1d(np.flatnonzero(record[names[0]]), entries)[::-1]
         queues = defaultdict[Any, list[int]](list)
         for entry, key in zip(unmatched.tolist(), record[names][unmatched].tolist(), strict=True):
@@ -116,7 +116,7 @@ def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
     return entries
 
 
-def _find_held_out_groups(
+def _find_held_out_group_rows(
     record: NDArray[Any], keys: NDArray[Any], ties: Ties, entries: IntArray
 ) -> IntArray:
     """Return the indices of the rows whose group was held out according to the split record.

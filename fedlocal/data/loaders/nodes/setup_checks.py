@@ -4,11 +4,11 @@ import re
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.loaders.nodes.node_dataset import is_plain
+from fedlocal.data.loaders.nodes.node_dataset import has_plain_examples
 from fedlocal.data.tables.columns import BadCell
 
 # Note on every error in loading a machine's local data.
-LOADING_NOTE = "while loading this site's data"
+LOADING_ERROR_NOTE = "while loading this site's data"
 
 
 class SetupError(ValueError):
@@ -50,7 +50,7 @@ def check_examples(
     """
     x = data.x_train
     y = data.y_train
-    if shape is not None and not is_plain(data):
+    if shape is not None and not has_plain_examples(data):
         raise SetupError(
             f"{path}: the examples are not read as one tensor of floats with one class or number;"
             " give dataset.structured=true"

@@ -14,29 +14,31 @@ import numpy as np
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.datasets import can_stream
-from fedlocal.data.lazy.examples import LazyExamples, Request
+from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs, load_inputs
-from fedlocal.data.lazy.stream import Pairs, Stream, stack_pairs
+from fedlocal.data.lazy.stream import PairBatch, Stream, stack_pairs
 from fedlocal.data.lazy.structures import digest_values
 from fedlocal.data.loaders.custom import as_dataset, get_origin
 from fedlocal.data.loaders.nodes.local_schema import (
-    describe_function,
-    find_columns,
-    find_numberings,
+    build_function_schema,
+    find_class_numberings,
+    find_column_names,
 )
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
 from fedlocal.data.loaders.vision.scaling import get_image_scaling
 from fedlocal.data.pixels import standardize_bytes
-from fedlocal.data.tables.machines.class_numbering import Numbering
+from fedlocal.data.tables.machines.class_numbering import ClassNumbering
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import require_regular_file
 from fedlocal.vectors.global_rng import seed_globals
 
-NO_FUNCTION = "a budget and allow.preparation need a table, but this site's data are a function"
+TABLE_REQUIRED_MESSAGE = (
+    "a budget and allow.preparation need a table, but this site's data are a function"
+)
 # Examples in one request for digests.
-_BLOCK = 32
+_ROWS_PER_REQUEST = 32
 
 
 def parse_function_path(data: str) -> tuple[Path, str]:
@@ -64,8 +66,8 @@ def load_from_function(
         except SystemExit as error:
             raise ValueError(f"{data} has called sys.exit({error.code!r})") from error
         dataset = as_dataset(result, name, least_classes=2, **options)
-    numberings = find_numberings(result, dataset, num_classes)
-    columns = find_columns(result, dataset)
+    numberings = find_class_numberings(result, dataset, num_classes)
+    columns = find_column_names(result, dataset)
     field_values = {one.name: getattr(dataset, one.name) for one in fields(Dataset)}
     for key in ("x_train", "x_test"):
         if (x := field_values[key]) is not None and (pixels := dataset.pixels) is not None:
@@ -73,20 +75,20 @@ def load_from_function(
         elif isinstance(x, StreamedInputs):
             _digest_all_examples(x.stream)
     # Keep only the classes of a table's preprocessing: the handshake would send its statistics.
-    target = Target("class", _list_classes(numberings, dataset))
+    target = Target("class", _list_class_names(numberings, dataset))
     field_values |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
     return FunctionDataset(
         **field_values,
         scaling=get_image_scaling(dataset),
         origin=get_origin(dataset),
         stated_shape=dataset.input_shape,
-        schema=describe_function(dataset, numberings, columns, num_classes),
+        schema=build_function_schema(dataset, numberings, columns, num_classes),
         columns=columns,
-        sets=_list_sets(result, dataset),
+        sets=_list_source_datasets(result, dataset),
     )
 
 
-def _list_sets(result: Any, dataset: Dataset) -> list[Any]:
+def _list_source_datasets(result: Any, dataset: Dataset) -> list[Any]:
     """Return the indexable datasets in a data function's result; [] if it has other parts.
 
     A `DataLoader` is represented by the examples that it selects.
@@ -116,7 +118,7 @@ def _import_function(file: Path, name: str) -> Callable[[], Any]:
     return function
 
 
-def _list_classes(numberings: list[Numbering], dataset: Dataset) -> tuple[str, ...] | None:
+def _list_class_names(numberings: list[ClassNumbering], dataset: Dataset) -> tuple[str, ...] | None:
     """Return the class names of the longest numbering that has `is_strict` set.
 
     Without such a numbering the result is () for classification, and None for regression.
@@ -127,22 +129,24 @@ def _list_classes(numberings: list[Numbering], dataset: Dataset) -> tuple[str, .
 
 def _digest_all_examples(stream: Stream) -> None:
     """Extend the digest of a stream, which covers only a sample, to every example."""
-    blocks = split_into_requests(np.arange(len(stream.targets)))
-    stream.row_digests = np.concatenate([*stream.prefetcher.iterate([*map(_Digests, blocks)])])
+    blocks = split_into_blocks(np.arange(len(stream.targets)))
+    stream.row_digests = np.concatenate(
+        [*stream.prefetcher.iterate([*map(_RowDigestRequest, blocks)])]
+    )
     stream.digest = digest_values((stream.digest, stream.row_digests))
 
 
-def split_into_requests(rows: IntArray) -> list[IntArray]:
+def split_into_blocks(rows: IntArray) -> list[IntArray]:
     """Split row indices into small blocks, so that the rows can be hashed a block at a time."""
-    return np.split(rows, range(_BLOCK, len(rows), _BLOCK))
+    return np.split(rows, range(_ROWS_PER_REQUEST, len(rows), _ROWS_PER_REQUEST))
 
 
-class _Digests(Request):
+class _RowDigestRequest(BatchRequest):
     """A data-loading request that returns a digest of each collated row instead of a batch."""
 
     def read_from(self, examples: LazyExamples) -> list[int]:
         batches = [read_single_example(examples, row) for row in self.rows]
-        if isinstance(batches[0], Pairs):
+        if isinstance(batches[0], PairBatch):
             # This refuses an example of another shape.
             stack_pairs([read_single_example(examples, 0), *batches])
         return [int(digest_values(batch)[:15], 16) for batch in batches]
@@ -156,7 +160,7 @@ def read_single_example(examples: LazyExamples, row: int, seed: int | None = Non
 
     def read_copies(copies: int) -> Any:
         seeds = None if seed is None else np.full(copies, seed)
-        return Request(np.full(copies, row), seeds).read_from(examples)
+        return BatchRequest(np.full(copies, row), seeds).read_from(examples)
 
     try:
         return read_copies(1)

@@ -10,21 +10,21 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate
 from os.path import commonprefix
 
-from fedlocal.data.loaders.text.chat_forms import REASONING
+from fedlocal.data.loaders.text.chat_forms import REASONING_KEYS
 
 Messages = list[dict[str, str]]
 # The start and the exclusive end of an answer, as character offsets.
 Span = tuple[int, int]
 
 # Around the number of a placeholder; Unicode keeps these characters out of texts.
-_OPEN = "\ufdd0"
-_CLOSE = "\ufdd1"
-_PLACEHOLDER = re.compile(rf"{_OPEN}(\d+){_CLOSE}")
-_THINK = "<think>"
-_END_THINK = "</think>"
+_PLACEHOLDER_START = "\ufdd0"
+_PLACEHOLDER_END = "\ufdd1"
+_PLACEHOLDER_PATTERN = re.compile(rf"{_PLACEHOLDER_START}(\d+){_PLACEHOLDER_END}")
+_THINK_START_TAG = "<think>"
+_THINK_END_TAG = "</think>"
 
 
-def answer_spans(
+def find_answer_spans(
     render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
 ) -> list[Span] | None:
     """Return the (start, end) character offsets of each answer, with its reasoning, in `text`.
@@ -37,26 +37,30 @@ def answer_spans(
         answers: Indices of the messages to find.
         text: The result of `render(messages)`.
     """
-    spans = None if _OPEN in text else _find_all_spans(render, messages, answers, text)
+    spans = None if _PLACEHOLDER_START in text else _find_all_spans(render, messages, answers, text)
     if spans is not None:
         return spans
     # The template rewrites the text of an answer, so only its surroundings can be recognized.
-    single_spans = [_alone(render, messages, index, text) for index in answers]
+    single_spans = [_find_single_span(render, messages, index, text) for index in answers]
     return None if None in single_spans else [span for span in single_spans if span]
 
 
 def extract_reasoning(message: dict[str, str]) -> str:
     """Return the reasoning of a message, under its own key or in a <think> block; "" for none."""
-    return (message.get(REASONING[0]) or _parts(message["content"])[1]).strip()
+    return (message.get(REASONING_KEYS[0]) or _split_think_block(message["content"])[1]).strip()
 
 
-def _parts(content: str) -> tuple[str, str, str, str]:
+def _split_think_block(content: str) -> tuple[str, str, str, str]:
     """Split a text into the opening tag, the reasoning, the closing tag and the final answer."""
-    first = content.find(_END_THINK)
-    last = content.rfind(_END_THINK) + len(_END_THINK)
+    first = content.find(_THINK_END_TAG)
+    last = content.rfind(_THINK_END_TAG) + len(_THINK_END_TAG)
     if first < 0:
         return "", "", "", content
-    start = content.index(_THINK) + len(_THINK) if content.lstrip().startswith(_THINK) else 0
+    start = (
+        content.index(_THINK_START_TAG) + len(_THINK_START_TAG)
+        if content.lstrip().startswith(_THINK_START_TAG)
+        else 0
+    )
     return content[:start], content[start:first], content[first:last], content[last:]
 
 
@@ -66,7 +70,7 @@ def _find_all_spans(
     """Return the character spans of all answers, by replacing them with placeholders at once.
 
     The result is None unless the template copies the answers verbatim, apart from trimming. The
-    arguments are those of `answer_spans`.
+    arguments are those of `find_answer_spans`.
     """
     replaced_texts = list[str]()
     message_indices = list[int]()
@@ -76,22 +80,25 @@ def _find_all_spans(
         end = len(part.rstrip())
         replaced_texts.append(part.strip())
         message_indices.append(index)
-        return f"{part[:start]}{_OPEN}{len(replaced_texts) - 1}{_CLOSE}{part[max(start, end) :]}"
+        return f"{part[:start]}{_PLACEHOLDER_START}{len(replaced_texts) - 1}{_PLACEHOLDER_END}{part[max(start, end) :]}"
 
     # `shaped` keeps the spaces and the reasoning of each answer, and `bare` has neither.
     shaped = [*messages]
     bare = [*messages]
     for index in answers:
-        opening, thought, closing, final = _parts(messages[index]["content"])
+        opening, thought, closing, final = _split_think_block(messages[index]["content"])
         content = (
             opening + (to_placeholder(thought, index) if thought.strip() else thought) + closing
         )
         shaped[index] = {"role": "assistant", "content": content + to_placeholder(final, index)}
-        bare[index] = {"role": "assistant", "content": f"{_OPEN}{len(replaced_texts) - 1}{_CLOSE}"}
-        if reasoning := messages[index].get(REASONING[0]):
-            shaped[index] |= dict.fromkeys(REASONING, to_placeholder(reasoning, index))
-    pieces = _PLACEHOLDER.split(render(shaped))
-    bare_pieces = pieces if shaped == bare else _PLACEHOLDER.split(render(bare))
+        bare[index] = {
+            "role": "assistant",
+            "content": f"{_PLACEHOLDER_START}{len(replaced_texts) - 1}{_PLACEHOLDER_END}",
+        }
+        if reasoning := messages[index].get(REASONING_KEYS[0]):
+            shaped[index] |= dict.fromkeys(REASONING_KEYS, to_placeholder(reasoning, index))
+    pieces = _PLACEHOLDER_PATTERN.split(render(shaped))
+    bare_pieces = pieces if shaped == bare else _PLACEHOLDER_PATTERN.split(render(bare))
     numbers = [*map(int, pieces[1::2])]
     filled = [
         replaced_texts[int(piece)] if position % 2 else piece
@@ -128,18 +135,18 @@ def _measure_answer_prefix(before: str, before_bare: str) -> int:
     before = before.lstrip()
     shared = commonprefix([before, before_bare.lstrip()])  # noqa: RUF071 (texts, not paths)
     # A template that gives a bare answer an empty block has the opening tag in both texts.
-    if shared.rstrip().endswith(_THINK) and shared != before_bare.lstrip():
-        shared = shared.rstrip().removesuffix(_THINK)
+    if shared.rstrip().endswith(_THINK_START_TAG) and shared != before_bare.lstrip():
+        shared = shared.rstrip().removesuffix(_THINK_START_TAG)
     return len(before) - len(shared)
 
 
-def _alone(
+def _find_single_span(
     render: Callable[[Messages], str], messages: Messages, answer_index: int, text: str
 ) -> Span | None:
     """Locate one answer by rendering the conversation with a placeholder in its place."""
     marked = [*messages]
-    marked[answer_index] = {"role": "assistant", "content": _OPEN + _CLOSE}
-    before, *after = render(marked).split(_OPEN + _CLOSE)
+    marked[answer_index] = {"role": "assistant", "content": _PLACEHOLDER_START + _PLACEHOLDER_END}
+    before, *after = render(marked).split(_PLACEHOLDER_START + _PLACEHOLDER_END)
     if len(after) != 1 or not (text.startswith(before) and text.endswith(after[0])):
         return None
     return len(before), len(text) - len(after[0])

@@ -9,24 +9,27 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.windows.token_stream import TokenStream, open_mapped_stream
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, require_regular_file
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-NUMBERS = (".bin", ".npy")
+TOKEN_FILE_SUFFIXES = (".bin", ".npy")
 _DTYPES = ("uint8", "uint16", "uint32", "uint64", "int8", "int16", "int32", "int64")
 # First four bytes of the files of llm.c, and the dtype of their tokens.
-_LLMC = {(20240520).to_bytes(4, "little"): "uint16", (20240801).to_bytes(4, "little"): "uint32"}
+_LLMC_DTYPE_BY_MAGIC = {
+    (20240520).to_bytes(4, "little"): "uint16",
+    (20240801).to_bytes(4, "little"): "uint32",
+}
 _LLMC_HEADER_BYTES = 1024
-_NPY = b"\x93NUMPY"
+_NPY_MAGIC = b"\x93NUMPY"
 # Bytes at the start of a file against which an assumed dtype is checked.
 _SAMPLE_BYTES = 1 << 16
 # Low and high bytes whose histograms have a smaller total variation distance look like one stream
 # of bytes. Uniformly random tokens of GPT-2's vocabulary have 0.23, and real texts have more.
-_SAME_DISTRIBUTION = 0.2
+_SAME_DISTRIBUTION_THRESHOLD = 0.2
 
 
 class BinaryFormat(NamedTuple):
@@ -49,7 +52,7 @@ def check_token_dtype(token_dtype: str | None) -> None:
         )
 
 
-def map_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat) -> TokenStream:
+def memmap_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat) -> TokenStream:
     """Memory-map the first `max_tokens` tokens of a .bin or .npy file; None maps all tokens.
 
     A file header takes precedence over the dtype in `file_format`.
@@ -57,9 +60,9 @@ def map_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat) ->
     Raises:
         ValueError: The file does not hold tokens of its dtype.
     """
-    first_bytes = _read_start(path)
+    first_bytes = _read_first_bytes(path)
     if _is_npy(path, first_bytes, file_format):
-        return open_mapped_stream(path, max_tokens, "npy", partial(_map_npy, path))
+        return open_mapped_stream(path, max_tokens, "npy", partial(_memmap_npy, path))
     header_dtype = _detect_llmc_dtype(first_bytes)
     dtype_name = header_dtype or file_format.token_dtype or "uint16"
     offset = _LLMC_HEADER_BYTES if header_dtype else 0
@@ -69,22 +72,24 @@ def map_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat) ->
         path, f"tokens of {dtype_name}", "download it again" if header_dtype else advice
     ):
         if header_dtype:
-            _check_length(path, dtype, announced=int.from_bytes(first_bytes[8:12], "little"))
-        map_file = partial(_map_raw, path, dtype, offset, max_tokens)
+            _warn_of_length_mismatch(
+                path, dtype, announced=int.from_bytes(first_bytes[8:12], "little")
+            )
+        map_file = partial(_memmap_raw_tokens, path, dtype, offset, max_tokens)
         stream = open_mapped_stream(path, max_tokens, f"{dtype_name} from byte {offset}", map_file)
     if not (header_dtype or file_format.token_dtype):
         _refuse_wide_tokens(path, first_bytes)
     return stream
 
 
-def report_dtypes(paths: Sequence[Path], file_format: BinaryFormat) -> None:
+def warn_of_assumed_dtype(paths: Sequence[Path], file_format: BinaryFormat) -> None:
     """Log that headerless .bin files are read as uint16, and warn if their content disagrees."""
     headerless = list[str]()
     files_by_reason = defaultdict[str, list[str]](list)
     for path in paths:
         if path.suffix != ".bin":
             continue
-        first_bytes = _read_start(path)
+        first_bytes = _read_first_bytes(path)
         if not (_is_npy(path, first_bytes, file_format) or _detect_llmc_dtype(first_bytes)):
             headerless.append(path.name)
             files_by_reason[_explain_not_uint16(first_bytes)].append(str(path))
@@ -94,25 +99,29 @@ def report_dtypes(paths: Sequence[Path], file_format: BinaryFormat) -> None:
     elif headerless:
         log.warning(
             "%s: assuming uint16 tokens, of 2 bytes each; dataset.token_dtype states the dtype",
-            listed(headerless),
+            format_name_list(headerless),
         )
         for reason, files in files_by_reason.items():
             if reason:
-                log.warning("%s: probably not uint16 tokens: %s", listed(files), reason)
+                log.warning("%s: probably not uint16 tokens: %s", format_name_list(files), reason)
 
 
-def _read_start(path: Path) -> bytes:
+def _read_first_bytes(path: Path) -> bytes:
     with require_regular_file(path).open("rb") as file:
         return file.read(_SAMPLE_BYTES)
 
 
 def _is_npy(path: Path, first_bytes: bytes, file_format: BinaryFormat) -> bool:
-    return path.suffix == ".npy" or (file_format.detects_npy and first_bytes.startswith(_NPY))
+    return path.suffix == ".npy" or (file_format.detects_npy and first_bytes.startswith(_NPY_MAGIC))
 
 
 def _detect_llmc_dtype(first_bytes: bytes) -> str | None:
     """Return the token dtype that an llm.c file header declares; None without such a header."""
-    return _LLMC.get(first_bytes[:4]) if len(first_bytes) >= _LLMC_HEADER_BYTES else None
+    return (
+        _LLMC_DTYPE_BY_MAGIC.get(first_bytes[:4])
+        if len(first_bytes) >= _LLMC_HEADER_BYTES
+        else None
+    )
 
 
 def _refuse_wide_tokens(path: Path, first_bytes: bytes) -> None:
@@ -128,7 +137,7 @@ def _refuse_wide_tokens(path: Path, first_bytes: bytes) -> None:
 
 def _explain_not_uint16(first_bytes: bytes) -> str:
     """Return why the start of a file does not look like uint16 tokens; "" if it does."""
-    if first_bytes.startswith(_NPY):
+    if first_bytes.startswith(_NPY_MAGIC):
         return "numpy.save has written a header; rename the file to .npy"
     if first_bytes.startswith((b"PK\3\4", b"\x1f\x8b\x08")):
         return "this is an archive, as from torch.save or gzip; write the tokens with numpy.save"
@@ -142,7 +151,7 @@ def _explain_not_uint16(first_bytes: bytes) -> str:
     low, high = (np.bincount(part, minlength=256) for part in (values & 255, values >> 8))
     if low[0] == len(values):
         return "all are multiples of 256, as in a big-endian file; write them with numpy.save"
-    if np.abs(low - high).sum() / (2 * len(values)) < _SAME_DISTRIBUTION:
+    if np.abs(low - high).sum() / (2 * len(values)) < _SAME_DISTRIBUTION_THRESHOLD:
         return (
             "the low and the high bytes have the same distribution; if each byte is a token, set"
             " dataset.token_dtype=uint8"
@@ -150,7 +159,7 @@ def _explain_not_uint16(first_bytes: bytes) -> str:
     return ""
 
 
-def _map_npy(path: Path) -> np.memmap[Any, Any]:
+def _memmap_npy(path: Path) -> np.memmap[Any, Any]:
     with explain_parse_errors(path, "a .npy of tokens", "write it with numpy.save"):
         stream = np.lib.format.open_memmap(path, mode="r")
     if stream.ndim != 1 or stream.dtype.kind not in "iu":
@@ -160,7 +169,7 @@ def _map_npy(path: Path) -> np.memmap[Any, Any]:
     return stream
 
 
-def _check_length(path: Path, dtype: np.dtype[Any], announced: int) -> None:
+def _warn_of_length_mismatch(path: Path, dtype: np.dtype[Any], announced: int) -> None:
     """Warn if an llm.c file's token count differs from the count in its header."""
     count = (path.stat().st_size - _LLMC_HEADER_BYTES) // dtype.itemsize
     if announced and count != announced:
@@ -173,7 +182,7 @@ def _check_length(path: Path, dtype: np.dtype[Any], announced: int) -> None:
         )
 
 
-def _map_raw(
+def _memmap_raw_tokens(
     path: Path, dtype: np.dtype[Any], offset: int, max_tokens: int | None
 ) -> np.memmap[Any, Any]:
     """Memory-map only the first `max_tokens` tokens, since `ulimit -v` counts all mapped bytes."""

@@ -27,7 +27,7 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.names import unify_names
-from fedlocal.data.loaders.text.corpus import warn_of_markup
+from fedlocal.data.loaders.text.corpus import warn_if_not_plain_text
 from fedlocal.data.loaders.text.public_vocabulary import read_public_characters
 from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
@@ -39,9 +39,9 @@ from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
 from fedlocal.data.stratified_split import check_test_fraction
 from fedlocal.utils.reading import explain_memory_errors, read_text
 
-_BLOCK = 1 << 20
-_LEARNT = ("the characters of the texts",)
-TINY_SHAKESPEARE = "\n !$&',-.3:;?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
+_CHARACTERS_PER_BLOCK = 1 << 20
+_FITTED_STATISTICS = ("the characters of the texts",)
+TINY_SHAKESPEARE_ALPHABET = "\n !$&',-.3:;?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
 
 def text(
@@ -91,11 +91,11 @@ def text(
             if uses_stored_vocabulary
             else read_public_characters(preparation, "text")
         )
-    data = _load(
+    data = _load_character_dataset(
         "text", path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
     )
     # A run may have taken its vocabulary from private texts.
-    return replace(data, learnt=_LEARNT) if uses_stored_vocabulary else data
+    return replace(data, learnt=_FITTED_STATISTICS) if uses_stored_vocabulary else data
 
 
 def tiny_shakespeare(
@@ -118,12 +118,18 @@ def tiny_shakespeare(
 
     Source: Karpathy. 2015. https://github.com/karpathy/char-rnn/tree/master/data/tinyshakespeare
     """
-    return _load(
-        "tiny_shakespeare", path, sequence_length, stride, test_fraction, True, TINY_SHAKESPEARE
+    return _load_character_dataset(
+        "tiny_shakespeare",
+        path,
+        sequence_length,
+        stride,
+        test_fraction,
+        True,
+        TINY_SHAKESPEARE_ALPHABET,
     )
 
 
-def speeches(text: str, path: Path, reading: int = 3) -> dict[str, str]:
+def group_text_by_speaker(text: str, path: Path, reading: int = 3) -> dict[str, str]:
     r"""Return the text of each speaker, in the order in which they first speak.
 
     A speech begins after an empty line (or at the start) with a line that ends in a colon and
@@ -144,7 +150,7 @@ def speeches(text: str, path: Path, reading: int = 3) -> dict[str, str]:
     Raises:
         ValueError: The text does not begin with a line `NAME:`.
 
-    >>> speeches("A:\nYes.\n\nB:\nNo.\nNever.\n\nA:\nOh.\n", Path("play.txt"))
+    >>> group_text_by_speaker("A:\nYes.\n\nB:\nNo.\nNever.\n\nA:\nOh.\n", Path("play.txt"))
     {'A': 'Yes.\nOh.\n', 'B': 'No.\nNever.\n'}
     """
     if reading > 1:
@@ -171,7 +177,7 @@ def speeches(text: str, path: Path, reading: int = 3) -> dict[str, str]:
     return {name: "".join(words) for name, words in parts_by_speaker.items() if words}
 
 
-def _load(
+def _load_character_dataset(
     name: str,
     path: str | Path,
     sequence_length: int,
@@ -192,12 +198,12 @@ def _load(
         )
     advice = "a larger dataset.stride needs less memory" if speakers else ""
     with explain_memory_errors(path, advice):
-        return _read(
+        return _build_character_dataset(
             name, path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
         )
 
 
-def _read(
+def _build_character_dataset(
     name: str,
     path: Path,
     sequence_length: int,
@@ -211,19 +217,19 @@ def _read(
     content = read_text(path, zeros_are_text=True)
     if not content or content.isspace():
         raise ValueError(f"{path}: the text is empty")
-    warn_of_markup(path, content)
-    text_by_speaker = speeches(content, path, reading) if speakers else {"": content}
+    warn_if_not_plain_text(path, content)
+    text_by_speaker = group_text_by_speaker(content, path, reading) if speakers else {"": content}
     streams = list(text_by_speaker.values())
     alphabet = vocabulary or "".join(sorted(set().union(*streams)))
     train = []
     test = []
     speaker_ids = []
-    for speaker_id, codes in enumerate(_codes(streams, alphabet, path)):
+    for speaker_id, codes in enumerate(_encode_characters(streams, alphabet, path)):
         cut = len(codes) - math.ceil(test_fraction * len(codes))
-        windows = _windows(codes[:cut], sequence_length, stride)
+        windows = _make_sliding_windows(codes[:cut], sequence_length, stride)
         if len(windows):
             train.append(windows)
-            test.append(_windows(codes[cut:], sequence_length, stride))
+            test.append(_make_sliding_windows(codes[cut:], sequence_length, stride))
             speaker_ids.append(speaker_id)
     if not train:
         raise ValueError(
@@ -232,20 +238,20 @@ def _read(
         )
     return DatasetWithVocabulary(
         name,
-        *_examples(train),
-        *_examples(test),
+        *_split_contexts_and_targets(train),
+        *_split_contexts_and_targets(test),
         num_classes=len(alphabet),
         client_ids=np.repeat(speaker_ids, [len(part) for part in train]) if speakers else None,
         test_client_ids=np.repeat(speaker_ids, [len(part) for part in test]) if speakers else None,
         num_tokens=len(alphabet),
         client_names=list(text_by_speaker) if speakers else None,
-        learnt=() if vocabulary else _LEARNT,
+        learnt=() if vocabulary else _FITTED_STATISTICS,
         set_aside=("test",),
         vocabulary=Vocabulary(characters=alphabet),
     )
 
 
-def _codes(streams: list[str], alphabet: str, path: Path) -> Iterator[Tensor]:
+def _encode_characters(streams: list[str], alphabet: str, path: Path) -> Iterator[Tensor]:
     """Yield each text as a tensor of its characters' indices in `alphabet`."""
     if len(set(alphabet)) < len(alphabet):
         raise ValueError(f"vocabulary must list every character once, got {alphabet!r}")
@@ -261,19 +267,19 @@ def _codes(streams: list[str], alphabet: str, path: Path) -> Iterator[Tensor]:
     for stream in streams:
         codes = np.empty(len(stream), dtype=np.int64)
         # A block at a time: a copy of a long text takes much memory.
-        for first in range(0, len(stream), _BLOCK):
-            block = stream[first : first + _BLOCK].encode("utf-32-le")
-            codes[first : first + _BLOCK] = index[np.frombuffer(block, dtype="<u4")]
+        for first in range(0, len(stream), _CHARACTERS_PER_BLOCK):
+            block = stream[first : first + _CHARACTERS_PER_BLOCK].encode("utf-32-le")
+            codes[first : first + _CHARACTERS_PER_BLOCK] = index[np.frombuffer(block, dtype="<u4")]
         yield torch.from_numpy(codes)
 
 
-def _windows(codes: Tensor, sequence_length: int, stride: int) -> Tensor:
+def _make_sliding_windows(codes: Tensor, sequence_length: int, stride: int) -> Tensor:
     """Return every `stride`-th window and its target, [n, sequence_length + 1], without a copy."""
     width = sequence_length + 1
     return codes.unfold(0, width, stride) if len(codes) >= width else codes.new_empty((0, width))
 
 
-def _examples(parts: list[Tensor]) -> tuple[Tensor, Tensor]:
+def _split_contexts_and_targets(parts: list[Tensor]) -> tuple[Tensor, Tensor]:
     """Concatenate windows, and split them into contexts and next-character targets."""
     windows = torch.cat(parts) if len(parts) > 1 else parts[0]
     return windows[:, :-1], windows[:, -1].contiguous()

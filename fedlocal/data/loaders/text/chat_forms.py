@@ -9,9 +9,9 @@ from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.reading import FileRefused
 
 ROLES = ("system", "user", "assistant")
-_OTHER_ROLES = {"human": "user", "gpt": "assistant", "model": "assistant", "developer": "system"}
+_ROLE_ALIASES = {"human": "user", "gpt": "assistant", "model": "assistant", "developer": "system"}
 # The keys under which each field is looked for; reading=1 takes only the first.
-_KEYS = {
+_KEYS_BY_FIELD = {
     "messages": ("messages", "conversations", "conversation"),
     "role": ("role", "from"),
     "content": ("content", "value"),
@@ -20,15 +20,15 @@ _KEYS = {
     "input": ("input", "context"),
     "output": ("output", "response", "completion"),
 }
-USUAL_FIELDS: Mapping[str, str | None] = MappingProxyType(dict.fromkeys(_KEYS))
+DEFAULT_FIELDS: Mapping[str, str | None] = MappingProxyType(dict.fromkeys(_KEYS_BY_FIELD))
 # Keys of a message that say whether it is trained on, each with the value that means yes.
-_MARKS: dict[str, bool] = {
+_TRAINING_FLAGS: dict[str, bool] = {
     **dict.fromkeys(("weight", "loss_weight", "loss_mask", "loss", "train", "training"), True),
     "masked": False,
 }
 # Keys of a message that hold the reasoning before an answer. Templates differ in the one they read.
-REASONING = ("reasoning_content", "reasoning", "thinking")
-_FIELDS = "dataset.fields maps other names, as in dataset.fields.{}=KEY"
+REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
+_FIELDS_ADVICE = "dataset.fields maps other names, as in dataset.fields.{}=KEY"
 
 
 class Turn(NamedTuple):
@@ -43,7 +43,7 @@ class Turn(NamedTuple):
     is_target: bool
 
 
-class FormReader:
+class ChatRecordParser:
     """Converts the JSON records of one chat or instruction file to conversation turns.
 
     Attributes:
@@ -62,16 +62,16 @@ class FormReader:
         Raises:
             ValueError: `fields` has an unknown field.
         """
-        for field in fields.keys() - _KEYS.keys():
+        for field in fields.keys() - _KEYS_BY_FIELD.keys():
             raise ValueError(
-                f"dataset.fields has no field {field}{did_you_mean(str(field), _KEYS)}; it maps"
-                f" {', '.join(_KEYS)} to the keys of the file"
+                f"dataset.fields has no field {field}{did_you_mean(str(field), _KEYS_BY_FIELD)}; it maps"
+                f" {', '.join(_KEYS_BY_FIELD)} to the keys of the file"
             )
         custom_keys = {field: (str(key),) for field, key in fields.items() if key is not None}
         taken = {key for (key,) in custom_keys.values()}
         default_keys = {
             field: (first, *(key for key in others if key != client and reading > 1))
-            for field, (first, *others) in _KEYS.items()
+            for field, (first, *others) in _KEYS_BY_FIELD.items()
         }
         self._keys = {
             f: tuple(k for k in keys if k not in taken) for f, keys in default_keys.items()
@@ -97,7 +97,7 @@ class FormReader:
         else:
             raise FileRefused(
                 f"{location}: an example needs a list of messages, or instruction and output, but"
-                f" this one {described(record)}; {_FIELDS.format('instruction')}"
+                f" this one {describe_json_value(record)}; {_FIELDS_ADVICE.format('instruction')}"
             )
         has_system = any(turn.message["role"] == "system" for turn in turns)
         is_text = isinstance(unparsed.get(self._find_key(unparsed, "system")), str | None)
@@ -117,9 +117,9 @@ class FormReader:
         if not output_key:
             raise FileRefused(
                 f"{location}: no answer under the key {' or '.join(self._keys['output'])}; this one"
-                f" {described(record)}; {_FIELDS.format('output')}"
+                f" {describe_json_value(record)}; {_FIELDS_ADVICE.format('output')}"
             )
-        if _are_messages(unparsed[instruction_key]):
+        if _is_message_list(unparsed[instruction_key]):
             # Answers inside a prompt are context.
             prompt = [
                 Turn(self._parse_message(location, one).message, False)
@@ -130,7 +130,7 @@ class FormReader:
                 self._pop_text(location, unparsed, field) for field in ("instruction", "input")
             )
             prompt = [_make_text_turn("user", "\n\n".join(part for part in parts if part.strip()))]
-        if _are_messages(unparsed[output_key]):
+        if _is_message_list(unparsed[output_key]):
             return [
                 *prompt,
                 *(self._parse_message(location, one) for one in unparsed.pop(output_key)),
@@ -143,9 +143,9 @@ class FormReader:
         if not (self._find_key(unparsed, "role") and self._find_key(unparsed, "content")):
             raise FileRefused(
                 f"{location}: a message needs the keys role and content, but one message"
-                f" {described(raw_message)}; {_FIELDS.format('role')}"
+                f" {describe_json_value(raw_message)}; {_FIELDS_ADVICE.format('role')}"
             )
-        role = _role(location, self._pop_field(unparsed, "role"))
+        role = _normalize_role(location, self._pop_field(unparsed, "role"))
         if unparsed.pop("tool_calls", None):
             raise FileRefused(f"{location}: tool_calls are not read; write them into the content")
         message = {"role": role, "content": self._pop_text(location, unparsed, "content")}
@@ -156,7 +156,7 @@ class FormReader:
             if role == "assistant":
                 message |= _pop_reasoning(unparsed)
         self.ignored_message_keys |= {key for key, value in unparsed.items() if value is not None}
-        has_text = any(message.get(key, "").strip() for key in ("content", *REASONING))
+        has_text = any(message.get(key, "").strip() for key in ("content", *REASONING_KEYS))
         return Turn(message, role == "assistant" and allows_training and has_text)
 
     def _find_key(self, record: Mapping[str, Any], field: str) -> str:
@@ -176,7 +176,7 @@ class FormReader:
         key = self._find_key(record, field)
         value = self._pop_field(record, field)
         if not isinstance(value, list) or not all(isinstance(part, dict) for part in value):
-            return as_text(location, key, value)
+            return require_string(location, key, value)
         for part in value:
             if part.get("type", "text") != "text" or "text" not in part:
                 raise FileRefused(
@@ -184,7 +184,7 @@ class FormReader:
                     f" {key} has {part!r:.60}; remove it"
                 )
             self.ignored_message_keys |= {k for k in part if part[k] is not None} - {"type", "text"}
-        return "".join(as_text(location, "text", part["text"]) for part in value)
+        return "".join(require_string(location, "text", part["text"]) for part in value)
 
 
 def _can_hold_field(field: str, key: str, record: Mapping[str, Any]) -> bool:
@@ -199,16 +199,16 @@ def _make_text_turn(role: str, text: str) -> Turn:
     return Turn({"role": role, "content": text}, role == "assistant" and bool(text.strip()))
 
 
-def _are_messages(value: Any) -> bool:
+def _is_message_list(value: Any) -> bool:
     """Return whether a value is a list of chat messages, rather than text or content parts."""
     listed: Sequence[Any] = value if isinstance(value, list) else ()
     return any(isinstance(one, dict) and "text" not in one and "type" not in one for one in listed)
 
 
-def _role(location: str, raw_role: Any) -> str:
+def _normalize_role(location: str, raw_role: Any) -> str:
     """Map a role or its alias to one of `ROLES`; raise FileRefused for an unknown role."""
     name = str(raw_role).lower()
-    role = _OTHER_ROLES.get(name, name)
+    role = _ROLE_ALIASES.get(name, name)
     if role not in ROLES:
         raise FileRefused(
             f"{location}: unknown role {raw_role!r:.40}; rename it to one of {', '.join(ROLES)}"
@@ -222,8 +222,8 @@ def _pop_training_flags(message: dict[str, Any], role: str) -> bool:
     A flag stays if its value is not Boolean, or if it asks to train on a non-assistant message.
     """
     flags = {
-        key: truth == _MARKS[key]
-        for key in _MARKS.keys() & message.keys()
+        key: truth == _TRAINING_FLAGS[key]
+        for key in _TRAINING_FLAGS.keys() & message.keys()
         if (truth := _parse_bool(message[key])) is not None
     }
     for key, allows_training in flags.items():
@@ -240,20 +240,20 @@ def _parse_bool(value: Any) -> bool | None:
 
 def _pop_reasoning(message: dict[str, Any]) -> dict[str, str]:
     """Remove a message's reasoning, and return it under every key that templates read; or {}."""
-    for key in REASONING:
+    for key in REASONING_KEYS:
         if isinstance(message.get(key), str) and (text := message.pop(key)).strip():
-            return dict.fromkeys(REASONING, text)
+            return dict.fromkeys(REASONING_KEYS, text)
     return {}
 
 
-def as_text(location: str, key: str, value: Any) -> str:
+def require_string(location: str, key: str, value: Any) -> str:
     """Return a JSON string, or "" for null; otherwise raise FileRefused, naming `key`."""
     if value is not None and not isinstance(value, str):
         raise FileRefused(f"{location}: {key} must be a text in quotes, got {value!r:.60}")
     return value or ""
 
 
-def described(value: Any) -> str:
+def describe_json_value(value: Any) -> str:
     """Return "has the keys ..." for a JSON object, or else "is ...", for an error message."""
     if isinstance(value, dict) and value:
         return f"has the keys {', '.join(map(repr, value)):.200}"

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.loaders.text.answer_spans import answer_spans, extract_reasoning
+from fedlocal.data.loaders.text.answer_spans import extract_reasoning, find_answer_spans
 from fedlocal.data.loaders.text.conversations import Conversation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_text
@@ -28,12 +28,12 @@ PLAIN = (
     "{{ (eos_token if message.role == 'assistant' else '') + '\n\n' }}"
     "{% endfor %}{{ '### Assistant:\n' if add_generation_prompt else '' }}"
 )
-_OTHER = "give dataset.template=plain, or a file with another template"
-_SPACES = re.compile(r"\s*")
+_TEMPLATE_ADVICE = "give dataset.template=plain, or a file with another template"
+_WHITESPACE_PATTERN = re.compile(r"\s*")
 
 
 @dataclass(frozen=True, eq=False)
-class Chat:
+class ChatTokenizer:
     """A Hugging Face tokenizer together with the chat template that formats its conversations.
 
     Attributes:
@@ -66,7 +66,7 @@ class Chat:
         """
         with explain_parse_errors(Path(example.location), f"messages for {self.template_name}"):
             text = self.render(example.messages)
-            spans = answer_spans(self.render, example.messages, example.answer_indices, text)
+            spans = find_answer_spans(self.render, example.messages, example.answer_indices, text)
             if spans is None:
                 raise self._build_template_error(
                     example, "does not write the answer as one contiguous text"
@@ -127,7 +127,7 @@ class Chat:
             span: The (start, end) character offsets of the answer.
         """
         start, end = span
-        after_whitespace = next(_SPACES.finditer(text, end)).end()
+        after_whitespace = next(_WHITESPACE_PATTERN.finditer(text, end)).end()
         first, last = np.searchsorted(token_ends, [start, after_whitespace], "right")
         if last == len(ids) or ids[last] not in self.end_token_ids:
             raise self._build_template_error(
@@ -137,10 +137,12 @@ class Chat:
 
     def _build_template_error(self, example: Conversation, problem: str) -> FileRefused:
         """Build the error for a conversation that the template cannot render correctly."""
-        return FileRefused(f"{example.location}: {self.template_name} {problem}; {_OTHER}")
+        return FileRefused(
+            f"{example.location}: {self.template_name} {problem}; {_TEMPLATE_ADVICE}"
+        )
 
 
-def load_chat_tokenizer(name: str, template: str | None) -> Chat:
+def load_chat_tokenizer(name: str, template: str | None) -> ChatTokenizer:
     """Load a tokenizer and its template; see `fedlocal.data.instructions`.
 
     Raises:
@@ -150,11 +152,11 @@ def load_chat_tokenizer(name: str, template: str | None) -> Chat:
     tokenizer = _load_tokenizer(name)
     end_token_ids = frozenset({*tokenizer.all_special_ids, *tokenizer.added_tokens_decoder})
     if template == "plain" or (template is None and not tokenizer.chat_template):
-        return Chat(
+        return ChatTokenizer(
             tokenizer, _build_plain_template(name, tokenizer), "the plain template", end_token_ids
         )
     custom_template = None if template is None else read_text(Path(template).expanduser())
-    chat = Chat(
+    chat = ChatTokenizer(
         tokenizer, custom_template, f"the chat template of {template or name}", end_token_ids
     )
     _check_roles(chat)
@@ -208,7 +210,7 @@ def _build_plain_template(name: str, tokenizer: Any) -> str:
     return "{{ bos_token }}" * adds_bos + PLAIN
 
 
-def _check_roles(chat: Chat) -> None:
+def _check_roles(chat: ChatTokenizer) -> None:
     """Raise ValueError if the template renders user and assistant messages identically."""
 
     def render_with_roles(*roles: str) -> str:
@@ -216,7 +218,7 @@ def _check_roles(chat: Chat) -> None:
         pairs = zip(roles, ("Question", "Answer"), strict=True)
         return chat.render([{"role": role, "content": text} for role, text in pairs])
 
-    with explain_parse_errors(Path(chat.template_name), "a template", _OTHER):
+    with explain_parse_errors(Path(chat.template_name), "a template", _TEMPLATE_ADVICE):
         usual = render_with_roles("user", "assistant")
         swapped = None
     # A template that refuses this order knows roles.
@@ -225,5 +227,5 @@ def _check_roles(chat: Chat) -> None:
     if usual == swapped:
         raise ValueError(
             f"{chat.template_name} has no roles: it renders user and assistant messages in the same way,"
-            f" {usual!r:.80}; {_OTHER}"
+            f" {usual!r:.80}; {_TEMPLATE_ADVICE}"
         )

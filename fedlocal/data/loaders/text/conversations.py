@@ -6,7 +6,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.data.loaders.text.chat_forms import FormReader, as_text, described
+from fedlocal.data.loaders.text.chat_forms import (
+    ChatRecordParser,
+    describe_json_value,
+    require_string,
+)
 from fedlocal.data.loaders.text.json_records import read_records
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_warnings import get_logger
@@ -55,7 +59,7 @@ def read_conversations(
         ValueError: No example, or a malformed one, named by its line.
     """
     conversations = list[Conversation]()
-    reader = FormReader(fields or {}, client, reading)
+    reader = ChatRecordParser(fields or {}, client, reading)
     for location, record in read_records(path, _DECODER):
         turns = reader.parse_turns(location, record)
         if not any(turn.message["role"] == "assistant" for turn in turns):
@@ -90,11 +94,11 @@ def _read_name(
 
     `setting` is the dataset option that has selected the key, for the error message.
     """
-    name = as_text(location, key, record.get(key)).strip()
+    name = require_string(location, key, record.get(key)).strip()
     if required and not name:
         raise FileRefused(
             f"{location}: dataset.{setting}={key} has no value here; the example"
-            f" {described(record)}"
+            f" {describe_json_value(record)}"
         )
     # A table writes 7.0 for 7 once its column has had an empty cell.
     return re.sub(r"^(\d+)\.0$", r"\1", name)

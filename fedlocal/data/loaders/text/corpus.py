@@ -3,18 +3,18 @@
 import re
 from pathlib import Path
 
-from fedlocal.data.loaders.text.json_records import JSON_ENDINGS, read_records
-from fedlocal.data.tables.columns import listed
+from fedlocal.data.loaders.text.json_records import JSON_SUFFIXES, read_records
+from fedlocal.data.tables.columns import format_name_list
 from fedlocal.utils.reading import check_lfs_pointer
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 _TEXT_KEYS = ("text", "content")
-_JSON_START = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"[^"\n]*"\s*:')
-_BINARY_STARTS = (b"PAR1\x15", b"ARROW1", b"\xff\xff\xff\xff", b"PK\3\4", b"\x93NUMPY")
-_TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
-_SAMPLE = 1024
+_JSON_START_PATTERN = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"[^"\n]*"\s*:')
+_BINARY_SIGNATURES = (b"PAR1\x15", b"ARROW1", b"\xff\xff\xff\xff", b"PK\3\4", b"\x93NUMPY")
+_TABLE_SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
+_SAMPLE_LENGTH = 1024
 
 
 def read_json_texts(path: Path) -> str | None:
@@ -23,7 +23,7 @@ def read_json_texts(path: Path) -> str | None:
     Returns:
         None if the file's name does not mark JSON, or if the file has no such records.
     """
-    if not path.name.lower().endswith(JSON_ENDINGS):
+    if not path.name.lower().endswith(JSON_SUFFIXES):
         return None
     check_lfs_pointer(path)
     try:
@@ -42,7 +42,7 @@ def read_json_texts(path: Path) -> str | None:
                 path,
                 key,
                 f"{len(texts):,}",
-                f"; keys that are not read: {listed(others)}" * bool(others),
+                f"; keys that are not read: {format_name_list(others)}" * bool(others),
                 f"; records without this text are left out: {lacking:,}" * bool(lacking),
             )
             # JSON can hold half of a surrogate pair, which no encoding takes.
@@ -50,17 +50,19 @@ def read_json_texts(path: Path) -> str | None:
     return None
 
 
-def warn_of_markup(path: Path, content: str | bytes) -> None:
+def warn_if_not_plain_text(path: Path, content: str | bytes) -> None:
     """Warn if a file that is read as plain text is JSON, a table or a binary format."""
-    start = content[:_SAMPLE].encode() if isinstance(content, str) else content[:_SAMPLE]
-    if _JSON_START.match(start) or path.name.lower().endswith(JSON_ENDINGS):
+    start = (
+        content[:_SAMPLE_LENGTH].encode() if isinstance(content, str) else content[:_SAMPLE_LENGTH]
+    )
+    if _JSON_START_PATTERN.match(start) or path.name.lower().endswith(JSON_SUFFIXES):
         log.warning(
             "%s is JSON but is read as plain text, with its braces, keys and escapes;"
             ' dataset=tokens reads the key "text" of a .jsonl file, and dataset=instructions reads'
             " chats",
             path,
         )
-    elif start.startswith(_BINARY_STARTS) or path.name.lower().endswith(_TABLE_ENDINGS):
+    elif start.startswith(_BINARY_SIGNATURES) or path.name.lower().endswith(_TABLE_SUFFIXES):
         log.warning(
             "%s is a table or a binary file but is read as plain text, with all of its columns and"
             " separators; to train on texts alone, write them to a .txt file",

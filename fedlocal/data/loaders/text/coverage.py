@@ -10,7 +10,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # A vocabulary that fits its texts leaves a few percent of the tokens unknown.
-_LARGE_SHARE = 0.2
+_UNKNOWN_FRACTION_THRESHOLD = 0.2
 
 
 def warn_of_unknown_tokens(
@@ -25,7 +25,11 @@ def warn_of_unknown_tokens(
         advice: The likely fix.
     """
     shares = {name: (part == unknown).mean() for name, part in parts.items() if part.size}
-    large = [f"{share:.0%} of {name}" for name, share in shares.items() if share >= _LARGE_SHARE]
+    large = [
+        f"{share:.0%} of {name}"
+        for name, share in shares.items()
+        if share >= _UNKNOWN_FRACTION_THRESHOLD
+    ]
     if large:
         more = f" and {len(large) - 4} more" * (len(large) > 4)
         log.warning("%s: unknown tokens are %s%s; %s", source, ", ".join(large[:4]), more, advice)

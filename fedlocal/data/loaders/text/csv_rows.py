@@ -11,7 +11,13 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.data.loaders.text.labels import Row, is_digits, is_missing, warn_of_lines, whole
+from fedlocal.data.loaders.text.labels import (
+    LabeledText,
+    is_digits,
+    is_missing,
+    normalize_integer,
+    warn_of_lines,
+)
 from fedlocal.data.tables.files.encoding import check_cp1252_fallback, read_text_sample
 from fedlocal.data.tables.files.excel import convert_sheet_to_csv
 from fedlocal.utils.reading import explain_parse_errors, read_bytes, read_text
@@ -20,20 +26,22 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Names of the column of the class, in lower case.
-_CLASS = ("label", "labels", "class", "category", "target", "sentiment", "y")
+_CLASS_COLUMN_NAMES = ("label", "labels", "class", "category", "target", "sentiment", "y")
 # Names of columns that give a row's client or split.
-_ABOUT_ROWS = re.compile(r"split|subset|fold|(client|site|user)([ _]?id)?", re.IGNORECASE)
+_METADATA_COLUMN_PATTERN = re.compile(
+    r"split|subset|fold|(client|site|user)([ _]?id)?", re.IGNORECASE
+)
 # Rows that decide which columns are text.
-_SAMPLE = 100
-_TITLES = 10
+_SAMPLE_ROWS = 100
+_MAX_TITLE_ROWS = 10
 # Files of other programs by their first bytes.
-_OTHER = {
+_OTHER_FORMATS_BY_MAGIC = {
     b"\xd0\xcf\x11\xe0": "an old Excel file; save it as .xlsx or CSV",
     b"PAR1": "Parquet; dataset=huggingface reads its folder",
 }
 
 
-class _Columns(NamedTuple):
+class _CsvLayout(NamedTuple):
     """The detected layout of a text classification file.
 
     Attributes:
@@ -53,7 +61,7 @@ class _Columns(NamedTuple):
 
 def read_rows(
     path: Path, target: str | None, first_class: int, reading: int, encoding: str | None
-) -> tuple[list[Row], str]:
+) -> tuple[list[LabeledText], str]:
     """Return a file's rows, and the name or number of its class column.
 
     The arguments are those of `text_csv`.
@@ -62,16 +70,20 @@ def read_rows(
         ValueError: Another kind of file, an unknown encoding, or a malformed row.
     """
     is_plain = reading < 3 and not encoding
-    content = read_text(path, zeros_are_text=True) if is_plain else _content(path, encoding)
+    content = read_text(path, zeros_are_text=True) if is_plain else _read_csv_text(path, encoding)
     limit = csv.field_size_limit(len(content) + 1)
     try:
-        layout = _Columns(",", 0) if reading == 1 else _columns(path, content, target, reading)
-        return [*_rows(path, content, layout, first_class, reading)], layout.target_name or "1"
+        layout = (
+            _CsvLayout(",", 0) if reading == 1 else _detect_layout(path, content, target, reading)
+        )
+        return [
+            *_parse_rows(path, content, layout, first_class, reading)
+        ], layout.target_name or "1"
     finally:
         csv.field_size_limit(limit)
 
 
-def _content(path: Path, encoding: str | None) -> str:
+def _read_csv_text(path: Path, encoding: str | None) -> str:
     """Return the decoded text of a CSV file, or an Excel sheet converted to CSV."""
     data = read_bytes(path)
     if data.startswith(b"PK\3\4"):
@@ -79,7 +91,7 @@ def _content(path: Path, encoding: str | None) -> str:
         encoding = "utf-8"
         if note:
             log.warning("%s: %s", path, note)
-    for magic, kind in _OTHER.items():
+    for magic, kind in _OTHER_FORMATS_BY_MAGIC.items():
         if data.startswith(magic):
             raise ValueError(f"{path}: not a table of texts but {kind}")
     with explain_parse_errors(
@@ -95,7 +107,7 @@ def _content(path: Path, encoding: str | None) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _cells(
+def _iterate_csv_rows(
     content: str, separator: str, reading: int, strict: bool = False
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield the starting line number and the cells of each row that is not blank.
@@ -120,24 +132,27 @@ def _count_filled_cells(row: list[str]) -> int:
     return sum(bool(cell.strip()) for cell in row)
 
 
-def _columns(path: Path, content: str, target: str | None, reading: int) -> _Columns:
+def _detect_layout(path: Path, content: str, target: str | None, reading: int) -> _CsvLayout:
     """Detect the separator, the title rows and the class column of a CSV text.
 
     The class column is found by its name, or else is the first. `reading` is the loader version.
     """
     for separator in ",;\t|":
         with suppress(csv.Error):
-            rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]
+            rows = [
+                row
+                for _, row in islice(_iterate_csv_rows(content, separator, reading), _SAMPLE_ROWS)
+            ]
             for num_title_rows, names in enumerate(rows[: _count_title_rows(rows, reading) + 1]):
                 class_columns = [
                     index for index, name in enumerate(names) if _is_class_column(name, target)
                 ]
                 if len(names) > 1 and class_columns:
-                    numeric_columns = _numbers(
+                    numeric_columns = _find_numeric_columns(
                         path, names, class_columns[0], rows[num_title_rows + 1 :], reading
                     )
                     left_out = frozenset({class_columns[0], *numeric_columns})
-                    return _Columns(
+                    return _CsvLayout(
                         separator,
                         num_title_rows,
                         class_columns[0],
@@ -149,24 +164,26 @@ def _columns(path: Path, content: str, target: str | None, reading: int) -> _Col
     # The text after the class of the first example.
     match = re.search(r'^ *("?) *\d+(?:\.0+)? *\1 *([,;|\t])', content, re.MULTILINE)
     separator = match[2] if match else ","
-    rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]
-    return _Columns(separator, _count_title_rows(rows, reading))
+    rows = [row for _, row in islice(_iterate_csv_rows(content, separator, reading), _SAMPLE_ROWS)]
+    return _CsvLayout(separator, _count_title_rows(rows, reading))
 
 
 def _count_title_rows(rows: list[list[str]], reading: int) -> int:
     """Return the number of rows above a table: comments, and single cells without a number."""
-    for index, row in enumerate(rows[: _TITLES + 1] if reading > 2 else ()):
-        if whole(row[0]) or (_count_filled_cells(row) > 1 and not row[0].startswith("# ")):
+    for index, row in enumerate(rows[: _MAX_TITLE_ROWS + 1] if reading > 2 else ()):
+        if normalize_integer(row[0]) or (
+            _count_filled_cells(row) > 1 and not row[0].startswith("# ")
+        ):
             return index
     return 0
 
 
 def _is_class_column(name: str, target: str | None) -> bool:
     """Return whether a column is named `target`, or by default has a name such as "label"."""
-    return name.strip().lower() in _CLASS if target is None else name.strip() == target
+    return name.strip().lower() in _CLASS_COLUMN_NAMES if target is None else name.strip() == target
 
 
-def _numbers(
+def _find_numeric_columns(
     path: Path, names: list[str], target: int, sample: list[list[str]], reading: int
 ) -> set[int]:
     """Return the indices of the numeric columns, and log which columns are read as text."""
@@ -193,7 +210,9 @@ def _numbers(
         names[index] for index in sorted(numeric_columns - {target}) if sample and names[index]
     ]:
         log.warning("%s: columns of numbers are not read: %s", path, ", ".join(unread)[:200])
-    if misread := [name for name in text_columns if _ABOUT_ROWS.fullmatch(name.strip())]:
+    if misread := [
+        name for name in text_columns if _METADATA_COLUMN_PATTERN.fullmatch(name.strip())
+    ]:
         log.warning(
             "%s: %s is read as part of the text, and is not used to assign clients or test rows;"
             " remove the column, and give a folder with train.csv and test.csv for a fixed split",
@@ -203,12 +222,12 @@ def _numbers(
     return numeric_columns
 
 
-def _rows(
-    path: Path, content: str, layout: _Columns, first_class: int, reading: int
-) -> Iterator[Row]:
+def _parse_rows(
+    path: Path, content: str, layout: _CsvLayout, first_class: int, reading: int
+) -> Iterator[LabeledText]:
     """Yield the rows below the header, and log the rows that are skipped."""
     # Strict: an open quote would swallow the rest of the file.
-    rows = _cells(content, layout.separator, reading, strict=True)
+    rows = _iterate_csv_rows(content, layout.separator, reading, strict=True)
     first_row = list[str]()
     lines_by_warning = defaultdict[str, list[int]](list)
     try:
@@ -221,11 +240,17 @@ def _rows(
                     lines_by_warning["treated as the header: column 1 has no class number"].append(
                         line
                     )
-            elif reading > 2 and row == first_row and (layout.target_name or not whole(row[0])):
+            elif (
+                reading > 2
+                and row == first_row
+                and (layout.target_name or not normalize_integer(row[0]))
+            ):
                 lines_by_warning["left out: a repeated header"].append(line)
             else:
                 first_row = first_row or row
-                cell = _class(f"{path}, line {line}", row, first_row, layout, first_class, reading)
+                cell = _parse_row_class(
+                    f"{path}, line {line}", row, first_row, layout, first_class, reading
+                )
                 text = " ".join(
                     each for at, each in enumerate(row) if at not in layout.non_text_indices
                 )
@@ -233,7 +258,7 @@ def _rows(
                     lines_by_warning["quotes join several lines with tabs into one text"].append(
                         line
                     )
-                yield Row(line, sys.intern(cell), text)
+                yield LabeledText(line, sys.intern(cell), text)
     except csv.Error as error:
         raise ValueError(
             f"{path}, {error}; put a text that contains a quote in quotes, and write each quote"
@@ -246,15 +271,15 @@ def _rows(
 def _parse_class_number(cell: str, reading: int) -> str:
     """Return the digits of the class number in a cell; "" if the cell has no such number."""
     if reading > 2:
-        return whole(cell)
+        return normalize_integer(cell)
     return cell.strip() if is_digits(cell) else ""
 
 
-def _class(
+def _parse_row_class(
     where: str,
     row: list[str],
     first_row: list[str],
-    layout: _Columns,
+    layout: _CsvLayout,
     first_class: int,
     reading: int,
 ) -> str:

@@ -11,8 +11,8 @@ from torch import Tensor
 from fedlocal.data.dataset import NO_TOKEN, CategorizedDataset, Dataset
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.names import factorize_names, unify_names
-from fedlocal.data.loaders.text.chat_forms import USUAL_FIELDS
-from fedlocal.data.loaders.text.chat_template import Chat, load_chat_tokenizer
+from fedlocal.data.loaders.text.chat_forms import DEFAULT_FIELDS
+from fedlocal.data.loaders.text.chat_template import ChatTokenizer, load_chat_tokenizer
 from fedlocal.data.loaders.text.conversations import Conversation, read_conversations, read_labels
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
@@ -21,12 +21,12 @@ from fedlocal.data.loaders.text.tokens import select_evenly_spaced
 from fedlocal.data.stratified_split import check_test_fraction, split_by_position
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer
-from fedlocal.utils.memory import free_memory
+from fedlocal.utils.memory import read_available_memory
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_CONTENT = "JSON lines with messages, or with instruction and output,"
+_EXPECTED_CONTENT = "JSON lines with messages, or with instruction and output,"
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -44,7 +44,7 @@ def instructions(
     seed: int = 0,
     template: str | None = None,
     test_windows: int | None = 256,
-    fields: Mapping[str, str | None] | None = USUAL_FIELDS,
+    fields: Mapping[str, str | None] | None = DEFAULT_FIELDS,
     reading: int = 2,
     label: str | None = None,
 ) -> Dataset:
@@ -94,7 +94,7 @@ def instructions(
             "dataset=instructions needs a tokenizer; give dataset.tokenizer=NAME, such as"
             " distilbert/distilgpt2, or model=causal_lm model.name=NAME"
         )
-    train, tests = _read(path, test, client, fields, reading, label)
+    train, tests = _read_train_and_test(path, test, client, fields, reading, label)
     categories = None if label is None else _read_categories(path, label)
     if reading > 1:
         train, tests = _unify_client_names(f"{path}: clients", train, tests)
@@ -104,7 +104,7 @@ def instructions(
         train, tests = ([train[row] for row in rows] for rows in parts)
         categories = None if categories is None else categories[parts[0]]
     chat = load_chat_tokenizer(tokenizer, template)
-    x, y = _rows(path, [*train, *tests], chat, context)
+    x, y = _tokenize_conversations(path, [*train, *tests], chat, context)
     if (unknown := chat.tokenizer.unk_token_id) not in (None, chat.tokenizer.eos_token_id):
         answers = {f"the answers of {path}": y[y != NO_TOKEN].numpy()}
         warn_of_unknown_tokens(tokenizer, answers, unknown, "choose another dataset.tokenizer")
@@ -137,7 +137,7 @@ def instructions(
     )
 
 
-def _read(
+def _read_train_and_test(
     path: str | Path,
     test: str | Path | None,
     client: str | None,
@@ -146,11 +146,11 @@ def _read(
     label: str | None,
 ) -> tuple[list[Conversation], list[Conversation]]:
     """Read the training conversations, and the test conversations if a test file is given."""
-    file = require_file(path, "instructions", _CONTENT)
+    file = require_file(path, "instructions", _EXPECTED_CONTENT)
     if test is None:
         warn_of_unused_splits(file, "dataset.test=FILE selects a test file")
         return read_conversations(file, client, True, fields, reading, label), []
-    test_file = require_file(test, "instructions", _CONTENT)
+    test_file = require_file(test, "instructions", _EXPECTED_CONTENT)
     if file.samefile(test_file):
         raise ValueError(
             f"{test} is both the test file and the training file; give another dataset.test"
@@ -161,7 +161,7 @@ def _read(
 
 def _read_categories(path: str | Path, label: str) -> IntArray:
     """Return the index of each example's category, which is stored under the key `label`, [n]."""
-    labels = read_labels(require_file(path, "instructions", _CONTENT), label)
+    labels = read_labels(require_file(path, "instructions", _EXPECTED_CONTENT), label)
     return factorize_names(np.array(labels), f"{path}: {label}")[1]
 
 
@@ -182,13 +182,13 @@ def _build_client_ids(examples: Sequence[Conversation], names: Sequence[str]) ->
     return np.array([index.get(one.client, -1) for one in examples], np.int64)
 
 
-def _rows(
-    path: str | Path, examples: Sequence[Conversation], chat: Chat, context: int
+def _tokenize_conversations(
+    path: str | Path, examples: Sequence[Conversation], chat: ChatTokenizer, context: int
 ) -> tuple[Tensor, Tensor]:
     """Return inputs and targets [n, context], and log how many are truncated or dropped."""
     # Two tensors of int64, and their copies when they are split.
     needed = 32 * len(examples) * context
-    free = free_memory()
+    free = read_available_memory()
     if needed > free:
         raise ValueError(
             f"{path}: {len(examples):,} examples take {needed / 1e9:.3g} GB with dataset.context="

@@ -8,13 +8,15 @@ from typing import Any
 
 from fedlocal.utils.reading import FileRefused, read_text
 
-JSON_ENDINGS = tuple(f".{name}{gz}" for name in ("jsonl", "ndjson", "json") for gz in ("", ".gz"))
+JSON_SUFFIXES = tuple(f".{name}{gz}" for name in ("jsonl", "ndjson", "json") for gz in ("", ".gz"))
 # Between examples; files that were joined have a byte order mark there.
-_GAP = re.compile(r"[\s,\ufeff]*")
-_PLAIN = json.JSONDecoder()
+_RECORD_SEPARATOR_PATTERN = re.compile(r"[\s,\ufeff]*")
+_DEFAULT_DECODER = json.JSONDecoder()
 
 
-def read_records(path: Path, decoder: json.JSONDecoder = _PLAIN) -> Iterator[tuple[str, Any]]:
+def read_records(
+    path: Path, decoder: json.JSONDecoder = _DEFAULT_DECODER
+) -> Iterator[tuple[str, Any]]:
     """Yield ("FILE, line N", value) for each record of a JSON Lines file or a JSON array.
 
     Raises:
@@ -26,7 +28,7 @@ def read_records(path: Path, decoder: json.JSONDecoder = _PLAIN) -> Iterator[tup
     line = 1
     start = 0
     end = 0
-    while (gap := _GAP.match(text, end)) and gap.end() < len(text):
+    while (gap := _RECORD_SEPARATOR_PATTERN.match(text, end)) and gap.end() < len(text):
         line = line + text.count("\n", start, gap.end())
         start = gap.end()
         try:

@@ -16,12 +16,12 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Common spellings of a missing number; the errors of spreadsheets begin with #.
-_MISSING = re.compile(r"|-+|\?|na|n/a|<na>|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE)
+_MISSING_VALUE_PATTERN = re.compile(r"|-+|\?|na|n/a|<na>|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE)
 # Single-example classes get one warning each if there are at most this many.
-_NAMED = 3
+_MAX_SINGLETON_WARNINGS = 3
 
 
-class Row(NamedTuple):
+class LabeledText(NamedTuple):
     """One row of a text classification file.
 
     Attributes:
@@ -40,10 +40,10 @@ def is_digits(cell: str) -> bool:
     return re.fullmatch(r"\s*\d+\s*", cell) is not None
 
 
-def whole(cell: str) -> str:
+def normalize_integer(cell: str) -> str:
     """Return the digits of a non-negative integer in any notation; "" for other cells.
 
-    >>> whole(" 2 "), whole("2.0"), whole("2.000e+00"), whole("2.5"), whole("two")
+    >>> normalize_integer(" 2 "), normalize_integer("2.0"), normalize_integer("2.000e+00"), normalize_integer("2.5"), normalize_integer("two")
     ('2', '2', '2', '', '')
     """
     if is_digits(cell):
@@ -54,7 +54,7 @@ def whole(cell: str) -> str:
 
 def is_missing(cell: str) -> bool:
     """Return whether a cell in a numeric column means a missing value."""
-    return _MISSING.fullmatch(cell.strip()) is not None
+    return _MISSING_VALUE_PATTERN.fullmatch(cell.strip()) is not None
 
 
 def warn_of_lines(path: Path, lines: Sequence[int], problem: str, column: str = "") -> None:
@@ -65,14 +65,16 @@ def warn_of_lines(path: Path, lines: Sequence[int], problem: str, column: str = 
         log.warning("%s, line %d%s%s: %s", path, lines[0], more, place, problem)
 
 
-def drop_unlabeled_rows(path: Path, rows: list[Row], column: str) -> list[Row]:
+def drop_unlabeled_rows(path: Path, rows: list[LabeledText], column: str) -> list[LabeledText]:
     """Return the rows that have a class, and warn about rows without a class or a text.
 
     NA and null are missing values if the other labels are numbers, and class names otherwise.
     """
     cells = {row.label for row in rows}
     missing = {*filter(is_missing, cells)}
-    if cells == missing or not all(whole(cell.removeprefix("-")) for cell in cells - missing):
+    if cells == missing or not all(
+        normalize_integer(cell.removeprefix("-")) for cell in cells - missing
+    ):
         missing &= {""}
     for cell in sorted(missing):
         lines = [row.line for row in rows if row.label == cell]
@@ -83,15 +85,15 @@ def drop_unlabeled_rows(path: Path, rows: list[Row], column: str) -> list[Row]:
     return rows
 
 
-def warn_of_label_typos(path: Path, rows: list[Row], column: str) -> None:
+def warn_of_label_typos(path: Path, rows: list[LabeledText], column: str) -> None:
     """Warn about likely typos: variant spellings, names among numbers, single-example classes."""
     spelling = _unify_spellings([row.label for row in rows])
     lines = defaultdict[str, list[int]](list)
     for row in rows:
         lines[spelling[row.label]].append(row.line)
-    is_mostly_numeric = 2 * sum(len(each) for name, each in lines.items() if whole(name)) > len(
-        rows
-    )
+    is_mostly_numeric = 2 * sum(
+        len(each) for name, each in lines.items() if normalize_integer(name)
+    ) > len(rows)
     dominant_spelling = dict[str, str]()
     singletons = list[str]()
     for name in sorted(lines, key=lambda name: -len(lines[name])):
@@ -110,13 +112,13 @@ def warn_of_label_typos(path: Path, rows: list[Row], column: str) -> None:
             warn_of_lines(path, lines[name], problem, column)
         elif len(lines[name]) == 1 and len(rows) > 2 * len(lines):
             singletons.append(name)
-    if len(singletons) > _NAMED:
+    if len(singletons) > _MAX_SINGLETON_WARNINGS:
         return
     for name in singletons:
         warn_of_lines(path, lines[name], f"the class {name[:40]!r} has no other example", column)
 
 
-def check_labels_repeat(path: Path, rows: list[Row]) -> None:
+def check_labels_repeat(path: Path, rows: list[LabeledText]) -> None:
     """Raise ValueError if three or more rows all have distinct labels, as row numbers do."""
     if 2 < len(rows) == len({row.label for row in rows}):
         raise ValueError(
@@ -160,8 +162,8 @@ def _unify_spellings(cells: list[str]) -> dict[str, str]:
     normalized = {
         cell: " ".join(normalize("NFKC", cell).split()) for cell, _ in Counter(cells).most_common()
     }
-    if all(map(whole, normalized)):
-        normalized = {cell: whole(cell) for cell in normalized}
+    if all(map(normalize_integer, normalized)):
+        normalized = {cell: normalize_integer(cell) for cell in normalized}
         if any(map(is_digits, normalized)):
             return normalized
     canonical = {key: key for key in normalized.values() if key in normalized}

@@ -6,7 +6,7 @@ import numpy as np
 
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.scripts import is_unsegmented
-from fedlocal.data.loaders.text.vocabulary import Texts
+from fedlocal.data.loaders.text.vocabulary import TokenizedTexts
 from fedlocal.utils.reading import read_text
 
 
@@ -26,22 +26,22 @@ def read_public_words(
         FileNotFoundError: No file at `path`.
         ValueError: No text, or one without words.
     """
-    path = _file(path, name)
+    path = _require_public_text(path, name)
     text = read_text(path, zeros_are_text=True)
-    texts = Texts([text], reading, split=splits_scripts and is_unsegmented([text]))
+    texts = TokenizedTexts([text], reading, split=splits_scripts and is_unsegmented([text]))
     return texts.build_vocabulary(np.arange(1), 1, max_words, path)
 
 
 def read_public_characters(path: str | Path, name: str) -> str:
     """Return the distinct characters of a text, sorted by code point; see `read_public_words`."""
-    path = _file(path, name)
+    path = _require_public_text(path, name)
     characters = "".join(sorted({*read_text(path, zeros_are_text=True)}))
     if not characters:
         raise ValueError(f"{path}: the text is empty")
     return characters
 
 
-def _file(path: str | Path, name: str) -> Path:
+def _require_public_text(path: str | Path, name: str) -> Path:
     """Return the expanded path of the public text, which must exist."""
     return require_file(
         path, name, "a public text with the words and characters of the vocabulary,"

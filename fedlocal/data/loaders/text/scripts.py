@@ -6,14 +6,14 @@ from collections.abc import Collection
 from functools import cache
 
 # Thai and Lao, Myanmar, Khmer, kana, and the Han characters of Chinese and Japanese.
-_UNSPACED = (
+_UNSPACED_SCRIPT_RANGES = (
     "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u31f0-\u31ff\uff66-\uff9f"
     "\u3005-\u3007\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff\U00020000-\U000323af"
 )
 # Segmented text has a space for every 2 to 4 characters, and ordinary text for 10 or more.
 _CHARACTERS_PER_SPACE = 6
 # A smaller share of the characters is no more than a few names or quotations.
-_LEAST_SHARE = 0.01
+_MIN_UNSPACED_FRACTION = 0.01
 
 
 @cache
@@ -26,7 +26,7 @@ def list_combining_marks() -> str:
 @cache
 def _compile_character_regex() -> re.Pattern[str]:
     """Return a regex for one character of a script without spaces, with its combining marks."""
-    return re.compile(f"([{_UNSPACED}][\u200c\u200d{list_combining_marks()}]*)")
+    return re.compile(f"([{_UNSPACED_SCRIPT_RANGES}][\u200c\u200d{list_combining_marks()}]*)")
 
 
 def split_characters(word: str) -> list[str]:
@@ -53,7 +53,7 @@ def is_unsegmented(texts: Collection[str]) -> bool:
             pieces = _compile_character_regex().split(text)
             characters += len(pieces) // 2
             spaces += sum(map(str.isspace, pieces[2:-1:2]))
-    is_common = characters >= _LEAST_SHARE * sum(map(len, texts))
+    is_common = characters >= _MIN_UNSPACED_FRACTION * sum(map(len, texts))
     return is_common and characters > _CHARACTERS_PER_SPACE * spaces
 
 
@@ -72,7 +72,7 @@ def count_unspaced_entries(vocabulary: Collection[str]) -> tuple[int, int]:
     return single, len(entries) - single
 
 
-def needs_splitting(texts: Collection[str], vocabulary: Collection[str] | None) -> bool:
+def needs_character_splitting(texts: Collection[str], vocabulary: Collection[str] | None) -> bool:
     """Return whether scripts without spaces, such as Chinese, must be split into characters.
 
     If `vocabulary` is given, `texts` is ignored. The texts are then split like the vocabulary's

@@ -14,20 +14,20 @@ from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.flwrlabs import SingleSplit, load_single_split
-from fedlocal.data.loaders.leaf import CHARACTERS
+from fedlocal.data.loaders.leaf import SHAKESPEARE_ALPHABET
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.data.windows.lazy_windows import lazy_examples, subset_of
+from fedlocal.data.windows.lazy_windows import create_lazy_examples, select_subset
 from fedlocal.data.windows.token_stream import TokenStream
-from fedlocal.data.windows.window_source import Span, WindowSource
+from fedlocal.data.windows.window_source import TokenSpan, WindowSource
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import explain_parse_errors
 
-_LENGTH = 80
+_WINDOW_LENGTH = 80
 # Number of windows that a pass handles at a time.
-_BLOCK = 1 << 14
+_WINDOWS_PER_BLOCK = 1 << 14
 # Share of the windows that need not continue the one before, as where a passage is left out.
-_BREAKS = 0.1
+_MAX_BREAK_FRACTION = 0.1
 
 
 def shakespeare(
@@ -62,27 +62,29 @@ def shakespeare(
     names, role_ids = split.read_client_ids("character_id")
     with explain_parse_errors(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
         # A source of windows ends with one more token, which no input contains.
-        text = _read_ascii_column(split, "x", _LENGTH, spare=1)
+        text = _read_ascii_column(split, "x", _WINDOW_LENGTH, spare=1)
         targets = _read_ascii_column(split, "y", 1)
     order = np.argsort(role_ids, kind="stable")
-    _check_order(split.source, text[:-1].reshape(-1, _LENGTH), targets, role_ids, order)
-    train, test = _split(role_ids, order, test_fraction)
+    _check_windows_are_consecutive(
+        split.source, text[:-1].reshape(-1, _WINDOW_LENGTH), targets, role_ids, order
+    )
+    train, test = _split_train_test(role_ids, order, test_fraction)
     alphabet = _tokenize_in_place(text[:-1], targets)
-    span = Span(split.source, TokenStream(text), 0, len(text))
-    x = lazy_examples(WindowSource((span,), _LENGTH))[0]
+    span = TokenSpan(split.source, TokenStream(text), 0, len(text))
+    x = create_lazy_examples(WindowSource((span,), _WINDOW_LENGTH))[0]
     y = torch.from_numpy(targets).long()
     return DatasetWithVocabulary(
         "shakespeare",
-        subset_of(x, train),
+        select_subset(x, train),
         y[train],
-        subset_of(x, test),
+        select_subset(x, test),
         y[test],
         len(alphabet),
         client_ids=role_ids[train],
         num_tokens=len(alphabet),
         test_client_ids=role_ids[test],
         client_names=names,
-        learnt=() if alphabet == CHARACTERS else ("the characters of the texts",),
+        learnt=() if alphabet == SHAKESPEARE_ALPHABET else ("the characters of the texts",),
         set_aside=("test",),
         vocabulary=Vocabulary(characters=alphabet),
     )
@@ -97,8 +99,8 @@ def _read_ascii_column(
     """
     texts = split.table[column]
     joined = np.zeros(len(texts) * length + spare, np.uint8)
-    for first in range(0, len(texts), _BLOCK):
-        block = texts.slice(first, _BLOCK).cast("large_string").combine_chunks()
+    for first in range(0, len(texts), _WINDOWS_PER_BLOCK):
+        block = texts.slice(first, _WINDOWS_PER_BLOCK).cast("large_string").combine_chunks()
         _, offsets, data = block.buffers()
         ends = np.frombuffer(offsets, np.int64)[block.offset :][: len(block) + 1]
         codes = np.frombuffer(data, np.uint8)[ends[0] : ends[-1]]
@@ -114,7 +116,7 @@ def _read_ascii_column(
     return joined
 
 
-def _check_order(
+def _check_windows_are_consecutive(
     source: str, x: NDArray[np.uint8], y: NDArray[np.uint8], role_ids: IntArray, order: IntArray
 ) -> None:
     """Raise ValueError if the windows are shuffled, so that a role's end cannot be held out.
@@ -125,13 +127,13 @@ def _check_order(
     before = order[:-1][is_same_role]
     after = order[1:][is_same_role]
     breaks = 0
-    for first in range(0, len(before), _BLOCK):
-        previous_rows = before[first : first + _BLOCK]
-        next_rows = after[first : first + _BLOCK]
+    for first in range(0, len(before), _WINDOWS_PER_BLOCK):
+        previous_rows = before[first : first + _WINDOWS_PER_BLOCK]
+        next_rows = after[first : first + _WINDOWS_PER_BLOCK]
         breaks += int(
             (np.column_stack([x[previous_rows, 1:], y[previous_rows]]) != x[next_rows]).any(1).sum()
         )
-    if breaks > _BREAKS * len(before):
+    if breaks > _MAX_BREAK_FRACTION * len(before):
         raise ValueError(
             f"{source}: {breaks} of {len(x)} windows do not continue the previous window of their"
             " role, so the end of a role cannot be held out; give a copy that is neither shuffled"
@@ -139,17 +141,19 @@ def _check_order(
         )
 
 
-def _split(role_ids: IntArray, order: IntArray, test_fraction: float) -> tuple[IntArray, IntArray]:
+def _split_train_test(
+    role_ids: IntArray, order: IntArray, test_fraction: float
+) -> tuple[IntArray, IntArray]:
     """Return the training rows and the test rows, holding out the end of each speaking role.
 
     `role_ids` has the role of each row, and `order` sorts the rows by role, stably.
     """
     sizes = np.bincount(role_ids)
     cuts = np.maximum(sizes - np.ceil(test_fraction * sizes).astype(np.int64), 1)
-    cuts = np.repeat(np.where(cuts + _LENGTH < sizes, cuts, sizes), sizes)
+    cuts = np.repeat(np.where(cuts + _WINDOW_LENGTH < sizes, cuts, sizes), sizes)
     positions = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     # The window i and its target are the characters i..i + 80.
-    return order[positions < cuts], order[positions >= cuts + _LENGTH]
+    return order[positions < cuts], order[positions >= cuts + _WINDOW_LENGTH]
 
 
 def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:
@@ -157,11 +161,11 @@ def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:
 
     The alphabet is LEAF's if that covers the texts, or else the characters of the texts.
     """
-    step = _BLOCK * _LENGTH
+    step = _WINDOWS_PER_BLOCK * _WINDOW_LENGTH
     blocks = [text[first : first + step] for text in texts for first in range(0, len(text), step)]
     counts = np.sum([np.bincount(block, minlength=128) for block in blocks], axis=0)
     characters = "".join(map(chr, np.flatnonzero(counts)))
-    alphabet = CHARACTERS if {*characters} <= {*CHARACTERS} else characters
+    alphabet = SHAKESPEARE_ALPHABET if {*characters} <= {*SHAKESPEARE_ALPHABET} else characters
     tokens = np.zeros(128, np.uint8)
     tokens[[*map(ord, alphabet)]] = np.arange(len(alphabet))
     for block in blocks:

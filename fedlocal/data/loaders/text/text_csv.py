@@ -18,14 +18,14 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.csv_rows import read_rows
 from fedlocal.data.loaders.text.labels import (
-    Row,
+    LabeledText,
     check_labels_repeat,
     drop_unlabeled_rows,
     encode_labels,
     warn_of_label_typos,
 )
 from fedlocal.data.loaders.text.public_vocabulary import read_public_words
-from fedlocal.data.loaders.text.scripts import count_unspaced_entries, needs_splitting
+from fedlocal.data.loaders.text.scripts import count_unspaced_entries, needs_character_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
     Vocabulary,
@@ -34,10 +34,10 @@ from fedlocal.data.loaders.text.stored_vocabulary import (
 )
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
 from fedlocal.data.loaders.text.vocabulary import (
-    LEARNT,
-    OTHER_VOCABULARY,
-    UNKNOWN,
-    Texts,
+    FITTED_STATISTICS,
+    UNKNOWN_TOKEN,
+    VOCABULARY_ADVICE,
+    TokenizedTexts,
     read_word_vectors,
     warn_of_unknown_words,
 )
@@ -115,13 +115,13 @@ def text_csv(
         )
     path = Path(path).expanduser()
     files = (path / "train.csv", path / "test.csv") if path.is_dir() else (path,)
-    rows = list[Row]()
+    rows = list[LabeledText]()
     sizes = list[int]()
     for file in files:
         file = require_file(file, "text_csv", "rows of a class and texts, plain or .gz,")
         with explain_memory_errors(file):
             file_rows, column = read_rows(file, target, first_class, reading, encoding)
-        rows += _examples(file, file_rows, column, reading, first=not sizes)
+        rows += _clean_rows(file, file_rows, column, reading, first=not sizes)
         sizes.append(len(rows))
     warn_of_unused_splits(files[0], "only a folder's train.csv and test.csv are read", files)
     contents = [row.text for row in rows]
@@ -141,10 +141,11 @@ def text_csv(
         fixed_words = read_public_words(preparation, "text_csv", max_words, reading, splits_scripts)
     # Vectors exist for both words and characters, so only the words without one are split.
     split = splits_scripts and (
-        count_unspaced_entries(vector_words)[0] > 0 or needs_splitting(contents, fixed_words)
+        count_unspaced_entries(vector_words)[0] > 0
+        or needs_character_splitting(contents, fixed_words)
     )
     with explain_memory_errors(files[0]):
-        texts = Texts(contents, reading, vector_words if reading > 3 else (), split)
+        texts = TokenizedTexts(contents, reading, vector_words if reading > 3 else (), split)
     y, classes = encode_labels(path, [row.label for row in rows], first_class, reading)
     if path.is_dir():
         train = np.arange(sizes[0])
@@ -158,7 +159,7 @@ def text_csv(
     words = fixed_words or texts.build_vocabulary(train, min_count, max_words, path)
     x = texts.encode(train, words, length)
     x_test = texts.encode(test, words, length)
-    warn_of_unknown_words(path, x, x_test, OTHER_VOCABULARY if fixed_words else "")
+    warn_of_unknown_words(path, x, x_test, VOCABULARY_ADVICE if fixed_words else "")
     texts.warn_of_truncation(path, length)
     return DatasetWithVocabulary(
         "text_csv",
@@ -167,8 +168,8 @@ def text_csv(
         x_test if len(test) else None,
         torch.from_numpy(y[test]) if len(test) else None,
         num_classes=len(classes),
-        num_tokens=UNKNOWN + 1 + len(words),
-        learnt=() if is_public_vocabulary else LEARNT,
+        num_tokens=UNKNOWN_TOKEN + 1 + len(words),
+        learnt=() if is_public_vocabulary else FITTED_STATISTICS,
         set_aside=() if path.is_dir() else ("test",),
         vocabulary=Vocabulary(words=words, classes=classes),
     )
@@ -186,7 +187,9 @@ def _renumber_labels(
     return (y, classes) if (labels < 0).any() else (labels, stored_classes)
 
 
-def _examples(path: Path, rows: list[Row], column: str, reading: int, first: bool) -> list[Row]:
+def _clean_rows(
+    path: Path, rows: list[LabeledText], column: str, reading: int, first: bool
+) -> list[LabeledText]:
     """Drop unlabeled rows and check the labels; `first` marks the training file."""
     if reading > 2:
         rows = drop_unlabeled_rows(path, rows, column)

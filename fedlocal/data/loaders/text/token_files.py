@@ -6,8 +6,12 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.loaders.text.binary_tokens import NUMBERS, BinaryFormat, map_tokens
-from fedlocal.data.loaders.text.corpus import read_json_texts, warn_of_markup
+from fedlocal.data.loaders.text.binary_tokens import (
+    TOKEN_FILE_SUFFIXES,
+    BinaryFormat,
+    memmap_tokens,
+)
+from fedlocal.data.loaders.text.corpus import read_json_texts, warn_if_not_plain_text
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import (
     Vocabulary,
@@ -15,15 +19,15 @@ from fedlocal.data.loaders.text.stored_vocabulary import (
     read_vocabulary,
 )
 from fedlocal.data.windows.token_stream import Tokens, TokenStream
-from fedlocal.utils.memory import free_memory
+from fedlocal.utils.memory import read_available_memory
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes, read_text
 
 # Memory per character during tokenization: by this module, and by the package `tokenizers`.
-_OWN_BYTES = 16
-_TOKENIZER_BYTES = 250
+_BUILTIN_BYTES_PER_CHARACTER = 16
+_TOKENIZER_BYTES_PER_CHARACTER = 250
 
 
-def read_streams(
+def read_token_streams(
     paths: Sequence[Path],
     tokenizer: str | None,
     most: int | None,
@@ -45,9 +49,11 @@ def read_streams(
         ImportError: The tokenizer needs a package that is missing.
         ValueError: A file cannot be read, or the tokenizer cannot be loaded.
     """
-    text_paths = [path for path in paths if path.suffix not in NUMBERS]
+    text_paths = [path for path in paths if path.suffix not in TOKEN_FILE_SUFFIXES]
     if tokenizer == "bytes":
-        token_arrays = [np.frombuffer(_bytes(path, reads_json), np.uint8) for path in text_paths]
+        token_arrays = [
+            np.frombuffer(_read_corpus_bytes(path, reads_json), np.uint8) for path in text_paths
+        ]
         size = 256
         vocabulary = Vocabulary.from_tokenizer(tokenizer, {})
     elif tokenizer is not None and is_vocabulary_file(tokenizer):
@@ -72,22 +78,22 @@ def read_streams(
         for path, tokens in zip(text_paths, token_arrays, strict=True)
     }
     streams = [
-        text_streams[path] if path in text_streams else map_tokens(path, most, form)
+        text_streams[path] if path in text_streams else memmap_tokens(path, most, form)
         for path in paths
     ]
     return streams, size, vocabulary
 
 
-def _bytes(path: Path, reads_json: bool) -> bytes:
+def _read_corpus_bytes(path: Path, reads_json: bool) -> bytes:
     """Read a file's bytes, or with `reads_json` the texts of its JSON records as UTF-8."""
     if reads_json and (text := read_json_texts(path)) is not None:
         return text.encode()
     content = read_bytes(path)
-    warn_of_markup(path, content)
+    warn_if_not_plain_text(path, content)
     return content
 
 
-def _text(
+def _read_corpus_text(
     path: Path, reads_json: bool, bytes_per_character: int, max_characters: int | None = None
 ) -> str:
     """Read a whole text; raise FileRefused if tokenizing it would exceed the free memory.
@@ -100,10 +106,10 @@ def _text(
     """
     if not reads_json or (text := read_json_texts(path)) is None:
         text = read_text(path, zeros_are_text=True)
-        warn_of_markup(path, text)
+        warn_if_not_plain_text(path, text)
     count = min(len(text), max_characters or len(text))
     needed = bytes_per_character * count
-    free = free_memory()
+    free = read_available_memory()
     if needed > free:
         raise FileRefused(
             f"{path}: tokenizing {count:,} characters takes {needed / 1e9:.3g} GB, and"
@@ -123,7 +129,10 @@ def _encode_characters(
     Returns:
         The tokens of each file, the vocabulary size, and the vocabulary.
     """
-    texts = [_text(path, reads_json, _OWN_BYTES, max_tokens) for path in paths]
+    texts = [
+        _read_corpus_text(path, reads_json, _BUILTIN_BYTES_PER_CHARACTER, max_tokens)
+        for path in paths
+    ]
     if stored is None:
         alphabet = "".join(sorted(set[str]().union(*texts)))
     else:
@@ -145,7 +154,7 @@ def _encode_with_tokenizer(
 ) -> tuple[list[Tokens], int, Vocabulary]:
     """Tokenize text files; return each file's tokens, the vocabulary size and the vocabulary."""
     tokenizer = _load_tokenizer(name)
-    texts = (_text(path, reads_json, _TOKENIZER_BYTES) for path in paths)
+    texts = (_read_corpus_text(path, reads_json, _TOKENIZER_BYTES_PER_CHARACTER) for path in paths)
     encodings = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
     streams: list[Tokens] = [np.array(one.ids, np.int32) for one in encodings]
     indices = tokenizer.get_vocab()

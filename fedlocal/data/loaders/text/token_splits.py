@@ -7,25 +7,25 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.text.binary_tokens import NUMBERS
+from fedlocal.data.loaders.text.binary_tokens import TOKEN_FILE_SUFFIXES
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_CONTENT = "a .bin or .npy of tokens, or a text,"
-_TEXTS = (".txt", ".txt.gz")
-_JSON_LINES = (".jsonl", ".jsonl.gz")
-_ENDINGS = NUMBERS + _TEXTS + _JSON_LINES
-_SUBFOLDERS = "only the files directly in the subfolders train, val and test are read"
-_SPLITS: dict[str, str] = {
+_EXPECTED_CONTENT = "a .bin or .npy of tokens, or a text,"
+_TEXT_SUFFIXES = (".txt", ".txt.gz")
+_JSON_LINES_SUFFIXES = (".jsonl", ".jsonl.gz")
+_SUPPORTED_SUFFIXES = TOKEN_FILE_SUFFIXES + _TEXT_SUFFIXES + _JSON_LINES_SUFFIXES
+_SUBFOLDER_ADVICE = "only the files directly in the subfolders train, val and test are read"
+_SPLIT_BY_WORD: dict[str, str] = {
     **dict.fromkeys(("train", "training"), "train"),
     **dict.fromkeys(("val", "valid", "validation", "dev", "eval"), "validation"),
     **dict.fromkeys(("test", "testing"), "test"),
 }
 # These may also name a client, so they mark a split only next to a file called train.
-_AMBIGUOUS = ("dev", "eval")
+_AMBIGUOUS_SPLIT_WORDS = ("dev", "eval")
 # With reading=1, the files of a folder that are no clients, by their names up to the first dot.
-_FORMERLY_NOT_TRAINED = ("val", "valid", "validation", "test")
+_LEGACY_HELD_OUT_STEMS = ("val", "valid", "validation", "test")
 
 
 class SplitFiles(NamedTuple):
@@ -36,7 +36,7 @@ class SplitFiles(NamedTuple):
     test: list[Path]
 
 
-class _Name(NamedTuple):
+class _ParsedFileName(NamedTuple):
     """A file name, divided at the word that marks its split, such as "valid" in ptb.valid.txt.
 
     Attributes:
@@ -50,16 +50,16 @@ class _Name(NamedTuple):
     words_after: tuple[str, ...]
 
     @classmethod
-    def from_path(cls, path: Path) -> "_Name":
+    def from_path(cls, path: Path) -> "_ParsedFileName":
         stem = path.name.removesuffix(_get_file_type(path))
         words = tuple(re.findall(r"[^\W\d_]+|\d+", stem.lower()))
-        at = max((at for at, word in enumerate(words) if word in _SPLITS), default=None)
+        at = max((at for at, word in enumerate(words) if word in _SPLIT_BY_WORD), default=None)
         return cls("", words, ()) if at is None else cls(words[at], words[:at], words[at + 1 :])
 
     @property
     def split(self) -> str:
         """The file's split: "validation", "test" or, by default, "train"."""
-        return _SPLITS.get(self.split_word, "train")
+        return _SPLIT_BY_WORD.get(self.split_word, "train")
 
     @property
     def source_words(self) -> tuple[str, ...]:
@@ -102,7 +102,8 @@ def find_split_files(path: Path, test: str | Path | None, reading: int) -> Split
 def match_test_files(files: SplitFiles) -> list[int] | None:
     """Return the index of each test file's training file; None unless all names pair up."""
     train, test = (
-        [_Name.from_path(file).source_words for file in each] for each in (files.train, files.test)
+        [_ParsedFileName.from_path(file).source_words for file in each]
+        for each in (files.train, files.test)
     )
     index = {source: at for at, source in enumerate(train)}
     paired = len(index) == len(train) and index.keys() == {*test}
@@ -120,7 +121,9 @@ def warn_of_unused_splits(path: Path, advice: str, used: Sequence[Path] = ()) ->
 def format_file_names(files: Sequence[Path]) -> str:
     """Return the names of the first few files for a message, with the folder of their split."""
     more = f" and {len(files) - 4} more" * (len(files) > 4)
-    shown = (Path(*file.parts[-1 - (file.parent.name.lower() in _SPLITS) :]) for file in files[:4])
+    shown = (
+        Path(*file.parts[-1 - (file.parent.name.lower() in _SPLIT_BY_WORD) :]) for file in files[:4]
+    )
     return ", ".join(one.as_posix() for one in shown) + more
 
 
@@ -130,7 +133,7 @@ def _warn_of_unused_files(folder: Path, files: Sequence[Path], advice: str) -> N
 
 
 def _require_token_file(path: str | Path) -> Path:
-    return require_file(path, "tokens", _CONTENT)
+    return require_file(path, "tokens", _EXPECTED_CONTENT)
 
 
 def _get_extension(path: Path) -> str:
@@ -140,7 +143,7 @@ def _get_extension(path: Path) -> str:
 
 def _get_file_type(path: Path) -> str:
     """Return a file's extension; "" if the extension names a split, as in news.train."""
-    return "" if path.suffix[1:] in _SPLITS else _get_extension(path)
+    return "" if path.suffix[1:] in _SPLIT_BY_WORD else _get_extension(path)
 
 
 def _list_same_type_files(path: Path) -> list[Path]:
@@ -160,11 +163,11 @@ def _list_files(folder: Path, endings: tuple[str, ...]) -> list[Path]:
 
 def _group_by_split(files: Sequence[Path]) -> SplitFiles:
     """Assign files to splits by the words in their names; unmarked files are for training."""
-    names = {file: _Name.from_path(file) for file in files}
+    names = {file: _ParsedFileName.from_path(file) for file in files}
     has_train = any(name.split_word and name.split == "train" for name in names.values())
     split_files = SplitFiles([], [], [])
     for file, name in names.items():
-        is_client = name.split_word in _AMBIGUOUS and not has_train
+        is_client = name.split_word in _AMBIGUOUS_SPLIT_WORDS and not has_train
         getattr(split_files, "train" if is_client else name.split).append(file)
     return split_files
 
@@ -175,7 +178,9 @@ def _list_subfolders(folder: Path) -> list[Path]:
 
 def _list_split_folders(folder: Path, *splits: str) -> list[Path]:
     """Return the subfolders whose whole name marks one of these splits."""
-    return [one for one in _list_subfolders(folder) if _SPLITS.get(one.name.lower()) in splits]
+    return [
+        one for one in _list_subfolders(folder) if _SPLIT_BY_WORD.get(one.name.lower()) in splits
+    ]
 
 
 def _collect_split_files(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
@@ -195,12 +200,12 @@ def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
 
     `reading` is the loader version. A folder without training files raises FileNotFoundError.
     """
-    for endings in (NUMBERS, _TEXTS, _JSON_LINES):
+    for endings in (TOKEN_FILE_SUFFIXES, _TEXT_SUFFIXES, _JSON_LINES_SUFFIXES):
         if reading > 1 and (split_files := _collect_split_files(folder, endings)).train:
             _warn_of_other_files(folder, split_files)
             return split_files
         files = _list_files(folder, endings)
-        if train := [f for f in files if f.name.partition(".")[0] not in _FORMERLY_NOT_TRAINED]:
+        if train := [f for f in files if f.name.partition(".")[0] not in _LEGACY_HELD_OUT_STEMS]:
             if reading > 1:
                 log.warning(
                     "%s has only files named as validation or test sets; training on %s",
@@ -211,7 +216,7 @@ def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
     unread = _list_unread_folders(folder)
     raise FileNotFoundError(
         f"dataset tokens: {folder} has no .bin, .npy, .txt or .jsonl to train on"
-        + f"; not searched: {format_file_names(unread)}; {_SUBFOLDERS}" * bool(unread)
+        + f"; not searched: {format_file_names(unread)}; {_SUBFOLDER_ADVICE}" * bool(unread)
     )
 
 
@@ -219,21 +224,26 @@ def _list_unread_folders(folder: Path) -> list[Path]:
     """List the ignored subfolders with data: those not named as a split, or nested in a split."""
     splits = _list_split_folders(folder, *SplitFiles._fields)
     below = (one for parent in (folder, *splits) for one in _list_subfolders(parent))
-    return [one for one in below if one not in splits and _list_files(one, _ENDINGS)]
+    return [one for one in below if one not in splits and _list_files(one, _SUPPORTED_SUFFIXES)]
 
 
 def _warn_of_other_files(folder: Path, split_files: SplitFiles) -> None:
     """Warn about token and text files in and around a folder that belong to no split."""
     used = {*chain(*split_files)}
     folders = (folder, *_list_split_folders(folder, *SplitFiles._fields))
-    unused = [file for one in folders for file in _list_files(one, _ENDINGS) if file not in used]
+    unused = [
+        file
+        for one in folders
+        for file in _list_files(one, _SUPPORTED_SUFFIXES)
+        if file not in used
+    ]
     _warn_of_unused_files(
         folder,
         unused,
         "a folder is read as either token files, texts or JSON lines, and a subfolder train holds"
         " all training files",
     )
-    _warn_of_unused_files(folder, _list_unread_folders(folder), _SUBFOLDERS)
+    _warn_of_unused_files(folder, _list_unread_folders(folder), _SUBFOLDER_ADVICE)
 
 
 def _warn_of_split_folders(path: Path) -> None:
@@ -243,12 +253,14 @@ def _warn_of_split_folders(path: Path) -> None:
     if train_folder or path.is_file():
         root = (train_folder or path).parent
         folders = _list_split_folders(root, "validation", "test")
-        unused = [one for one in folders if _list_files(one, _ENDINGS) and one != path.parent]
+        unused = [
+            one for one in folders if _list_files(one, _SUPPORTED_SUFFIXES) and one != path.parent
+        ]
         _warn_of_unused_files(root, unused, f"dataset.path={root} reads the folders of all splits")
 
 
 def _is_train_folder(path: Path) -> bool:
-    return _SPLITS.get(path.name.lower()) == "train" and path.is_dir()
+    return _SPLIT_BY_WORD.get(path.name.lower()) == "train" and path.is_dir()
 
 
 def _find_file_splits(path: Path, reading: int, needs_test: bool) -> SplitFiles:
@@ -276,9 +288,9 @@ def _find_val_file(path: Path) -> list[Path]:
 
 def _match_sibling_splits(path: Path) -> SplitFiles:
     """Return a training file with the files whose names differ only in the split word."""
-    train_name = _Name.from_path(path)
+    train_name = _ParsedFileName.from_path(path)
     files = _list_same_type_files(path) if train_name.split == "train" else []
-    names = {file: _Name.from_path(file) for file in files}
+    names = {file: _ParsedFileName.from_path(file) for file in files}
 
     def find_siblings(split: str) -> list[Path]:
         shards = [

@@ -18,9 +18,13 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unify_names
-from fedlocal.data.loaders.text.binary_tokens import BinaryFormat, check_token_dtype, report_dtypes
+from fedlocal.data.loaders.text.binary_tokens import (
+    BinaryFormat,
+    check_token_dtype,
+    warn_of_assumed_dtype,
+)
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, is_vocabulary_file
-from fedlocal.data.loaders.text.token_files import read_streams
+from fedlocal.data.loaders.text.token_files import read_token_streams
 from fedlocal.data.loaders.text.token_splits import (
     SplitFiles,
     find_split_files,
@@ -28,19 +32,19 @@ from fedlocal.data.loaders.text.token_splits import (
     match_test_files,
 )
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.data.windows.lazy_windows import lazy_examples
-from fedlocal.data.windows.window_source import Span, WindowSource
+from fedlocal.data.windows.lazy_windows import create_lazy_examples
+from fedlocal.data.windows.window_source import TokenSpan, WindowSource
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer
-from fedlocal.utils.memory import free_memory
+from fedlocal.utils.memory import read_available_memory
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # Upper bound on token ids if the vocabulary size is unknown.
-_MOST_TOKENS = 1 << 21
+_MAX_VOCABULARY_SIZE = 1 << 21
 # Bytes that a run takes for each window: its owner, and its place in the partition.
-_WINDOW_BYTES = 32
+_INDEX_BYTES_PER_WINDOW = 32
 
 
 def tokens(
@@ -114,7 +118,7 @@ def tokens(
     files = find_split_files(data_path, test, reading)
     file_format = BinaryFormat(token_dtype, detects_npy=reading > 2)
     read = partial(
-        read_streams,
+        read_token_streams,
         tokenizer=tokenizer,
         most=token_limit,
         form=file_format,
@@ -128,19 +132,19 @@ def tokens(
             raise
         files = _drop_unreadable_files(files, find_split_files(data_path, test, 1), read)
         streams, tokenizer_size, token_vocabulary = read([*chain(*files)])
-    report_dtypes([*chain(*files)], file_format)
+    warn_of_assumed_dtype([*chain(*files)], file_format)
     spans = {
-        file: Span(str(file), stream, 0, len(stream.tokens))
+        file: TokenSpan(str(file), stream, 0, len(stream.tokens))
         for file, stream in zip(chain(*files), streams, strict=True)
     }
     if reading > 1:
-        files = _used(files, spans, context, test is not None)
+        files = _select_eval_files(files, spans, context, test is not None)
     train_spans, validation_spans, test_spans = ([spans[file] for file in split] for split in files)
     _check_memory(path, train_spans, context)
     if not files.test and test_fraction:
         train_spans, test_spans = _split_off_test_spans(train_spans, test_fraction)
     sources = [
-        _windows(each, context, vocabulary or tokenizer_size)
+        _build_window_source(each, context, vocabulary or tokenizer_size)
         for each in (train_spans, validation_spans, test_spans)
     ]
     train, validation, tests = sources
@@ -151,17 +155,17 @@ def tokens(
         or 1 + max(one.find_token_range(all_positions)[1] for one in sources if one)
     )
     x_val, y_val = _build_eval_set(validation, test_windows) if validation else (None, None)
-    names, client_of_file = _clients(files.train, reading)
+    names, client_of_file = _assign_files_to_clients(files.train, reading)
     has_client_files = len(files.train) > 1
     is_fitted = tokenizer in (None, "characters") or is_vocabulary_file(tokenizer)
     is_public_vocabulary = not is_fitted or (vocabulary and tokenizer_size is None)
-    x_train, y_train = lazy_examples(train)
+    x_train, y_train = create_lazy_examples(train)
     x_test, y_test = _build_eval_set(tests, test_windows)
     if has_client_files:
         client_ids = np.repeat(client_of_file, train.counts)
         test_client_ids = _find_test_client_ids(files, client_of_file, tests, test_windows)
     else:
-        client_ids = _parts(len(train), num_clients, path)
+        client_ids = _assign_windows_to_clients(len(train), num_clients, path)
         test_client_ids = None
     return DatasetWithVocabulary(
         "tokens",
@@ -197,8 +201,8 @@ def _drop_unreadable_files(
     return SplitFiles(files.train, *([*filter(is_kept, split)] for split in files[1:]))
 
 
-def _used(
-    files: SplitFiles, spans: Mapping[Path, Span], context: int, is_test_given: bool
+def _select_eval_files(
+    files: SplitFiles, spans: Mapping[Path, TokenSpan], context: int, is_test_given: bool
 ) -> SplitFiles:
     """Drop auto-detected validation and test files that are too short, and log the rest.
 
@@ -218,7 +222,7 @@ def _used(
     return SplitFiles(files.train, validation, test)
 
 
-def _clients(files: Sequence[Path], reading: int) -> tuple[list[str], IntArray]:
+def _assign_files_to_clients(files: Sequence[Path], reading: int) -> tuple[list[str], IntArray]:
     """Return the client names, which are the file names, and the client index of each file."""
     names = [file.name for file in files]
     if reading > 1:
@@ -239,34 +243,38 @@ def _find_test_client_ids(
     ]
 
 
-def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None:
+def _check_memory(path: str | Path, spans: Sequence[TokenSpan], context: int) -> None:
     """Raise ValueError if the index arrays of the training windows exceed the free memory."""
     count = sum(len(span.tokens) // context for span in spans)
-    if count * _WINDOW_BYTES > (free := free_memory()):
-        fitting = free // 2 // _WINDOW_BYTES * context // len(spans)
+    if count * _INDEX_BYTES_PER_WINDOW > (free := read_available_memory()):
+        fitting = free // 2 // _INDEX_BYTES_PER_WINDOW * context // len(spans)
         raise ValueError(
-            f"{path}: the indices of {count:,} windows take {count * _WINDOW_BYTES / 1e9:.3g} GB,"
+            f"{path}: the indices of {count:,} windows take {count * _INDEX_BYTES_PER_WINDOW / 1e9:.3g} GB,"
             f" and {free / 1e9:.3g} GB are free; give a larger dataset.context, or read only the"
             f" start of each file: dataset.max_tokens={fitting}"
         )
 
 
-def _split_off_test_spans(spans: Sequence[Span], fraction: float) -> tuple[list[Span], list[Span]]:
+def _split_off_test_spans(
+    spans: Sequence[TokenSpan], fraction: float
+) -> tuple[list[TokenSpan], list[TokenSpan]]:
     """Split each stream into its start, for training, and its end, for testing."""
     train_spans = []
     test_spans = []
     for name, stream, _, stop in spans:
         cut = stop - math.ceil(fraction * stop)
-        train_spans.append(Span(f"the training part of {name}", stream, 0, cut))
+        train_spans.append(TokenSpan(f"the training part of {name}", stream, 0, cut))
         test_name = f"the test part of {name} (dataset.test_fraction={fraction})"
-        test_spans.append(Span(test_name, stream, cut, stop))
+        test_spans.append(TokenSpan(test_name, stream, cut, stop))
     return train_spans, test_spans
 
 
-def _windows(spans: Sequence[Span], context: int, vocabulary_size: int | None) -> WindowSource:
+def _build_window_source(
+    spans: Sequence[TokenSpan], context: int, vocabulary_size: int | None
+) -> WindowSource:
     """Validate ranges of token streams, and return their windows of `context` tokens."""
     for span in spans:
-        _check(span, context, vocabulary_size)
+        _validate_span(span, context, vocabulary_size)
     return WindowSource(tuple(spans), context)
 
 
@@ -281,7 +289,7 @@ def _build_eval_set(source: WindowSource, max_windows: int | None) -> tuple[Tens
     None returns all windows, as lazy tensors.
     """
     if source and max_windows is None:
-        return lazy_examples(source)
+        return create_lazy_examples(source)
     rows = _select_eval_rows(source, max_windows)
     windows = torch.from_numpy(source.read(rows, range(source.context + 1)))
     return windows[:, :-1], windows[:, 1:]
@@ -294,7 +302,7 @@ def select_evenly_spaced(count: int, limit: int | None) -> slice | list[int]:
     return [i * count // limit for i in range(limit)]
 
 
-def _check(span: Span, context: int, vocabulary_size: int | None) -> None:
+def _validate_span(span: TokenSpan, context: int, vocabulary_size: int | None) -> None:
     """Raise ValueError if a span is too short for a window, or has a token out of range."""
     name = span.name
     stream = span.tokens
@@ -306,15 +314,17 @@ def _check(span: Span, context: int, vocabulary_size: int | None) -> None:
     low, high = span.stream.find_token_range(span.start, span.stop)
     if low < 0:
         raise ValueError(f"{name} has the token {low} at {span.find(low)}; tokens count from 0")
-    if high >= (vocabulary_size or _MOST_TOKENS):
+    if high >= (vocabulary_size or _MAX_VOCABULARY_SIZE):
         raise ValueError(
             f"{name} has the token {high} at {span.find(high)}, above the vocabulary of"
-            f" {vocabulary_size or f'at most {_MOST_TOKENS}'}; if that is right, give"
+            f" {vocabulary_size or f'at most {_MAX_VOCABULARY_SIZE}'}; if that is right, give"
             f" dataset.vocabulary={high + 1}"
         )
 
 
-def _parts(num_windows: int, num_clients: int | None, path: str | Path) -> IntArray:
+def _assign_windows_to_clients(
+    num_windows: int, num_clients: int | None, path: str | Path
+) -> IntArray:
     """Return the client of each window: consecutive parts whose sizes differ by at most one."""
     parts = min(8, num_windows) if num_clients is None else num_clients
     check_integer("K", parts, 1)

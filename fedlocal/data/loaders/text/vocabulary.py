@@ -27,19 +27,19 @@ from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 
 log = get_logger(__name__)
 
-PADDING = 0
-UNKNOWN = 1
-# What `Texts.build_vocabulary` takes from training examples; see `Dataset.learnt`.
-LEARNT = ("the most frequent words",)
-OTHER_VOCABULARY = "give a vocabulary that covers these texts"
+PADDING_TOKEN = 0
+UNKNOWN_TOKEN = 1
+# What `TokenizedTexts.build_vocabulary` takes from training examples; see `Dataset.learnt`.
+FITTED_STATISTICS = ("the most frequent words",)
+VOCABULARY_ADVICE = "give a vocabulary that covers these texts"
 # Words that are counted at a time.
-_BLOCK = 1 << 20
-_ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|[nrt'\\])")
+_WORDS_PER_BLOCK = 1 << 20
+_ESCAPE_PATTERN = re.compile(r"\\(u[0-9a-fA-F]{4}|[nrt'\\])")
 # Endings that are words of their own by the Penn Treebank's rules, and so in GloVe.
-_ENDING = re.compile(r"(?:n't|'(?:s|re|ve|ll|d|m)|(?<=^can)not)$")
+_CONTRACTION_PATTERN = re.compile(r"(?:n't|'(?:s|re|ve|ll|d|m)|(?<=^can)not)$")
 
 
-class Texts:
+class TokenizedTexts:
     """A corpus that is split into words, each stored compactly as a four-byte index."""
 
     def __init__(
@@ -50,7 +50,7 @@ class Texts:
         Args:
             texts: The texts.
             reading: Loader version; see `split_words`.
-            known: Words that have vectors, and stay whole; see `parts_of`.
+            known: Words that have vectors, and stay whole; see `split_contractions`.
             split: Whether scripts without spaces are split into characters.
         """
         self._reading = reading if reading < 3 or _has_escapes(texts) else 2
@@ -63,7 +63,7 @@ class Texts:
         @cache
         def split_word(word: str) -> list[str]:
             pieces = split_characters(word) if split and word not in unsplit_words else [word]
-            return [part for piece in pieces for part in parts_of(piece, unsplit_words)]
+            return [part for piece in pieces for part in split_contractions(piece, unsplit_words)]
 
         for text in texts:
             words = split_words(text, self._reading)
@@ -84,8 +84,8 @@ class Texts:
         is_selected[rows] = True
         counted = words[np.repeat(is_selected, np.diff(ends))]
         counts = np.zeros(len(self._id_by_word), dtype=np.int64)
-        for first in range(0, len(counted), _BLOCK):
-            counts += np.bincount(counted[first : first + _BLOCK], minlength=len(counts))
+        for first in range(0, len(counted), _WORDS_PER_BLOCK):
+            counts += np.bincount(counted[first : first + _WORDS_PER_BLOCK], minlength=len(counts))
         frequent = [
             (-count, word)
             for word, count in zip(self._id_by_word, counts.tolist(), strict=True)
@@ -97,15 +97,15 @@ class Texts:
 
     def encode(self, rows: IntArray, vocabulary: Sequence[str], length: int) -> Tensor:
         """Encode the texts at `rows` as token ids, truncated or left-padded: int64 [n, length]."""
-        rank = {word: UNKNOWN + 1 + place for place, word in enumerate(vocabulary)}
+        rank = {word: UNKNOWN_TOKEN + 1 + place for place, word in enumerate(vocabulary)}
         if self._reading > 1:
             # Given vectors may have Paris alone, or before paris: words are in lower case.
             rank = {word.lower(): rank[word] for word in reversed(vocabulary)} | rank
         token_of_word = np.array(
-            [rank.get(word, UNKNOWN) for word in self._id_by_word], dtype=np.int64
+            [rank.get(word, UNKNOWN_TOKEN) for word in self._id_by_word], dtype=np.int64
         )
         words, ends = self._get_words_and_offsets()
-        x = np.full((len(rows), length), PADDING, dtype=np.int64)
+        x = np.full((len(rows), length), PADDING_TOKEN, dtype=np.int64)
         for tokens, start, end in zip(x, ends[rows].tolist(), ends[rows + 1].tolist(), strict=True):
             word_ids = words[start : min(end, start + length)]
             tokens[length - len(word_ids) :] = token_of_word[word_ids]
@@ -130,11 +130,11 @@ class Texts:
 
 
 def warn_of_unknown_words(path: Path, train: Tensor, test: Tensor | None, advice: str = "") -> None:
-    """Warn if a large share of the tokens from `Texts.encode` is unknown."""
+    """Warn if a large share of the tokens from `TokenizedTexts.encode` is unknown."""
     sets = {"the training texts": train, "the test texts": test}
-    parts = {name: x[x != PADDING].numpy() for name, x in sets.items() if x is not None}
+    parts = {name: x[x != PADDING_TOKEN].numpy() for name, x in sets.items() if x is not None}
     advice = advice or "lower dataset.min_count or raise dataset.max_words"
-    warn_of_unknown_tokens(path, parts, UNKNOWN, advice)
+    warn_of_unknown_tokens(path, parts, UNKNOWN_TOKEN, advice)
 
 
 def _has_escapes(texts: Collection[str]) -> bool:
@@ -163,7 +163,7 @@ def _has_escapes(texts: Collection[str]) -> bool:
     return escapes > lone
 
 
-def _unescaped(match: re.Match[str]) -> str:
+def _decode_escape(match: re.Match[str]) -> str:
     """Decode a Unicode or apostrophe escape; any other escape becomes a space."""
     code = match[1]
     if len(code) > 1:
@@ -183,7 +183,7 @@ def split_words(text: str, reading: int = 3) -> list[str]:
     ['good', 'food', 'bad', 'café']
     """
     if reading > 2:
-        text = _ESCAPE.sub(_unescaped, text)
+        text = _ESCAPE_PATTERN.sub(_decode_escape, text)
     if reading == 1 or text.isascii():
         return re.findall(r"\w+(?:'\w+)*", text.lower())
     # Typographic apostrophes, and places where a word may be hyphenated.
@@ -192,14 +192,16 @@ def split_words(text: str, reading: int = 3) -> list[str]:
     return _compile_word_regex().findall(unicodedata.normalize("NFC", text.lower()))
 
 
-def parts_of(word: str, known: Collection[str]) -> list[str]:
+def split_contractions(word: str, known: Collection[str]) -> list[str]:
     """Split known suffixes, such as n't, off a word that is not in `known`.
 
-    >>> [parts_of(word, {"n't", "'s", "it's"}) for word in ("doesn't", "ann's", "it's", "we'll")]
+    >>> [split_contractions(word, {"n't", "'s", "it's"}) for word in ("doesn't", "ann's", "it's", "we'll")]
     [['does', "n't"], ['ann', "'s"], ["it's"], ["we'll"]]
     """
     endings: list[str] = []
-    while word not in known and (match := _ENDING.search(word, 1)) and match[0] in known:
+    while (
+        word not in known and (match := _CONTRACTION_PATTERN.search(word, 1)) and match[0] in known
+    ):
         word = word[: match.start()]
         endings = [match[0], *endings]
     return [word, *endings]
@@ -253,11 +255,11 @@ def read_word_vectors(
             f"{path}: needs distinct words [n] and vectors [n, d], got {len(set(words.flat))}"
             f" distinct words in {list(words.shape)} and vectors {list(vectors.shape)}"
         )
-    return words.tolist(), _finite(path, vectors)
+    return words.tolist(), _to_finite_float32(path, vectors)
 
 
 @contextmanager
-def _lines(path: Path, is_gzipped: bool) -> Iterator[Iterator[str]]:
+def _open_nonblank_lines(path: Path, is_gzipped: bool) -> Iterator[Iterator[str]]:
     """Stream the lines that are not blank; only the start of several gigabytes may be needed."""
     with gzip.GzipFile(path) if is_gzipped else path.open("rb") as file:
         bom_length, encoding = find_encoding(file.read(SAMPLE_BYTES))
@@ -274,7 +276,7 @@ def _read_text_vectors(
     vectors: dict[str, NDArray[np.float64]] = {}
     with (
         explain_parse_errors(path, "word vectors", "each line must be a word and its numbers"),
-        _lines(path, packed) as file,
+        _open_nonblank_lines(path, packed) as file,
     ):
         first = next(file, "").split()
         # word2vec and fastText begin with the number of words and their width.
@@ -288,10 +290,10 @@ def _read_text_vectors(
             vectors.setdefault(word, np.array(numbers, np.float64))
             if len(vectors) == limit:
                 break
-        return [*vectors], _finite(path, np.stack([*vectors.values()]))
+        return [*vectors], _to_finite_float32(path, np.stack([*vectors.values()]))
 
 
-def _finite(path: Path, vectors: NDArray[np.floating]) -> NDArray[np.float32]:
+def _to_finite_float32(path: Path, vectors: NDArray[np.floating]) -> NDArray[np.float32]:
     """Cast vectors to float32; raise ValueError if the result has NaN or inf."""
     with np.errstate(over="ignore"):
         narrow = vectors.astype(np.float32)

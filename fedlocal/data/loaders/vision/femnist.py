@@ -19,14 +19,19 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.flwrlabs import SingleSplit, load_single_split
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import has_high_bit_depth
-from fedlocal.data.loaders.vision.scaling import UNIT, Normalize, normalize_images, resolve_mean_std
+from fedlocal.data.loaders.vision.scaling import (
+    UNIT_SCALING,
+    Normalize,
+    normalize_images,
+    resolve_mean_std,
+)
 from fedlocal.data.stratified_split import check_test_fraction, split_by_position
 from fedlocal.utils.reading import explain_parse_errors
 
-_CLASSES = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
-_SIZE = 28
+_CLASS_NAMES = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
+_IMAGE_SIZE = 28
 # Number of encoded images that are Python objects at a time.
-_BLOCK = 4096
+_IMAGES_PER_BLOCK = 4096
 
 
 def femnist(
@@ -76,14 +81,14 @@ def femnist(
         y[train],
         x[test],
         y[test],
-        len(_CLASSES),
+        len(_CLASS_NAMES),
         client_ids=client_ids[train],
-        pixels=UNIT,
+        pixels=UNIT_SCALING,
         test_client_ids=client_ids[test],
         client_names=names,
         learnt=(),
         set_aside=("test",),
-        vocabulary=Vocabulary(classes=_CLASSES),
+        vocabulary=Vocabulary(classes=_CLASS_NAMES),
     )
     return normalize_images(data, normalize)
 
@@ -91,9 +96,9 @@ def femnist(
 def _decode_images(split: SingleSplit) -> NDArray[np.uint8]:
     """Decode the image files of the table into one array, [n, 1, 28, 28]."""
     files = split.table.select(["image"]).flatten()["image.bytes"]
-    images = np.empty((len(files), 1, _SIZE, _SIZE), np.uint8)
-    for first in range(0, len(files), _BLOCK):
-        for row, file in enumerate(files.slice(first, _BLOCK).to_pylist(), first):
+    images = np.empty((len(files), 1, _IMAGE_SIZE, _IMAGE_SIZE), np.uint8)
+    for first in range(0, len(files), _IMAGES_PER_BLOCK):
+        for row, file in enumerate(files.slice(first, _IMAGES_PER_BLOCK).to_pylist(), first):
             try:
                 images[row, 0] = _decode_image(file)
             except (OSError, ValueError) as error:
@@ -106,9 +111,9 @@ def _decode_image(file: bytes) -> NDArray[Any]:
     from PIL import Image
 
     with Image.open(BytesIO(file), formats=("PNG", "JPEG")) as image:
-        if image.size != (_SIZE, _SIZE) or has_high_bit_depth(image):
+        if image.size != (_IMAGE_SIZE, _IMAGE_SIZE) or has_high_bit_depth(image):
             raise ValueError(
                 f"it has {image.width} x {image.height} pixels of mode {image.mode}, not"
-                f" {_SIZE} x {_SIZE} of 8 bits"
+                f" {_IMAGE_SIZE} x {_IMAGE_SIZE} of 8 bits"
             )
         return np.asarray(image if image.mode == "L" else image.convert("L"))

@@ -27,17 +27,17 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 # Allowed formats, detected by content. For PostScript, Pillow would run an external program.
-_FORMATS = ("BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
+_ALLOWED_FORMATS = ("BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
 
 # Red, green and blue, 0..255. An empty tuple discards the alpha channel.
-Colour = tuple[int, int, int] | tuple[()]
+Color = tuple[int, int, int] | tuple[()]
 
 
 class UnequalSizes(ValueError):
     """Raised when images differ in size, and no size to resize them to is given."""
 
 
-def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]":
+def read_rgb(file: Path, background: Color | None = None) -> "tuple[Image, str]":
     """Read one image as RGB, and return it with the Pillow mode of the file.
 
     It stays as it is stored: a rotation that a camera has noted (EXIF) is not applied.
@@ -54,7 +54,7 @@ def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]
 
     with (
         explain_parse_errors(file, "an image", "save or download it again"),
-        Image.open(require_regular_file(file), formats=_FORMATS) as image,
+        Image.open(require_regular_file(file), formats=_ALLOWED_FORMATS) as image,
     ):
         _check_lossless(file, image)
         return _remove_transparency(file, image, background).convert("RGB"), image.mode
@@ -81,7 +81,7 @@ def _check_lossless(file: Path, image: "Image") -> None:
         raise FileRefused(f"{file} has {frames} frames; an image of one frame is needed")
 
 
-def _remove_transparency(file: Path, image: "Image", background: Colour | None) -> "Image":
+def _remove_transparency(file: Path, image: "Image", background: Color | None) -> "Image":
     """Composite transparent pixels over `background`; None rejects them, and () ignores them."""
     from PIL import Image
 
@@ -116,7 +116,7 @@ def read_images(
     size: int | None,
     fit: "Fit",
     cache: str | Path | None = None,
-    background: Colour | None = None,
+    background: Color | None = None,
 ) -> Tensor:
     """Return the images as RGB, uint8 [n, 3, size, size], decoded on all cores.
 
@@ -139,16 +139,16 @@ def read_images(
     if cache is None:
         check_data_fit(f"dataset {name} at size={height}", len(files), 3 * height * width)
         images = np.empty(shape, dtype=np.uint8)
-        _decode(name, files, size, fit, images, background)
+        _decode_images_into(name, files, size, fit, images, background)
         return torch.from_numpy(images)
     folder = Path(cache).expanduser()
-    cache_file = folder / f"{name}-{size}-{_digest(files, fit)}.npy"
+    cache_file = folder / f"{name}-{size}-{_compute_cache_key(files, fit)}.npy"
     if not cache_file.exists():
         folder.mkdir(parents=True, exist_ok=True)
 
         def write(draft: Path) -> None:
             images = np.lib.format.open_memmap(draft, "w+", np.uint8, shape)
-            _decode(name, files, size, fit, images)
+            _decode_images_into(name, files, size, fit, images)
             images.flush()
 
         write_atomically(cache_file, write)
@@ -157,13 +157,13 @@ def read_images(
         return torch.from_numpy(np.load(require_regular_file(cache_file), mmap_mode="c"))
 
 
-def _decode(
+def _decode_images_into(
     name: str,
     files: Sequence[Path],
     size: int | None,
     fit: "Fit",
     images: NDArray[np.uint8],
-    background: Colour | None = None,
+    background: Color | None = None,
 ) -> None:
     """Decode and resize files in parallel into the preallocated `images`; see `read_images`."""
 
@@ -198,7 +198,7 @@ def _decode(
         )
 
 
-def _digest(files: Sequence[Path], fit: "Fit") -> str:
+def _compute_cache_key(files: Sequence[Path], fit: "Fit") -> str:
     """Hash the files' paths, sizes and modification times, and the resize function's name."""
     stats = ((file.absolute(), file.stat()) for file in files)
     listing = "\n".join(f"{file} {stat.st_size} {stat.st_mtime_ns}" for file, stat in stats)

@@ -9,11 +9,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.examples import LazyExamples, LazySet
+from fedlocal.data.lazy.examples import LazyDataset, LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.listings import digest_files
-from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
-from fedlocal.data.loaders.vision.image_cache import Colour, read_rgb
+from fedlocal.data.lazy.stream import ExampleStream, PairBatch, stack_pairs
+from fedlocal.data.loaders.vision.image_cache import Color, read_rgb
 from fedlocal.data.pixels import Pixels, standardize_bytes
 from fedlocal.utils.arrays import IntArray
 
@@ -38,17 +38,17 @@ class ImageFiles:
     labels: IntArray
     size: int | None
     fit: "Fit"
-    background: Colour | None = None
+    background: Color | None = None
     scaling: Pixels | None = None
 
     def __len__(self) -> int:
         return len(self.files)
 
-    def __getitem__(self, row: int) -> Pairs:
+    def __getitem__(self, row: int) -> PairBatch:
         image, _ = read_rgb(Path(self.files[row]), self.background)
         fitted = np.array(image if self.size is None else self.fit(image, self.size))
         x = torch.from_numpy(fitted).permute(2, 0, 1)[None].contiguous()
-        return Pairs(x, torch.tensor(self.labels[row : row + 1]), self.files[row])
+        return PairBatch(x, torch.tensor(self.labels[row : row + 1]), self.files[row])
 
     def open_stream(self, name: str, workers: int) -> Tensor:
         """Return the images as streamed inputs, [n, 3, height, width].
@@ -58,13 +58,13 @@ class ImageFiles:
         """
         if not len(self):
             return torch.empty(0, 3, self.size or 0, self.size or 0)
-        source = LazyExamples([LazySet(f"dataset {name}", self, self._collate)])
+        source = LazyExamples([LazyDataset(f"dataset {name}", self, self._collate)])
         labels = torch.tensor(self.labels)
         return StreamedInputs.from_stream(
             ExampleStream(source, workers, labels, digest_files(self.files))
         )
 
-    def _collate(self, examples: list[Pairs]) -> Pairs:
+    def _collate(self, examples: list[PairBatch]) -> PairBatch:
         """Stack examples into a batch, and standardize the images if `scaling` is set."""
         batch = stack_pairs(examples)
         scaling = self.scaling

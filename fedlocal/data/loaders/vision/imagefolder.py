@@ -15,10 +15,10 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import unify_names
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.loaders.vision.image_cache import Colour, read_images, stretch
+from fedlocal.data.loaders.vision.image_cache import Color, read_images, stretch
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.scaling import (
-    UNIT,
+    UNIT_SCALING,
     Normalize,
     normalize_images,
     normalize_streamed,
@@ -30,8 +30,8 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 # Usual names of the parts of a dataset, in any case; the first one that is there is taken.
-_TRAIN = ("train", "training")
-_TEST = ("test", "testing", "val", "valid", "validation")
+_TRAIN_FOLDER_NAMES = ("train", "training")
+_TEST_FOLDER_NAMES = ("test", "testing", "val", "valid", "validation")
 
 
 def imagefolder(
@@ -85,7 +85,7 @@ def imagefolder(
             f"dataset imagefolder: no folder {path}; it should hold one subfolder of images per"
             " class, or such folders inside train/ and test/"
         )
-    if split_folders := find_splits(path, reading):
+    if split_folders := resolve_split_folders(path, reading):
         train, test = (_list_images(part, clients, reading) for part in split_folders)
         for kind in ("classes", "clients"):
             names = [getattr(part, kind) for part in (train, test)]
@@ -128,12 +128,13 @@ def imagefolder(
     files = [*map(Path, train.files + test.files)]
     images = read_images("imagefolder", files, size, stretch, background=color).numpy()
     scaled = (
-        standardize_bytes(part, UNIT.mean, UNIT.std) for part in np.split(images, [len(train.y)])
+        standardize_bytes(part, UNIT_SCALING.mean, UNIT_SCALING.std)
+        for part in np.split(images, [len(train.y)])
     )
     return normalize_images(build_dataset(*scaled), normalize)
 
 
-class _Listing(NamedTuple):
+class _ImageListing(NamedTuple):
     """The image files of a folder, with their classes and clients.
 
     Attributes:
@@ -150,13 +151,13 @@ class _Listing(NamedTuple):
     classes: list[str]
     clients: list[str]
 
-    def select_rows(self, rows: NDArray[np.int64]) -> "_Listing":
+    def select_rows(self, rows: NDArray[np.int64]) -> "_ImageListing":
         """Return the listing of the selected images."""
         files = [self.files[row] for row in rows]
         return self._replace(files=files, y=self.y[rows], client_ids=self.client_ids[rows])
 
 
-def find_splits(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
+def resolve_split_folders(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
     """Return the training and test folders; None if neither exists, ValueError if only one does."""
     train, test = find_train_test_folders(path, reading)
     if train and test:
@@ -172,15 +173,19 @@ def find_splits(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
     return None
 
 
-def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
+def _list_images(folder: Path, clients: bool | None, reading: int) -> _ImageListing:
     """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `clients` is set."""
     client_folders = list_subfolders(folder) if clients else [("", folder)]
     class_folders = {
-        name for _, client_folder in client_folders for name in class_names(client_folder, reading)
+        name
+        for _, client_folder in client_folders
+        for name in list_class_names(client_folder, reading)
     }
     check_case_collisions(sorted(class_folders), str(folder))
-    client_of = _names({client for client, _ in client_folders}, f"{folder}: clients", reading)
-    class_of = _names(class_folders, f"{folder}: classes", reading)
+    client_of = _unify_folder_names(
+        {client for client, _ in client_folders}, f"{folder}: clients", reading
+    )
+    class_of = _unify_folder_names(class_folders, f"{folder}: classes", reading)
     client_names = sorted({*client_of.values()})
     classes = sorted({*class_of.values()})
     if not classes:
@@ -209,24 +214,26 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
             ", ".join(shared_subfolders),
         )
     files = [str(file) for file, _ in labeled]
-    client_ids = _places([client for client, _ in entries], client_names)
-    return _Listing(files, _places(labels, classes), client_ids, classes, client_names)
+    client_ids = _find_name_indices([client for client, _ in entries], client_names)
+    return _ImageListing(
+        files, _find_name_indices(labels, classes), client_ids, classes, client_names
+    )
 
 
-def _names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
+def _unify_folder_names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
     """Map each folder name to its canonical spelling."""
     if reading < 3:
         return {name: name for name in spellings}
     return unify_names(sorted(spellings), where)
 
 
-def _places(names: list[str], all_names: list[str]) -> NDArray[np.int64]:
+def _find_name_indices(names: list[str], all_names: list[str]) -> NDArray[np.int64]:
     """Return the index of each name in `all_names`."""
     index_by_name = {name: i for i, name in enumerate(all_names)}
     return np.array([index_by_name[name] for name in names], dtype=np.int64)
 
 
-def _parse_background(background: Sequence[int] | None) -> Colour | None:
+def _parse_background(background: Sequence[int] | None) -> Color | None:
     """Validate the setting `dataset.background`, and return it as an RGB tuple."""
     if background is None:
         return None
@@ -236,7 +243,7 @@ def _parse_background(background: Sequence[int] | None) -> Colour | None:
             "dataset imagefolder: background must be red, green and blue, 0 to 255 each, got"
             f" {list(background)}; [255,255,255] is white"
         )
-    return cast(Colour, levels)
+    return cast(Color, levels)
 
 
 def list_subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
@@ -244,7 +251,7 @@ def list_subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
 
     With reading=1 names stay as they are, see `fedlocal.data.imagefolder`.
     """
-    subfolders = (path for path in folder.iterdir() if path.is_dir() and not hidden(path))
+    subfolders = (path for path in folder.iterdir() if path.is_dir() and not is_hidden(path))
     if reading == 1:
         return sorted((path.name, path) for path in subfolders)
     return sorted((unicodedata.normalize("NFC", path.name), path) for path in subfolders)
@@ -258,12 +265,12 @@ def find_train_test_folders(folder: Path, reading: int = 2) -> tuple[Path | None
     folder_by_name = {path.name.lower(): path for _, path in list_subfolders(folder)}
     train, test = (
         [folder_by_name[name] for name in names if name in folder_by_name]
-        for names in (_TRAIN, _TEST)
+        for names in (_TRAIN_FOLDER_NAMES, _TEST_FOLDER_NAMES)
     )
     return next(iter(train), None), next(iter(test), None)
 
 
-def class_names(folder: Path, reading: int = 2) -> list[str]:
+def list_class_names(folder: Path, reading: int = 2) -> list[str]:
     """Return the sorted names of a folder's class subfolders.
 
     Hidden folders (`.ipynb_checkpoints`, `__MACOSX`) are not classes. Macs and other systems write
@@ -339,7 +346,7 @@ def check_case_collisions(names: list[str], where: str) -> None:
         )
 
 
-def hidden(path: Path) -> bool:
+def is_hidden(path: Path) -> bool:
     """Return whether a path is hidden or is system metadata, such as `__MACOSX`."""
     return path.name.startswith(".") or path.name in ("__MACOSX", "Thumbs.db", "desktop.ini")
 
@@ -347,8 +354,8 @@ def hidden(path: Path) -> bool:
 def _walk_visible_files(folder: Path) -> Iterator[Path]:
     for root, names in sorted(_walk_folders(folder)):
         parts = Path(root).relative_to(folder).parts
-        if not any(hidden(Path(part)) for part in parts):
-            yield from (Path(root, name) for name in sorted(names) if not hidden(Path(name)))
+        if not any(is_hidden(Path(part)) for part in parts):
+            yield from (Path(root, name) for name in sorted(names) if not is_hidden(Path(name)))
 
 
 def _walk_folders(folder: Path) -> Iterator[tuple[str, list[str]]]:
@@ -367,4 +374,4 @@ def _walk_folders(folder: Path) -> Iterator[tuple[str, list[str]]]:
 def _is_image(path: Path) -> bool:
     from torchvision.datasets.folder import IMG_EXTENSIONS
 
-    return path.suffix.lower() in IMG_EXTENSIONS and not hidden(path)
+    return path.suffix.lower() in IMG_EXTENSIONS and not is_hidden(path)

@@ -15,13 +15,13 @@ from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
-from fedlocal.data.loaders.vision.imagefolder import hidden
+from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.loaders.vision.scaling import Normalize, resolve_mean_std
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.utils.reading import read_text
 
-_ENDINGS = {".jpeg", ".jpg", ".png"}
-_ANNOTATIONS = "val_annotations.txt"
+_IMAGE_SUFFIXES = {".jpeg", ".jpg", ".png"}
+_ANNOTATIONS_FILE = "val_annotations.txt"
 
 
 def tiny_imagenet(
@@ -50,7 +50,7 @@ def tiny_imagenet(
         FileNotFoundError: A folder or file is missing.
         ValueError: An image that cannot be read, or a class that is not in train.
     """
-    return _load("tiny_imagenet", root, size, cache, normalize, stream, workers)
+    return _load_imagenet_folder("tiny_imagenet", root, size, cache, normalize, stream, workers)
 
 
 def imagenet(
@@ -87,10 +87,10 @@ def imagenet(
         FileNotFoundError: A folder is missing or empty.
         ValueError: An image that cannot be read, or a class that is not in train.
     """
-    return _load("imagenet", root, size, cache, normalize, stream, workers)
+    return _load_imagenet_folder("imagenet", root, size, cache, normalize, stream, workers)
 
 
-def _load(
+def _load_imagenet_folder(
     name: str,
     root: str | Path,
     size: int,
@@ -106,14 +106,14 @@ def _load(
     pixels = resolve_mean_std(normalize, channels=3) or IMAGENET
     train = _list_class_images(name, root / "train")
     classes = sorted({label for _, label in train})
-    if (root / "val" / _ANNOTATIONS).is_file():
+    if (root / "val" / _ANNOTATIONS_FILE).is_file():
         val = _list_annotated_images(name, root / "val")
     else:
         val = _list_class_images(name, root / "val")
     parts: list[Tensor] = []
     for images in (train, val):
         files = [file for file, _ in images]
-        y = _indices(name, classes, images)
+        y = _encode_labels(name, classes, images)
         if stream:
             x = ImageFiles([*map(str, files)], y.numpy(), size, crop).open_stream(name, workers)
         else:
@@ -137,12 +137,12 @@ def _list_class_images(name: str, folder: Path) -> list[tuple[Path, str]]:
             f"dataset {name}: no folder {folder}; it should hold one subfolder of images per"
             " class, named by its WordNet id"
         )
-    wnids = sorted(path.name for path in folder.iterdir() if path.is_dir() and not hidden(path))
+    wnids = sorted(path.name for path in folder.iterdir() if path.is_dir() and not is_hidden(path))
     images = [
         (file, wnid)
         for wnid in wnids
         for file in sorted((folder / wnid).rglob("*"))
-        if file.suffix.lower() in _ENDINGS and not _has_hidden_part(file, folder)
+        if file.suffix.lower() in _IMAGE_SUFFIXES and not _has_hidden_part(file, folder)
     ]
     if not images:
         raise FileNotFoundError(
@@ -154,7 +154,7 @@ def _list_class_images(name: str, folder: Path) -> list[tuple[Path, str]]:
 
 def _has_hidden_part(file: Path, folder: Path) -> bool:
     """Return whether any component of a file's path below `folder` is hidden."""
-    return any(hidden(Path(part)) for part in file.relative_to(folder).parts)
+    return any(is_hidden(Path(part)) for part in file.relative_to(folder).parts)
 
 
 def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
@@ -162,12 +162,12 @@ def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
 
     A line has the name of a file in val/images, its WordNet id and a bounding box.
     """
-    lines = read_text(folder / _ANNOTATIONS).splitlines()
+    lines = read_text(folder / _ANNOTATIONS_FILE).splitlines()
     fields = [line.split("\t") for line in lines if line.strip()]
     short = next((line for line in fields if len(line) < 2), None)
     if short is not None or not fields:
         raise ValueError(
-            f"{folder / _ANNOTATIONS}: a line must have a file and a WordNet id, got {short}"
+            f"{folder / _ANNOTATIONS_FILE}: a line must have a file and a WordNet id, got {short}"
         )
     return [
         (require_file(folder / "images" / file, name, "an image"), wnid)
@@ -175,7 +175,7 @@ def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
     ]
 
 
-def _indices(name: str, classes: list[str], images: list[tuple[Path, str]]) -> Tensor:
+def _encode_labels(name: str, classes: list[str], images: list[tuple[Path, str]]) -> Tensor:
     """Return each image's class index; raise ValueError for a class that train/ lacks."""
     index = {wnid: i for i, wnid in enumerate(classes)}
     unknown = next((pair for pair in images if pair[1] not in index), None)

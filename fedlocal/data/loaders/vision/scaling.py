@@ -19,17 +19,17 @@ log = get_logger(__name__)
 
 Normalize = str | Mapping[str, Sequence[float] | float] | None
 
-UNIT = Pixels((0.0,), (1.0,))
+UNIT_SCALING = Pixels((0.0,), (1.0,))
 # None stands for the constants of the dataset.
-_NAMED = {
-    "unit": UNIT,
+_SCALING_PRESETS = {
+    "unit": UNIT_SCALING,
     "symmetric": Pixels((0.5,), (0.5,)),
     "standard": None,
     "imagenet": IMAGENET,
 }
-_EXAMPLE = "'dataset.normalize={mean:[0.5],std:[0.25]}'"
+_EXAMPLE_SETTING = "'dataset.normalize={mean:[0.5],std:[0.25]}'"
 # Taken from training examples; see `Dataset.learnt`.
-LEARNT = "means and deviations of the images' channels"
+FITTED_STATISTICS = "means and deviations of the images' channels"
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -72,7 +72,7 @@ def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
     pixels = resolve_mean_std("unit" if normalize is None else normalize, parts[0].shape[1])
     if pixels is None:
         pixels = _measure_mean_std(parts[0])
-        data = replace(data, learnt=(*data.learnt, LEARNT))
+        data = replace(data, learnt=(*data.learnt, FITTED_STATISTICS))
     if data.pixels is not None:
         return replace(data, pixels=pixels)
     for x in parts:
@@ -88,9 +88,11 @@ def normalize_streamed(open_scaled: Callable[[Pixels], Dataset], normalize: Norm
         normalize: See `resolve_mean_std`; "standard" reads the training images twice.
     """
     fixed = resolve_mean_std(normalize, channels=3)
-    pixels = fixed or _measure_mean_std(open_scaled(UNIT).x_train)
+    pixels = fixed or _measure_mean_std(open_scaled(UNIT_SCALING).x_train)
     data = open_scaled(pixels)
-    return _record_scaling(data if fixed else replace(data, learnt=(*data.learnt, LEARNT)), pixels)
+    return _record_scaling(
+        data if fixed else replace(data, learnt=(*data.learnt, FITTED_STATISTICS)), pixels
+    )
 
 
 def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
@@ -110,7 +112,7 @@ def _standardize_images(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
     measured = _measure_mean_std(parts[0])
     for x in parts:
         standardize_in_place(x, measured.mean, measured.std)
-    return replace(data, learnt=(*data.learnt, LEARNT))
+    return replace(data, learnt=(*data.learnt, FITTED_STATISTICS))
 
 
 def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
@@ -134,23 +136,23 @@ def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
         if len(values) not in (1, channels):
             raise ValueError(
                 f"dataset.normalize={normalize} has constants for {len(values)} channels, but the"
-                f" images have {channels}; use standard, or give constants: {_EXAMPLE}"
+                f" images have {channels}; use standard, or give constants: {_EXAMPLE_SETTING}"
             )
     return Pixels(*(values * (channels // len(values)) for values in (parsed.mean, parsed.std)))
 
 
 def _parse_normalize(normalize: object) -> Pixels | None:
     """Parse `dataset.normalize`, a preset name or a mean and std; None for "standard"."""
-    if isinstance(normalize, str) and normalize in _NAMED:
-        return _NAMED[normalize]
+    if isinstance(normalize, str) and normalize in _SCALING_PRESETS:
+        return _SCALING_PRESETS[normalize]
     if not isinstance(normalize, Mapping) or {*normalize} != {"mean", "std"}:
-        hint = did_you_mean(normalize, _NAMED) if isinstance(normalize, str) else ""
+        hint = did_you_mean(normalize, _SCALING_PRESETS) if isinstance(normalize, str) else ""
         raise ValueError(
-            f"dataset.normalize must be {', '.join(_NAMED)}, null or a mean and a std as in"
-            f" {_EXAMPLE}, got {normalize!r}{hint}"
+            f"dataset.normalize must be {', '.join(_SCALING_PRESETS)}, null or a mean and a std as in"
+            f" {_EXAMPLE_SETTING}, got {normalize!r}{hint}"
         )
-    mean = _numbers("mean", normalize["mean"])
-    std = _numbers("std", normalize["std"])
+    mean = _parse_channel_values("mean", normalize["mean"])
+    std = _parse_channel_values("std", normalize["std"])
     if min(std) <= 0:
         raise ValueError(f"dataset.normalize.std must be above 0, got {[*std]}")
     if not 0 <= min(mean) <= max(mean) <= 1 or max(std) > 1:
@@ -161,7 +163,7 @@ def _parse_normalize(normalize: object) -> Pixels | None:
     return Pixels(mean, std)
 
 
-def _numbers(key: str, setting: object) -> tuple[float, ...]:
+def _parse_channel_values(key: str, setting: object) -> tuple[float, ...]:
     """Parse a mean or std setting into a non-empty tuple of finite floats."""
     values = [*setting] if isinstance(setting, Sequence) else [setting]
     numbers = [float(v) for v in values if isinstance(v, Real) and not isinstance(v, bool)]

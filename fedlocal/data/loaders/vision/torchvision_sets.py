@@ -20,7 +20,7 @@ from fedlocal.data.loaders.vision.scaling import Normalize, ScaledImages, resolv
 from fedlocal.data.pixels import Pixels, standardize_bytes
 from fedlocal.utils.checks import check_integer
 
-_EMNIST_CLASSES = {
+_EMNIST_CLASS_COUNTS = {
     "byclass": 62,
     "bymerge": 47,
     "balanced": 47,
@@ -29,7 +29,7 @@ _EMNIST_CLASSES = {
     "mnist": 10,
 }
 # Mean and standard deviation of the training images, as commonly published.
-_STANDARD = {
+_PUBLISHED_MEAN_STD = {
     "mnist": Pixels((0.1307,), (0.3081,)),
     "fashion_mnist": Pixels((0.2860,), (0.3530,)),
     "kmnist": Pixels((0.1918,), (0.3483,)),
@@ -39,9 +39,9 @@ _STANDARD = {
     "svhn": Pixels((0.4377, 0.4438, 0.4728), (0.1980, 0.2010, 0.1970)),
 }
 # MNIST takes 18 GB at this size.
-_LARGEST_SIZE = 256
+_MAX_IMAGE_SIZE = 256
 # Images [n, C, H, W] and labels [n] of the training set, then of the test set.
-_Parts = list[tuple[NDArray[np.uint8], NDArray[np.int64]]]
+_TrainTestArrays = list[tuple[NDArray[np.uint8], NDArray[np.int64]]]
 
 
 def mnist(
@@ -74,9 +74,11 @@ def mnist(
     """
     if size is not None:
         check_integer("dataset.size", size, 1)
-        if size > _LARGEST_SIZE:
-            raise ValueError(f"dataset.size must be at most {_LARGEST_SIZE} for mnist, got {size}")
-    parts = _load("mnist", "MNIST", root, download)
+        if size > _MAX_IMAGE_SIZE:
+            raise ValueError(
+                f"dataset.size must be at most {_MAX_IMAGE_SIZE} for mnist, got {size}"
+            )
+    parts = _load_idx_arrays("mnist", "MNIST", root, download)
     parts = parts if size is None else [(_resize_images(x, size), y) for x, y in parts]
     return _build_dataset("mnist", parts, 10, normalize, merge_test)
 
@@ -105,7 +107,7 @@ def fashion_mnist(
         normalize: Scaling of the images; see `mnist`.
         merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
-    parts = _load("fashion_mnist", "FashionMNIST", root, download)
+    parts = _load_idx_arrays("fashion_mnist", "FashionMNIST", root, download)
     return _build_dataset("fashion_mnist", parts, 10, normalize, merge_test)
 
 
@@ -123,7 +125,7 @@ def kmnist(
         normalize: Scaling of the images; see `mnist`.
         merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
-    parts = _load("kmnist", "KMNIST", root, download)
+    parts = _load_idx_arrays("kmnist", "KMNIST", root, download)
     return _build_dataset("kmnist", parts, 10, normalize, merge_test)
 
 
@@ -152,9 +154,11 @@ def emnist(
 
     Source: Cohen, Afshar, Tapson, van Schaik. 2017. https://arxiv.org/abs/1702.05373
     """
-    if split not in _EMNIST_CLASSES:
-        raise ValueError(f"dataset emnist: no split {split!r}; one of {', '.join(_EMNIST_CLASSES)}")
-    parts = _load(
+    if split not in _EMNIST_CLASS_COUNTS:
+        raise ValueError(
+            f"dataset emnist: no split {split!r}; one of {', '.join(_EMNIST_CLASS_COUNTS)}"
+        )
+    parts = _load_idx_arrays(
         "emnist",
         "EMNIST",
         root,
@@ -164,14 +168,14 @@ def emnist(
         transposed=True,
         options={"split": split},
     )
-    return _build_dataset("emnist", parts, _EMNIST_CLASSES[split], normalize, merge_test)
+    return _build_dataset("emnist", parts, _EMNIST_CLASS_COUNTS[split], normalize, merge_test)
 
 
 def _build_dataset(
-    name: str, splits: _Parts, num_classes: int, normalize: Normalize, merge_test: bool
+    name: str, splits: _TrainTestArrays, num_classes: int, normalize: Normalize, merge_test: bool
 ) -> Dataset:
     """Build a normalized dataset from the (uint8 images, labels) of the training and test sets."""
-    standard = _STANDARD[name]
+    standard = _PUBLISHED_MEAN_STD[name]
     pixels = resolve_mean_std(normalize, len(standard.mean)) or standard
     train, test = (
         (standardize_bytes(x, pixels.mean, pixels.std), torch.from_numpy(y)) for x, y in splits
@@ -180,7 +184,7 @@ def _build_dataset(
     return merge_test_set(data) if merge_test else data
 
 
-def _load(
+def _load_idx_arrays(
     name: str,
     class_name: str,
     root: str | Path,
@@ -189,7 +193,7 @@ def _load(
     first_label: int = 0,
     transposed: bool = False,
     options: dict[str, str] | None = None,
-) -> _Parts:
+) -> _TrainTestArrays:
     """Return (images, labels) of the training set and the test set from MNIST-style IDX files.
 
     Args:
@@ -208,7 +212,7 @@ def _load(
     if download and any(_find_idx_file(folder, file) is None for file in names):
         download_with_torchvision(class_name, root, name, **(options or {}))
     arrays = [read_idx(_require_idx_file(folder, file, name)) for file in names]
-    parts: _Parts = []
+    parts: _TrainTestArrays = []
     for images, labels in zip(arrays[::2], arrays[1::2], strict=True):
         if images.ndim != 3 or labels.ndim != 1:
             raise ValueError(
@@ -296,7 +300,10 @@ def svhn(
     Source: Netzer et al. 2011. http://ufldl.stanford.edu/housenumbers/
     """
     content = "train_32x32.mat and test_32x32.mat"
-    sets = (_open("svhn", "SVHN", root, content, download, split=s) for s in ("train", "test"))
+    sets = (
+        _open_torchvision_dataset("svhn", "SVHN", root, content, download, split=s)
+        for s in ("train", "test")
+    )
     return _build_dataset(
         "svhn", [(each.data, each.labels) for each in sets], 10, normalize, merge_test
     )
@@ -304,14 +311,17 @@ def svhn(
 
 def _load_cifar(
     name: str, class_name: str, folder: str, root: str | Path, download: bool
-) -> _Parts:
+) -> _TrainTestArrays:
     """Return (images [n, 3, 32, 32], labels) of CIFAR's training set and test set."""
     content = f"the folder {folder}"
-    sets = (_open(name, class_name, root, content, download, train=t) for t in (True, False))
+    sets = (
+        _open_torchvision_dataset(name, class_name, root, content, download, train=t)
+        for t in (True, False)
+    )
     return [(each.data.transpose(0, 3, 1, 2), np.asarray(each.targets, np.int64)) for each in sets]
 
 
-def _open(
+def _open_torchvision_dataset(
     name: str,
     class_name: str,
     root: str | Path,

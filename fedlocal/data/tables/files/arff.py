@@ -12,7 +12,9 @@ from typing import BinaryIO
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.text_encoding import find_encoding
 
-NAME = re.compile(r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{]+)""", re.I)
+ATTRIBUTE_NAME = re.compile(
+    r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{]+)""", re.I
+)
 
 
 def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
@@ -22,12 +24,12 @@ def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
         The CSV content, and the offset to add to its line numbers to get those of the ARFF file;
         None if the file is not ARFF.
     """
-    first = next((line for line in _lines(file, 1 << 16) if line.strip()[:1] not in "%"), "")
+    first = next((line for line in _read_lines(file, 1 << 16) if line.strip()[:1] not in "%"), "")
     if not re.match(r"\W*@relation\s", first, re.I):
         return None
-    lines = _lines(file)
+    lines = _read_lines(file)
     start = next((k for k, line in enumerate(lines, 1) if re.match(r"\s*@data\b", line, re.I)), 0)
-    names = [match[1] for match in map(NAME.match, lines[:start]) if match]
+    names = [match[1] for match in map(ATTRIBUTE_NAME.match, lines[:start]) if match]
     rows = ["" if line.lstrip().startswith("%") else line for line in lines[start:]]
     if any(line.lstrip().startswith("{") for line in rows[:100]):
         raise FileRefused(f"{path}: sparse ARFF is not supported; save it as CSV in Weka")
@@ -39,7 +41,7 @@ def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
     return text.getvalue().encode("latin-1"), start - 1
 
 
-def _lines(file: BinaryIO, size: int = -1) -> list[str]:
+def _read_lines(file: BinaryIO, size: int = -1) -> list[str]:
     """Read the lines in the first `size` bytes as Latin-1, transcoding wide encodings to UTF-8."""
     file.seek(0)
     content = file.read(size)

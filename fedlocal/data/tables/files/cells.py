@@ -7,7 +7,7 @@ from itertools import filterfalse
 from typing import Any
 
 # Missing values in any column, in addition to empty cells: a question mark, and pandas' NA words.
-MISSING = (
+MISSING_WORDS = (
     "?",
     "NA",
     "N/A",
@@ -29,7 +29,7 @@ MISSING = (
     "-1.#QNAN",
 )
 # A missing value where all other cells are numbers; in a column of text these may be categories.
-MISSING_NUMBERS = {
+MISSING_NUMBER_WORDS = {
     "-",
     "--",
     "---",
@@ -63,14 +63,17 @@ _BLANK = "".join(map(chr, range(33))) + "\x85\xa0\u2007\u202f\u3000\ufeff"
 # Unicode variants of the space. The lookbehind keeps matching linear in a long run of spaces.
 _SPACES = re.compile("(?:(?<! ) +)?[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]+ *")
 # float64 represents every integer up to this value exactly.
-LARGEST = 1 << 53
+MAX_EXACT_INTEGER = 1 << 53
 
 _GROUPED = r"[1-9]\d{{0,2}}(?:[{0} '\u2019\u00a0\u202f]\d{{3}})+"
 _NUMBER = r"[+-]?(?:" + _GROUPED + r"|\d+|(?=[{1}]\d))(?P<rest>(?:[{1}]\d*)?(?:[eE][+-]?\d+)?)"
-_OTHER = {".": ",", ",": "."}
-_NUMBERS = {sign: re.compile(_NUMBER.format(_OTHER[sign], sign), re.ASCII) for sign in _OTHER}
+_THOUSANDS_SIGN = {".": ",", ",": "."}
+_NUMBER_PATTERNS = {
+    sign: re.compile(_NUMBER.format(_THOUSANDS_SIGN[sign], sign), re.ASCII)
+    for sign in _THOUSANDS_SIGN
+}
 # Maps full-width characters, from Japanese and Chinese keyboards, and the minus sign to ASCII.
-_TYPED = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)} | {0x2212: "-"}
+_TO_ASCII = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)} | {0x2212: "-"}
 # A number with a currency or percent sign, or with a unit after a space.
 _MONEY = "$\u20ac\xa3\xa5"
 _WITH_UNIT = re.compile(
@@ -83,7 +86,7 @@ _MONTHS = re.compile(
     r"|jul[iy]?|juillet|aug(ust)?|août|sept?|o[ck]t|nov|de[cz]"
     r"|(sept|nov|d[eé]c|dez)emb(er|re)|o[ck]tob(er|re)"
 )
-_TRUTH = {"true": True, "false": False}
+_BOOLEANS = {"true": True, "false": False}
 
 
 def is_number(cell: str, decimal: str) -> bool:
@@ -92,7 +95,7 @@ def is_number(cell: str, decimal: str) -> bool:
     >>> [is_number(cell, ".") for cell in ("-1.5e3", "1,234.5", "12,34", "20_29", "")]
     [True, True, False, False, False]
     """
-    return _NUMBERS[decimal].fullmatch(cell) is not None
+    return _NUMBER_PATTERNS[decimal].fullmatch(cell) is not None
 
 
 def is_numeric(cell: str) -> bool:
@@ -102,18 +105,18 @@ def is_numeric(cell: str) -> bool:
 
 def is_missing(cell: str) -> bool:
     """Return whether a cell is a missing value in a column of numbers."""
-    return not cell or cell == "?" or cell.lower() in MISSING_NUMBERS
+    return not cell or cell == "?" or cell.lower() in MISSING_NUMBER_WORDS
 
 
 def is_boolean(cell: str) -> bool:
     """Return whether a cell is "true" or "false", ignoring case."""
-    return cell.lower() in _TRUTH
+    return cell.lower() in _BOOLEANS
 
 
-def decimal_sign(cells: Iterable[str]) -> str | None:
+def infer_decimal_sign(cells: Iterable[str]) -> str | None:
     """Infer the decimal separator by majority vote of the cells; None if no cell decides it.
 
-    >>> decimal_sign(["5,8", "1.234"]), decimal_sign(["1,234", "7"])
+    >>> infer_decimal_sign(["5,8", "1.234"]), infer_decimal_sign(["1,234", "7"])
     (',', None)
     """
     signed = (cell for cell in cells if "." in cell or "," in cell)
@@ -176,7 +179,7 @@ def _build_text_column(cells: list[str], codes: Any, column: Any) -> Any:
 def merge_width_variants(cells: list[str]) -> list[str]:
     """Replace each full-width cell by its normal-width form, if that form is among the cells."""
     known = {*cells}
-    return [twin if (twin := cell.translate(_TYPED)) in known else cell for cell in cells]
+    return [twin if (twin := cell.translate(_TO_ASCII)) in known else cell for cell in cells]
 
 
 def parse_cell(cell: str) -> str | float:
@@ -185,8 +188,8 @@ def parse_cell(cell: str) -> str | float:
     >>> [parse_cell(cell) for cell in ("1.0", "01", "TRUE", "Bern")]
     [1.0, 1, 'true', 'Bern']
     """
-    number = _value(cell, ".")
-    text = cell.lower() if is_boolean(cell) else clean_text(cell).translate(_TYPED)
+    number = _parse_number(cell, ".")
+    text = cell.lower() if is_boolean(cell) else clean_text(cell).translate(_TO_ASCII)
     return text if number is None else number
 
 
@@ -220,11 +223,13 @@ def _parse_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
 
     Returns None instead of a list if the column must stay text.
     """
-    plain = [cell.translate(_TYPED) for cell in cells]
+    plain = [cell.translate(_TO_ASCII) for cell in cells]
     present = [*filterfalse(is_missing, plain)]
     if present and all(map(is_boolean, present)):
-        return [_TRUTH.get(cell.lower()) for cell in plain]
-    signs = [sign for sign in _OTHER if all(map(_NUMBERS[sign].fullmatch, present))]
+        return [_BOOLEANS.get(cell.lower()) for cell in plain]
+    signs = [
+        sign for sign in _THOUSANDS_SIGN if all(map(_NUMBER_PATTERNS[sign].fullmatch, present))
+    ]
     if not present or not signs:
         return None
     cell = next((cell for cell in present if "." in cell or "," in cell), "")
@@ -234,15 +239,17 @@ def _parse_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
             " command line dataset.decimal=. or 'dataset.decimal=\",\"')"
         )
     sign = decimal if decimal in signs else signs[0]
-    numbers = [_value(cell, sign) for cell in plain]
+    numbers = [_parse_number(cell, sign) for cell in plain]
     # Larger integers are identifiers, which float64 rounding would merge.
-    exact = all(not isinstance(number, int) or abs(number) <= LARGEST for number in numbers)
+    exact = all(
+        not isinstance(number, int) or abs(number) <= MAX_EXACT_INTEGER for number in numbers
+    )
     return numbers if exact else None
 
 
-def _value(cell: str, decimal: str) -> float | int | None:
+def _parse_number(cell: str, decimal: str) -> float | int | None:
     """Parse a cell as a number with this decimal sign; None if it is not a number."""
-    if not (match := _NUMBERS[decimal].fullmatch(cell)):
+    if not (match := _NUMBER_PATTERNS[decimal].fullmatch(cell)):
         return None
     rest = match["rest"]
     integer_part = re.sub(r"[^\d+-]", "", cell[: len(cell) - len(rest)])

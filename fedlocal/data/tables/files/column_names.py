@@ -12,12 +12,14 @@ from fedlocal.data.tables.files.damage import (
     check_row_widths,
     has_equal_row_widths,
 )
-from fedlocal.data.tables.files.examples import counted
+from fedlocal.data.tables.files.examples import format_count_note
 from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.packing import Source
 
 
-def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, str], str]:
+def match_columns_to_header(
+    source: Source, layout: Layout, frame: Any
+) -> tuple[Any, dict[int, str], str]:
     """Match a parsed frame's columns to the header, and drop those that are unnamed and empty.
 
     Returns:
@@ -45,7 +47,7 @@ def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, 
         for position in range(width)
         if position not in name_by_position and not frame[position].count()
     ]
-    note = counted(len(empty_columns), "empty column", "left out")
+    note = format_count_note(len(empty_columns), "empty column", "left out")
     return frame.drop(columns=[*empty_columns, *frame.columns[width:]]), name_by_position, note
 
 
@@ -60,7 +62,7 @@ def _is_index_column(first: Any) -> bool:
     return first.dtype != "float64" and first.is_unique
 
 
-def unique(raw_names: Iterable[str]) -> list[str]:
+def make_unique_names(raw_names: Iterable[str]) -> list[str]:
     """Normalize column names to single-line NFC, and number empty and duplicate names."""
     normalized = (" ".join(unicodedata.normalize("NFC", name).split()) for name in raw_names)
     names = [name or f"column {position}" for position, name in enumerate(normalized, start=1)]
@@ -76,7 +78,9 @@ def unique(raw_names: Iterable[str]) -> list[str]:
     return names
 
 
-def places_of(names: list[str], *wanted: str | int | None, patterns: bool = False) -> set[int]:
+def find_column_positions(
+    names: list[str], *wanted: str | int | None, patterns: bool = False
+) -> set[int]:
     """Return the 0-based positions of the `wanted` columns; unknown columns are skipped.
 
     Args:

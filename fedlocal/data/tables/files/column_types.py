@@ -5,19 +5,26 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.tables.files.cells import LARGEST, as_text, is_number, parse_text_column
+from fedlocal.data.tables.files.cells import (
+    MAX_EXACT_INTEGER,
+    as_text,
+    is_number,
+    parse_text_column,
+)
 from fedlocal.utils.reading import FileRefused
 
 Units = dict[str, str]
 # Cells that stand for numbers, and what to write in their place.
-_FORMS = {
+_NUMBER_LIKE_ADVICE = {
     r"[<>\u2264\u2265]=? ?[\d.,]+": "write a number, such as half of a lower limit",
     r"\d+ ?/ ?\d+": "write two columns for two numbers",
     r"\([\d.,]+\)|[\d.,]+-": "if it is negative, write the minus in front",
 }
 
 
-def typed(path: Path, frame: Any, decimal: str | None, text_columns: set[str]) -> tuple[Any, Units]:
+def infer_column_types(
+    path: Path, frame: Any, decimal: str | None, text_columns: set[str]
+) -> tuple[Any, Units]:
     """Convert each column to float64, int64, bool or text, whichever fits its cells.
 
     Args:
@@ -70,7 +77,7 @@ def cast_integral_floats(frame: Any) -> Any:
     import pandas as pd
 
     def is_integral(values: Any) -> Any:
-        return ((values.round() == values) & (abs(values) < LARGEST)).all(axis=0)
+        return ((values.round() == values) & (abs(values) < MAX_EXACT_INTEGER)).all(axis=0)
 
     integer_blocks = []
     for names, values in iterate_float_blocks(frame):
@@ -121,14 +128,16 @@ def _find_non_numeric(column: Any, decimal: str) -> Any:
     for sample in ((present := column.dropna()).head(1000), present):
         words = [cell for cell in sample.unique() if not is_number(cell, decimal)]
         non_numeric = sample[sample.isin(words)]
-        if 2 * len(non_numeric) > len(sample) and not all(map(_advice, words)):
+        if 2 * len(non_numeric) > len(sample) and not all(map(_suggest_number_fix, words)):
             return non_numeric.head(0)
     return non_numeric
 
 
-def _advice(cell: str) -> str:
+def _suggest_number_fix(cell: str) -> str:
     """Return the fix for a number-like cell, such as `<5`; "" for other cells."""
-    return next((advice for form, advice in _FORMS.items() if re.fullmatch(form, cell)), "")
+    return next(
+        (advice for form, advice in _NUMBER_LIKE_ADVICE.items() if re.fullmatch(form, cell)), ""
+    )
 
 
 def _describe_cells(cells: Any, line: int) -> str:
@@ -139,4 +148,4 @@ def _describe_cells(cells: Any, line: int) -> str:
         word = cell if cell.isalpha() and cell.isascii() else f'"{cell}"'
         advice = f"if it means a missing value, set 'dataset.missing=[{word}]'"
     more = f" and {len(cells) - 1} more" * (len(cells) > 1)
-    return f"{cell[:40]!r} in line {line}{more} ({_advice(cell) or advice})"
+    return f"{cell[:40]!r} in line {line}{more} ({_suggest_number_fix(cell) or advice})"

@@ -12,11 +12,11 @@ from typing import Any, TextIO
 from fedlocal.data.tables.files.cells import is_number
 from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.packing import Source
-from fedlocal.data.tables.files.separator import Row, split
+from fedlocal.data.tables.files.separator import Row, split_rows
 from fedlocal.utils.reading import FileRefused
 
-_SHORT = "write a separator for each missing value"
-_CUT_OFF = "if the file is cut off here, copy it again, else "
+_SHORT_ROW_ADVICE = "write a separator for each missing value"
+_TRUNCATION_ADVICE = "if the file is cut off here, copy it again, else "
 
 
 @contextmanager
@@ -30,16 +30,16 @@ def open_table_body(source: Source, layout: Layout) -> Iterator[TextIO]:
         text.detach()
 
 
-def parts_of(source: Source, layout: Layout) -> Iterator[bytes]:
+def iterate_byte_blocks(source: Source, layout: Layout) -> Iterator[bytes]:
     """Iterate over the table's bytes in 1 MiB blocks, starting at the first example."""
     source.file.seek(layout.body_offset)
     return iter(partial(source.file.read, 1 << 20), b"")
 
 
-def lines_of(source: Source, layout: Layout, rows: Collection[int]) -> list[int]:
+def find_line_numbers(source: Source, layout: Layout, rows: Collection[int]) -> list[int]:
     """Return each row's first line number in the file; `rows` count non-blank rows from 0."""
     with open_table_body(source, layout) as text:
-        starts = (row.line for row in split(text, layout.separator) if row.cells)
+        starts = (row.line for row in split_rows(text, layout.separator) if row.cells)
         first_lines = [*islice(starts, max(rows, default=-1) + 1)]
     return [source.to_original_line(layout.skipped_lines + first_lines[row]) for row in rows]
 
@@ -57,7 +57,7 @@ def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
     pending = 0
     quoted = False
     last_byte = ord("\n")
-    for block in parts_of(source, layout):
+    for block in iterate_byte_blocks(source, layout):
         byte_values = np.frombuffer(block, np.uint8)
         outside = True
         if quoted or b'"' in block:
@@ -87,7 +87,7 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
     typical_width = max(width, layout.typical_width)
     short_row = None
     with open_table_body(source, layout) as text:
-        rows = split(text, layout.separator)
+        rows = split_rows(text, layout.separator)
         for row in rows:
             if any(row.cells[width:]) or len(row.cells) > layout.width + 1:
                 raise make_error(row, width, "quote cells that hold the separator")
@@ -95,9 +95,11 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
                 short_row = row
             if short_row and row.num_filled > 1:
                 is_last = short_row is row and next(rows, None) is None
-                raise make_error(short_row, typical_width, _CUT_OFF * is_last + _SHORT)
+                raise make_error(
+                    short_row, typical_width, _TRUNCATION_ADVICE * is_last + _SHORT_ROW_ADVICE
+                )
     if short_row and (typical_width == 2 or is_number(short_row.cells[0], layout.decimal or ".")):
-        raise make_error(short_row, typical_width, _CUT_OFF + _SHORT)
+        raise make_error(short_row, typical_width, _TRUNCATION_ADVICE + _SHORT_ROW_ADVICE)
 
 
 def check_not_truncated(source: Source, layout: Layout, column: Any) -> None:
@@ -112,9 +114,9 @@ def check_not_truncated(source: Source, layout: Layout, column: Any) -> None:
     completions = others[others.str.startswith(last, na=False)]
     source.file.seek(-2, io.SEEK_END)
     if len(completions) and not re.search(rb"[\r\n]", source.file.read()):
-        line = lines_of(source, layout, [len(others)])[0]
+        line = find_line_numbers(source, layout, [len(others)])[0]
         cause = f"ends in {last!r}, and others in {completions.iloc[0]!r}"
-        raise FileRefused(f"{source.path}, line {line}: {cause}; {_CUT_OFF}end the line")
+        raise FileRefused(f"{source.path}, line {line}: {cause}; {_TRUNCATION_ADVICE}end the line")
 
 
 def check_quotes(source: Source, layout: Layout) -> None:
@@ -122,7 +124,7 @@ def check_quotes(source: Source, layout: Layout) -> None:
     last = 0
     with open_table_body(source, layout) as text:
         try:
-            for row in split(text, layout.separator, strict=True):
+            for row in split_rows(text, layout.separator, strict=True):
                 last = row.last_line
         except csv.Error:
             raise source.make_line_error(

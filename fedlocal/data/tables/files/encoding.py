@@ -9,9 +9,9 @@ from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 
 # Encodings other than UTF-8 and UTF-16: western Windows, Excel on a Mac, eastern Windows.
-_LIKELY = ("cp1252", "mac_roman", "cp1250", "cp1251")
+_LIKELY_ENCODINGS = ("cp1252", "mac_roman", "cp1250", "cp1251")
 # Mojibake: text of other encodings decoded as cp1252, in patterns that no western language has.
-_OTHER = re.compile(
+_MOJIBAKE = re.compile(
     # Greek, Cyrillic, Hebrew, Arabic, Chinese.
     r"[^\x00-\x7f\xa0]{3}|(?<![a-z])[à-ÿ]{2}(?![a-z])"
     # Central Europe, Turkey.
@@ -23,7 +23,7 @@ _OTHER = re.compile(
 )
 
 # Patterns for the first bytes of unsupported file types, and a description for the error message.
-_KINDS = {
+_FILE_SIGNATURES = {
     r"\$FL[23]@": "an SPSS file; save it as CSV there",
     "<stata_dta>": "a Stata file; save it as CSV there",
     "%PDF-": "a PDF",
@@ -52,7 +52,7 @@ def read_text_sample(path: Path, file: BinaryIO, user_encoding: str | None) -> t
     raw = sample.decode("latin-1")
     kinds = [
         kind
-        for pattern, kind in _KINDS.items()
+        for pattern, kind in _FILE_SIGNATURES.items()
         if re.match(pattern, text) or re.match(pattern, raw)
     ]
     if 100 * len(_CONTROLS.findall(text)) > len(text):
@@ -76,10 +76,10 @@ def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
     for number, line in enumerate(file, start=1):
         if line.isascii():
             continue
-        if _decodes(line, encoding):
+        if _can_decode(line, encoding):
             is_cp1252 = False
             continue
-        is_western = not _OTHER.search(line.decode("cp1252", "replace")) and _decodes(
+        is_western = not _MOJIBAKE.search(line.decode("cp1252", "replace")) and _can_decode(
             line, "cp1252"
         )
         is_cp1252 = is_cp1252 and is_western
@@ -105,18 +105,18 @@ def _describe_decodings(line: bytes) -> str:
     "Grš§e with encoding='cp1252', Größe with encoding='mac_roman', Grљ§e with encoding='cp1251'"
     """
     words = [word for word in re.split(rb"[\s,;|\"]+", line) if not word.isascii()]
-    garbled = [word for word in words if _OTHER.search(word.decode("cp1252", "replace"))]
+    garbled = [word for word in words if _MOJIBAKE.search(word.decode("cp1252", "replace"))]
     word = (garbled or words)[0]
     # Texts without spaces may be long.
     first = max(0, next(place for place, byte in enumerate(word) if byte > 127) - 15)
     word = word[first : first + 30]
     encoding_by_text: dict[str, str] = {}
-    for encoding in filter(partial(_decodes, word), _LIKELY):
+    for encoding in filter(partial(_can_decode, word), _LIKELY_ENCODINGS):
         encoding_by_text.setdefault(word.decode(encoding), encoding)
     return ", ".join(f"{text} with encoding={name!r}" for text, name in encoding_by_text.items())
 
 
-def _decodes(line: bytes, encoding: str) -> bool:
+def _can_decode(line: bytes, encoding: str) -> bool:
     """Return whether a line is valid in this encoding."""
     try:
         line.decode(encoding)

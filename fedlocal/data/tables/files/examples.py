@@ -6,9 +6,9 @@ from typing import Any
 from fedlocal.data.tables.files.cells import as_text, clean_text, is_number
 
 # Options for reading a file: the keys of `Sheet.layout`, and arguments of `read_sheet`.
-Choices = Mapping[str, Any]
+ReadOptions = Mapping[str, Any]
 # Labels of a final row of totals, without a colon.
-TOTALS = {
+TOTAL_LABELS = {
     "total",
     "totals",
     "grand total",
@@ -31,12 +31,12 @@ TOTALS = {
 }
 
 
-def is_total(cell: str) -> bool:
+def is_total_label(cell: str) -> bool:
     """Return whether a cell may name a row of totals."""
-    return cell.rstrip(" :").lower() in TOTALS
+    return cell.rstrip(" :").lower() in TOTAL_LABELS
 
 
-def counted(count: int, noun: str, suffix: str) -> str:
+def format_count_note(count: int, noun: str, suffix: str) -> str:
     """Return a note such as `2 lines left out`, pluralizing the noun; "" if the count is 0."""
     return f"{count} {noun}{'s' * (count > 1)} {suffix}" * (count > 0)
 
@@ -64,7 +64,9 @@ def _drop_repeated_headers(frame: Any, names: Mapping[int, str]) -> Any:
     return frame.drop(index=rows) if len(rows) else frame
 
 
-def examples(frame: Any, names: dict[int, str], options: Choices) -> tuple[Any, Choices, list[str]]:
+def drop_non_data_rows(
+    frame: Any, names: dict[int, str], options: ReadOptions
+) -> tuple[Any, ReadOptions, list[str]]:
     """Drop repeated headers, empty rows, and trailing footnotes and rows of totals.
 
     Args:
@@ -81,7 +83,9 @@ def examples(frame: Any, names: dict[int, str], options: Choices) -> tuple[Any, 
     trailing = {"below": list[str](), "totals": list[str]()}
     repeated = len(frame) - len(body)
     empty = len(body) - len(rows)
-    for (kind, labels), guess in zip(trailing.items(), (_is_note, _is_totals), strict=True):
+    for (kind, labels), guess in zip(
+        trailing.items(), (_is_last_row_footnote, _is_last_row_totals), strict=True
+    ):
         while len(rows) > 1 and len(labels) != options.get(kind):
             if kind not in options and not guess(rows, options["decimal"] or "."):
                 break
@@ -90,21 +94,21 @@ def examples(frame: Any, names: dict[int, str], options: Choices) -> tuple[Any, 
     below, totals = trailing.values()
     notes = [
         f"repeated names left out ({repeated} lines)" * (repeated > 0),
-        counted(empty, "row", "without values left out"),
-        counted(len(below), "line", f"below the table left out ({''.join(below[:1])})"),
+        format_count_note(empty, "row", "without values left out"),
+        format_count_note(len(below), "line", f"below the table left out ({''.join(below[:1])})"),
         *(f"the last row left out ({name})" for name in totals),
     ]
     return rows, {"below": len(below), "totals": len(totals)}, notes
 
 
-def _is_note(frame: Any, decimal: str) -> bool:
+def _is_last_row_footnote(frame: Any, decimal: str) -> bool:
     """Return whether the last row is a footnote: one text cell in a table of 3 or more columns."""
     cells = frame.iloc[-1].dropna().tolist()
     single = frame.shape[1] > 2 and len(cells) == 1
     return single and isinstance(cells[0], str) and not is_number(cells[0], decimal)
 
 
-def _is_totals(frame: Any, decimal: str) -> bool:
+def _is_last_row_totals(frame: Any, decimal: str) -> bool:
     """Return whether the last row is certainly a row of totals.
 
     That is so if its label is in a numeric column, or if a column is empty in this row only.
@@ -115,12 +119,12 @@ def _is_totals(frame: Any, decimal: str) -> bool:
     label = last[label_column]
     if (
         not isinstance(label, str)
-        or not is_total(label.strip())
+        or not is_total_label(label.strip())
         or (others[label_column] == label).any()
     ):
         return False
     # Several such rows may follow one another.
-    others = others[[not is_total(str(cell).strip()) for cell in others[label_column]]]
+    others = others[[not is_total_label(str(cell).strip()) for cell in others[label_column]]]
     is_numeric_column = all(
         is_number(cell.strip(), decimal) for cell in others[label_column].dropna()
     )

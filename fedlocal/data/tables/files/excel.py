@@ -10,7 +10,7 @@ from zipfile import ZipFile
 from fedlocal.utils.reading import FileRefused, explain_parse_errors
 
 
-def require(path: Path, package: str) -> None:
+def require_reader_package(path: Path, package: str) -> None:
     """Raise ModuleNotFoundError with install advice if the package that reads `path` is missing."""
     try:
         import_module(package)
@@ -28,7 +28,7 @@ def convert_sheet_to_csv(path: Path, name: str | None) -> tuple[bytes, list[int]
     """
     import pandas as pd
 
-    require(path, "openpyxl")
+    require_reader_package(path, "openpyxl")
     with explain_parse_errors(path, "an .xlsx file", "save it as CSV"):
         sheets = pd.read_excel(path, None, header=None, dtype=object, keep_default_na=False)
         if _has_merged_cells(path):
@@ -37,13 +37,18 @@ def convert_sheet_to_csv(path: Path, name: str | None) -> tuple[bytes, list[int]
         name = name or max(filled, key=lambda each: _is_table(filled[each]), default=None)
         if name is None or name not in filled:
             raise FileRefused(f"{path}: holds no table" + f" in a sheet {name}" * bool(name))
-        text = filled[name].map(_plain).to_csv(None, index=False, header=False).encode()
+        text = (
+            filled[name]
+            .map(_disambiguate_decimals)
+            .to_csv(None, index=False, header=False)
+            .encode()
+        )
     rows = (" ".join(map(str, [*row, ""])).encode() for row in filled[name].to_numpy())
     starts = [*accumulate((len(row.splitlines()) for row in rows), initial=1)]
     return text, starts, name, f"sheet {name} of {len(filled)}" * (len(filled) > 1)
 
 
-def _plain(cell: Any) -> Any:
+def _disambiguate_decimals(cell: Any) -> Any:
     """Append a zero to a float with three decimals, so that 1.234 is not mistaken for 1234."""
     if isinstance(cell, float) and re.fullmatch(r"-?\d+\.\d{3}", str(cell)):
         return f"{cell}0"

@@ -7,23 +7,37 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal.data.tables.files.cells import as_text
-from fedlocal.data.tables.files.column_names import columns, places_of, unique
+from fedlocal.data.tables.files.column_names import (
+    find_column_positions,
+    make_unique_names,
+    match_columns_to_header,
+)
 from fedlocal.data.tables.files.column_types import (
     cast_integral_floats,
     describe_non_numeric,
-    typed,
+    infer_column_types,
 )
-from fedlocal.data.tables.files.damage import lines_of
+from fedlocal.data.tables.files.damage import find_line_numbers
 from fedlocal.data.tables.files.encoding import check_cp1252_fallback, read_text_sample
-from fedlocal.data.tables.files.examples import Choices, counted, drop_empty_rows, examples
+from fedlocal.data.tables.files.examples import (
+    ReadOptions,
+    drop_empty_rows,
+    drop_non_data_rows,
+    format_count_note,
+)
 from fedlocal.data.tables.files.layout import Layout, find_layout
 from fedlocal.data.tables.files.naming import (
     has_numeric_collisions,
     mask_missing_names,
     parse_if_numeric,
 )
-from fedlocal.data.tables.files.packing import Source, read_magic_bytes, read_parquet, unpacked
-from fedlocal.data.tables.files.parsing import parse
+from fedlocal.data.tables.files.packing import (
+    Source,
+    open_table_file,
+    read_magic_bytes,
+    read_parquet,
+)
+from fedlocal.data.tables.files.parsing import parse_table_body
 from fedlocal.data.tables.files.separator import is_prose
 from fedlocal.utils.reading import FileRefused, explain_memory_errors
 from fedlocal.utils.run_warnings import get_logger
@@ -111,8 +125,8 @@ def read_sheet(
     with explain_memory_errors(path):
         if read_magic_bytes(path) == b"PAR1":
             return _read_parquet_sheet(path, options)
-        with unpacked(path, options.get("sheet")) as source:
-            return _text(source, {**options, **source.fixed_options, "keep": keep})
+        with open_table_file(path, options.get("sheet")) as source:
+            return _read_text_sheet(source, {**options, **source.fixed_options, "keep": keep})
 
 
 def warn_of_non_numeric(path: Path, non_numeric: Mapping[str, str]) -> None:
@@ -126,18 +140,18 @@ def warn_of_non_numeric(path: Path, non_numeric: Mapping[str, str]) -> None:
         log.warning("%s: %s%s", path, "; ".join(messages[:5]), more)
 
 
-def _read_parquet_sheet(path: Path, options: Choices) -> Sheet:
+def _read_parquet_sheet(path: Path, options: ReadOptions) -> Sheet:
     frame = read_parquet(path)
-    frame.columns = names = unique(map(str, frame.columns))
-    clients = [names[place] for place in places_of(names, options["client"])]
+    frame.columns = names = make_unique_names(map(str, frame.columns))
+    clients = [names[place] for place in find_column_positions(names, options["client"])]
     text_columns = {name for name in clients if has_numeric_collisions(as_text(frame[name]))}
     line = range(1, len(frame) + 1).__getitem__
     sheet = Sheet(path, frame, "", {}, {}, {"decimal": "."}, line)
-    sheet = _typed(sheet, options, text_columns, partial(map, line))
+    sheet = _infer_sheet_types(sheet, options, text_columns, partial(map, line))
     return sheet._replace(frame=cast_integral_floats(sheet.frame))
 
 
-def _text(source: Source, options: Choices) -> Sheet:
+def _read_text_sheet(source: Source, options: ReadOptions) -> Sheet:
     """Read a text table, falling back to cp1252 if decoding fails."""
     bom_length, encoding, text = read_text_sample(source.path, source.file, options.get("encoding"))
     try:
@@ -152,15 +166,15 @@ def _text(source: Source, options: Choices) -> Sheet:
         raise
 
 
-def _build_sheet(source: Source, layout: Layout, options: Choices) -> Sheet:
+def _build_sheet(source: Source, layout: Layout, options: ReadOptions) -> Sheet:
     """Parse a text table of known layout, drop non-data rows, and infer the column types."""
     frame, text_positions = _parse_rows(source, layout, options)
-    frame, header_names, column_note = columns(source, layout, frame)
-    frame, trailing_counts, row_notes = examples(
+    frame, header_names, column_note = match_columns_to_header(source, layout, frame)
+    frame, trailing_counts, row_notes = drop_non_data_rows(
         frame, header_names if layout.names else {}, {**options, **layout.options}
     )
     positions = frame.columns.tolist()
-    frame.columns = names = unique(header_names.get(place, "") for place in positions)
+    frame.columns = names = make_unique_names(header_names.get(place, "") for place in positions)
     name_of = dict(zip(positions, names, strict=True))
     units = {name_of[k]: unit for k, unit in enumerate(layout.units) if unit and k in name_of}
     sheet = Sheet(
@@ -172,18 +186,23 @@ def _build_sheet(source: Source, layout: Layout, options: Choices) -> Sheet:
         {**source.fixed_options, **layout.options, **trailing_counts},
         int,
     )
-    sheet = _typed(
-        sheet, options, {name_of[k] for k in text_positions}, partial(lines_of, source, layout)
+    sheet = _infer_sheet_types(
+        sheet,
+        options,
+        {name_of[k] for k in text_positions},
+        partial(find_line_numbers, source, layout),
     )
     # Signs for missing numbers, such as a dash, are known only now.
     frame = drop_empty_rows(sheet.frame)
-    missing_note = counted(len(sheet.frame) - len(frame), "row", "of missing values left out")
+    missing_note = format_count_note(
+        len(sheet.frame) - len(frame), "row", "of missing values left out"
+    )
     notes = ", ".join(
         filter(
             None, [source.note, *layout.notes, column_note, *row_notes, missing_note, sheet.notes]
         )
     )
-    line = partial(_line, source.path, options.get("sheet"), layout, frame.index)
+    line = partial(_find_row_line, source.path, options.get("sheet"), layout, frame.index)
     return sheet._replace(
         frame=cast_integral_floats(frame.reset_index(drop=True)),
         notes=notes,
@@ -192,18 +211,20 @@ def _build_sheet(source: Source, layout: Layout, options: Choices) -> Sheet:
     )
 
 
-def _parse_rows(source: Source, layout: Layout, options: Choices) -> tuple[Any, list[int]]:
+def _parse_rows(source: Source, layout: Layout, options: ReadOptions) -> tuple[Any, list[int]]:
     """Parse all rows, treating the cells of the class and client columns as names.
 
     Returns:
         The frame, and the positions of the class or client columns that must stay text, because
         distinct names such as 01234 and 1234 would become the same number.
     """
-    names = unique([""] * layout.has_index_column + (layout.names or [""] * layout.width))
-    find = partial(places_of, names)
+    names = make_unique_names(
+        [""] * layout.has_index_column + (layout.names or [""] * layout.width)
+    )
+    find = partial(find_column_positions, names)
     # A target of numbers is left to pandas.
     name_positions = find(options["client"]) | (find(options["target"]) & {*layout.text_positions})
-    frame = parse(source, layout, name_positions)
+    frame = parse_table_body(source, layout, name_positions)
     text_positions = []
     for position in sorted(name_positions):
         cells = mask_missing_names(
@@ -216,7 +237,9 @@ def _parse_rows(source: Source, layout: Layout, options: Choices) -> tuple[Any, 
     return frame, text_positions
 
 
-def _typed(sheet: Sheet, options: Choices, text_columns: set[str], find_lines: Any) -> Sheet:
+def _infer_sheet_types(
+    sheet: Sheet, options: ReadOptions, text_columns: set[str], find_lines: Any
+) -> Sheet:
     """Return the sheet with inferred column types, units and messages on non-numeric cells.
 
     Args:
@@ -228,9 +251,9 @@ def _typed(sheet: Sheet, options: Choices, text_columns: set[str], find_lines: A
     names = sheet.frame.columns.tolist()
     decimal = sheet.layout["decimal"]
     forced_text = text_columns | {
-        names[place] for place in places_of(names, *options["texts"], patterns=True)
+        names[place] for place in find_column_positions(names, *options["texts"], patterns=True)
     }
-    frame, units = typed(sheet.path, sheet.frame, decimal, forced_text)
+    frame, units = infer_column_types(sheet.path, sheet.frame, decimal, forced_text)
     text_frame = frame.select_dtypes(exclude=["number", "bool"])
     notes = ", ".join(f"{name} in {unit}" for name, unit in units.items())
     units = {name: unit for name, unit in sheet.units.items() if name not in text_frame} | units
@@ -240,7 +263,7 @@ def _typed(sheet: Sheet, options: Choices, text_columns: set[str], find_lines: A
     return sheet._replace(frame=frame, notes=notes, units=units, non_numeric=non_numeric)
 
 
-def _line(path: Path, sheet: str | None, layout: Layout, rows: Any, row: int) -> int:
+def _find_row_line(path: Path, sheet: str | None, layout: Layout, rows: Any, row: int) -> int:
     """Reopen the file, and return the first line of the data row `rows[row]`."""
-    with unpacked(path, sheet) as source:
-        return lines_of(source, layout, [rows[row]])[0]
+    with open_table_file(path, sheet) as source:
+        return find_line_numbers(source, layout, [rows[row]])[0]

@@ -3,18 +3,22 @@
 import re
 
 from fedlocal.data.tables.files.cells import is_missing, is_numeric
-from fedlocal.data.tables.files.examples import Choices, is_total
+from fedlocal.data.tables.files.examples import ReadOptions, is_total_label
 from fedlocal.data.tables.files.packing import Source
-from fedlocal.data.tables.files.separator import Row, usual
+from fedlocal.data.tables.files.separator import Row, find_typical_width
 
 # A column with this share of numbers counts as numeric; its other cells may be missing values.
-MOSTLY = 0.9
+MIN_NUMERIC_SHARE = 0.9
 # Data that is not a plain number: a date, a time, a censored value (<5), or (12) or 12- for -12.
-VALUE = re.compile(r"\d([-./])\d+\1\d|\d:\d\d|^[<>\u2264\u2265]|^\([\d.,]{2,}\)$|^[\d.,]+-$")
+DATA_VALUE_PATTERN = re.compile(
+    r"\d([-./])\d+\1\d|\d:\d\d|^[<>\u2264\u2265]|^\([\d.,]{2,}\)$|^[\d.,]+-$"
+)
 BRACKETS = re.compile(r"\[([^][]*)\]|\(([^()]*)\)")
 
 
-def find_header(source: Source, rows: list[Row], options: Choices) -> tuple[int, Row, bool, bool]:
+def find_header(
+    source: Source, rows: list[Row], options: ReadOptions
+) -> tuple[int, Row, bool, bool]:
     """Locate the header among a file's first rows, unless `options` already specifies it.
 
     Returns:
@@ -31,7 +35,7 @@ def find_header(source: Source, rows: list[Row], options: Choices) -> tuple[int,
         name = first.cells[0].lstrip("# ")
         first = first._replace(cells=[name] * bool(name) + first.cells[1:])
     below = _select_example_rows(first, below)
-    if header is None and (header := _has_header(first, below)) is None:
+    if header is None and (header := _is_header_row(first, below)) is None:
         doubt = f"cannot tell whether this line is the header or an example ({first})"
         cli_hint = "on the command line dataset.header=true or dataset.header=false"
         raise source.make_line_error(
@@ -49,7 +53,7 @@ def find_header(source: Source, rows: list[Row], options: Choices) -> tuple[int,
 
 def _count_titles(rows: list[Row]) -> int:
     """Count the title rows above the table; they fill at most half of its columns."""
-    width = usual(rows)
+    width = find_typical_width(rows)
     for index, row in enumerate(rows):
         if not row.cells[-1] and _has_full_header(rows[index + 1 :], width):
             return index + 1
@@ -81,16 +85,16 @@ def _select_example_rows(first: Row, rows: list[Row]) -> list[Row]:
         rows = rows[:1] + [row for row in rows[1:] if row.cells != first.cells]
     while len(rows) > 1:
         cell, *others = filter(None, rows[-1].cells)
-        if not is_total(cell) and (others or is_numeric(cell) or len(first.cells) < 3):
+        if not is_total_label(cell) and (others or is_numeric(cell) or len(first.cells) < 3):
             break
         rows = rows[:-1]
     return rows
 
 
-def _has_header(row: Row, rows: list[Row]) -> bool | None:
+def _is_header_row(row: Row, rows: list[Row]) -> bool | None:
     """Return whether a row is a header, judging by the cells below it; None if in doubt."""
     first = row.sampled_cells
-    num_numbered = _count(row.cells)
+    num_numbered = _count_numbered_names(row.cells)
     is_all_text = not any(map(is_numeric, row.sampled_cells))
     below = [
         each.sampled_cells
@@ -101,17 +105,19 @@ def _has_header(row: Row, rows: list[Row]) -> bool | None:
     data_votes = 0
     strong_votes = 0
     for position, cell in enumerate(first):
-        column = _present(below, position)
+        column = _list_present_cells(below, position)
         if is_numeric(cell) or cell == "?":
             data_votes += num_numbered <= 4
             header_votes += num_numbered > 4
         elif column and not is_missing(cell):
             numeric_share = sum(map(is_numeric, column)) / len(column)
             strong_votes += numeric_share == 1
-            data_votes += numeric_share < MOSTLY and cell in column
+            data_votes += numeric_share < MIN_NUMERIC_SHARE and cell in column
             # A name is text above numbers, or a new value above a few repeated values.
             has_few_values = len(set(column)) <= len(column) / 2
-            header_votes += numeric_share >= MOSTLY or (cell not in column and has_few_values)
+            header_votes += numeric_share >= MIN_NUMERIC_SHARE or (
+                cell not in column and has_few_values
+            )
     # As pandas writes an array with a named column beside it. A name may also be a value.
     if (
         strong_votes and (num_numbered > 1 or (is_all_text and strong_votes >= data_votes))
@@ -134,12 +140,12 @@ def _has_units(rows: list[Row]) -> bool:
     if len(rows) < 2 or any(map(is_numeric, first := rows[0].sampled_cells)):
         return False
     below = [row.sampled_cells for row in rows[1:] if len(row.cells) == len(rows[0].cells)]
-    columns = [(cell, _present(below, place)) for place, cell in enumerate(first)]
+    columns = [(cell, _list_present_cells(below, place)) for place, cell in enumerate(first)]
     units = [cell for cell, column in columns if column and all(map(is_numeric, column))]
     known = [cell for cell in units if not is_missing(cell)]
     if (
         not known
-        or any(map(VALUE.search, known))
+        or any(map(DATA_VALUE_PATTERN.search, known))
         or any(cell in values for cell, values in columns)
     ):
         return False
@@ -155,7 +161,7 @@ def parse_unit(cell: str) -> str:
     return "" if is_missing(bare) else bare
 
 
-def _present(rows: list[list[str]], position: int) -> list[str]:
+def _list_present_cells(rows: list[list[str]], position: int) -> list[str]:
     """Return the non-missing cells of the column at index `position`."""
     return [
         cells[position]
@@ -164,7 +170,7 @@ def _present(rows: list[list[str]], position: int) -> list[str]:
     ]
 
 
-def _count(cells: list[str]) -> int:
+def _count_numbered_names(cells: list[str]) -> int:
     """Count the header numbers that are pandas' default column names (0, 1, ...) or years."""
     numbers = [int(cell) for cell in cells if cell.isdecimal() and len(cell) < 5]
     rising = bool(numbers) and numbers == list(range(numbers[0], numbers[0] + len(numbers)))

@@ -6,16 +6,16 @@ import re
 from itertools import islice
 from typing import Any, BinaryIO, NamedTuple
 
-from fedlocal.data.tables.files.cells import decimal_sign, is_boolean, is_missing, is_numeric
-from fedlocal.data.tables.files.examples import Choices, counted
+from fedlocal.data.tables.files.cells import infer_decimal_sign, is_boolean, is_missing, is_numeric
+from fedlocal.data.tables.files.examples import ReadOptions, format_count_note
 from fedlocal.data.tables.files.header import find_header, parse_unit
 from fedlocal.data.tables.files.packing import Source
 from fedlocal.data.tables.files.separator import (
     SEPARATORS,
     Row,
     find_separator,
+    find_typical_width,
     split_stripped_rows,
-    usual,
 )
 from fedlocal.utils.reading import FileRefused
 
@@ -23,9 +23,9 @@ from fedlocal.utils.reading import FileRefused
 MAX_COLUMNS = 10_000_000
 # Size of the sample from which the layout is inferred: minimum bytes, minimum lines (those of wide
 # tables are long), and maximum lines.
-SAMPLE = 1 << 18
-LINES = 20
-MOST_LINES = 500
+MIN_SAMPLE_BYTES = 1 << 18
+MIN_SAMPLE_LINES = 20
+MAX_SAMPLE_LINES = 500
 
 
 class Layout(NamedTuple):
@@ -62,7 +62,7 @@ class Layout(NamedTuple):
     notes: list[str]
 
 
-def find_layout(source: Source, bom_length: int, encoding: str, options: Choices) -> Layout:
+def find_layout(source: Source, bom_length: int, encoding: str, options: ReadOptions) -> Layout:
     """Infer a text table's layout from its first lines; entries of `options` take precedence.
 
     `bom_length` is the length of the file's byte order mark.
@@ -102,14 +102,14 @@ def find_layout(source: Source, bom_length: int, encoding: str, options: Choices
         has_index_column=header and any(examples[0].cells[len(first.cells) :]),
         units=[*map(parse_unit, last.cells)] if units else [],
         width=max(len(row.cells) for row in (first, *rows[num_titles + header :])),
-        typical_width=usual(examples),
+        typical_width=find_typical_width(examples),
         text_positions=_find_text_columns(examples),
         options=dialect | {"above": first.line - 1, "header": header, "units": units},
         notes=[
             f"encoding {encoding}" * (encoding != "utf-8"),
             f"separated by {SEPARATORS.get(separator, separator)}" * (separator != ","),
             "decimal commas" * (decimal == ","),
-            counted(num_titles, "line", "above the header left out"),
+            format_count_note(num_titles, "line", "above the header left out"),
             f"line {source.to_original_line(last.line)} ({last}) left out" * units,
             "no header" * (not header),
         ],
@@ -121,13 +121,15 @@ def _read_first_lines(file: BinaryIO, bom_length: int, encoding: str) -> tuple[l
     file.seek(bom_length)
     sample = b""
     is_whole_file = False
-    while not is_whole_file and (len(sample) < SAMPLE or max(map(sample.count, b"\r\n")) < LINES):
-        part = file.read(max(SAMPLE, len(sample)))
+    while not is_whole_file and (
+        len(sample) < MIN_SAMPLE_BYTES or max(map(sample.count, b"\r\n")) < MIN_SAMPLE_LINES
+    ):
+        part = file.read(max(MIN_SAMPLE_BYTES, len(sample)))
         sample = sample + part
         is_whole_file = not part
     text = codecs.getincrementaldecoder(encoding)().decode(sample, final=is_whole_file)
     lines = io.StringIO(text, newline="").readlines()
-    return lines[:MOST_LINES], is_whole_file and len(lines) <= MOST_LINES
+    return lines[:MAX_SAMPLE_LINES], is_whole_file and len(lines) <= MAX_SAMPLE_LINES
 
 
 def _check_width(source: Source, lines: list[str]) -> None:
@@ -146,8 +148,8 @@ def _check_width(source: Source, lines: list[str]) -> None:
 
 def _detect_decimal_sign(rows: list[Row], separator: str) -> str | None:
     """Infer the decimal separator; if no cell shows it, "." for comma-separated rows, else None."""
-    sign = decimal_sign(cell for row in rows for cell in row.sampled_cells)
-    sign = sign or decimal_sign(cell for row in rows for cell in row.cells)
+    sign = infer_decimal_sign(cell for row in rows for cell in row.sampled_cells)
+    sign = sign or infer_decimal_sign(cell for row in rows for cell in row.cells)
     return sign or ("." if separator == "," else None)
 
 

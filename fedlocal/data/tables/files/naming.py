@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.tables.files.cells import LARGEST, MISSING
+from fedlocal.data.tables.files.cells import MAX_EXACT_INTEGER, MISSING_WORDS
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -15,7 +15,7 @@ def mask_missing_names(path: Path, name: str, column: Any, keep_words: bool) -> 
     R writes NA for a missing label, and others write None for a class: only a user knows.
     If `keep_words` is true, the column is returned unchanged.
     """
-    is_missing_word = column.isin(MISSING)
+    is_missing_word = column.isin(MISSING_WORDS)
     if keep_words or not is_missing_word.any():
         return column
     log.warning(
@@ -42,7 +42,7 @@ def parse_if_numeric(column: Any) -> Any:
     except ValueError:
         return column
     # Keep large numbers as text, since float64 rounding would merge them.
-    return column if numbers.abs().max() >= LARGEST else numbers
+    return column if numbers.abs().max() >= MAX_EXACT_INTEGER else numbers
 
 
 def has_numeric_collisions(column: Any) -> bool:

@@ -9,10 +9,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-from fedlocal.data.loaders.download import check_unpacked
+from fedlocal.data.loaders.download import reject_unsupported_compression
 from fedlocal.data.tables.files.arff import convert_arff_to_csv
-from fedlocal.data.tables.files.excel import convert_sheet_to_csv, require
-from fedlocal.utils.memory import free_memory
+from fedlocal.data.tables.files.excel import convert_sheet_to_csv, require_reader_package
+from fedlocal.utils.memory import read_available_memory
 from fedlocal.utils.reading import (
     FileRefused,
     check_unpacked_size,
@@ -43,7 +43,7 @@ class Source(NamedTuple):
         return FileRefused(f"{self.path}, line {self.to_original_line(line)}: {cause}")
 
 
-class _Gzip(gzip.GzipFile):
+class _SizeLimitedGzipFile(gzip.GzipFile):
     """A gzip reader that rejects a file whose unpacked content is far too large."""
 
     def read(self, size: int | None = -1) -> bytes:
@@ -55,7 +55,7 @@ class _Gzip(gzip.GzipFile):
 def read_magic_bytes(path: Path) -> bytes:
     """Return the first bytes, which identify the file type; reject a file larger than free RAM."""
     size = require_regular_file(path).stat().st_size / 1e9
-    free = free_memory() / 1e9
+    free = read_available_memory() / 1e9
     if size > free:
         raise FileRefused(f"{path} has {size:.1f} GB, and {free:.1f} GB of memory are free")
     with path.open("rb") as file:
@@ -63,13 +63,13 @@ def read_magic_bytes(path: Path) -> bytes:
 
 
 @contextmanager
-def unpacked(path: Path, sheet: str | None) -> Iterator[Source]:
+def open_table_file(path: Path, sheet: str | None) -> Iterator[Source]:
     """Open a text, gzip, ARFF or Excel file as delimited text; the content decides the format.
 
     `sheet` selects a worksheet; None detects it.
     """
     magic = read_magic_bytes(path)
-    check_unpacked(path)
+    reject_unsupported_compression(path)
     if magic == b"\xd0\xcf\x11\xe0":
         raise FileRefused(f"{path}: an old Excel file; save it as .xlsx or CSV")
     if magic == b"PK\3\4":
@@ -77,14 +77,17 @@ def unpacked(path: Path, sheet: str | None) -> Iterator[Source]:
         fixed = {"encoding": "utf-8", "sheet": sheet}
         yield Source(path, io.BytesIO(text), note, fixed, partial(bisect, starts))
     elif magic.startswith(b"\x1f\x8b"):
-        with explain_parse_errors(path, "a gzip file", "download it again"), _Gzip(path) as file:
-            yield _text(path, file)
+        with (
+            explain_parse_errors(path, "a gzip file", "download it again"),
+            _SizeLimitedGzipFile(path) as file,
+        ):
+            yield _make_text_source(path, file)
     else:
         with path.open("rb") as file:
-            yield _text(path, file)
+            yield _make_text_source(path, file)
 
 
-def _text(path: Path, file: Any) -> Source:
+def _make_text_source(path: Path, file: Any) -> Source:
     """Wrap an open text file as a `Source`, converting ARFF to CSV."""
     if (converted := convert_arff_to_csv(path, file)) is None:
         return Source(path, file)
@@ -97,7 +100,7 @@ def read_parquet(path: Path) -> Any:
     """Return the frame of a .parquet file, whose index is a column unless it counts the rows."""
     import pandas as pd
 
-    require(path, "pyarrow")
+    require_reader_package(path, "pyarrow")
     with explain_parse_errors(path, "a .parquet file"):
         frame = pd.read_parquet(path)
     frame.attrs = {}

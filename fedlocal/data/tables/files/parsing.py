@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.files.cells import LARGEST, MISSING
+from fedlocal.data.tables.files.cells import MAX_EXACT_INTEGER, MISSING_WORDS
 from fedlocal.data.tables.files.column_types import iterate_float_blocks
 from fedlocal.data.tables.files.damage import (
     check_quotes,
     check_row_widths,
+    iterate_byte_blocks,
     open_table_body,
-    parts_of,
 )
 from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.packing import Source
@@ -21,14 +21,14 @@ from fedlocal.utils.reading import FileRefused
 
 # A decimal sign that no number has. Spreadsheets write semicolons where it is a comma, and there
 # 1.234 may be a whole number.
-_NONE = "\x1f"
+_NO_DECIMAL_SIGN = "\x1f"
 # A table with more columns is wide: the overhead per column dominates its parsing time.
-WIDE = 1000
+WIDE_TABLE_COLUMNS = 1000
 # Size in bytes up to which pandas parses a wide table in one chunk.
-AT_ONCE = 1 << 28
+MAX_UNCHUNKED_BYTES = 1 << 28
 
 
-def parse(source: Source, layout: Layout, verbatim_positions: Collection[int]) -> Any:
+def parse_table_body(source: Source, layout: Layout, verbatim_positions: Collection[int]) -> Any:
     """Parse the examples, with one more column than the sample has, to detect longer rows.
 
     Columns are labeled by position. The cells of the columns at `verbatim_positions` stay as
@@ -39,19 +39,19 @@ def parse(source: Source, layout: Layout, verbatim_positions: Collection[int]) -
     size = 0
     has_spaces = False
     has_quotes = False
-    for part in parts_of(source, layout):
+    for part in iterate_byte_blocks(source, layout):
         size = size + len(part)
         has_spaces = has_spaces or b" " in part
         has_quotes = has_quotes or b'"' in part
-    is_wide = layout.width > WIDE
-    in_chunks = layout.width <= WIDE or size > AT_ONCE
+    is_wide = layout.width > WIDE_TABLE_COLUMNS
+    in_chunks = layout.width <= WIDE_TABLE_COLUMNS or size > MAX_UNCHUNKED_BYTES
     # Skipping spaces takes a third more time.
-    options: dict[str, Any] = {"skipinitialspace": has_spaces, "na_values": MISSING}
+    options: dict[str, Any] = {"skipinitialspace": has_spaces, "na_values": MISSING_WORDS}
     if is_wide:
         # A prefix on each cell keeps pandas from treating words such as NA as missing.
         options["converters"] = dict.fromkeys(verbatim_positions, "'{}".format)
     elif verbatim_positions:
-        na_values = {place: ("", *MISSING) for place in range(layout.width + 1)}
+        na_values = {place: ("", *MISSING_WORDS) for place in range(layout.width + 1)}
         options |= {
             "na_values": na_values | dict.fromkeys(verbatim_positions, ("",)),
             "keep_default_na": False,
@@ -62,13 +62,18 @@ def parse(source: Source, layout: Layout, verbatim_positions: Collection[int]) -
         if in_chunks and not (is_wide and k in verbatim_positions)
     ]
     try:
-        frame = _read(source, layout, texts, low_memory=in_chunks, **options)
+        frame = _read_csv(source, layout, texts, low_memory=in_chunks, **options)
     except pd.errors.DtypeWarning:
         # The type of a column differs between the parts of the file.
-        frame = _read(source, layout, texts, low_memory=False, **options)
-    large = (places[_largest(values) >= LARGEST] for places, values in iterate_float_blocks(frame))
-    if rounded := [place for places in large for place in places if _is_rounded(frame[place])]:
-        frame = _read(source, layout, [*texts, *rounded], low_memory=False, **options)
+        frame = _read_csv(source, layout, texts, low_memory=False, **options)
+    large = (
+        places[_compute_max_abs(values) >= MAX_EXACT_INTEGER]
+        for places, values in iterate_float_blocks(frame)
+    )
+    if rounded := [
+        place for places in large for place in places if _has_rounded_integers(frame[place])
+    ]:
+        frame = _read_csv(source, layout, [*texts, *rounded], low_memory=False, **options)
     for place in verbatim_positions if is_wide else ():
         frame[place] = frame[place].str[1:].mask(frame[place] == "'")
     cells = (column for _, column in frame.select_dtypes(exclude=["number", "bool"]).items())
@@ -77,18 +82,18 @@ def parse(source: Source, layout: Layout, verbatim_positions: Collection[int]) -
     return frame
 
 
-def _largest(values: Any) -> Any:
+def _compute_max_abs(values: Any) -> Any:
     """Return the largest absolute value of each column, ignoring NaN."""
     return np.fmax(np.fmax.reduce(values), -np.fmin.reduce(values))
 
 
-def _is_rounded(column: Any) -> bool:
+def _has_rounded_integers(column: Any) -> bool:
     """Return whether missing cells or chunked parsing have turned long integers into floats."""
-    long = column.abs().between(LARGEST, float("inf"), "left").any()
+    long = column.abs().between(MAX_EXACT_INTEGER, float("inf"), "left").any()
     return long and (column.hasnans or (column % 1 == 0).all())
 
 
-def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any) -> Any:
+def _read_csv(source: Source, layout: Layout, texts: Collection[int], **options: Any) -> Any:
     """Run `pandas.read_csv` on the table body; columns at `texts` are read as text."""
     import pandas as pd
 
@@ -106,7 +111,7 @@ def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any
             frame = pd.read_csv(
                 content,
                 sep=r"\s+" if layout.separator == " " else layout.separator,
-                decimal=layout.decimal or (_NONE if layout.separator == ";" else "."),
+                decimal=layout.decimal or (_NO_DECIMAL_SIGN if layout.separator == ";" else "."),
                 header=None,
                 names=range(layout.width + 1),
                 index_col=False,
@@ -120,4 +125,4 @@ def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any
         check_row_widths(source, layout, layout.typical_width)
         raise FileRefused(f"{source.path}: {reason}; is a quote missing?") from None
     # A copy holds all columns of a type in one array, so that no later step takes them one by one.
-    return frame.copy() if layout.width > WIDE else frame
+    return frame.copy() if layout.width > WIDE_TABLE_COLUMNS else frame

@@ -11,8 +11,8 @@ from fedlocal.data.tables.files.cells import is_numeric
 # In the order of preference where several would do. A space stands for any run of white space.
 SEPARATORS = {"\t": "tabs", ";": "semicolons", ",": "commas", "|": "bars", " ": "spaces"}
 # Sample sizes for detection: lines, and cells at either end of a long row.
-LINES = 100
-ENDS = 100
+SAMPLE_LINES = 100
+CELLS_PER_END = 100
 
 
 class Row(NamedTuple):
@@ -35,14 +35,14 @@ class Row(NamedTuple):
 
     @property
     def sampled_cells(self) -> list[str]:
-        """The first and last `ENDS` cells, from which the layout is inferred."""
-        return self.cells[:ENDS] + self.cells[ENDS:][-ENDS:]
+        """The first and last `CELLS_PER_END` cells, from which the layout is inferred."""
+        return self.cells[:CELLS_PER_END] + self.cells[CELLS_PER_END:][-CELLS_PER_END:]
 
     def __str__(self) -> str:
         return " ".join(", ".join(self.sampled_cells).splitlines())[:80]
 
 
-def split(lines: Iterable[str], separator: str, strict: bool = False) -> Iterator[Row]:
+def split_rows(lines: Iterable[str], separator: str, strict: bool = False) -> Iterator[Row]:
     """Split lines into rows as pandas does; a quoted cell may span lines and have any length.
 
     With `strict`, malformed quoting raises `csv.Error`.
@@ -63,17 +63,19 @@ def split(lines: Iterable[str], separator: str, strict: bool = False) -> Iterato
 
 def split_stripped_rows(lines: list[str], separator: str) -> list[Row]:
     """Return the rows of a sample, without spaces around their cells."""
-    return [row._replace(cells=[*map(str.strip, row.cells)]) for row in split(lines, separator)]
+    return [
+        row._replace(cells=[*map(str.strip, row.cells)]) for row in split_rows(lines, separator)
+    ]
 
 
-def usual(rows: list[Row]) -> int:
+def find_typical_width(rows: list[Row]) -> int:
     """Return the most common number of cells in a row."""
     return Counter(len(row.cells) for row in rows).most_common(1)[0][0]
 
 
 def find_separator(lines: list[str]) -> str:
     """Return the separator that splits the first lines most regularly; a comma for one column."""
-    lines = lines[:LINES]
+    lines = lines[:SAMPLE_LINES]
     text = "".join(lines)
     present = [each for each in SEPARATORS if each in text or (each == " " and "\t" in text)]
     rows = {
@@ -97,7 +99,9 @@ def find_separator(lines: list[str]) -> str:
 def is_prose(text: str) -> bool:
     """Return whether a text has sentences, which no separator splits into rows of one length."""
     # Lines of a letter often end in a comma.
-    lines = [*filter(None, (line.strip(" ,") for line in re.split(r"[\r\n]+", text)))][:LINES]
+    lines = [*filter(None, (line.strip(" ,") for line in re.split(r"[\r\n]+", text)))][
+        :SAMPLE_LINES
+    ]
     text = "\n".join(lines)
     return (
         len(text.split()) >= 3 * len(lines) > 3
@@ -116,7 +120,7 @@ def _count_leading_numbers(rows: list[Row]) -> int:
 def _score_regularity(rows: list[Row]) -> tuple[float, float]:
     """Return the share of rows with the most common width, and the share of numeric cells."""
     filled = [row for row in rows if any(row.cells)]
-    if not filled or (width := usual(filled)) == 1:
+    if not filled or (width := find_typical_width(filled)) == 1:
         return 0, 0
     cells = [cell for row in filled for cell in row.sampled_cells]
     regular = sum(len(row.cells) == width for row in filled)

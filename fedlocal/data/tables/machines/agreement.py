@@ -5,14 +5,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import Any, NamedTuple
 
-from fedlocal.data.tables.columns import listed
-from fedlocal.data.tables.inputs import Category, Kind, Number
+from fedlocal.data.tables.columns import format_name_list
+from fedlocal.data.tables.inputs import Category, ColumnRule, Number
 from fedlocal.data.tables.machines.class_numbering import (
-    Numbering,
+    ClassNumbering,
     find_conflict,
     find_difference,
     fold_name,
-    number_names,
+    index_class_names,
 )
 from fedlocal.data.tables.machines.schema import Schema, are_permuted, digest_columns, read_schema
 from fedlocal.data.tables.preparation import Preparation
@@ -21,10 +21,12 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_DOCTOR = "`fedlocal-deploy doctor` prints"
+_DOCTOR_HINT = "`fedlocal-deploy doctor` prints"
 
 
-def outline(preparation: Preparation | None, tested: int | None = None, **facts: object) -> str:
+def build_data_outline(
+    preparation: Preparation | None, tested: int | None = None, **facts: object
+) -> str:
     """Return a machine's data outline: JSON of the columns, classes and scaling, without rows.
 
     All machines of a deployment must agree on these. The result is "" without a `preparation`.
@@ -37,7 +39,7 @@ def outline(preparation: Preparation | None, tested: int | None = None, **facts:
     columns = preparation.columns
     classes = list(target.classes or ())
     notation = preparation.notation
-    scaling = [*map(_describe_scaling, columns), preparation.marked, sorted(notation.missing)]
+    scaling = [*map(_get_scaling_parameters, columns), preparation.marked, sorted(notation.missing)]
     return json.dumps(
         {
             # Omit the names "0", "1", ...: another machine may have real names for these classes.
@@ -52,7 +54,7 @@ def outline(preparation: Preparation | None, tested: int | None = None, **facts:
     )
 
 
-def _describe_scaling(column: Kind) -> tuple[Any, ...]:
+def _get_scaling_parameters(column: ColumnRule) -> tuple[Any, ...]:
     """Return the parameters of a column's rule that must be equal on all machines."""
     if isinstance(column, Number):
         return column.mean, column.scale
@@ -60,7 +62,7 @@ def _describe_scaling(column: Kind) -> tuple[Any, ...]:
 
 
 def read_outline(text: str) -> dict[str, Any]:
-    """Parse and validate the JSON of `outline`; return {} for "".
+    """Parse and validate the JSON of `build_data_outline`; return {} for "".
 
     Raises:
         ValueError: The text is not an outline.
@@ -77,7 +79,7 @@ def read_outline(text: str) -> dict[str, Any]:
     return facts
 
 
-class _Machine(NamedTuple):
+class _MachineOutline(NamedTuple):
     """A machine's parsed data outline, for comparison with other machines.
 
     Attributes:
@@ -93,28 +95,28 @@ class _Machine(NamedTuple):
     has_schema: bool
 
     @property
-    def numbering(self) -> Numbering:
+    def numbering(self) -> ClassNumbering:
         """The machine's mapping from class names to label indices."""
         is_strict = bool(self.facts.get("classes"))
-        return Numbering(self.name, self.schema.classes, is_strict, self.schema.is_short)
+        return ClassNumbering(self.name, self.schema.classes, is_strict, self.schema.is_short)
 
 
-def _read_machine(name: str, text: str) -> _Machine:
+def _read_machine(name: str, text: str) -> _MachineOutline:
     """Parse the JSON data outline of the machine `name`, deriving a schema if it has none."""
     facts = read_outline(text)
     stated = read_schema(text)
     schema = stated or Schema(
-        classes=number_names(facts.get("classes", ())),
+        classes=index_class_names(facts.get("classes", ())),
         input_columns=digest_columns(facts.get("columns", ())),
     )
-    return _Machine(name, facts, schema, stated is not None)
+    return _MachineOutline(name, facts, schema, stated is not None)
 
 
 def check_machines_agree(outlines: Mapping[str, str]) -> None:
     """Reject the last machine if it would encode an example differently from an earlier one.
 
     Args:
-        outlines: Each machine's result of `outline`, keyed by its name for messages.
+        outlines: Each machine's result of `build_data_outline`, keyed by its name for messages.
 
     Raises:
         ValueError: One line that names two machines and the remedy.
@@ -130,7 +132,7 @@ def check_machines_agree(outlines: Mapping[str, str]) -> None:
             check(earlier, machines[-1])
 
 
-def _check_scaling(one: _Machine, other: _Machine) -> None:
+def _check_scaling(one: _MachineOutline, other: _MachineOutline) -> None:
     """Raise ValueError if two machines preprocess their tables with different statistics."""
     if _are_different(one.facts.get("scaling"), other.facts.get("scaling")):
         raise ValueError(
@@ -139,7 +141,7 @@ def _check_scaling(one: _Machine, other: _Machine) -> None:
         )
 
 
-def _check_classes(one: _Machine, other: _Machine) -> None:
+def _check_classes(one: _MachineOutline, other: _MachineOutline) -> None:
     """Raise ValueError if two machines assign conflicting label indices to their classes."""
     if not (conflict := find_conflict(one.numbering, other.numbering)):
         return
@@ -149,35 +151,37 @@ def _check_classes(one: _Machine, other: _Machine) -> None:
             " other machines, and state them in class_to_idx (docs/site-data.md)"
         )
     raise ValueError(
-        f"{one.name} has the classes {listed(one.schema.classes)}, and {other.name} has"
-        f" {listed(other.schema.classes)}; list all of them in classes.txt, next to a file or"
+        f"{one.name} has the classes {format_name_list(one.schema.classes)}, and {other.name} has"
+        f" {format_name_list(other.schema.classes)}; list all of them in classes.txt, next to a file or"
         " inside a folder of images, the same on every machine"
     )
 
 
-def _check_columns(one: _Machine, other: _Machine) -> None:
+def _check_columns(one: _MachineOutline, other: _MachineOutline) -> None:
     """Raise ValueError if two machines have the same columns in different orders."""
-    for kind, first, second in _pair_columns(one, other):
+    for kind, first, second in _pair_column_digests(one, other):
         if not are_permuted(first, second):
             continue
-        if names := _name_columns(one, other):
+        if names := _format_column_lists(one, other):
             raise ValueError(f"{names}; `fedlocal-deploy describe` puts them in the same order")
         raise ValueError(
             f"{one.name} and {other.name} have the same {kind} columns in different orders; let"
-            f" each site's function select them in one order, as in table[COLUMNS]. {_DOCTOR} a"
+            f" each site's function select them in one order, as in table[COLUMNS]. {_DOCTOR_HINT} a"
             " site's columns"
         )
 
 
-def _pair_columns(one: _Machine, other: _Machine) -> Iterator[tuple[str, str, str]]:
+def _pair_column_digests(
+    one: _MachineOutline, other: _MachineOutline
+) -> Iterator[tuple[str, str, str]]:
     """Yield ("input" or "target", the column digest of `one`, the column digest of `other`)."""
     yield "input", one.schema.input_columns, other.schema.input_columns
     yield "target", one.schema.target_columns, other.schema.target_columns
 
 
-def _name_columns(one: _Machine, other: _Machine) -> str:
+def _format_column_lists(one: _MachineOutline, other: _MachineOutline) -> str:
     """List both machines' column names for a message; "" if a machine has sent only digests."""
-    first, second = (listed(each.facts.get("columns", ())) for each in (one, other))
+    first, second = (format_name_list(each.facts.get("columns", ())) for each in (one, other))
     return first and second and f"{one.name} has the columns {first}, and {other.name} has {second}"
 
 
@@ -189,17 +193,17 @@ def _are_different(one: object, other: object) -> bool:
 def warn_of_differences(outlines: Mapping[str, str]) -> None:
     """Warn of possibly harmless differences that `check_machines_agree` accepts."""
     machines = [_read_machine(name, text) for name, text in outlines.items() if text]
-    for describe in (_describe_other_classes, _describe_other_columns):
+    for describe in (_describe_class_difference, _describe_column_difference):
         for one, other in combinations(machines, 2):
             if difference := describe(one, other):
                 log.warning("%s", difference)
                 break
     described = [one for one in machines if one.has_schema]
-    _warn_of_short_lists(described)
-    _warn_of_mixed_images(described)
+    _warn_of_partial_class_lists(described)
+    _warn_of_mixed_image_scaling(described)
 
 
-def _describe_other_classes(one: _Machine, other: _Machine) -> str:
+def _describe_class_difference(one: _MachineOutline, other: _MachineOutline) -> str:
     """Return a warning if two machines name or number their classes differently; else ""."""
     difference = find_difference(one.numbering, other.numbering)
     return (
@@ -208,19 +212,19 @@ def _describe_other_classes(one: _Machine, other: _Machine) -> str:
     )
 
 
-def _describe_other_columns(one: _Machine, other: _Machine) -> str:
+def _describe_column_difference(one: _MachineOutline, other: _MachineOutline) -> str:
     """Return a warning if two machines have different column names; else ""."""
-    for kind, first, second in _pair_columns(one, other):
+    for kind, first, second in _pair_column_digests(one, other):
         if _are_different(first, second):
-            difference = _name_columns(one, other) or (
+            difference = _format_column_lists(one, other) or (
                 f"{one.name} and {other.name} have different names for their {kind} columns, which"
-                f" {_DOCTOR} at each site"
+                f" {_DOCTOR_HINT} at each site"
             )
             return f"{difference}; the columns are matched by position"
     return ""
 
 
-def _warn_of_short_lists(machines: Sequence[_Machine]) -> None:
+def _warn_of_partial_class_lists(machines: Sequence[_MachineOutline]) -> None:
     """Warn of a site that may have numbered only its own classes, unless others confirm them."""
     for one in (one for one in machines if one.schema.is_short):
         confirmed = {
@@ -235,11 +239,11 @@ def _warn_of_short_lists(machines: Sequence[_Machine]) -> None:
                 "%s numbers only the classes %s, from 0 on, and no other machine confirms these"
                 " numbers; state all classes in the class_to_idx of its function",
                 one.name,
-                listed(one.schema.classes),
+                format_name_list(one.schema.classes),
             )
 
 
-def _warn_of_mixed_images(machines: Sequence[_Machine]) -> None:
+def _warn_of_mixed_image_scaling(machines: Sequence[_MachineOutline]) -> None:
     """Warn if only some machines standardize their images with ImageNet's mean and std."""
     standardized = [one.name for one in machines if one.schema.is_standardized]
     others = [one.name for one in machines if not one.schema.is_standardized]
@@ -248,7 +252,7 @@ def _warn_of_mixed_images(machines: Sequence[_Machine]) -> None:
             "fedlocal scales the images of %s with ImageNet's mean and std, but not the inputs of"
             " %s; make sure that all have one scaling (docs/site-data.md). %s a site's range and"
             " mean",
-            listed(standardized),
-            listed(others),
-            _DOCTOR,
+            format_name_list(standardized),
+            format_name_list(others),
+            _DOCTOR_HINT,
         )

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from unicodedata import normalize
 
 
-class Numbering(NamedTuple):
+class ClassNumbering(NamedTuple):
     """The mapping from class names to label indices that a dataset or a machine declares.
 
     Attributes:
@@ -23,23 +23,23 @@ class Numbering(NamedTuple):
     is_short: bool = False
 
 
-def number_names(names: Iterable[object]) -> dict[str, int]:
+def index_class_names(names: Iterable[object]) -> dict[str, int]:
     """Map each class name to its position, which is its label index."""
     return {str(name): number for number, name in enumerate(names)}
 
 
-def is_short(numbers: Mapping[str, int], num_classes: int | None) -> bool:
+def is_partial_numbering(numbers: Mapping[str, int], num_classes: int | None) -> bool:
     """Return whether the label indices are exactly 0, ..., k - 1, with 0 < k < `num_classes`."""
     used = {*numbers.values()}
     return 0 < len(used) < (num_classes or 0) and max(used) < len(used)
 
 
-def find_difference(one: Numbering, other: Numbering) -> str:
+def find_difference(one: ClassNumbering, other: ClassNumbering) -> str:
     """Describe a label index with two class names, or a class with two indices; "" for none."""
     return _find_renamed_class(one, other) or _find_moved_class(one, other)
 
 
-def find_conflict(one: Numbering, other: Numbering) -> str:
+def find_conflict(one: ClassNumbering, other: ClassNumbering) -> str:
     """Describe how two class numberings contradict each other; "" if they are compatible.
 
     Unlike `find_difference`, this accepts class names that may be translations of each other.
@@ -58,7 +58,7 @@ def _are_indices(numbers: Mapping[str, int]) -> bool:
     return all(name == str(number) for name, number in numbers.items())
 
 
-def _find_moved_class(one: Numbering, other: Numbering) -> str:
+def _find_moved_class(one: ClassNumbering, other: ClassNumbering) -> str:
     """Describe a class name that has different label indices in two numberings; "" for none."""
     first, second = _match_spellings(one, other)
     for name, number in first.items():
@@ -70,7 +70,7 @@ def _find_moved_class(one: Numbering, other: Numbering) -> str:
     return ""
 
 
-def _find_renamed_class(one: Numbering, other: Numbering) -> str:
+def _find_renamed_class(one: ClassNumbering, other: ClassNumbering) -> str:
     """Describe a label index that has different class names in two numberings; "" for none."""
     first, second = _match_spellings(one, other)
     agreed = {number for _, number in first.items() & second.items()}
@@ -84,7 +84,7 @@ def _find_renamed_class(one: Numbering, other: Numbering) -> str:
     return ""
 
 
-def _match_spellings(one: Numbering, other: Numbering) -> tuple[Mapping[str, int], ...]:
+def _match_spellings(one: ClassNumbering, other: ClassNumbering) -> tuple[Mapping[str, int], ...]:
     """Return both numberings in the spelling of the first; empty ones if they are incomparable."""
     first = one.numbers
     second = other.numbers

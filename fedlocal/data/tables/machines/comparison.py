@@ -6,13 +6,18 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import listed
-from fedlocal.data.tables.differences import FEW, apart, are_similar_spellings, describe_mismatches
+from fedlocal.data.tables.columns import format_name_list
+from fedlocal.data.tables.differences import (
+    FEW,
+    are_similar_spellings,
+    describe_mismatches,
+    describe_range_gap,
+)
 from fedlocal.data.tables.machines.description import CLASSES, is_withheld
 from fedlocal.data.tables.overview import (
     CLASS,
     COUNT,
-    GROUPS,
+    GROUPS_PREFIX,
     MISSING,
     ROWS,
     SUM,
@@ -22,20 +27,20 @@ from fedlocal.data.tables.overview import (
 from fedlocal.data.tables.preparation import Preparation
 
 # Each machine's description of its table, or of one column, keyed by the description's file name.
-Parts = Mapping[str, Mapping[str, Any]]
+Descriptions = Mapping[str, Mapping[str, Any]]
 
 
-def collect_categories(descriptions: Parts) -> set[str]:
+def collect_categories(descriptions: Descriptions) -> set[str]:
     """Return the text values of a column that any machine's description lists."""
     return {text for column in descriptions.values() for text in column.get("values", ())}
 
 
-def describe_differences(columns: Mapping[str, Parts]) -> list[str]:
+def describe_differences(columns: Mapping[str, Descriptions]) -> list[str]:
     """Return warnings about disjoint ranges, texts that some machines lack, and rare classes."""
     ranges = dict[str, str]()
     unshared = dict[str, list[str]]()
     for name, parts in columns.items():
-        ranges[name] = apart({file: part.get("usual") for file, part in parts.items()})
+        ranges[name] = describe_range_gap({file: part.get("usual") for file, part in parts.items()})
         unshared |= {
             f"{name} = {text}": files for text, files in _find_unshared_categories(parts).items()
         }
@@ -50,7 +55,7 @@ def describe_differences(columns: Mapping[str, Parts]) -> list[str]:
     return [*rare, *describe_mismatches(ranges, unshared), *_explain_withheld(columns)]
 
 
-def _find_unshared_categories(parts: Parts) -> dict[str, list[str]]:
+def _find_unshared_categories(parts: Descriptions) -> dict[str, list[str]]:
     """Map each category that some machine may spell differently to the machines that list it."""
     categorical = {file: part for file, part in parts.items() if "values" in part}
     texts = collect_categories(parts)
@@ -87,7 +92,7 @@ def _has_substitute(description: Mapping[str, Any], known_categories: set[str]) 
     )
 
 
-def _explain_withheld(columns: Mapping[str, Parts]) -> list[str]:
+def _explain_withheld(columns: Mapping[str, Descriptions]) -> list[str]:
     """Return the warning about columns whose statistics some machines withhold, if any do."""
     named = [
         f"{name} ({', '.join(files)})"
@@ -95,14 +100,14 @@ def _explain_withheld(columns: Mapping[str, Parts]) -> list[str]:
         if (files := [file for file, part in parts.items() if is_withheld(part)])
     ]
     line = (
-        f"statistics are withheld for {listed(named)}: scaling, categories and classes ignore any"
+        f"statistics are withheld for {format_name_list(named)}: scaling, categories and classes ignore any"
         " rare values there, and a column without other values is left out; a smaller --least at"
         " these machines reveals them"
     )
     return [line] if named else []
 
 
-def overview_of_all(descriptions: Parts, preparation: Preparation) -> Overview:
+def build_joint_overview(descriptions: Descriptions, preparation: Preparation) -> Overview:
     """Build per-machine counts of rows, classes and missing values from the table descriptions."""
     tables = [*descriptions.values()]
     target = preparation.target
@@ -110,7 +115,9 @@ def overview_of_all(descriptions: Parts, preparation: Preparation) -> Overview:
     target_stats = [each["target"] for each in tables]
     counts: dict[tuple[str, str], Any] = {ROWS: rows}
     if preparation.group is not None:
-        counts[COUNT, GROUPS + preparation.group] = [e.get("groups") or e["rows"] for e in tables]
+        counts[COUNT, GROUPS_PREFIX + preparation.group] = [
+            e.get("groups") or e["rows"] for e in tables
+        ]
     if all("mean" in stats and not is_withheld(stats) for stats in target_stats):
         counts[SUM, f"mean of {target.name}"] = rows * [stats["mean"] for stats in target_stats]
     elif target.classes and all("counts" in stats for stats in target_stats):

@@ -12,15 +12,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import Column, numbers_of, texts_of
+from fedlocal.data.tables.columns import Column, column_to_floats, column_to_strings
 from fedlocal.data.tables.differences import compute_typical_range
-from fedlocal.data.tables.fitting import MOST_CATEGORIES
-from fedlocal.data.tables.identifiers import ID, MANY
+from fedlocal.data.tables.fitting import MAX_CATEGORIES
+from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS, UNIQUE_ID_NAME
 from fedlocal.data.tables.machines.first_line import read_with_header_hint
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.overview import Overview, build_local_overview
 from fedlocal.data.tables.preparation import describe_left_out
-from fedlocal.data.tables.rows import Roles, checked, read_rows
+from fedlocal.data.tables.rows import ColumnRoles, check_units_and_values, read_rows
 from fedlocal.data.tables.sheets import locate_cell_errors
 from fedlocal.data.tables.splits import build_split_constraints
 from fedlocal.data.tables.target import Target, fit_target
@@ -28,41 +28,41 @@ from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import explain_parse_errors, read_json
 
 # Rows that must share a text before a description names it: few rows may be one person.
-LEAST = 5
+DEFAULT_MIN_COUNT = 5
 # Names of columns whose values identify persons, however often each value occurs.
-PERSONS = re.compile(r"(?i).*(name|patient|person)")
+PERSON_COLUMN_NAME = re.compile(r"(?i).*(name|patient|person)")
 
 # Kinds of columns. The last kind is compatible with any kind on another machine.
 NUMBERS = "numbers"
 TEXTS = "texts"
 CLASSES = "classes"
-FEW = "too few values"
+TOO_FEW_VALUES = "too few values"
 # The keys of a column's description, by its kind, in addition to name, kind and known.
-TOLD = {
+KEYS_BY_KIND = {
     NUMBERS: ("mean", "std", "median", "truth", "unique"),
     TEXTS: ("values", "unnamed"),
     CLASSES: ("values", "unnamed"),
-    FEW: (),
+    TOO_FEW_VALUES: (),
 }
 # Marks a column that is described as if all of its rows had the most common value.
 WITHHELD = "withheld"
 
 
-def describe(path: str | Path, *args: Any, **kwargs: Any) -> dict[str, Any]:
+def describe_table(path: str | Path, *args: Any, **kwargs: Any) -> dict[str, Any]:
     """Return a table's summary statistics, for the coordinator of a deployment.
 
-    The arguments are those of `described`.
+    The arguments are those of `describe_table_with_overview`.
     """
-    return described(path, *args, **kwargs)[0]
+    return describe_table_with_overview(path, *args, **kwargs)[0]
 
 
-def described(
+def describe_table_with_overview(
     path: str | Path,
     target: str | None = None,
     drop: Sequence[str] = (),
     keep: Sequence[str] = (),
     task: str = "auto",
-    least: int = LEAST,
+    least: int = DEFAULT_MIN_COUNT,
     group: str | None = None,
     missing: Sequence[Any] = (),
     units: Sequence[str] = (),
@@ -82,7 +82,9 @@ def described(
 
     path = Path(path).expanduser()
     expected = [] if target is None else [target.lower()]
-    roles = Roles(target, None, drop, keep, group, None, Notation.from_settings(missing, units))
+    roles = ColumnRoles(
+        target, None, drop, keep, group, None, Notation.from_settings(missing, units)
+    )
     rows = read_rows(
         path, roles, lambda r: [read_with_header_hint(path, expected, target=r.target, keep=keep)]
     )
@@ -96,12 +98,12 @@ def described(
     inputs = [name for name in rows.inputs if name not in left_out]
     # Where a person has several rows, `least` counts persons.
     person_ids = pd.Series(np.arange(len(frame)) if ties is None else ties.groups, frame.index)
-    notation = checked(path, rows, inputs)
+    notation = check_units_and_values(path, rows, inputs)
     with locate_cell_errors(rows.sheets):
         # A machine may hold one class only.
         has_one_class = target_column.nunique() < 2 and task != "numbers"
         if has_one_class:
-            local_target = Target(rows.target, (*texts_of(target_column[:1]),))
+            local_target = Target(rows.target, (*column_to_strings(target_column[:1]),))
         else:
             local_target = fit_target(target_column, task).with_positive(positive)
         description = {
@@ -134,9 +136,13 @@ def _explain_private_column(column: Column) -> str:
     num_distinct = column.nunique()
     if num_distinct == len(column) > 2:
         return "has a different text in each row"
-    if num_distinct > MOST_CATEGORIES:
+    if num_distinct > MAX_CATEGORIES:
         return f"{num_distinct} different texts"
-    return "may identify persons" if PERSONS.fullmatch(name) or ID.fullmatch(name) else ""
+    return (
+        "may identify persons"
+        if PERSON_COLUMN_NAME.fullmatch(name) or UNIQUE_ID_NAME.fullmatch(name)
+        else ""
+    )
 
 
 def _describe_column(
@@ -161,7 +167,7 @@ def _describe_column(
         return _compute_statistics(column, person_ids, min_persons, is_class_target)
     if not is_class_target and holders[is_common].nunique() < min_persons:
         count = len(column) if 2 * len(known) > len(column) else 0
-        return {"name": str(column.name), "known": count, "kind": FEW}
+        return {"name": str(column.name), "known": count, "kind": TOO_FEW_VALUES}
     # Where few persons lack the common value, the number of missing values would count them.
     rows = (
         person_ids if person_ids.drop(known.index[is_common]).nunique() < min_persons else holders
@@ -199,10 +205,10 @@ def _compute_statistics(
     person_ids = person_ids[column.notna()]
     description: dict[str, Any] = {"name": str(column.name), "known": len(known)}
     if not is_class_target and known.empty:
-        return {**description, "kind": FEW}
+        return {**description, "kind": TOO_FEW_VALUES}
     if is_class_target or not is_numeric_dtype(column):
-        counts = texts_of(known).value_counts()
-        holders = person_ids.groupby(texts_of(known)).nunique()
+        counts = column_to_strings(known).value_counts()
+        holders = person_ids.groupby(column_to_strings(known)).nunique()
         values = sorted(map(str, holders.index[holders >= min_persons]))
         num_unlisted = len(counts) - len(values)
         description |= {
@@ -214,9 +220,9 @@ def _compute_statistics(
         return description | (
             {"counts": counts[values].tolist()} if is_class_target and not num_unlisted else {}
         )
-    values = numbers_of(known)
+    values = column_to_floats(known)
     constant = bool((values == values[0]).all())
-    may_be_identifier = is_integer_dtype(column) and len(column) >= MANY
+    may_be_identifier = is_integer_dtype(column) and len(column) >= MIN_IDENTIFIER_ROWS
     return {
         **description,
         "kind": NUMBERS,
@@ -228,17 +234,17 @@ def _compute_statistics(
         "unique": bool(may_be_identifier and column.is_unique),
         # With ten rows or more, the range omits the smallest and the largest row.
         "usual": compute_typical_range(values)
-        if person_ids.nunique() >= 2 * max(min_persons, LEAST)
+        if person_ids.nunique() >= 2 * max(min_persons, DEFAULT_MIN_COUNT)
         else None,
     }
 
 
 def is_withheld(description: Mapping[str, Any]) -> bool:
     """Return whether the description of a column lacks its statistics."""
-    return description["kind"] == FEW or description.get(WITHHELD, False)
+    return description["kind"] == TOO_FEW_VALUES or description.get(WITHHELD, False)
 
 
-def lines(description: Mapping[str, Any]) -> list[str]:
+def summarize_description(description: Mapping[str, Any]) -> list[str]:
     """Return log lines that summarize what a description contains and what it leaves out."""
     parts = [description["target"], *description["columns"]]
     texts = [
@@ -262,7 +268,7 @@ def lines(description: Mapping[str, Any]) -> list[str]:
 
 
 def read_description(path: Path) -> dict[str, Any]:
-    """Read and validate a JSON file with a table's summary statistics; see `describe`.
+    """Read and validate a JSON file with a table's summary statistics; see `describe_table`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
@@ -278,7 +284,7 @@ def read_description(path: Path) -> dict[str, Any]:
         if "rows" not in stored:
             raise ValueError("it is already the result of joining descriptions")
         for part in (stored["target"], *stored["columns"]):
-            for key in ("name", "known", *TOLD[part["kind"]]):
+            for key in ("name", "known", *KEYS_BY_KIND[part["kind"]]):
                 part[key]
         Notation.from_settings(**stored.get("notation", {}))
     return stored

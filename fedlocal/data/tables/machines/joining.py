@@ -10,11 +10,21 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import find_columns, listed, match_ignoring_case
-from fedlocal.data.tables.fitting import MOST_CATEGORIES, Fitted, select_fitted_inputs
+from fedlocal.data.tables.columns import find_columns, format_name_list, match_ignoring_case
+from fedlocal.data.tables.fitting import MAX_CATEGORIES, RuleOrReason, select_fitted_inputs
 from fedlocal.data.tables.inputs import Category, Number
-from fedlocal.data.tables.machines.comparison import Parts, collect_categories, describe_differences
-from fedlocal.data.tables.machines.description import CLASSES, FEW, NUMBERS, TEXTS, is_withheld
+from fedlocal.data.tables.machines.comparison import (
+    Descriptions,
+    collect_categories,
+    describe_differences,
+)
+from fedlocal.data.tables.machines.description import (
+    CLASSES,
+    NUMBERS,
+    TEXTS,
+    TOO_FEW_VALUES,
+    is_withheld,
+)
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation, list_fitted_statistics
 from fedlocal.data.tables.target import Target, check_spelling_variants
@@ -25,8 +35,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def join(
-    descriptions: Parts,
+def join_descriptions(
+    descriptions: Descriptions,
     drop: Sequence[str] = (),
     positive: str | None = None,
     indicators: bool = False,
@@ -48,7 +58,7 @@ def join(
         ValueError: A column that a machine lacks, or has as another kind or in another unit.
     """
     tables = descriptions.values()
-    target_name, columns = _columns(descriptions)
+    target_name, columns = _group_by_column(descriptions)
     for (one, first), (other, second) in combinations(descriptions.items(), 2):
         if first == second:
             log.warning("%s and %s are the same; their rows are counted twice", one, other)
@@ -89,7 +99,7 @@ def join(
     )
 
 
-def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
+def _group_by_column(descriptions: Descriptions) -> tuple[str, dict[str, dict[str, Any]]]:
     """Regroup the machines' table descriptions by column.
 
     Returns:
@@ -104,7 +114,7 @@ def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
         }
         names = match_ignoring_case(parts, columns)
         if names:
-            renamed = listed([f"{name} for {other}" for name, other in names.items()])
+            renamed = format_name_list([f"{name} for {other}" for name, other in names.items()])
             log.warning(
                 "%s: columns with the expected names in another letter case are used: %s",
                 file,
@@ -128,12 +138,12 @@ def _merge_setting(setting: str, machine_values: Iterable[str | None]) -> str | 
     values = {value.casefold(): value for value in machine_values if value is not None}
     if len(values) > 1:
         raise ValueError(
-            f"describe all tables with the same --{setting}, not {listed(values.values())}"
+            f"describe all tables with the same --{setting}, not {format_name_list(values.values())}"
         )
     return next(iter(values.values()), None)
 
 
-def _merge_notations(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
+def _merge_notations(descriptions: Descriptions, columns: Mapping[str, Descriptions]) -> Notation:
     """Unite all machines' missing-value codes and conversions; check that their units agree."""
     notations = {
         file: Notation.from_settings(**each.get("notation", {}))
@@ -159,12 +169,12 @@ def _merge_notations(descriptions: Parts, columns: Mapping[str, Parts]) -> Notat
     )
 
 
-def _kind(name: str, parts: Parts) -> str:
+def _resolve_column_kind(name: str, parts: Descriptions) -> str:
     """Return the column kind (numbers, texts or classes) on which all machines must agree.
 
     The result is "" if no machine has enough values.
     """
-    kinds = {part["kind"]: file for file, part in parts.items() if part["kind"] != FEW}
+    kinds = {part["kind"]: file for file, part in parts.items() if part["kind"] != TOO_FEW_VALUES}
     if len(kinds) > 1:
         (one, first), (other, second), *_ = kinds.items()
         raise ValueError(
@@ -174,9 +184,9 @@ def _kind(name: str, parts: Parts) -> str:
     return next(iter(kinds), "")
 
 
-def _merge_target(name: str, parts: Parts) -> Target:
+def _merge_target(name: str, parts: Descriptions) -> Target:
     """Merge the machines' descriptions of the target into its classes or its regression scale."""
-    if (kind := _kind(name, parts)) not in (CLASSES, TEXTS):
+    if (kind := _resolve_column_kind(name, parts)) not in (CLASSES, TEXTS):
         mean, std, _ = _pool_statistics(parts) if kind else (0.0, 0.0, 0.0)
         if not std and any(map(is_withheld, parts.values())):
             raise ValueError(
@@ -189,7 +199,7 @@ def _merge_target(name: str, parts: Parts) -> Target:
     if len(classes) < 2:
         raise ValueError(
             f"the target {name} needs two classes, and the descriptions name"
-            f" {listed(classes) or 'none'}; --least 1 also lists classes with few rows"
+            f" {format_name_list(classes) or 'none'}; --least 1 also lists classes with few rows"
         )
     check_spelling_variants(name, sorted(classes))
     class_sets = [
@@ -198,29 +208,29 @@ def _merge_target(name: str, parts: Parts) -> Target:
     for file, file_classes in class_sets[1:]:
         if file_classes.isdisjoint(class_sets[0][1]):
             raise ValueError(
-                f"{file}: the target {name} has {listed(sorted(file_classes))}, and"
-                f" {listed(sorted(class_sets[0][1]))} in {class_sets[0][0]}; use the same spelling"
+                f"{file}: the target {name} has {format_name_list(sorted(file_classes))}, and"
+                f" {format_name_list(sorted(class_sets[0][1]))} in {class_sets[0][0]}; use the same spelling"
                 f" in both"
             )
     are_numeric = all(re.fullmatch(r"-?\d+(\.\d+)?", value) for value in classes)
     return Target(name, tuple(sorted(classes, key=float if are_numeric else str)))
 
 
-def _merge_column(name: str, parts: Parts, num_rows: int) -> Fitted:
+def _merge_column(name: str, parts: Descriptions, num_rows: int) -> RuleOrReason:
     """Merge a column's descriptions into a preprocessing rule, or a reason to exclude it."""
-    kind = _kind(name, parts)
+    kind = _resolve_column_kind(name, parts)
     missing = num_rows - sum(part["known"] for part in parts.values())
     if kind == TEXTS:
         texts = sorted(collect_categories(parts))
         check_spelling_variants(name, texts)
         num_unlisted = sum(part.get("unnamed", 0) for part in parts.values())
-        if not 0 < len(texts) <= MOST_CATEGORIES:
+        if not 0 < len(texts) <= MAX_CATEGORIES:
             return f"{len(texts) + num_unlisted} different texts"
         if len(texts) == 1 and not missing and not num_unlisted:
             return "one value"
         return Category(name, (*texts, *([None] if missing else [])))
     if not kind:
-        return FEW
+        return TOO_FEW_VALUES
     mean, std, median = _pool_statistics(parts)
     if not std and not missing:
         return "one value"
@@ -233,7 +243,7 @@ def _merge_column(name: str, parts: Parts, num_rows: int) -> Fitted:
     return Number(name, median, mean, std or 1.0, missing, unique=unique, usual=typical_range)
 
 
-def _pool_statistics(parts: Parts) -> tuple[float, float, float]:
+def _pool_statistics(parts: Descriptions) -> tuple[float, float, float]:
     """Return mean and standard deviation of all rows, and the mean of the medians."""
     known = [part for part in parts.values() if part["kind"] == NUMBERS]
     rows, means, deviations, medians = (

@@ -6,19 +6,19 @@ from typing import NamedTuple
 from fedlocal.flower.app_bundle import CLIENT_APP
 from fedlocal.flower.deploy import submitted_app
 from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.literals import Setting, parse_settings, refusal
+from fedlocal.flower.deploy.allow.literals import Setting, build_refusal, parse_settings
 from fedlocal.flower.deploy.allow.overrides import check_overrides
 from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.utils.flat_config import flatten
 
 CLIENT_TASK = "flwr-clientapp"
-SECURE = "runtime.secure_aggregation"
+SECURE_AGGREGATION_KEY = "runtime.secure_aggregation"
 # Keys of the run configuration that name no file of a node.
-_OF_SERVER = *submitted_app.KEYS, "sweep"
+_SERVER_KEYS = *submitted_app.RUN_CONFIG_KEYS, "sweep"
 # Keys that give simulated nodes their folders.
-_OF_SIMULATION = "nodes", "keys", "fedlocal-warnings"
-_FILES_OF_EVERY_APP = {submitted_app.PROJECT, ".info/CONTENT"}
+_SIMULATION_KEYS = "nodes", "keys", "fedlocal-warnings"
+_FILES_OF_EVERY_APP = {submitted_app.PYPROJECT, ".info/CONTENT"}
 
 
 class Task(NamedTuple):
@@ -46,15 +46,15 @@ def check_task(task: Task, rules: Rules) -> None:
     if task.bundle.hash not in rules.apps:
         advice = "the site can review it, and add the output of `fedlocal-deploy hash` to its rules"
         raise NotAllowed("apps", f"the app {task.bundle.hash} is not listed; {advice}")
-    _check_limited_app(task.bundle, rules.limits)
+    _check_app_enforces_limits(task.bundle, rules.limits)
     _check_run_config(task, rules)
     settings = parse_settings(task.overrides or "")
     check_overrides(settings, rules.settings, task.bundle.files)
     if rules.secure_aggregation:
-        _check_secure(task.bundle, settings)
+        _check_secure_aggregation(task.bundle, settings)
 
 
-def _check_limited_app(bundle: Bundle, limits: Limits) -> None:
+def _check_app_enforces_limits(bundle: Bundle, limits: Limits) -> None:
     """Raise NotAllowed if the app could bypass the site's limits or its privacy budget."""
     if (keys := limits.list_active_keys()) and bundle.client_app != CLIENT_APP:
         raise NotAllowed(keys[0], f"only the ClientApp {CLIENT_APP} enforces this rule")
@@ -68,15 +68,15 @@ def _check_run_config(task: Task, rules: Rules) -> None:
     defaults = flatten(task.bundle.app.get("config", {}))
     for key, value in task.run_config.items():
         text = f"{key}={str(value).lower() if isinstance(value, bool) else value}"
-        is_listed = key in _OF_SERVER or not rules.settings.isdisjoint((key, text))
-        if key in _OF_SIMULATION or not (is_listed or value == defaults.get(key)):
-            raise refusal(text, "is not accepted in the run configuration")
+        is_listed = key in _SERVER_KEYS or not rules.settings.isdisjoint((key, text))
+        if key in _SIMULATION_KEYS or not (is_listed or value == defaults.get(key)):
+            raise build_refusal(text, "is not accepted in the run configuration")
 
 
-def _check_secure(bundle: Bundle, settings: Sequence[Setting]) -> None:
+def _check_secure_aggregation(bundle: Bundle, settings: Sequence[Setting]) -> None:
     """Raise NotAllowed unless the run uses secure aggregation with fedlocal's ClientApp."""
     # Another ClientApp could ignore the setting.
     if bundle.client_app != CLIENT_APP:
         raise NotAllowed("secure_aggregation", f"only the ClientApp {CLIENT_APP} masks its replies")
-    if {setting.key: setting.value for setting in settings}.get(SECURE) is not True:
-        raise NotAllowed("secure_aggregation", f"the run needs {SECURE}=true")
+    if {setting.key: setting.value for setting in settings}.get(SECURE_AGGREGATION_KEY) is not True:
+        raise NotAllowed("secure_aggregation", f"the run needs {SECURE_AGGREGATION_KEY}=true")

@@ -8,7 +8,7 @@ from warnings import catch_warnings
 from fedlocal.flower.deploy.submitted_app import store_app
 
 
-def app_hash(source: Path | None) -> str:
+def compute_app_hash(source: Path | None) -> str:
     """Return the hash of the app that `fedlocal-deploy run [--app source]` sends to the nodes.
 
     The hash depends on the files' relative paths and contents, but not on their dates or modes.

@@ -9,7 +9,7 @@ from fedlocal.flower.deploy.allow.admission import Task
 
 AUDIT_LOG = "audit.jsonl"
 # Bytes at the end of the log in which a run's last entry is looked for.
-_TAIL = 1 << 20
+_TAIL_BYTES = 1 << 20
 
 
 def log_task(node_folder: Path, task: Task, refusal: str | None) -> None:
@@ -34,7 +34,7 @@ def log_task(node_folder: Path, task: Task, refusal: str | None) -> None:
     descriptor = os.open(node_folder / AUDIT_LOG, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
     with open(descriptor, "a+b") as log:
         size = log.tell()
-        tail_start = log.seek(max(0, size - _TAIL - len(line)))
+        tail_start = log.seek(max(0, size - _TAIL_BYTES - len(line)))
         tail = log.read(size - tail_start)
         if not _is_repeated_entry(line, tail):
             # A power failure may have cut the last line.

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 from zipfile import ZipFile
 
-from fedlocal.flower.deploy.submitted_app import PROJECT
+from fedlocal.flower.deploy.submitted_app import PYPROJECT
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Bundle:
     @cached_property
     def app(self) -> dict[str, Any]:
         """The table [tool.flwr.app] of pyproject.toml."""
-        return tomllib.loads(self.files[PROJECT].decode())["tool"]["flwr"]["app"]
+        return tomllib.loads(self.files[PYPROJECT].decode())["tool"]["flwr"]["app"]
 
     @property
     def client_app(self) -> str:

@@ -25,7 +25,7 @@ import numpy as np
 
 from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
 from fedlocal.flower.deploy.allow.reply import reply_to
-from fedlocal.flower.deploy.allow.runtime_api import RuntimeApi, wait_for_messages
+from fedlocal.flower.deploy.allow.runtime_api import RuntimeApi, patch_message_polling
 from fedlocal.utils.memory import keep_one_heap
 
 _IDLE_SECONDS = 0.5
@@ -83,20 +83,20 @@ def _run_program(command: list[str], client_main: Callable[[], None]) -> NoRetur
     # The system libraries of macOS may crash in a forked process.
     if command[0] != CLIENT_TASK or sys.platform != "linux":
         os.execvp(command[0], command)
-    inherited = _list_packages()
+    inherited = _list_imported_packages()
     _unload_fedlocal()
     sys.argv = command
     try:
         sys.exit(client_main())
     except SystemExit:
         # Python's cleanup doubles the CPU time. Only an app's own code may rely on it.
-        if _list_packages() <= inherited:
+        if _list_imported_packages() <= inherited:
             sys.stdout.flush()
             os._exit(0)
         raise
 
 
-def _list_packages() -> set[str]:
+def _list_imported_packages() -> set[str]:
     """Return the imported top-level packages that are not in the standard library."""
     return {name.partition(".")[0] for name in [*sys.modules]} - sys.stdlib_module_names
 
@@ -131,7 +131,7 @@ def _run_and_exit(task: Callable[[], None]) -> NoReturn:
 
 if __name__ == "__main__":
     keep_one_heap()
-    wait_for_messages()
+    patch_message_polling()
     if len(sys.argv) > 3:
         launch_tasks(Path(sys.argv[3]), sys.argv[1], int(sys.argv[2]))
     else:

@@ -13,9 +13,9 @@ from fedlocal.flower.deploy.allow.rules import NotAllowed
 # No deletion (~), package (@), subgroup (/) or index.
 _ASSIGNMENT = re.compile(r"\+{0,2}(\w+(?:\.\w+)*)=.*", re.ASCII)
 # fedlocal's loader deletes this text from an override, which could join `$` and `{`.
-REMOVED = "_own_."
+STRIPPED_TEXT = "_own_."
 # Characters of an override that a refusal quotes.
-_SHOWN = 120
+_MAX_QUOTED_CHARS = 120
 
 
 class Setting(NamedTuple):
@@ -44,34 +44,36 @@ def parse_settings(line: str) -> list[Setting]:
     try:
         texts = shlex.split(line)
     except ValueError:
-        raise refusal(line, "has unbalanced quotes") from None
+        raise build_refusal(line, "has unbalanced quotes") from None
     parser = OverridesParser.create()
     return [_parse_setting(text, parser) for text in texts]
 
 
-def refusal(text: str, reason: str) -> NotAllowed:
+def build_refusal(text: str, reason: str) -> NotAllowed:
     """Return the error that refuses the override `text` under the rule `allow.settings`."""
-    ellipsis = "..." if len(text) > _SHOWN else ""
-    return NotAllowed("settings", f"{text[:_SHOWN]}{ellipsis} {reason}")
+    ellipsis = "..." if len(text) > _MAX_QUOTED_CHARS else ""
+    return NotAllowed("settings", f"{text[:_MAX_QUOTED_CHARS]}{ellipsis} {reason}")
 
 
-def parts_of(value: Any) -> Iterator[Any]:
+def walk_nested(value: Any) -> Iterator[Any]:
     """Yield a value, and all keys and values that are nested in it."""
     yield value
     if isinstance(value, list | dict):
         for inner in [*value, *value.values()] if isinstance(value, dict) else value:
-            yield from parts_of(inner)
+            yield from walk_nested(inner)
 
 
 def _parse_setting(text: str, parser: OverridesParser) -> Setting:
-    if not (assignment := _ASSIGNMENT.fullmatch(text)) or REMOVED in text:
-        raise refusal(text, "is not of the form KEY=VALUE")
+    if not (assignment := _ASSIGNMENT.fullmatch(text)) or STRIPPED_TEXT in text:
+        raise build_refusal(text, "is not of the form KEY=VALUE")
     try:
         value = parser.parse_overrides([text])[0].value()
     except (HydraException, RecursionError):
-        raise refusal(text, "cannot be parsed") from None
-    if not all(map(_is_literal, [text, *parts_of(value)])):
-        raise refusal(text, "has an interpolation, a sweep or a nested _target_; give a literal")
+        raise build_refusal(text, "cannot be parsed") from None
+    if not all(map(_is_literal, [text, *walk_nested(value)])):
+        raise build_refusal(
+            text, "has an interpolation, a sweep or a nested _target_; give a literal"
+        )
     return Setting(text, assignment[1], value)
 
 

@@ -5,30 +5,32 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from fedlocal.config.dotted_strategy import find_dotted_target
-from fedlocal.flower.deploy.allow.literals import Setting, parts_of, refusal
-from fedlocal.flower.deploy.allow.targets import is_defined
+from fedlocal.flower.deploy.allow.literals import Setting, build_refusal, walk_nested
+from fedlocal.flower.deploy.allow.targets import is_defined_in_app
 from fedlocal.utils.reading import read_toml
-from fedlocal.utils.spelling import respell
+from fedlocal.utils.spelling import to_stored_spelling
 
-_LISTS = read_toml(Path(__file__).with_name("accepted.toml"))
+_ACCEPTED = read_toml(Path(__file__).with_name("accepted.toml"))
 
 
-def _keys(table: str) -> frozenset[str]:
+def _list_accepted_keys(table: str) -> frozenset[str]:
     """Return the dotted keys that a table of `accepted.toml` lists."""
-    groups = _LISTS[table].items()
+    groups = _ACCEPTED[table].items()
     return frozenset(f"{group}.{key}".lstrip(".") for group, keys in groups for key in keys.split())
 
 
 # `accepted.toml` explains each of these tables.
-OPTIONS: dict[str, list[str]] = {group: text.split() for group, text in _LISTS["options"].items()}
-PLAIN = _keys("plain")
-MAPPINGS = _keys("mappings")
-OFF = _keys("off")
-REPLACED = _keys("replaced")
-PATTERNS: dict[str, str] = _LISTS["patterns"]
-BOUNDED: dict[str, int] = _LISTS["bounded"]
+OPTIONS: dict[str, list[str]] = {
+    group: text.split() for group, text in _ACCEPTED["options"].items()
+}
+PLAIN = _list_accepted_keys("plain")
+MAPPINGS = _list_accepted_keys("mappings")
+OFF = _list_accepted_keys("off")
+REPLACED = _list_accepted_keys("replaced")
+PATTERNS: dict[str, str] = _ACCEPTED["patterns"]
+BOUNDED: dict[str, int] = _ACCEPTED["bounded"]
 # Config groups of components that have no option in conf/.
-_NAMED_PARTS = ("callbacks", "extensions")
+_GROUPS_WITHOUT_OPTIONS = ("callbacks", "extensions")
 # Keys with an alias that a rule may have to name; the others are accepted without a rule.
 _ALIASED_KEY = re.compile(
     r"(per_strategy\.\w+\.)?(?P<owner>strategy|(up|down)link\.compressor)"
@@ -49,7 +51,7 @@ def check_overrides(
     """
     last_by_key = {setting.key: setting for setting in settings}
     datasets = {setting.text for setting in settings if setting.key == "dataset"}
-    allowed = {*allowed, *(_resolve_rule(rule, last_by_key) for rule in allowed)}
+    allowed = {*allowed, *(_resolve_rule_alias(rule, last_by_key) for rule in allowed)}
     for setting in settings:
         if setting.text.lstrip("+") in allowed:
             continue
@@ -65,7 +67,7 @@ def check_overrides(
             _check_value(setting, last_by_key[setting.key], datasets == {"dataset=on_nodes"})
 
 
-def _resolve_rule(rule: str, settings: Mapping[str, Setting]) -> str:
+def _resolve_rule_alias(rule: str, settings: Mapping[str, Setting]) -> str:
     """Return an entry of `allow.settings` with any spelling alias in its key resolved.
 
     The entry is unchanged if the key may belong to a user's component. `settings` holds the run's
@@ -83,7 +85,7 @@ def _resolve_rule(rule: str, settings: Mapping[str, Setting]) -> str:
     is_replaced = any(key.endswith(f"{owner}._target_") for key in settings)
     if not (groups and is_builtin) or is_replaced:
         return rule
-    return rule[: match.start("alias")] + respell(match["alias"]) + rule[match.end() :]
+    return rule[: match.start("alias")] + to_stored_spelling(match["alias"]) + rule[match.end() :]
 
 
 def _is_forward_target(setting: Setting) -> bool:
@@ -98,19 +100,19 @@ def _check_option(setting: Setting, allowed: Collection[str]) -> None:
     text, group, value = setting
     for option in value if isinstance(value, list) else [value]:
         if option not in (None, *OPTIONS[group]) and f"{group}={option}" not in allowed:
-            raise refusal(text, f"is not an accepted option; {_ADVICE} as {group}=OPTION")
+            raise build_refusal(text, f"is not an accepted option; {_ADVICE} as {group}=OPTION")
 
 
 def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
     """Raise NotAllowed unless a `_target_` is defined by the app or is a built-in partitioner."""
     text, key, target = setting
     # The server states the partition scheme of a resumed run.
-    if key == "partition._target_" and target in _LISTS["schemes"].split():
+    if key == "partition._target_" and target in _ACCEPTED["schemes"].split():
         return
-    if key.partition(".")[0] not in (*OPTIONS, *_NAMED_PARTS):
-        raise refusal(text, "does not set a component of the run")
-    if not isinstance(target, str) or not is_defined(target, files):
-        raise refusal(text, "is not a function or class that this module of the app defines")
+    if key.partition(".")[0] not in (*OPTIONS, *_GROUPS_WITHOUT_OPTIONS):
+        raise build_refusal(text, "does not set a component of the run")
+    if not isinstance(target, str) or not is_defined_in_app(target, files):
+        raise build_refusal(text, "is not a function or class that this module of the app defines")
 
 
 def _check_value(setting: Setting, last: Setting, is_on_nodes: bool) -> None:
@@ -123,14 +125,14 @@ def _check_value(setting: Setting, last: Setting, is_on_nodes: bool) -> None:
     """
     text, key, value = setting
     if not any(key in keys for keys in (PLAIN, MAPPINGS, OFF, REPLACED, PATTERNS, BOUNDED)):
-        raise refusal(text, "has a key that is not accepted")
+        raise build_refusal(text, "has a key that is not accepted")
     if key in BOUNDED and value is not None and value not in range(1, BOUNDED[key] + 1):
-        raise refusal(text, f"is not a whole number from 1 to {BOUNDED[key]}; {_ADVICE}")
+        raise build_refusal(text, f"is not a whole number from 1 to {BOUNDED[key]}; {_ADVICE}")
     # A mapping would be merged, and so set keys below this one.
-    if key not in MAPPINGS and any(isinstance(part, dict) for part in parts_of(value)):
-        raise refusal(text, "has a mapping as its value; set each key by itself")
+    if key not in MAPPINGS and any(isinstance(part, dict) for part in walk_nested(value)):
+        raise build_refusal(text, "has a mapping as its value; set each key by itself")
     if _may_name_file(last, is_on_nodes):
-        raise refusal(last.text, f"may name a file or a download; {_ADVICE}")
+        raise build_refusal(last.text, f"may name a file or a download; {_ADVICE}")
 
 
 def _may_name_file(setting: Setting, is_on_nodes: bool) -> bool:
@@ -141,7 +143,7 @@ def _may_name_file(setting: Setting, is_on_nodes: bool) -> bool:
     _, key, value = setting
     if key in PATTERNS:
         if isinstance(value, list):
-            return any(isinstance(part, str) for part in parts_of(value))
+            return any(isinstance(part, str) for part in walk_nested(value))
         return value is not None and not re.fullmatch(PATTERNS[key], str(value))
     is_set = value is not None and value is not False
     return is_set and (key in OFF or (key in REPLACED and not is_on_nodes))

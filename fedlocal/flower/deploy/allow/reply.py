@@ -10,20 +10,20 @@ from fedlocal.flower.deploy.allow.admission import Task, check_task
 from fedlocal.flower.deploy.allow.audit_log import log_task
 from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules, load_rules
-from fedlocal.flower.limits.settings import NODE_KEY
+from fedlocal.flower.limits.settings import LIMITS_CONFIG_KEY
 from fedlocal.flower.refusals import (
+    BUDGET_SPENT,
     DECLINED,
-    DIFFERENT,
-    SPENT,
+    RUN_MISMATCH,
     add_sender,
-    read_refusal,
-    write_refusal,
+    decode_refusal,
+    encode_refusal,
 )
 from fedlocal.flower.wire_numbers import ErrorCode
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 
 # The folder of unpacked apps, in the node's folder.
-APPS = "allowed-apps"
+APPS_FOLDER = "allowed-apps"
 
 
 def reply_to(
@@ -43,21 +43,21 @@ def reply_to(
     )
     decision = _decide_admission(node_folder, task)
     refusal = str(decision) if isinstance(decision, NotAllowed) else None
-    decision = _log(node_folder, task, refusal) or decision
+    decision = _log_decision(node_folder, task, refusal) or decision
     if isinstance(decision, NotAllowed):
-        return _refuse(str(decision), task, message, context)
+        return _refuse_task(str(decision), task, message, context)
     context.node_config["requires-secure-aggregation"] = decision.secure_aggregation
     context.node_config["allows-scores"] = decision.scores
-    context.node_config[NODE_KEY] = decision.limits.to_json()
-    reply = _run(task.bundle, node_folder / APPS, message, context)
+    context.node_config[LIMITS_CONFIG_KEY] = decision.limits.to_json()
+    reply = _run_client_app(task.bundle, node_folder / APPS_FOLDER, message, context)
     # The ClientApp applies the rules that need the built run or the request.
-    refused = read_refusal(reply.content) if reply.has_content() else None
-    if refused and refused[0] in (DIFFERENT, DECLINED, SPENT):
-        _log(node_folder, task, refused[1])
+    refused = decode_refusal(reply.content) if reply.has_content() else None
+    if refused and refused[0] in (RUN_MISMATCH, DECLINED, BUDGET_SPENT):
+        _log_decision(node_folder, task, refused[1])
     return reply
 
 
-def _log(node_folder: Path, task: Task, refusal: str | None) -> NotAllowed | None:
+def _log_decision(node_folder: Path, task: Task, refusal: str | None) -> NotAllowed | None:
     """Write a decision to the audit log; return a refusal if the log cannot be written."""
     try:
         log_task(node_folder, task, refusal)
@@ -69,7 +69,7 @@ def _log(node_folder: Path, task: Task, refusal: str | None) -> NotAllowed | Non
 def _read_overrides(message: Message) -> str | None:
     """Return a message's Hydra overrides; None if it is not one of fedlocal's messages.
 
-    This reads the same text as `records.read_run_spec`, whose module imports torch.
+    This reads the same text as `records.decode_run_spec`, whose module imports torch.
     """
     record = message.content.config_records.get("pact") if message.has_content() else None
     return None if record is None else str(record.get("overrides", ""))
@@ -90,20 +90,22 @@ def _decide_admission(node_folder: Path, task: Task) -> Rules | NotAllowed:
 
 def _report_failure(problem: str, error: Exception) -> NotAllowed:
     """Print an error locally; return a refusal without its text, which may quote site files."""
-    print(visible(f"{problem}: {error}"), file=sys.stderr, flush=True)
+    print(escape_controls(f"{problem}: {error}"), file=sys.stderr, flush=True)
     return NotAllowed("", f"{problem}; the node's own output gives the reason")
 
 
-def _refuse(reason: str, task: Task, message: Message, context: Context) -> Message:
+def _refuse_task(reason: str, task: Task, message: Message, context: Context) -> Message:
     """Print why a task is refused, and return the reply that tells the server."""
-    print(visible(f"run {task.run} is {reason}"), flush=True)
+    print(escape_controls(f"run {task.run} is {reason}"), flush=True)
     if task.overrides is None:
         return Message(Error(ErrorCode.LOAD_CLIENT_APP_EXCEPTION, reason), reply_to=message)
     site = context.node_config.get("site-name") or context.node_config.get("partition-id", "")
-    return Message(add_sender(write_refusal(DIFFERENT, reason), str(site)), reply_to=message)
+    return Message(add_sender(encode_refusal(RUN_MISMATCH, reason), str(site)), reply_to=message)
 
 
-def _run(bundle: Bundle, apps_folder: Path, message: Message, context: Context) -> Message:
+def _run_client_app(
+    bundle: Bundle, apps_folder: Path, message: Message, context: Context
+) -> Message:
     """Unpack the app under `apps_folder` and run it; an exception becomes an error reply."""
     try:
         return bundle.load(apps_folder)(message, context)

@@ -9,10 +9,10 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, Value
+from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, ConfigValue
 from fedlocal.flower.limits.settings import KEYS as LIMIT_KEYS
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits, parse_limits
-from fedlocal.utils.escaping import visible
+from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
@@ -75,10 +75,10 @@ def load_rules(node_folder: Path) -> Rules | None:
             # Every plain value of [node-config] is also a valid setting for a user's app.
             value = flatten(table).get(key)
             must_be_rule = section and not _can_be_app_setting(key, table)
-            is_node_setting = key.startswith("node-config.") and isinstance(value, Value)
+            is_node_setting = key.startswith("node-config.") and isinstance(value, ConfigValue)
             if must_be_rule or not is_node_setting:
                 raise ValueError(text)
-            print(visible(f"{file}: {text}"), file=sys.stderr)
+            print(escape_controls(f"{file}: {text}"), file=sys.stderr)
         return None if section is None else _parse_rules(section, node_folder)
     except ValueError as error:
         raise ValueError(f"{file}: {error}") from None

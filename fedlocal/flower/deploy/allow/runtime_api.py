@@ -18,7 +18,7 @@ from flwr.supernode.runtime.run_clientapp import pull_task_input, push_message, 
 _MESSAGE_SECONDS = 30.0
 
 
-class Claim(NamedTuple):
+class TaskClaim(NamedTuple):
     """A task that the launcher has acquired from its SuperNode.
 
     Attributes:
@@ -38,7 +38,7 @@ class RuntimeApi:
         self._address = address
         self._client = RuntimeHttpClient.from_server_address(address, True, None, [])
 
-    def acquire(self) -> Claim | None:
+    def acquire(self) -> TaskClaim | None:
         """Claim the oldest waiting task; None if there is none, or the node does not answer."""
         # All types: a node takes no further message until the present one has a reply.
         request = AcquireTaskRequest(supported_task_types=[*TaskType])
@@ -46,14 +46,16 @@ class RuntimeApi:
             response = self._client.AcquireTask(request)
         except httpx.TransportError:
             return None
-        return Claim(response.task.type, response.token) if response.token else None
+        return TaskClaim(response.task.type, response.token) if response.token else None
 
-    def build_command(self, claim: Claim) -> list[str]:
+    def build_command(self, claim: TaskClaim) -> list[str]:
         """Return the command of Flower's program for a task, which exits with this process."""
         flags = ["--runtime-api-address", self._address, "--parent-pid", str(os.getpid())]
         return [claim.kind, *flags, "--token", claim.token, "--insecure"]
 
-    def serve(self, claim: Claim, reply_to: Callable[[bytes, Message, Context], Message]) -> None:
+    def serve(
+        self, claim: TaskClaim, reply_to: Callable[[bytes, Message, Context], Message]
+    ) -> None:
         """Pull a task's app, message and context into memory, and push the reply and the context.
 
         Call this in a separate process per task, which gets SIGINT if the node revokes the task.
@@ -73,7 +75,7 @@ class RuntimeApi:
         push_task_output(client, context, "failed" if reply.has_error() else "completed", "")
 
 
-def wait_for_messages() -> None:
+def patch_message_polling() -> None:
     """Patch Flower's client to wait for a task's message, which is stored after the task."""
     pull = RuntimeHttpClient.PullMessages
 

@@ -9,13 +9,13 @@ from importlib.util import find_spec
 _DEFINITIONS = (ast.FunctionDef, ast.ClassDef)
 
 
-def is_defined(target: str, files: Mapping[str, bytes]) -> bool:
+def is_defined_in_app(target: str, files: Mapping[str, bytes]) -> bool:
     r"""Return whether MODULE.NAME is a public top-level function or class of an app.
 
     Hydra follows any chain of attributes, so a prefix such as `mine.` would prove nothing.
 
     >>> files = {"mine.py": b"import os\nfrom os import system\ndef sharp(): ..."}
-    >>> [is_defined(f"mine.{name}", files) for name in ("sharp", "system", "os.system")]
+    >>> [is_defined_in_app(f"mine.{name}", files) for name in ("sharp", "system", "os.system")]
     [True, False, False]
     """
     if not re.fullmatch(r"[A-Za-z]\w*(\.[A-Za-z]\w*)+", target, re.ASCII):
@@ -39,17 +39,17 @@ def _is_shadowed(module: str, files: Mapping[str, bytes]) -> bool:
     if module in sys.stdlib_module_names or module in sys.modules:
         return True
     # An installed package takes precedence over a folder without __init__.py.
-    return _source(module, files) is None and find_spec(module) is not None
+    return _get_module_source(module, files) is None and find_spec(module) is not None
 
 
-def _source(module: str, files: Mapping[str, bytes]) -> bytes | None:
+def _get_module_source(module: str, files: Mapping[str, bytes]) -> bytes | None:
     """Return the source of an app's module or package, given as `a/b`; None if it is absent."""
     return files.get(f"{module}/__init__.py", files.get(f"{module}.py"))
 
 
 def _find_last_binding(name: str, module: str, files: Mapping[str, bytes]) -> ast.stmt | None:
     """Return the last statement of a module that may bind a name."""
-    body = ast.parse(_source(module, files) or b"").body
+    body = ast.parse(_get_module_source(module, files) or b"").body
     bindings = (statement for statement in reversed(body) if _can_bind_name(statement, name))
     return next(bindings, None)
 

@@ -9,11 +9,11 @@ from flwr.app import Message, RecordDict
 
 from fedlocal.flower.eager_steps import adopt_node_trace_status
 from fedlocal.flower.inline_payloads import restore_payloads
-from fedlocal.flower.node import FRESH
+from fedlocal.flower.node import NO_ROUND
 from fedlocal.flower.pending_reply import PendingReply
-from fedlocal.flower.refusals import CHANGES, read_refusal_cause
+from fedlocal.flower.refusals import SITE_CHANGE_CAUSES, read_refusal_cause
 from fedlocal.flower.server.asynchrony.event_file import EventFile
-from fedlocal.flower.server.asynchrony.readiness import Readiness
+from fedlocal.flower.server.asynchrony.readiness import SiteReadiness
 from fedlocal.flower.server.asynchrony.update_store import UpdateStore
 from fedlocal.flower.server.quorum import check_declined, prepare_content
 from fedlocal.flower.server.round_requests import Request, create_payload_reader, process_replies
@@ -35,7 +35,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Seconds between two polls for nodes that have connected or disconnected.
-_LOOK_SECONDS = 2.0
+_SITE_POLL_SECONDS = 2.0
 # Each `PendingReply` limits its own polls of the SuperLink.
 _PAUSE_SECONDS = 0.05
 # Sites that finish their last request within this time get the model despite a stop.
@@ -56,7 +56,7 @@ class Dispatcher:
         self._registry = registry
         self._folder = folder
         self._store = UpdateStore(folder / CHECKPOINT)
-        self._readiness = Readiness(registry, min_nodes)
+        self._readiness = SiteReadiness(registry, min_nodes)
         # In the order of their dispatch, so that a fast site cannot starve the others.
         self._pending = dict[int, PendingReply]()
         self._file: EventFile | None = None
@@ -81,7 +81,7 @@ class Dispatcher:
         if state.round_index != self._round_index:
             self._begin_round(state.round_index)
         while position == len(file.events):
-            if monotonic() - self._last_site_poll >= _LOOK_SECONDS:
+            if monotonic() - self._last_site_poll >= _SITE_POLL_SECONDS:
                 self._poll_sites()
             if not self._advance_one_request(sim, state, write):
                 if self._readiness.is_paused:
@@ -209,7 +209,7 @@ class Dispatcher:
         adopt_node_trace_status(sim.tracing, content, name)
         check_declined(registry, replies)
         _, plan = build_request(state, site)
-        is_fresh = state.clients.counted[site] == FRESH
+        is_fresh = state.clients.counted[site] == NO_ROUND
         # Warnings name the round of this plan.
         request = Request(
             plan._replace(round_index=state.round_index), whole=True, resets_state=is_fresh
@@ -224,7 +224,7 @@ class Dispatcher:
         registry.check_data_faults(
             range(len(registry.sites)), replies, self._readiness.num_spare_sites
         )
-        if read_refusal_cause(content) in CHANGES:
+        if read_refusal_cause(content) in SITE_CHANGE_CAUSES:
             registry.require_handshake(site)
         needs_reset = processed.retries[site].resets_state and not is_fresh
         return EventKind.RESET if needs_reset else EventKind.ABANDON

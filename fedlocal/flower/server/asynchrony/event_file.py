@@ -18,7 +18,7 @@ class EventFile:
             FileRefused: The file is damaged, or lacks events of the checkpoint.
         """
         self._path = path
-        self.events = _read_whole_lines(path) if applied else []
+        self.events = _read_complete_events(path) if applied else []
         if len(self.events) < applied:
             raise FileRefused(
                 f"{path} has {len(self.events)} of the checkpoint's {applied} events; restore it"
@@ -35,7 +35,7 @@ class EventFile:
         self.events.append(event)
 
 
-def _read_whole_lines(path: Path) -> list[Event]:
+def _read_complete_events(path: Path) -> list[Event]:
     """Return the events, without a last line that a crash has cut off before it took effect."""
     with explain_parse_errors(path, "the order of arrivals", "restore it"):
         text = read_text(path)

@@ -12,7 +12,7 @@ from fedlocal.flower.server.round_requests import (
     create_payload_reader,
     create_upload_reader,
 )
-from fedlocal.flower.sites import named
+from fedlocal.flower.sites import format_site_names
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.clock.arrivals import Event
 from fedlocal.rounds.evaluations.scoring import ClientScore
@@ -84,7 +84,7 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
         self.dispatcher.drain()
         scores = super().compute_scores(sim, state, ids)
         if missing := [self.registry.sites[site] for site in ids.tolist() if site not in scores]:
-            log.warning("the final scores do not include %s", named(missing))
+            log.warning("the final scores do not include %s", format_site_names(missing))
         return scores
 
     def _obtain_uploads(

@@ -4,19 +4,19 @@ from collections import Counter
 from math import inf
 from time import monotonic
 
-from fedlocal.flower.server.quorum import LONGEST_RETRY
+from fedlocal.flower.server.quorum import MAX_RETRY_SECONDS
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import named
+from fedlocal.flower.sites import format_site_names
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 # After this many consecutive failed requests, only an update shows that a site has recovered.
-_MOST_FAILURES = 2
+_MAX_FAILURES = 2
 
 
-class Readiness:
+class SiteReadiness:
     """Tracks the responsive sites: those that are connected and have not timed out since.
 
     Attributes:
@@ -57,7 +57,7 @@ class Readiness:
             registry.save()
             if is_paused:
                 needed = format_count(self._min_nodes, "site")
-                log.warning("the run needs %s, and waits for %s", needed, named(sites))
+                log.warning("the run needs %s, and waits for %s", needed, format_site_names(sites))
         # A failing site may still finish the request that it has.
         extra = registry.timeout_seconds if busy - answering else 0
         if is_paused and monotonic() - self._last_quorum >= registry.patience_seconds + extra:
@@ -79,9 +79,9 @@ class Readiness:
 
     def record_failure(self, site: int) -> None:
         """Record a failed request to a site, and back off before the next one."""
-        self._retry_times[site] = monotonic() + min(self._failures[site] ** 2, LONGEST_RETRY)
+        self._retry_times[site] = monotonic() + min(self._failures[site] ** 2, MAX_RETRY_SECONDS)
         self._failures[site] += 1
 
     def _is_failing(self, site: int) -> bool:
         """Return whether a site has reached the limit of consecutive failed requests."""
-        return self._failures[site] >= _MOST_FAILURES
+        return self._failures[site] >= _MAX_FAILURES

@@ -14,7 +14,7 @@ from fedlocal.slots.mixing.robust.nearest_neighbour_mixing import NearestNeighbo
 from fedlocal.slots.mixing.screening import Screening
 from fedlocal.utils.checks import check_integer, did_you_mean
 from fedlocal.utils.run_warnings import warn
-from fedlocal.utils.spelling import respell
+from fedlocal.utils.spelling import to_stored_spelling
 from fedlocal.vectors.trees import Tree
 
 
@@ -113,7 +113,7 @@ def parse_pre_aggregation(step: Any) -> Blend:
     """
     if isinstance(step, Blend):
         return step
-    match respell(str(step)).split(":"):
+    match to_stored_spelling(str(step)).split(":"):
         case ["nearest_neighbour_mixing"]:
             return NearestNeighbourMixing()
         case ["bucketing"]:

@@ -15,7 +15,7 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.blend import Blend
 from fedlocal.utils.checks import check_integer
-from fedlocal.vectors.rng import Purpose, generator
+from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import weighted_mean
 
 
@@ -40,7 +40,9 @@ class Bucketing(Blend):
         return -(-clients // self.size)
 
     def blend(self, rows: Tensor, weights: Tensor, f: int, info: Round) -> tuple[Tensor, Tensor]:
-        order = generator(info.seed, Purpose.MIXING, 0, info.round_index).permutation(len(rows))
+        order = create_generator(info.seed, Purpose.MIXING, 0, info.round_index).permutation(
+            len(rows)
+        )
         return self.means(rows, weights, torch.from_numpy(order).to(rows.device))
 
     def means(self, rows: Tensor, weights: Tensor, order: Tensor) -> tuple[Tensor, Tensor]:

@@ -12,7 +12,7 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.coordinates import weighted_median
-from fedlocal.slots.mixing.robust.distances import squared_distances
+from fedlocal.slots.mixing.robust.distances import compute_squared_distances
 from fedlocal.slots.mixing.robust.krum import compute_krum_scores
 from fedlocal.vectors.trees import Tree
 
@@ -57,7 +57,7 @@ class Bulyan(RobustRule):
         Among the last rows, two often have the same score, namely the distance between them. The
         row with the smaller score among all rows is then selected first.
         """
-        distances = squared_distances(changes)
+        distances = compute_squared_distances(changes)
         chosen = list[int]()
         remaining: list[int] = compute_krum_scores(distances, f).argsort(stable=True).tolist()
         while len(chosen) < len(changes) - 2 * f:

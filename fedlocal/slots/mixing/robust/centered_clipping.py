@@ -24,7 +24,7 @@ from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import weighted_mean
 
 
-class Centre(NamedTuple):
+class ClippingCenter(NamedTuple):
     """State of `CenteredClipping`.
 
     Attributes:
@@ -62,10 +62,12 @@ class CenteredClipping(RobustRule):
     def most(self, rows: int) -> int:
         return (rows - 1) // 2
 
-    def init(self, x: Tensor, num_clients: int) -> Centre:
-        return Centre(torch.zeros_like(x))
+    def init(self, x: Tensor, num_clients: int) -> ClippingCenter:
+        return ClippingCenter(torch.zeros_like(x))
 
-    def rule(self, state: Centre, changes: Tensor, info: Round) -> tuple[Tensor, Centre]:
+    def rule(
+        self, state: ClippingCenter, changes: Tensor, info: Round
+    ) -> tuple[Tensor, ClippingCenter]:
         mean_step_sum = info.step_sums.mean()
         scale = torch.where(mean_step_sum > 0, mean_step_sum, 1.0)
         center = state.centre * scale
@@ -73,4 +75,4 @@ class CenteredClipping(RobustRule):
             clip_factors = (self.tau * scale / compute_distances(center, changes)).clamp(max=1.0)
             weights = info.weights * clip_factors
             center = (1 - weights.sum()) * center + weighted_mean(changes, weights)
-        return center, Centre(center / scale)
+        return center, ClippingCenter(center / scale)

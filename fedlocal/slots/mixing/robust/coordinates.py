@@ -7,7 +7,7 @@ from torch import Tensor
 from fedlocal.utils.device import has_float64, to_float64
 
 # Tolerance of normalized weights; sums of fractions such as 1/7 have a smaller rounding error.
-ROUNDING = 1e-6
+WEIGHT_TOLERANCE = 1e-6
 
 
 def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
@@ -21,8 +21,8 @@ def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
     """
     values, sorted_weights = _sort_columns(rows, weights)
     cumulative = sorted_weights.cumsum(0)
-    lower = (cumulative < 0.5 - ROUNDING).sum(0, keepdim=True)
-    upper = (cumulative <= 0.5 + ROUNDING).sum(0, keepdim=True)
+    lower = (cumulative < 0.5 - WEIGHT_TOLERANCE).sum(0, keepdim=True)
+    upper = (cumulative <= 0.5 + WEIGHT_TOLERANCE).sum(0, keepdim=True)
     middle = values.take_along_dim(lower, 0) + values.take_along_dim(upper, 0)
     return (middle / 2)[0].to(rows.device)
 
@@ -40,7 +40,7 @@ def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
     cumulative = sorted_weights.cumsum(0)
     kept = cumulative.clamp(max=1 - cut) - (cumulative - sorted_weights).clamp(min=cut)
     # Mask instead of multiplying by zero, because trimmed values may be infinite.
-    kept = torch.where(kept > ROUNDING, kept, 0.0)
+    kept = torch.where(kept > WEIGHT_TOLERANCE, kept, 0.0)
     parts = torch.where(kept > 0, values, 0.0) * (kept / kept.sum(0)).to(rows.dtype)
     return parts.sum(0).to(rows.device)
 
@@ -49,10 +49,10 @@ def _sort_columns(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
     """Sort each column of rows [S, ...]; return the values and their normalized weights.
 
     Equal weights are [S, 1, ...]. Both are on the CPU if the rows' device lacks float64: in float32
-    the error of a sum of many weights exceeds `ROUNDING`, and an outlier would keep some weight.
+    the error of a sum of many weights exceeds `WEIGHT_TOLERANCE`, and an outlier would keep some weight.
     """
     rows = rows if has_float64(rows.device) else rows.cpu()
-    shares = _shares(weights).to(rows.device)
+    shares = _normalize_weights(weights).to(rows.device)
     # NumPy takes a quarter to a half of the time for many short columns.
     on_cpu = rows.device.type == "cpu" and rows.dtype in (torch.float32, torch.float64)
     if not bool((weights == weights[0]).all()):
@@ -62,7 +62,7 @@ def _sort_columns(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
     return values, shares.view(-1, *[1] * (rows.dim() - 1))
 
 
-def _shares(weights: Tensor) -> Tensor:
+def _normalize_weights(weights: Tensor) -> Tensor:
     """Normalize the weights to sum to 1, in float64."""
     shares = to_float64(weights)
     return shares / shares.sum()

@@ -10,19 +10,19 @@ from torch import Tensor
 from fedlocal.utils.device import to_float64
 
 # Columns per block, chosen so that a block of a few dozen rows fits in the cache.
-COLUMNS = 1 << 13
+COLUMNS_PER_BLOCK = 1 << 13
 
 
-def squared_distances(rows: Tensor) -> Tensor:
+def compute_squared_distances(rows: Tensor) -> Tensor:
     """Return the squared distance of each pair of rows [S, P], [S, S] in float64.
 
     They are computed from differences. The formula with products of rows loses all digits where
     rows are much longer than their distance, as they are near convergence.
 
-    >>> squared_distances(torch.tensor([[0.0, 0.0], [3.0, 4.0]])).tolist()
+    >>> compute_squared_distances(torch.tensor([[0.0, 0.0], [3.0, 4.0]])).tolist()
     [[0.0, 25.0], [25.0, 0.0]]
     """
-    parts = (to_float64(part) for part in rows.split(COLUMNS, dim=1))
+    parts = (to_float64(part) for part in rows.split(COLUMNS_PER_BLOCK, dim=1))
     upper_triangle = sum((torch.pdist(part).square() for part in parts), torch.zeros(()))
     distances = upper_triangle.new_zeros(len(rows), len(rows))
     distances[*torch.triu_indices(*distances.shape, offset=1)] = upper_triangle
@@ -36,5 +36,5 @@ def compute_distances(point: Tensor, rows: Tensor) -> Tensor:
     >>> compute_distances(torch.tensor([0.0, 0.0]), torch.tensor([[3.0, 4.0], [0.0, 0.0]]))
     tensor([5., 0.])
     """
-    parts = zip(rows.split(COLUMNS, dim=1), point.split(COLUMNS), strict=True)
+    parts = zip(rows.split(COLUMNS_PER_BLOCK, dim=1), point.split(COLUMNS_PER_BLOCK), strict=True)
     return torch.stack([(block - center).norm(dim=1) for block, center in parts]).norm(dim=0)

@@ -13,7 +13,7 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.utils.checks import check_integer
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import Tree
 
 
@@ -60,11 +60,11 @@ class FLTrust(RobustRule):
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
         reference = info.own
-        norms = length(changes)
+        norms = l2_norm(changes)
         # Avoid division by zero if a client's or the server's update has norm 0.
         divisors = torch.where(norms > 0, norms, 1.0)
         projections = changes @ reference / divisors
-        cosines = projections / length(reference).clamp(min=torch.finfo(reference.dtype).tiny)
+        cosines = projections / l2_norm(reference).clamp(min=torch.finfo(reference.dtype).tiny)
         trust = cosines.clamp(min=0)
         shares = trust / torch.where(trust.sum() > 0, trust.sum(), 1.0)
-        return (shares * length(reference) / divisors) @ changes, state
+        return (shares * l2_norm(reference) / divisors) @ changes, state

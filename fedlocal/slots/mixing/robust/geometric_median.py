@@ -16,22 +16,22 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.coordinates import weighted_median
-from fedlocal.slots.mixing.robust.distances import COLUMNS, compute_distances
+from fedlocal.slots.mixing.robust.distances import COLUMNS_PER_BLOCK, compute_distances
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.device import to_float64
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 # Smallest distance in Weiszfeld's steps, which divide by it.
-SMALLEST = 1e-5
+MIN_DISTANCE = 1e-5
 # Stop iterating when a step is shorter than this fraction of the mean distance.
 TOLERANCE = 1e-5
 # A point coincides with a row if it is within this fraction of the mean distance.
-NEAR = 1e-4
+COINCIDENCE_TOLERANCE = 1e-4
 # Smooth distances below this fraction of the median, so that their sum is differentiable at a row.
-SMOOTH = 1e-9
+MIN_SMOOTHING = 1e-9
 # Minimum curvature relative to the largest; collinear rows give zero curvature along their line.
-FLAT = 1e-10
-STEPS = 200
+MIN_CURVATURE = 1e-10
+MAX_STEPS = 200
 
 
 @dataclass(frozen=True)
@@ -73,12 +73,12 @@ class GeometricMedian(RobustRule):
 
     def approach(self, point: Tensor, rows: Tensor, weights: Tensor) -> Tensor:
         """Return the point [P] that the Weiszfeld iterations reach from `point`."""
-        min_distance = self.smoothing or SMALLEST
+        min_distance = self.smoothing or MIN_DISTANCE
         for _ in range(self.iterations or 1):
             distances = compute_distances(point, rows)
             mean_distance = distances @ weights
             pulls = weights / distances.clamp(min=min_distance)
-            coincides = distances < (NEAR * mean_distance).clamp(min=min_distance)
+            coincides = distances < (COINCIDENCE_TOLERANCE * mean_distance).clamp(min=min_distance)
             previous = point
             point = weighted_mean(rows, pulls / pulls.sum())
             if coincides.any() and not coincides.all():
@@ -130,7 +130,7 @@ def compute_geometric_median(
         weights: Weight of each row, [S].
         smoothing: Smaller distances are raised to this value.
     """
-    points = _places(start, rows)
+    points = _embed_rows(start, rows)
     distances = points.norm(dim=1)
     is_finite = distances.isfinite()
     if not is_finite.all():
@@ -140,8 +140,8 @@ def compute_geometric_median(
     if not distances.any():
         return start
     scale = float(distances[distances > 0].median())
-    radius = max(smoothing / scale, SMOOTH)
-    objective = _Total(
+    radius = max(smoothing / scale, MIN_SMOOTHING)
+    objective = _MedianObjective(
         points / scale, distances / scale, to_float64(weights).cpu()[is_finite], radius
     )
     point = objective.minimize()
@@ -153,7 +153,7 @@ def compute_geometric_median(
 
 
 @dataclass(frozen=True)
-class _Total:
+class _MedianObjective:
     """The objective of the geometric median: the weighted sum of distances to the `points`.
 
     Attributes:
@@ -172,7 +172,7 @@ class _Total:
         """Return the minimizer of the objective, [D]; the origin if no step improves on it."""
         point = torch.zeros_like(self.points[0])
         best_value = self.evaluate(point)
-        for _ in range(STEPS):
+        for _ in range(MAX_STEPS):
             trials = [(self.evaluate(trial), trial) for trial in self.propose_iterates(point)]
             value, candidate = min(trials, key=itemgetter(0))
             if not value < best_value:
@@ -203,19 +203,19 @@ class _Total:
         pull = pulls @ offsets
         total_pull = pulls.sum()
         curvature = (offsets.T * -radial_terms) @ offsets
-        curvature.diagonal().add_((1 + FLAT) * total_pull)
+        curvature.diagonal().add_((1 + MIN_CURVATURE) * total_pull)
         newton = torch.linalg.solve(curvature, pull)
         return point + newton, point + pull / total_pull, self.points[distances.argmin()]
 
 
-def _places(start: Tensor, rows: Tensor) -> Tensor:
+def _embed_rows(start: Tensor, rows: Tensor) -> Tensor:
     """Embed the rows as points [S, D], preserving distances, with `start` at the origin.
 
     Non-finite rows map to NaN.
     """
     if rows.shape[1] <= len(rows):
         return (to_float64(rows) - to_float64(start)).cpu()
-    parts = zip(rows.split(COLUMNS, dim=1), start.split(COLUMNS), strict=True)
+    parts = zip(rows.split(COLUMNS_PER_BLOCK, dim=1), start.split(COLUMNS_PER_BLOCK), strict=True)
     offsets = (to_float64(part) - to_float64(origin) for part, origin in parts)
     gram = sum((part @ part.T for part in offsets), torch.zeros(())).cpu()
     lengths = gram.diagonal().sqrt()

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
-from fedlocal.slots.mixing.robust.distances import squared_distances
+from fedlocal.slots.mixing.robust.distances import compute_squared_distances
 from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import Tree, weighted_mean
 
@@ -46,7 +46,7 @@ class Krum(RobustRule):
 
     def scores(self, changes: Tensor) -> Tensor:
         """Return the Krum score [S] of each update [S, P]; a smaller score is better."""
-        distances = squared_distances(changes) ** (self.power // 2)
+        distances = compute_squared_distances(changes) ** (self.power // 2)
         return compute_krum_scores(distances, self.dishonest(len(changes)))
 
 

@@ -16,7 +16,7 @@ from fedlocal.utils.device import to_float64
 from fedlocal.vectors.trees import Tree
 
 # Maximum fraction of the weight trimmed from each end, which leaves only the median.
-MOST = 0.5 - 1e-5
+MAX_TRIM_FRACTION = 0.5 - 1e-5
 
 
 @dataclass(frozen=True)
@@ -71,4 +71,4 @@ class TrimmedMean(RobustRule):
         """Return the mean after trimming the weight of the f heaviest rows from each end."""
         shares = to_float64(weights)
         heaviest = shares.topk(self.dishonest(len(rows))).values.sum() / shares.sum()
-        return trimmed_mean(rows, weights, min(float(heaviest), MOST))
+        return trimmed_mean(rows, weights, min(float(heaviest), MAX_TRIM_FRACTION))

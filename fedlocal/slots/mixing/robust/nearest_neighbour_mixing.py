@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.blend import Blend
-from fedlocal.slots.mixing.robust.distances import squared_distances
+from fedlocal.slots.mixing.robust.distances import compute_squared_distances
 
 
 @dataclass(frozen=True)
@@ -22,7 +22,7 @@ class NearestNeighbourMixing(Blend):
         return (clients - 1) // 2
 
     def blend(self, rows: Tensor, weights: Tensor, f: int, info: Round) -> tuple[Tensor, Tensor]:
-        distances = squared_distances(rows)
+        distances = compute_squared_distances(rows)
         neighbors = distances.argsort(dim=1, stable=True)[:, : len(rows) - f].to(rows.device)
         matrix = torch.zeros(len(rows), len(rows), dtype=weights.dtype, device=rows.device)
         matrix = matrix.scatter(1, neighbors, weights[neighbors])

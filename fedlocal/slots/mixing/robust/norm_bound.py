@@ -12,7 +12,7 @@ from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.coordinates import weighted_median
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.lengths import length
+from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 
@@ -44,7 +44,7 @@ class NormBound(RobustRule):
         return (rows - 1) // 2
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
-        norms = length(changes)
+        norms = l2_norm(changes)
         bound = weighted_median(norms, info.weights) if self.norm is None else self.norm
         # A change of length 0 stays as it is.
         clip_factors = (bound / norms.clamp(min=1e-30)).clamp(max=1.0)

@@ -8,7 +8,7 @@ import pytest
 import torch
 from PIL import Image
 
-from fedlocal.data.loaders.nodes.local_files import load_local
+from fedlocal.data.loaders.nodes.local_files import load_local_tensors
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.loaders.vision.imagefolder import imagefolder
 
@@ -27,7 +27,7 @@ def picture(path, shade=0, size=(4, 3)):
 def test_npz_keeps_the_shape_of_an_example(tmp_path):
     x = np.arange(24, dtype=np.float64).reshape(3, 2, 4)
     np.savez(tmp_path / "a.npz", x=x, y=np.array([0, 5, 1], dtype=np.uint8))
-    inputs, targets = load_local(tmp_path / "a.npz")
+    inputs, targets = load_local_tensors(tmp_path / "a.npz")
     assert inputs.dtype == torch.float32
     assert targets.dtype == torch.int64
     assert torch.equal(inputs, torch.from_numpy(x).float())
@@ -37,7 +37,7 @@ def test_npz_keeps_the_shape_of_an_example(tmp_path):
 def test_npz_bytes_are_pixels_and_fractions_are_regression_targets(tmp_path):
     x = np.array([[0, 51], [102, 255]], dtype=np.uint8)
     np.savez(tmp_path / "a.npz", x=x, y=np.array([0.5, 2.0]))
-    inputs, targets = load_local(str(tmp_path / "a.npz"))
+    inputs, targets = load_local_tensors(str(tmp_path / "a.npz"))
     assert torch.allclose(inputs, torch.tensor([[0, 0.2], [0.4, 1]]))
     assert targets.dtype == torch.float32
     assert targets.tolist() == [[0.5], [2.0]]
@@ -57,7 +57,7 @@ def test_csv_finds_its_target(tmp_path, header, target_column):
     rows = [[1.5, 0, 3], [0, 1, 2]]
     rows = [[int(v) if i == target_column else float(v) for i, v in enumerate(row)] for row in rows]
     text = "\n".join([header, *(",".join(map(str, row)) for row in rows)])
-    inputs, targets = load_local(write(tmp_path / "a.csv", text + "\n"))
+    inputs, targets = load_local_tensors(write(tmp_path / "a.csv", text + "\n"))
     assert targets.tolist() == [row[target_column] for row in rows]
     assert inputs.tolist() == [row[:target_column] + row[target_column + 1 :] for row in rows]
 
@@ -65,57 +65,60 @@ def test_csv_finds_its_target(tmp_path, header, target_column):
 def test_csv_of_a_spreadsheet(tmp_path):
     path = tmp_path / "a.csv"
     path.write_bytes(b'\xef\xbb\xbfy,a\r\n"1","0.5"\r\n0, 2\r\n')
-    inputs, targets = load_local(path)
+    inputs, targets = load_local_tensors(path)
     assert inputs.tolist() == [[0.5], [2.0]]
     assert targets.tolist() == [1, 0]
 
 
 def test_csv_regression(tmp_path):
-    _, targets = load_local(write(tmp_path / "a.csv", "a,y\n1,2\n1,2.5\n"))
+    _, targets = load_local_tensors(write(tmp_path / "a.csv", "a,y\n1,2\n1,2.5\n"))
     assert targets.tolist() == [[2.0], [2.5]]
 
 
 def test_names_agree_between_machines_through_classes(tmp_path):
     first = write(tmp_path / "1/a.csv", "a,label\n1,dog\n2,cat\n")
     second = write(tmp_path / "2/a.csv", "a,label\n1,dog\n2,emu\n")
-    assert load_local(first)[1].tolist() == [1, 0]
-    assert load_local(second)[1].tolist() == [0, 1]  # sorted names of what is found: no agreement
+    assert load_local_tensors(first)[1].tolist() == [1, 0]
+    assert load_local_tensors(second)[1].tolist() == [
+        0,
+        1,
+    ]  # sorted names of what is found: no agreement
     names = ["cat", "dog", "emu"]
-    assert load_local(first, names)[1].tolist() == [1, 0]
-    assert load_local(second, names)[1].tolist() == [1, 2]
+    assert load_local_tensors(first, names)[1].tolist() == [1, 0]
+    assert load_local_tensors(second, names)[1].tolist() == [1, 2]
     for folder in ("1", "2"):
         write(tmp_path / folder / "classes.txt", "cat\ndog\n\nemu\n")
-    assert load_local(first)[1].tolist() == [1, 0]
-    assert load_local(second)[1].tolist() == [1, 2]
+    assert load_local_tensors(first)[1].tolist() == [1, 0]
+    assert load_local_tensors(second)[1].tolist() == [1, 2]
     other = write(tmp_path / "names", "emu\ndog\ncat\n")
-    assert load_local(first, other)[1].tolist() == [1, 2]
+    assert load_local_tensors(first, other)[1].tolist() == [1, 2]
 
 
 def test_numbers_are_indices_unless_the_names_are_numbers(tmp_path):
     path = write(tmp_path / "a.csv", "a,y\n1,2\n2,0\n")
-    assert load_local(path, ["cat", "dog", "emu"])[1].tolist() == [2, 0]
-    assert load_local(path, ["2", "1", "0"])[1].tolist() == [0, 2]
+    assert load_local_tensors(path, ["cat", "dog", "emu"])[1].tolist() == [2, 0]
+    assert load_local_tensors(path, ["2", "1", "0"])[1].tolist() == [0, 2]
     with pytest.raises(ValueError, match="no class '0'; the classes are"):
-        load_local(path, ["1", "2"])
+        load_local_tensors(path, ["1", "2"])
 
 
 def test_npz_of_names(tmp_path):
     np.savez(tmp_path / "a.npz", x=np.zeros((3, 2)), y=np.array(["b", "a", "b"]))
-    assert load_local(tmp_path / "a.npz")[1].tolist() == [1, 0, 1]
+    assert load_local_tensors(tmp_path / "a.npz")[1].tolist() == [1, 0, 1]
 
 
 def test_one_class_alone_is_enough(tmp_path):
     np.savez(tmp_path / "a.npz", x=np.zeros((3, 2)), y=np.zeros(3, dtype=int))
-    assert load_local(tmp_path / "a.npz")[1].tolist() == [0, 0, 0]
+    assert load_local_tensors(tmp_path / "a.npz")[1].tolist() == [0, 0, 0]
     path = write(tmp_path / "a.csv", "a,y\n1,cat\n")
-    assert load_local(path)[1].tolist() == [0]
+    assert load_local_tensors(path)[1].tolist() == [0]
 
 
 def test_pictures_are_those_of_the_dataset_imagefolder(tmp_path):
     for name, shade in (("cat/1.png", 10), ("cat/2.jpg", 20), ("dog/1.png", 200)):
         picture(tmp_path / name, shade, size=(4, 4))
     write(tmp_path / "cat/notes.md", "not a picture")
-    inputs, targets = load_local(tmp_path)
+    inputs, targets = load_local_tensors(tmp_path)
     expected = imagefolder(tmp_path, size=4, test_fraction=0)
     assert inputs.shape == (3, 3, 4, 4)
     assert torch.equal(inputs, expected.x_train)
@@ -125,11 +128,11 @@ def test_pictures_are_those_of_the_dataset_imagefolder(tmp_path):
 def test_pictures_of_some_classes(tmp_path):
     picture(tmp_path / "dog/1.png")
     (tmp_path / "cat").mkdir()
-    inputs, targets = load_local(tmp_path, ["ant", "cat", "dog"])
+    inputs, targets = load_local_tensors(tmp_path, ["ant", "cat", "dog"])
     assert inputs.shape == (1, 3, 3, 4)
     assert targets.tolist() == [2]
     with pytest.raises(ValueError, match=r"no class 'dog'; the classes are \['ant', 'cat'\]"):
-        load_local(tmp_path, ["ant", "cat"])
+        load_local_tensors(tmp_path, ["ant", "cat"])
 
 
 @pytest.mark.parametrize(
@@ -148,7 +151,7 @@ def test_pictures_of_some_classes(tmp_path):
 def test_bad_csv_is_named(tmp_path, text, reason):
     path = write(tmp_path / "a.csv", text)
     with pytest.raises(ValueError, match=re.escape(str(path)) + ".*" + re.escape(reason)):
-        load_local(path)
+        load_local_tensors(path)
 
 
 @pytest.mark.parametrize(
@@ -166,7 +169,7 @@ def test_bad_npz_is_named(tmp_path, arrays, reason):
     path = tmp_path / "a.npz"
     np.savez(path, **arrays)
     with pytest.raises(ValueError, match=re.escape(str(path)) + ".*" + re.escape(reason)):
-        load_local(path)
+        load_local_tensors(path)
 
 
 def test_damaged_files_are_named(tmp_path):
@@ -176,35 +179,35 @@ def test_damaged_files_are_named(tmp_path):
     (tmp_path / "b.npz.npy").rename(tmp_path / "b.npz")
     for path in (tmp_path / "a.npz", tmp_path / "b.npz"):
         with pytest.raises(ValueError, match=r"cannot read .* as a \.npz"):
-            load_local(path)
+            load_local_tensors(path)
     with pytest.raises(ValueError, match=r"cannot read .*cat/a\.png"):
-        load_local(tmp_path)
+        load_local_tensors(tmp_path)
 
 
 def test_pictures_of_two_sizes_are_refused(tmp_path):
     picture(tmp_path / "cat/1.png", size=(4, 3))
     picture(tmp_path / "cat/2.png", size=(5, 3))
     with pytest.raises(ValueError, match=r"2\.png is 5 x 3 but .*1\.png is 4 x 3"):
-        load_local(tmp_path)
+        load_local_tensors(tmp_path)
 
 
 def test_what_is_not_there_is_named(tmp_path):
     with pytest.raises(FileNotFoundError, match="no local data at"):
-        load_local(tmp_path / "a.npz")
+        load_local_tensors(tmp_path / "a.npz")
     with pytest.raises(ValueError, match=r"is a table \(\.csv, .*\), a \.npz or a folder"):
-        load_local(write(tmp_path / "a.json", ""))
+        load_local_tensors(write(tmp_path / "a.json", ""))
     (tmp_path / "empty").mkdir()
     with pytest.raises(FileNotFoundError, match="no images"):
-        load_local(tmp_path / "empty")
+        load_local_tensors(tmp_path / "empty")
     path = write(tmp_path / "a.csv", "a,y\n1,0\n")
     with pytest.raises(FileNotFoundError, match=r"no file .*names"):
-        load_local(path, tmp_path / "names")
+        load_local_tensors(path, tmp_path / "names")
     with pytest.raises(ValueError, match="two or more different names"):
-        load_local(path, ["cat", "cat"])
+        load_local_tensors(path, ["cat", "cat"])
     with pytest.raises(ValueError, match="labels outside"):
-        load_local(write(path, "a,y\n1,2\n"), ["cat", "dog"])
+        load_local_tensors(write(path, "a,y\n1,2\n"), ["cat", "dog"])
     with pytest.raises(ValueError, match="targets are fractions"):
-        load_local(write(path, "a,y\n1,0.5\n"), ["cat", "dog"])
+        load_local_tensors(write(path, "a,y\n1,0.5\n"), ["cat", "dog"])
 
 
 NAMELESS = (
@@ -238,20 +241,20 @@ REFUSED = [
 def test_csv_that_would_be_guessed_at(tmp_path, text, reason):
     path = write(tmp_path / "a.csv", text)
     with pytest.raises(ValueError) as error:
-        load_local(path)
+        load_local_tensors(path)
     assert str(error.value) == f"{path}{reason}"
 
 
 def test_csv_columns_that_only_look_like_an_index(tmp_path):
-    x, _ = load_local(write(tmp_path / "a.csv", "id,a,y\n3,1,0\n9,2,1\n"))
+    x, _ = load_local_tensors(write(tmp_path / "a.csv", "id,a,y\n3,1,0\n9,2,1\n"))
     assert x.tolist() == [[3, 1], [9, 2]]
-    x, _ = load_local(write(tmp_path / "a.csv", "hour,a,y\n0,1,0\n1,2,1\n"))
+    x, _ = load_local_tensors(write(tmp_path / "a.csv", "hour,a,y\n0,1,0\n1,2,1\n"))
     assert x.tolist() == [[0, 1], [1, 2]]
 
 
 def test_columns_that_may_name_the_rows_are_named(tmp_path, caplog):
     path = write(tmp_path / "a.csv", "id,Nr,a,y\n133,1,5.5,1\n273,2,6,0\n175,3,7,1\n")
-    assert load_local(path)[0].tolist() == [[133, 1, 5.5], [273, 2, 6], [175, 3, 7]]
+    assert load_local_tensors(path)[0].tolist() == [[133, 1, 5.5], [273, 2, 6], [175, 3, 7]]
     assert caplog.messages == [
         f"{path}: a model may memorize the examples from id (has a different value in each"
         " row), Nr (is a row counter); `fedlocal-deploy describe` leaves such columns out"
@@ -272,26 +275,26 @@ def test_columns_that_may_name_the_rows_are_named(tmp_path, caplog):
 )
 def test_tables_as_people_have_them(tmp_path, text, inputs, targets):
     for name in ("a.csv", "A.TSV"):
-        x, y = load_local(write(tmp_path / name, text))
+        x, y = load_local_tensors(write(tmp_path / name, text))
         assert torch.equal(x, torch.tensor(inputs)) and y.tolist() == targets
     (tmp_path / "a.csv.gz").write_bytes(gzip.compress(text.encode()))
-    assert torch.equal(load_local(tmp_path / "a.csv.gz")[0], x)
+    assert torch.equal(load_local_tensors(tmp_path / "a.csv.gz")[0], x)
 
 
 def test_csv_target_in_capitals(tmp_path, caplog):
-    x, y = load_local(write(tmp_path / "a.csv", "Label,a\n1,5\n0,6\n"))
+    x, y = load_local_tensors(write(tmp_path / "a.csv", "Label,a\n1,5\n0,6\n"))
     assert (x.tolist(), y.tolist()) == ([[5], [6]], [1, 0])
     assert caplog.messages == []
 
 
 def test_csv_says_which_column_it_took(tmp_path, caplog):
     path = write(tmp_path / "a.csv", "a,b\n1,0\n")
-    load_local(path)
+    load_local_tensors(path)
     assert caplog.messages == [
         f"{path}: the target is b; to set the target explicitly, name its column label"
     ]
     path = write(tmp_path / "a.csv", "X,Y,area\n1,0,2.5\n")
-    assert load_local(path)[1].tolist() == [0]
+    assert load_local_tensors(path)[1].tolist() == [0]
     assert caplog.messages[1:] == [
         f"{path}: the target is Y; to set the target explicitly, name its column label"
     ]
@@ -306,7 +309,7 @@ def test_whole_numbers_are_what_the_run_predicts(tmp_path):
 
 def test_names_that_cannot_agree_with_other_machines(tmp_path):
     path = write(tmp_path / "a.csv", "a,y\n1,dog\n1,cat\n")
-    assert load_local(path, num_classes=2)[1].tolist() == [1, 0]
+    assert load_local_tensors(path, num_classes=2)[1].tolist() == [1, 0]
     with pytest.raises(ValueError) as error:
         on_nodes(2, [1], num_classes=3, own=str(path))
     message = (
@@ -323,7 +326,7 @@ def test_npz_of_wide_whole_numbers(tmp_path):
     path = tmp_path / "a.npz"
     np.savez(path, x=np.array([[2**24 + 1]]), y=np.array([0]))
     with pytest.raises(ValueError) as error:
-        load_local(path)
+        load_local_tensors(path)
     assert str(error.value) == (
         f"{path}: x has integers of up to 16777217, which float32 cannot represent exactly; scale"
         " them, or save them as float64"
@@ -333,4 +336,4 @@ def test_npz_of_wide_whole_numbers(tmp_path):
 def test_labels_from_1(tmp_path):
     np.savez(tmp_path / "a.npz", x=np.zeros((2, 1)), y=np.array([1, 2]))
     with pytest.raises(ValueError, match=r"0\.\.1, the first is 2 in row 1; they .*: subtract 1"):
-        load_local(tmp_path / "a.npz", ["ill", "well"])
+        load_local_tensors(tmp_path / "a.npz", ["ill", "well"])

@@ -6,8 +6,8 @@ import pytest
 
 from fedlocal.data import on_nodes
 from fedlocal.data.tables.machines.agreement import (
+    build_data_outline,
     check_machines_agree,
-    outline,
     warn_of_differences,
 )
 from fedlocal.data.tables.machines.schema import Schema, add_schema
@@ -29,7 +29,9 @@ def compare(tmp_path, caplog):
         for number, result in enumerate(results):
             own = write_function(tmp_path, f"{IMPORTS}; return {result}")
             data = on_nodes(1, [3], classes, own=own, **options)
-            outlines[f"site {number}"] = add_schema(outline(data.preparation), data.schema)
+            outlines[f"site {number}"] = add_schema(
+                build_data_outline(data.preparation), data.schema
+            )
             check_machines_agree(outlines)
         warn_of_differences(outlines)
         return "\n".join(one for one in caplog.messages if "have no examples" not in one)

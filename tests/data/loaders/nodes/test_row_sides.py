@@ -7,9 +7,13 @@ import pytest
 import torch
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.nodes.resplit import apply_sides
-from fedlocal.data.loaders.nodes.row_keys import KEYS, identify_rows
-from fedlocal.data.loaders.nodes.row_sides import UnknownSides, assign_sides, create_record
+from fedlocal.data.loaders.nodes.resplit import apply_split_assignment
+from fedlocal.data.loaders.nodes.row_keys import ROW_KEY_FIELDS, compute_row_keys
+from fedlocal.data.loaders.nodes.row_sides import (
+    UnknownSides,
+    assign_row_splits,
+    create_split_record,
+)
 from fedlocal.data.loaders.nodes.site_function import load_from_function
 from fedlocal.data.split_constraints import Ties
 
@@ -20,7 +24,7 @@ SIDES = "TH-"
 def parse_rows(text, named):
     """A row is a letter, in upper case within a site's own test set, and an optional name."""
     words = text.split()
-    keys = np.zeros(len(words), KEYS)
+    keys = np.zeros(len(words), ROW_KEY_FIELDS)
     keys["inputs"] = [ord(word[0].lower()) for word in words]
     keys["in_test"] = [word.isupper() for word in words]
     names = [int(word[1:] or 0) for word in words]
@@ -31,18 +35,18 @@ def parse_rows(text, named):
 
 def follow_changes(kind, first, versions):
     keys, _ = parse_rows(versions[0], kind)
-    record = create_record(keys, np.array([*map(SIDES.index, first)]))
+    record = create_split_record(keys, np.array([*map(SIDES.index, first)]))
     for version in versions:
         rows = parse_rows(version, kind)
-        sides, record = assign_sides(record, *rows, kind == "function")
-        restarted = assign_sides(record, *rows, kind == "function")
+        sides, record = assign_row_splits(record, *rows, kind == "function")
+        restarted = assign_row_splits(record, *rows, kind == "function")
         assert np.array_equal(restarted[0], sides) and np.array_equal(restarted[1], record)
     return "".join(SIDES[side] for side in sides)
 
 
 def test_the_digests_of_stored_records_stay_valid():
     x = torch.arange(66.0).view(2, 33).T
-    keys = identify_rows(Dataset("rows", x, torch.arange(33) % 2, None, None, 2))
+    keys = compute_row_keys(Dataset("rows", x, torch.arange(33) % 2, None, None, 2))
     digests = [sha256(b"(8,)" + row.tobytes()).hexdigest() for row in x.numpy()]
     assert keys["inputs"].tolist() == [int(digest[:15], 16) for digest in digests]
 
@@ -101,6 +105,6 @@ def test_rows_do_not_move_between_sets_that_are_read_differently(tmp_path, sets)
         f"weighted = torch.utils.data.WeightedRandomSampler([1] * 4, 4)\nload = lambda: ({sets})"
     )
     data = load_from_function(f"{tmp_path}/loader.py:load")
-    assert apply_sides(data, np.array([0, 0, 0, 0, 2, 1])).x_test[:, 0].tolist() == [5]
+    assert apply_split_assignment(data, np.array([0, 0, 0, 0, 2, 1])).x_test[:, 0].tolist() == [5]
     with pytest.raises(UnknownSides, match="immovable"):
-        apply_sides(data, np.array([1, 0, 0, 0, 0, 1]))
+        apply_split_assignment(data, np.array([1, 0, 0, 0, 0, 1]))

@@ -31,7 +31,7 @@ def test_a_stated_dtype_is_read_without_a_line(dtype, caplog):
 
 def test_two_dtypes_of_one_file_share_neither_map_nor_scan(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(scan_cache, "LARGE", 1)
+    monkeypatch.setattr(scan_cache, "MIN_CACHED_TOKENS", 1)
     np.full(400, 1, np.uint8).tofile("a.bin")
     both = [tokens("a.bin", 4, max_tokens=100, token_dtype=one) for one in (None, "uint8")]
     assert [data.num_tokens for data in both] == [258, 2]

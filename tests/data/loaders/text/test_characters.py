@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fedlocal.data import text, tiny_shakespeare
-from fedlocal.data.loaders.text.characters import speeches
+from fedlocal.data.loaders.text.characters import group_text_by_speaker
 from tests.support.paths import ROOT
 
 SHARED = ROOT.parent / "shared/data"
@@ -154,7 +154,7 @@ def test_tiny_shakespeare():
     alphabet = sorted(set(content))
     first = "".join(alphabet[token] for token in usual.x_train[0])
     assert first.startswith("Before we proceed any further, hear me speak.\nYou are all resolved")
-    assert len(speeches(content, FILE)) == 299
+    assert len(group_text_by_speaker(content, FILE)) == 299
 
 
 @pytest.mark.slow
@@ -162,9 +162,9 @@ def test_a_million_paragraphs_of_a_speaker_take_seconds():
     """They once were copied for each further one, which took minutes."""
     call = (
         "import resource; from pathlib import Path;"
-        " from fedlocal.data.loaders.text.characters import speeches;"
+        " from fedlocal.data.loaders.text.characters import group_text_by_speaker;"
         " resource.setrlimit(resource.RLIMIT_CPU, (30, 30));"
-        " print(len(speeches('A:\\n' + 'a\\n\\n' * 10**6, Path('play'))['A']))"
+        " print(len(group_text_by_speaker('A:\\n' + 'a\\n\\n' * 10**6, Path('play'))['A']))"
     )
     ended = subprocess.run([sys.executable, "-c", call], capture_output=True, text=True)
     assert ended.stdout.strip() == str(2 * 10**6), ended.returncode

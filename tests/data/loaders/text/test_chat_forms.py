@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from fedlocal.data import instructions
-from fedlocal.data.loaders.text.chat_template import Chat
+from fedlocal.data.loaders.text.chat_template import ChatTokenizer
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
 
 pytest.importorskip("transformers")
@@ -165,9 +165,9 @@ def test_a_template_may_rewrite_answers(targets):
 
 @pytest.mark.parametrize("template", [TURNS, TRIMMING, THINKING])
 def test_the_template_writes_each_message_a_fixed_number_of_times(template, monkeypatch):
-    written, render = [], Chat.render
+    written, render = [], ChatTokenizer.render
     monkeypatch.setattr(
-        Chat, "render", lambda self, said: written.extend(said) or render(self, said)
+        ChatTokenizer, "render", lambda self, said: written.extend(said) or render(self, said)
     )
     read(chat(*["q", f" {THOUGHT}\n"] * 200), template=template)
     # Four more for the check that the template has roles.

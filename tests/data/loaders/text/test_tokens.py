@@ -16,7 +16,7 @@ from fedlocal.data import Dataset, tokens
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.loaders.text import token_files
 from fedlocal.data.loaders.text import tokens as tokens_module
-from fedlocal.data.stratified_split import limited, split_validation
+from fedlocal.data.stratified_split import split_validation, subsample_dataset
 
 
 @pytest.fixture(autouse=True)
@@ -119,7 +119,7 @@ def test_a_file_beyond_the_address_space_names_both_remedies(monkeypatch):
 
 
 def test_max_tokens_of_a_text_keeps_the_alphabet_of_the_whole(monkeypatch, tmp_path):
-    monkeypatch.setattr(token_files, "free_memory", lambda: 1000)
+    monkeypatch.setattr(token_files, "read_available_memory", lambda: 1000)
     (tmp_path / "a.txt").write_text("bd" * 100 + "ac")
     data = tokens("a.txt", 2, test_fraction=0, max_tokens=3)
     assert (data.x_train.tolist(), data.num_tokens) == ([[1, 3]], 4)
@@ -127,7 +127,7 @@ def test_max_tokens_of_a_text_keeps_the_alphabet_of_the_whole(monkeypatch, tmp_p
 
 def test_too_many_windows_are_refused_with_a_number_that_fits(monkeypatch, tmp_path):
     for module in (tokens_module, token_files):
-        monkeypatch.setattr(module, "free_memory", lambda: 1500)
+        monkeypatch.setattr(module, "read_available_memory", lambda: 1500)
     with pytest.raises(ValueError, match=r"indices of 50 windows take .* dataset.max_tokens=46$"):
         tokens("train.bin", 2)
     tokens("train.bin", 2, max_tokens=46)
@@ -166,7 +166,7 @@ def test_refusals(options, said, tmp_path):
 
 
 def test_parts_of_the_windows_keep_their_targets():
-    data = limited(split_validation(tokens("train.bin", 2, num_clients=2), 0.2), 30)
+    data = subsample_dataset(split_validation(tokens("train.bin", 2, num_clients=2), 0.2), 30)
     assert torch.equal(data.y_val, data.x_val + 1) and torch.equal(data.y_train, data.x_train + 1)
     assert not np.isin(data.y_val, data.y_train).any()
 

@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 
 from fedlocal.data import imagefolder, imagenet
-from fedlocal.data.loaders.nodes.local_files import load_local
+from fedlocal.data.loaders.nodes.local_files import load_local_tensors
 
 GREEN = (0, 255, 0)
 
@@ -57,7 +57,7 @@ def test_more_than_a_byte_a_channel_is_refused(folder, mode):
         imagefolder(folder, size=4)
     assert str(error.value) == f"dataset imagefolder: {message}"
     with pytest.raises(ValueError) as error:
-        load_local(folder)
+        load_local_tensors(folder)
     assert str(error.value) == f"dataset on_nodes: {message}"
 
 
@@ -137,13 +137,13 @@ def test_what_rgb_holds_is_read(folder, kind):
     save(folder / "bee/2.png", SAME[kind]())
     data = imagefolder(folder, size=4, test_fraction=0)
     assert torch.equal(data.x_train[-1], data.x_train[0])
-    assert torch.equal(load_local(folder)[0], data.x_train)
+    assert torch.equal(load_local_tensors(folder)[0], data.x_train)
 
 
 def test_black_and_white_and_grey(folder):
     save(folder / "bee/2.png", Image.new("1", (4, 4), 1))
     save(folder / "bee/3.png", Image.new("L", (4, 4), 77))
-    found = bytes_of(load_local(folder)[0])
+    found = bytes_of(load_local_tensors(folder)[0])
     assert found[-2].unique().tolist() == [255.0] and found[-1].unique().tolist() == [77.0]
 
 
@@ -160,7 +160,7 @@ def test_several_frames_are_refused(folder):
     frame = Image.new("RGB", (4, 4))
     file = save(folder / "bee/2.tif", frame, save_all=True, append_images=[frame, frame])
     with pytest.raises(ValueError, match=f"{file} has 3 frames; an image of one frame is needed"):
-        load_local(folder)
+        load_local_tensors(folder)
 
 
 def test_hidden_folders_are_no_classes(folder):
@@ -173,7 +173,7 @@ def test_hidden_folders_are_no_classes(folder):
     assert data.num_classes == 2
     assert torch.equal(data.x_train, expected.x_train)
     assert torch.equal(data.y_train, expected.y_train)
-    assert load_local(folder)[1].tolist() == [0, 0, 1, 1]
+    assert load_local_tensors(folder)[1].tolist() == [0, 0, 1, 1]
 
 
 def test_hidden_folders_of_imagenet(folder, tmp_path):
@@ -187,11 +187,11 @@ def test_hidden_folders_of_imagenet(folder, tmp_path):
 
 def test_pictures_in_deeper_folders_are_the_classes_too(folder):
     save(folder / "ant/more/0.png", Image.new("RGB", (4, 4)))
-    assert load_local(folder)[1].tolist() == [0, 0, 0, 1, 1]
+    assert load_local_tensors(folder)[1].tolist() == [0, 0, 0, 1, 1]
     assert imagefolder(folder, size=4, test_fraction=0).y_train.tolist() == [0, 0, 0, 1, 1]
 
 
-@pytest.mark.parametrize("load", [imagefolder, load_local])
+@pytest.mark.parametrize("load", [imagefolder, load_local_tensors])
 def test_ambiguous_folders(folder, load):
     save(folder / "Bee/0.png", Image.new("RGB", (4, 4)))
     with pytest.raises(ValueError) as error:
@@ -214,7 +214,7 @@ def test_files_that_are_not_read_are_said(folder, caplog):
     for name in ("0.DCM", "2.gif", "scan", "3.dcm", "Thumbs.db"):
         (folder / "bee" / name).write_bytes(b"of another format")
     imagefolder(folder, size=4)
-    load_local(folder)
+    load_local_tensors(folder)
     assert caplog.messages == 2 * [
         f"{folder}: 4 files are left out (.dcm, .gif, without ending), the first is bee/0.DCM;"
         " convert images to PNG"
@@ -237,7 +237,7 @@ def test_parts_under_their_usual_names(folder, caplog, names):
     assert (data.y_train.tolist(), data.y_test.tolist()) == ([0, 1], [0, 1])
     assert caplog.messages == [f"dataset imagefolder: {folder} has ant, bee, not read"]
     with pytest.raises(ValueError) as error:
-        load_local(folder)
+        load_local_tensors(folder)
     assert str(error.value) == (
         f"{folder} has the splits {names[0]} and {names[1]}, which are not classes; give the folder"
         " of one of them"
@@ -293,7 +293,7 @@ def test_clients_that_are_taken_for_classes_are_named(hospitals, caplog):
     caplog.clear()
     imagefolder(hospitals, size=4, test_fraction=0, clients=False)
     assert caplog.messages == []
-    assert load_local(hospitals)[1].tolist() == [0, 0, 1, 1]
+    assert load_local_tensors(hospitals)[1].tolist() == [0, 0, 1, 1]
     assert "share the subfolders ill, well" in caplog.text
 
 
@@ -310,6 +310,6 @@ def test_names_of_macs_and_of_others_are_one_class(tmp_path):
             save(file, Image.new("RGB", (4, 4)))
     assert imagefolder(tmp_path, size=4, test_fraction=0).y_train.tolist() == [0, 0, 1, 1]
     (tmp_path / "classes.txt").write_text("Bz\nB\u00e4r\n", encoding="utf-8")
-    assert load_local(tmp_path)[1].tolist() == [0, 0, 1, 1]
+    assert load_local_tensors(tmp_path)[1].tolist() == [0, 0, 1, 1]
     (tmp_path / "classes.txt").write_text("Bz\nBa\u0308r\n", encoding="utf-8")
-    assert load_local(tmp_path)[1].tolist() == [0, 0, 1, 1]
+    assert load_local_tensors(tmp_path)[1].tolist() == [0, 0, 1, 1]

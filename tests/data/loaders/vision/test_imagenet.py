@@ -14,7 +14,7 @@ from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.pixels import standardize_bytes
 from fedlocal.objective.augment import CropFlip
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.runs.slot_trainer import run
+from fedlocal.runs.slot_trainer import run_to_completion
 from tests.support.strategies_in_conf import composed
 
 WNIDS = ("n01443537", "n01629819", "n02056570")
@@ -131,7 +131,7 @@ def test_a_run_on_bytes_is_the_run_on_numbers(tiny):
     ):
         sim = build(composed(*dataset, *options, "augment=crop_flip")).simulation
         assert sim.objective.augment == CropFlip()
-        state, rows, *_ = run(sim, initial_progress(sim))
+        state, rows, *_ = run_to_completion(sim, initial_progress(sim))
         results.append((state.server.anchor, [row["train_loss"] for row in rows], rows[-1]))
     (bytes_end, bytes_losses, last), (end, losses, other) = results
     assert torch.equal(bytes_end, end)

@@ -47,7 +47,7 @@ def cifar_files(monkeypatch):
     def opened(*_, train):
         return SimpleNamespace(data=TRAIN if train else TEST, targets=Y_TRAIN if train else Y_TEST)
 
-    monkeypatch.setattr(torchvision_sets, "_open", opened)
+    monkeypatch.setattr(torchvision_sets, "_open_torchvision_dataset", opened)
 
 
 def write_images(folder):

@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.files.layout import SAMPLE
+from fedlocal.data.tables.files.layout import MIN_SAMPLE_BYTES
 from fedlocal.data.tables.inputs import Category
 from tests.support.data.files import (
     written,
@@ -369,5 +369,5 @@ def test_a_row_of_another_length_far_from_the_beginning(tmp_path, end, message, 
 def test_rows_beyond_the_sample(tmp_path):
     numbers = np.random.default_rng(0).normal(size=(40_000, 3)).round(3)
     text = pd.DataFrame(numbers, columns=list("abc")).to_csv(index=False)
-    assert len(text) > 2 * SAMPLE
+    assert len(text) > 2 * MIN_SAMPLE_BYTES
     np.testing.assert_array_equal(read_frame(written(tmp_path, text)).to_numpy(), numbers)

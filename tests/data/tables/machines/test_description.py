@@ -8,15 +8,15 @@ import pytest
 import torch
 
 from fedlocal.data import read_table
-from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.tables.machines.agreement import (
+    build_data_outline,
     check_machines_agree,
-    outline,
     warn_of_differences,
 )
-from fedlocal.data.tables.machines.description import describe, read_description
-from fedlocal.data.tables.machines.joining import join
+from fedlocal.data.tables.machines.description import describe_table, read_description
+from fedlocal.data.tables.machines.joining import join_descriptions
 from fedlocal.data.tables.preparation import read_preparation
 
 
@@ -43,8 +43,8 @@ def hospitals(tmp_path):
     files = [tmp_path / "data/east.csv", tmp_path / "data/west.TSV"]
     east.to_csv(files[0], index=False)
     west[west.columns[::-1]].to_csv(files[1], index=False, sep=";", decimal=",")
-    told = {file.name: json.loads(json.dumps(describe(file, "outcome"))) for file in files}
-    (tmp_path / "data/columns.json").write_text(join(told).to_json())
+    told = {file.name: json.loads(json.dumps(describe_table(file, "outcome"))) for file in files}
+    (tmp_path / "data/columns.json").write_text(join_descriptions(told).to_json())
     return files
 
 
@@ -53,7 +53,7 @@ def test_machines_read_what_one_place_would(hospitals):
     (folder / "columns.json").rename(folder.parent / "columns.json")
     together = read_table(folder, "outcome")
     (folder.parent / "columns.json").rename(folder / "columns.json")
-    found = [read_local(file) for file in hospitals]
+    found = [read_local_dataset(file) for file in hospitals]
     x = torch.cat([each.x_train for each in found]).numpy()
     # Only what stands for a missing number differs: no median is pooled.
     place = together.feature_names.index("dose")
@@ -70,9 +70,9 @@ def test_numbers_to_predict_are_scaled_by_all(tmp_path):
     told = {}
     for k, table in enumerate(tables):
         table.sample(frac=1, random_state=0).to_csv(tmp_path / f"{k}.csv", index=False)
-        told[str(k)] = describe(tmp_path / f"{k}.csv", keep=["a"])
+        told[str(k)] = describe_table(tmp_path / f"{k}.csv", keep=["a"])
     cost = pd.concat(tables)["cost"]
-    target = join(told).target
+    target = join_descriptions(told).target
     assert (target.mean, target.scale) == pytest.approx((cost.mean(), cost.std(ddof=0)))
 
 
@@ -90,24 +90,24 @@ def test_a_description_names_no_person(tmp_path):
         }
     )
     table.to_csv(tmp_path / "a.csv", index=False)
-    found = describe(tmp_path / "a.csv")
+    found = describe_table(tmp_path / "a.csv")
     text = json.dumps(found)
     assert "north" in text and "south" in text
     for secret in ("isolation", "Anna", "came on", "P001", "9999.5", "8888.5", "HIV"):
         assert secret not in text
     assert found["left_out"].keys() == {"patient", "note", "code"}
-    assert "HIV" in json.dumps(describe(tmp_path / "a.csv", least=1))
-    assert "Anna" in json.dumps(describe(tmp_path / "a.csv", keep=["patient"]))
+    assert "HIV" in json.dumps(describe_table(tmp_path / "a.csv", least=1))
+    assert "Anna" in json.dumps(describe_table(tmp_path / "a.csv", keep=["patient"]))
     with pytest.raises(
         ValueError, match="needs two classes, and the descriptions name no; --least"
     ):
-        join({"a.json": found})
+        join_descriptions({"a.json": found})
 
 
 def told(tmp_path, name, **columns):
     rows = {key: [values[i % len(values)] for i in range(20)] for key, values in columns.items()}
     pd.DataFrame(rows).to_csv(tmp_path / "t.csv", index=False)
-    return {name: describe(tmp_path / "t.csv")}
+    return {name: describe_table(tmp_path / "t.csv")}
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def told(tmp_path, name, **columns):
 def test_columns_that_differ_are_named(tmp_path, other, reason):
     first = told(tmp_path, "a", age=[3.5, 4, 9], y=[0, 1])
     with pytest.raises(ValueError) as error:
-        join(first | told(tmp_path, "b", **other))
+        join_descriptions(first | told(tmp_path, "b", **other))
     assert str(error.value) == reason
 
 
@@ -158,9 +158,9 @@ def test_one_thing_with_two_spellings_is_refused(tmp_path, column, other, reason
     found = {}
     for name, columns in (("a", a), ("b", a | {column: other * 10})):
         pd.DataFrame(columns).to_csv(tmp_path / f"{name}.csv", index=False)
-        found[name] = describe(tmp_path / f"{name}.csv", "y")
+        found[name] = describe_table(tmp_path / f"{name}.csv", "y")
     with pytest.raises(ValueError, match=reason):
-        join(found)
+        join_descriptions(found)
 
 
 def test_one_value_here_and_another_there(tmp_path):
@@ -168,7 +168,7 @@ def test_one_value_here_and_another_there(tmp_path):
         told(tmp_path, "a", sex=["f"], dose=[0.1], site=["x"], y=[0]),
         told(tmp_path, "b", sex=["m"], dose=[0.3], site=["x"], y=[1, 2, 10]),
     ]
-    joined = join(parts[0] | parts[1])
+    joined = join_descriptions(parts[0] | parts[1])
     assert joined.feature_names == ["sex=f", "sex=m", "dose"]
     assert (joined.columns[1].mean, joined.columns[1].scale) == pytest.approx((0.2, 0.1))
     assert joined.target.classes == ("0", "1", "2", "10")
@@ -176,7 +176,7 @@ def test_one_value_here_and_another_there(tmp_path):
 
 
 def test_files_that_are_taken_for_each_other(tmp_path, hospitals):
-    (tmp_path / "a.json").write_text(json.dumps(describe(hospitals[0], "outcome")))
+    (tmp_path / "a.json").write_text(json.dumps(describe_table(hospitals[0], "outcome")))
     with pytest.raises(ValueError, match=r"a\.json describes one table; join those of all"):
         read_preparation(tmp_path / "a.json")
     with pytest.raises(
@@ -189,17 +189,17 @@ def test_files_that_are_taken_for_each_other(tmp_path, hospitals):
 def test_what_the_table_of_a_machine_lacks_is_named(hospitals, caplog):
     table = pd.read_csv(hospitals[0])
     table.assign(city="Lugano", outcome=[None, *table["outcome"][1:]]).to_csv(hospitals[0])
-    assert len(read_local(hospitals[0]).x_train) == 79
+    assert len(read_local_dataset(hospitals[0]).x_train) == 79
     assert caplog.messages == [
         f"{hospitals[0]}: 1 rows without outcome are left out",
         f"{hospitals[0]}: the column city has the unknown categories Lugano in 79 rows",
     ]
     table.drop(columns="age").to_csv(hospitals[0])
     with pytest.raises(ValueError, match=r"east\.csv: there is no column age"):
-        read_local(hospitals[0])
+        read_local_dataset(hospitals[0])
     table.drop(columns="outcome").to_csv(hospitals[0])
     with pytest.raises(ValueError, match=r"no column outcome, which is the target"):
-        read_local(hospitals[0])
+        read_local_dataset(hospitals[0])
 
 
 def test_the_columns_tell_the_run_its_shape(hospitals, tmp_path):
@@ -217,15 +217,17 @@ def test_the_columns_tell_the_run_its_shape(hospitals, tmp_path):
 
 def read_as(path, text, **options):
     path.write_text(text)
-    return outline(read_local(path, **options).preparation)
+    return build_data_outline(read_local_dataset(path, **options).preparation)
 
 
 def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
-    shared = outline(read_local(hospitals[0]).preparation)
+    shared = build_data_outline(read_local_dataset(hospitals[0]).preparation)
     here = tmp_path / "a.csv"
     plain = read_as(here, "age,weight,y\n1,2,0\n2,3,1\n")
     check_machines_agree({"a": plain, "b": "", "c": plain})
-    check_machines_agree({"a": shared, "b": outline(read_local(hospitals[1]).preparation)})
+    check_machines_agree(
+        {"a": shared, "b": build_data_outline(read_local_dataset(hospitals[1]).preparation)}
+    )
     named = read_as(here, "age,weight,y\n1,2,cat\n2,3,dog\n")
     check_machines_agree({"a": named, "b": plain})
     warn_of_differences({"a": named, "b": plain})
@@ -252,8 +254,8 @@ def test_with_groups_few_patients_are_not_named_by_their_many_rows(saved):
     table = pd.DataFrame({"who": np.arange(72) // 6, "age": np.arange(72) % 7, "y": [0, 1] * 36})
     table["diagnosis"] = np.where(table.who == 0, "Fabry", "common")
     table["load"] = np.where(table.who == 1, 48213.5, np.nan)
-    assert "Fabry" in json.dumps(describe(saved(table)))
-    text = json.dumps(describe(saved(table), group="who"))
+    assert "Fabry" in json.dumps(describe_table(saved(table)))
+    text = json.dumps(describe_table(saved(table), group="who"))
     assert "common" in text and "Fabry" not in text and "48213" not in text
 
 
@@ -261,19 +263,21 @@ def test_what_one_machine_says_holds_in_any_letter_case(saved, tmp_path):
     a = pd.DataFrame({"chol": [200, 240] * 5, "size": ["2 kg", "4 kg"] * 5, "y": [0, 1] * 5})
     b = pd.DataFrame({"CHOL": [200, 240] * 4 + [0, 0], "SIZE": ["4 lb", "8 lb"] * 5, "Y": a.y})
     first, other = saved(a, "a.csv"), saved(b, "b.csv")
-    told = describe(other, missing=["chol:0"], units=["size: 1 lb = 0.5 kg"])
-    (tmp_path / "columns.json").write_text(join({"a": describe(first), "b": told}).to_json())
-    assert read_local(other).x_train[-3:].tolist() == [[1, 1], [0, -1], [0, 1]]
+    told = describe_table(other, missing=["chol:0"], units=["size: 1 lb = 0.5 kg"])
+    (tmp_path / "columns.json").write_text(
+        join_descriptions({"a": describe_table(first), "b": told}).to_json()
+    )
+    assert read_local_dataset(other).x_train[-3:].tolist() == [[1, 1], [0, -1], [0, 1]]
     saved(b.assign(SIZE=[*b.SIZE[:-1], "lost"]), "b.csv")
     with pytest.raises(
         ValueError, match="line 11: the column size has 'lost', which is not a number"
     ):
-        read_local(other)
+        read_local_dataset(other)
 
 
 def test_a_rare_class_and_a_doubled_description_are_named(saved, caplog):
     table = pd.DataFrame({"x": np.arange(22) % 7, "y": ["a", "b"] * 10 + ["c"] * 2})
-    told = describe(saved(table))
-    join({"one": told, "two": told})
+    told = describe_table(saved(table))
+    join_descriptions({"one": told, "two": told})
     assert "one has a class with too few rows" in caplog.text
     assert "one and two are the same" in caplog.text

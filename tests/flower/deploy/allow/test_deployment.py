@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from fedlocal.flower.deploy.allow.app_hash import app_hash
+from fedlocal.flower.deploy.allow.app_hash import compute_app_hash
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import choose_node_folders
 from fedlocal.flower.deploy.submitted_app import store_app
@@ -51,7 +51,7 @@ def test_a_node_runs_only_what_its_site_allows(place, monkeypatch):
     create_deployment(place / "d", ["127.0.0.1"], 1, port=8000, days=1)
     superlink, node = place / "d/superlink", place / "d/nodes/0"
     with (node / "node.toml").open("a") as file:
-        file.write(f"[allow]\napps = {[app_hash(mine), app_hash(agent)]}\n")
+        file.write(f"[allow]\napps = {[compute_app_hash(mine), compute_app_hash(agent)]}\n")
 
     with LocalDeployment(place / "d", node_configs=[choose_node_folders(node)]) as deployment:
 
@@ -61,7 +61,9 @@ def test_a_node_runs_only_what_its_site_allows(place, monkeypatch):
             config = {"folder": str(place / "runs" / name), "overrides": line}
             return "\n".join(deployment.run(place / "stored", config))
 
-        assert f"allow.apps: the app {app_hash(unlisted)} is not listed" in run(unlisted, "app")
+        assert f"allow.apps: the app {compute_app_hash(unlisted)} is not listed" in run(
+            unlisted, "app"
+        )
         assert "allow.apps: only ClientApps may run" in run_agent(superlink, agent)
         with pytest.raises(RuntimeError, match=r"allow\.settings: strategy\._target_=foreign"):
             run(mine, "target", "strategy=own strategy._target_=foreign.method")

@@ -45,7 +45,7 @@ ONLY_AT_SERVER = 'assert "superlink" in os.environ["FLWR_HOME"]'
 
 @pytest.mark.parametrize("kind", constant.TaskType)
 def test_a_task_gets_the_command_of_flowers_executor(kind):
-    command = runtime_api.RuntimeApi("127.0.0.1:1").build_command(runtime_api.Claim(kind, "t"))
+    command = runtime_api.RuntimeApi("127.0.0.1:1").build_command(runtime_api.TaskClaim(kind, "t"))
     flag = constant.TASK_TYPE_TO_APPIO_API_ADDRESS_ARG[kind]
     assert command[:3] == [constant.TASK_TYPE_TO_COMMAND[kind], flag, "127.0.0.1:1"]
 
@@ -53,7 +53,7 @@ def test_a_task_gets_the_command_of_flowers_executor(kind):
 def test_a_task_waits_for_its_message(monkeypatch):
     answers = (SimpleNamespace(messages_list=messages) for messages in ([], ["late"]))
     monkeypatch.setattr(runtime_api.RuntimeHttpClient, "PullMessages", lambda *_: next(answers))
-    runtime_api.wait_for_messages()
+    runtime_api.patch_message_polling()
     assert runtime_api.RuntimeHttpClient.PullMessages(None, None).messages_list == ["late"]
 
 

@@ -7,13 +7,13 @@ import shlex
 import pytest
 import yaml
 
-from fedlocal.config.arguments import OF_EVERY_DATASET, format_override_value
+from fedlocal.config.arguments import SHARED_DATASET_KEYS, format_override_value
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.config.users_names import OWN
-from fedlocal.flower.deploy.allow.literals import REMOVED
+from fedlocal.config.users_names import USER_NAMESPACE
+from fedlocal.flower.deploy.allow.literals import STRIPPED_TEXT
 from fedlocal.flower.deploy.allow.overrides import OPTIONS
 from fedlocal.flower.deploy.allow.rules import NotAllowed
-from fedlocal.flower.deploy.allow.targets import is_defined
+from fedlocal.flower.deploy.allow.targets import is_defined_in_app
 from fedlocal.flower.server.node_overrides import inline_preprocessing
 from fedlocal.utils.flat_config import flatten
 from tests.support.deploy.overrides import (
@@ -45,7 +45,7 @@ def test_every_option_is_classified():
 
 def test_every_key_and_default_of_an_accepted_option_is_in_accepted_toml():
     options = [(group, name) for group in {*OPTIONS} - {*CLOSED} for name in OPTIONS[group]]
-    overrides = {f"dataset.{key}=1" for key in OF_EVERY_DATASET}
+    overrides = {f"dataset.{key}=1" for key in SHARED_DATASET_KEYS}
     for group, name in [("", "config"), *options]:
         text = (ROOT / "conf" / group / f"{name}.yaml").read_text()
         content = yaml.safe_load(text)
@@ -164,7 +164,7 @@ def test_refused(reason, line):
 
 
 def test_the_text_that_the_loader_removes():
-    assert REMOVED == f"{OWN}."
+    assert STRIPPED_TEXT == f"{USER_NAMESPACE}."
 
 
 def test_a_site_accepts_further_keys_and_values():
@@ -194,4 +194,4 @@ def test_a_site_accepts_further_keys_and_values():
     ],
 )
 def test_a_target_is_the_apps_own_definition(target, files, expected):
-    assert is_defined(target, files) == expected
+    assert is_defined_in_app(target, files) == expected

@@ -9,15 +9,20 @@ import sys
 import pytest
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 
-from fedlocal.flower.deploy.allow.admission import CLIENT_TASK, SECURE, Task, check_task
-from fedlocal.flower.deploy.allow.app_hash import app_hash, build_bundle
+from fedlocal.flower.deploy.allow.admission import (
+    CLIENT_TASK,
+    SECURE_AGGREGATION_KEY,
+    Task,
+    check_task,
+)
+from fedlocal.flower.deploy.allow.app_hash import build_bundle, compute_app_hash
 from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.reply import reply_to
 from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules, load_rules
-from fedlocal.flower.deploy.machine_settings import load_node
-from fedlocal.flower.deploy.superlink_and_supernode import supernode_program
-from fedlocal.flower.flower_internals import server_identity
-from fedlocal.flower.refusals import DIFFERENT, STALE, read_refusal, write_refusal
+from fedlocal.flower.deploy.machine_settings import load_node_settings
+from fedlocal.flower.deploy.superlink_and_supernode import build_supernode_program
+from fedlocal.flower.flower_internals import use_server_identity
+from fedlocal.flower.refusals import RUN_MISMATCH, STALE_MODEL, decode_refusal, encode_refusal
 
 ECHO = """
 from flwr.app import ConfigRecord, Message, RecordDict
@@ -49,7 +54,7 @@ class Site:
 
     def ask(self, overrides=None, run=1, **config):
         records = {} if overrides is None else {"pact": ConfigRecord({"overrides": overrides})}
-        with server_identity(run):
+        with use_server_identity(run):
             message = Message(RecordDict(records), 9, "query")
         context = Context(run, 9, {"site-name": "north"}, RecordDict(), config)
         return reply_to(self.folder, CLIENT_TASK, self.bundle.content, message, context)
@@ -64,12 +69,12 @@ def site(tmp_path, monkeypatch):
 
 def test_the_launcher_gets_the_folder_only_of_a_node_with_rules(deployment):
     node = deployment / "nodes/0"
-    before = supernode_program(node, load_node(node), 9000).command
+    before = build_supernode_program(node, load_node_settings(node), 9000).command
     assert load_rules(node) is None and before[-3:] == ["--isolation", "process", "--launcher"]
     with (node / "node.toml").open("a") as file:
         file.write(f"[allow]\napps = ['{'A' * 64}']\nscores = true\nsettings = ['a.b']")
     assert load_rules(node) == Rules(frozenset({"a" * 64}), False, True, frozenset({"a.b"}))
-    after = supernode_program(node, load_node(node), 9000).command
+    after = build_supernode_program(node, load_node_settings(node), 9000).command
     assert after == [*before, str(node)]
 
 
@@ -105,16 +110,18 @@ def test_an_apps_own_setting_may_be_named_like_a_rule(tmp_path, capsys):
 
 def test_the_default_app_keeps_its_hash():
     """With another hash, every site would have to change its rules."""
-    assert app_hash(None) == "07ffab929e6930a978010a347a23be8610633da392e273013e3aaa4f56d9007d"
+    assert (
+        compute_app_hash(None) == "07ffab929e6930a978010a347a23be8610633da392e273013e3aaa4f56d9007d"
+    )
 
 
 def test_a_hash_depends_on_contents_only(site):
     file = site.source.rename(site.folder / "moved") / "echo_app.py"
     os.utime(file, (1e9, 1e9))
     file.chmod(0o700)
-    assert app_hash(file.parent) == site.bundle.hash
+    assert compute_app_hash(file.parent) == site.bundle.hash
     file.write_text(ECHO + "\n")
-    assert app_hash(file.parent) != site.bundle.hash
+    assert compute_app_hash(file.parent) != site.bundle.hash
 
 
 def test_an_app_learns_the_present_rules(site):
@@ -132,8 +139,8 @@ def test_a_refused_app_is_not_unpacked(site, text, reason):
     (site.folder / "node.toml").write_text(text)
     assert reason in site.ask().error.reason
     content = site.ask("K=2").content
-    cause, told = read_refusal(content)
-    assert cause == DIFFERENT and reason in told and content["sender"]["site"] == "north"
+    cause, told = decode_refusal(content)
+    assert cause == RUN_MISMATCH and reason in told and content["sender"]["site"] == "north"
     assert not (site.folder / "allowed-apps").exists() and reason in site.log.read_text()
 
 
@@ -147,10 +154,15 @@ def test_the_run_configuration(site):
 
 
 def test_secure_aggregation_is_required(site):
-    task = Task(CLIENT_TASK, 1, Bundle(build_bundle(None)), {}, f"{SECURE}=true")
+    task = Task(CLIENT_TASK, 1, Bundle(build_bundle(None)), {}, f"{SECURE_AGGREGATION_KEY}=true")
     rules = Rules(frozenset({task.bundle.hash, site.bundle.hash}), secure_aggregation=True)
     check_task(task, rules)
-    for line in (None, "K=3", f"{SECURE}=1", f"{SECURE}=true ++{SECURE}=false"):
+    for line in (
+        None,
+        "K=3",
+        f"{SECURE_AGGREGATION_KEY}=1",
+        f"{SECURE_AGGREGATION_KEY}=true ++{SECURE_AGGREGATION_KEY}=false",
+    ):
         with pytest.raises(NotAllowed, match=r"allow\.secure_aggregation: the run needs"):
             check_task(task._replace(overrides=line), rules)
     with pytest.raises(NotAllowed, match=r"allow\.secure_aggregation: only the ClientApp"):
@@ -167,13 +179,15 @@ def test_the_log_has_a_line_for_each_change(site):
     assert site.log.stat().st_mode & 0o077 == 0
 
 
-@pytest.mark.parametrize(("cause", "logged"), [(DIFFERENT, [None, "no scores"]), (STALE, [None])])
+@pytest.mark.parametrize(
+    ("cause", "logged"), [(RUN_MISMATCH, [None, "no scores"]), (STALE_MODEL, [None])]
+)
 def test_the_log_has_the_refusals_of_an_allowed_app(site, monkeypatch, cause, logged):
     def refusing(message, context):
-        return Message(write_refusal(cause, "no scores"), reply_to=message)
+        return Message(encode_refusal(cause, "no scores"), reply_to=message)
 
     monkeypatch.setattr(Bundle, "load", lambda *_: refusing)
-    assert read_refusal(site.ask("K=2").content) == (cause, "no scores")
+    assert decode_refusal(site.ask("K=2").content) == (cause, "no scores")
     assert [json.loads(line)["refusal"] for line in site.log.read_text().splitlines()] == logged
 
 

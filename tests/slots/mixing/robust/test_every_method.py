@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.rounds.single_round import advance
+from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Bucketing, CenteredClipping
 from strategies import local_sgd
@@ -26,7 +26,7 @@ QUICK = {"local_sgd", "scaffold", "mime", "vrl_sgd", "choco_sgd", "double_compre
 def states(sim, rounds=3):
     state = init_run_state(sim)
     for _ in range(rounds):
-        state, row, _ = advance(sim, state)
+        state, row, _ = run_single_round(sim, state)
         yield state, row
 
 
@@ -72,6 +72,6 @@ def test_a_resumed_run_goes_on_with_its_centre_and_its_groups():
     seen = [state for state, _ in states(sim, 4)]
     state = pickle.loads(pickle.dumps(seen[1]))
     for _ in range(2):
-        state, _, _ = advance(sim, state)
+        state, _, _ = run_single_round(sim, state)
     for one, other in zip(leaves(state.server), leaves(seen[3].server), strict=True):
         assert torch.equal(one, other)

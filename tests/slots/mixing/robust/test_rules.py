@@ -19,7 +19,11 @@ from fedlocal.slots.mixing import (
     TrimmedMean,
 )
 from fedlocal.slots.mixing.robust.coordinates import trimmed_mean, weighted_median
-from fedlocal.slots.mixing.robust.distances import COLUMNS, compute_distances, squared_distances
+from fedlocal.slots.mixing.robust.distances import (
+    COLUMNS_PER_BLOCK,
+    compute_distances,
+    compute_squared_distances,
+)
 from tests.support.problems.least_squares import distance
 from tests.support.slots.mixing_rows import ROWS, info, result
 
@@ -271,11 +275,11 @@ def test_few_distances_are_exact_far_from_zero():
 def test_distances_of_long_rows_that_are_nearly_equal():
     """Wider than a block, in float32, with a liar of length 1e18."""
     rng = torch.Generator().manual_seed(3)
-    rows = 1000 + 0.01 * torch.randn(5, 2 * COLUMNS + 3, generator=rng)
+    rows = 1000 + 0.01 * torch.randn(5, 2 * COLUMNS_PER_BLOCK + 3, generator=rng)
     rows[4] = 1e16
     exact = rows.double().numpy()
     between = ((exact[:, None] - exact) ** 2).sum(2)
-    np.testing.assert_allclose(squared_distances(rows), between, rtol=1e-12)
+    np.testing.assert_allclose(compute_squared_distances(rows), between, rtol=1e-12)
     np.testing.assert_allclose(compute_distances(rows[1], rows), between[1] ** 0.5, rtol=1e-5)
 
 
