@@ -40,7 +40,7 @@ from fedlocal.slots.mixing.on_graph import (
     draw_shared_uniforms,
     recover_direction,
 )
-from fedlocal.slots.mixing.own_controls import PerClient
+from fedlocal.slots.mixing.per_client_controls import PerClient
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec, Tree, map_rows, repeat

@@ -31,7 +31,7 @@ from fedlocal.slots.mixing import RandomPairs, check_graph
 from fedlocal.slots.mixing.graph import build_adjacency, compute_gossip_update
 from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
 from fedlocal.slots.mixing.on_graph import OnGraph
-from fedlocal.slots.mixing.own_controls import PerClient
+from fedlocal.slots.mixing.per_client_controls import PerClient
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.outer.base import OuterState
 from fedlocal.slots.strategy import Strategy

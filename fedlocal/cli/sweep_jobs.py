@@ -27,7 +27,7 @@ from fedlocal.config.named_clients import (
     pop_data_derived_settings,
     use_natural_partition,
 )
-from fedlocal.config.own_clients import get_task_overrides
+from fedlocal.config.natural_partition import get_task_overrides
 from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
 from fedlocal.config.rounding import round_override
 from fedlocal.config.unused_settings import INDIRECT_TOP_LEVEL_KEYS, find_unread_settings

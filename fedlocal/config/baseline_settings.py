@@ -14,8 +14,8 @@ from fedlocal.config.client_optimizer import (
 )
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.named_clients import assume_client_count
-from fedlocal.config.own_method import build_user_method
 from fedlocal.config.unused_settings import find_unread_settings
+from fedlocal.config.user_method import build_user_method
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW

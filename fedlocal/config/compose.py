@@ -19,7 +19,7 @@ from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.config.hydra_state import borrow_hydra
 from fedlocal.config.missing_keys import print_dropped_keys
 from fedlocal.config.named_clients import DATA_DERIVED_KEY, has_natural_partition
-from fedlocal.config.own_clients import get_task_overrides
+from fedlocal.config.natural_partition import get_task_overrides
 from fedlocal.config.per_strategy import select_ordinary_overrides
 from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
 from fedlocal.config.resolvers import qualify_resolvers

@@ -24,8 +24,8 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBase
 from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_targets
 from fedlocal.config.arguments import MULTI_OPTION_GROUPS, SHARED_DATASET_KEYS, WARMUP_KEYS
 from fedlocal.config.known_keys import read_top_level_names
+from fedlocal.config.setting_synonyms import find_setting_hint
 from fedlocal.config.users_names import USER_NAMESPACE
-from fedlocal.config.usual_names import find_setting_hint
 from fedlocal.utils import spelling
 from fedlocal.utils.checks import did_you_mean, format_suggestions
 from fedlocal.utils.escaping import escape_controls

@@ -8,7 +8,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal.config.baselines import override_key
 from fedlocal.config.missing_keys import record_dropped_keys
-from fedlocal.config.own_clients import get_task_overrides
+from fedlocal.config.natural_partition import get_task_overrides
 from fedlocal.config.replaced_options import (
     ConfigFile,
     can_have_replaced_options,

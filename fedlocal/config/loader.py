@@ -28,9 +28,9 @@ from fedlocal.config.legacy_layers import find_legacy_layer
 from fedlocal.config.method_composition import compose_per_strategy
 from fedlocal.config.missing_keys import compose_sweep, record_dropped_keys
 from fedlocal.config.named_clients import mark_data_derived_settings
+from fedlocal.config.natural_partition import compose_for_named_clients, get_task_overrides
 from fedlocal.config.nested_choices import ChoiceRepository, format_choice_key
 from fedlocal.config.nesting import check_override_depth
-from fedlocal.config.own_clients import compose_for_named_clients, get_task_overrides
 from fedlocal.config.protocol import record_published
 from fedlocal.config.replaced_options import (
     ConfigFile,

@@ -12,7 +12,7 @@ from fedlocal.config.missing_keys import (
     record_dropped_keys,
     restore_overrides,
 )
-from fedlocal.config.own_clients import get_task_overrides
+from fedlocal.config.natural_partition import get_task_overrides
 from fedlocal.config.per_strategy import (
     PER_STRATEGY,
     collect_strategy_settings,

@@ -10,7 +10,7 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError
 
 from fedlocal.config.baselines import override_key
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.config.own_clients import get_task_overrides
+from fedlocal.config.natural_partition import get_task_overrides
 from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.spelling import to_stored_spelling

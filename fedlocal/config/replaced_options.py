@@ -21,7 +21,7 @@ from fedlocal._compat.recipes_v5 import CHANGED_SETTINGS
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES
-from fedlocal.config.own_clients import get_task_overrides
+from fedlocal.config.natural_partition import get_task_overrides
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.utils.flat_config import flatten

@@ -18,7 +18,7 @@ from fedlocal.rounds.messages.packing import Header, build_dense_layout, count_m
 from fedlocal.rounds.messages.payload import unpack_checked_message
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_guarantee
-from fedlocal.runs.results.own_models import compute_personalized_models, load_model_params
+from fedlocal.runs.results.personalized_models import compute_personalized_models, load_model_params
 from fedlocal.runs.results.pretrained import compute_merged_deltas
 from fedlocal.runs.results.run_result import copy_initial_model
 from fedlocal.runs.results.site_folder import SiteModelInfo, read_site_model, write_site_model

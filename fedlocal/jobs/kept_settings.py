@@ -19,7 +19,7 @@ from fedlocal.config.named_clients import (
     pop_data_derived_settings,
     use_natural_partition,
 )
-from fedlocal.config.own_clients import CSV_TARGET
+from fedlocal.config.natural_partition import CSV_TARGET
 from fedlocal.config.protocol import record_changes
 from fedlocal.jobs.provenance import (
     SITE_REPORTED_KEYS,

@@ -18,7 +18,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.build import Job, build
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.own_clients import CSV_TARGET
+from fedlocal.config.natural_partition import CSV_TARGET
 from fedlocal.config.stored_split import UNRECORDED, restore_data_split
 from fedlocal.config.user_modules import keep_modules
 from fedlocal.data.clients.batch_sizes import list_batch_sizes

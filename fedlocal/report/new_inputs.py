@@ -15,7 +15,7 @@ from fedlocal.config.image_format import ImageReading, read_image_format
 from fedlocal.data.loaders.vision.image_cache import crop, read_rgb, stretch
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.pixels import Pixels, standardize_bytes
-from fedlocal.data.tables.class_answers import tabulate_classes
+from fedlocal.data.tables.class_predictions import tabulate_classes
 from fedlocal.data.tables.columns import Frame, format_name_list
 from fedlocal.data.tables.files.frames import read_sheet
 from fedlocal.data.tables.preparation import Preparation, read_preparation

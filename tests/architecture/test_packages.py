@@ -71,7 +71,7 @@ HYDRA = (
     "fedlocal/config/missing_keys.py",
     "fedlocal/config/model.py",
     "fedlocal/config/nested_choices.py",
-    "fedlocal/config/own_clients.py",
+    "fedlocal/config/natural_partition.py",
     "fedlocal/config/partition.py",
     "fedlocal/config/protocol.py",
     "fedlocal/config/search.py",

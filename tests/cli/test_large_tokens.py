@@ -16,7 +16,7 @@ from fedlocal.data.loaders.text import tokens as tokens_module
 from fedlocal.data.windows import lazy_windows, scan_cache, token_stream
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.data.windows.window_table import WindowTable
-from fedlocal.flower.run_parts import digest_shared_run
+from fedlocal.flower.run_comparison import digest_shared_run
 from fedlocal.objective.steps import accumulation
 from fedlocal.objective.steps.batch_loss import BatchLoss
 from fedlocal.report.runs import read_rows

@@ -6,7 +6,7 @@ from copy import deepcopy
 import pytest
 
 from fedlocal.flower.code_digest import digest_code
-from fedlocal.flower.run_parts import PARTS
+from fedlocal.flower.run_comparison import PARTS
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.version import __version__
 

@@ -22,7 +22,7 @@ from fedlocal.data.tables.machines.joining import join_descriptions
 from fedlocal.flower import FedLocal
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
-from fedlocal.flower.run_parts import digest_shared_run
+from fedlocal.flower.run_comparison import digest_shared_run
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows

@@ -10,7 +10,7 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.flower.node import Node, list_partition_clients
 from fedlocal.flower.records import decode_node_state
-from fedlocal.flower.run_parts import digest_shared_run
+from fedlocal.flower.run_comparison import digest_shared_run
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.clock import Clock

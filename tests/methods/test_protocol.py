@@ -11,7 +11,7 @@ import fedlocal
 import strategies
 from fedlocal import Method
 from fedlocal.config.compose import compose
-from fedlocal.config.own_method import build_user_method
+from fedlocal.config.user_method import build_user_method
 from fedlocal.rounds.attacks import LabelFlip, SignFlip
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import SGD, Adam, InverseTimeRate, Momentum

@@ -17,7 +17,7 @@ from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.extensions.order import attach_extensions
 from fedlocal.rounds.memory_needs import list_single_update_readers
-from fedlocal.rounds.reset_buffers import drop_optimizer_state, is_optimizer_state_reset
+from fedlocal.rounds.optimizer_reset import drop_optimizer_state, is_optimizer_state_reset
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction, ReadsSums
 from fedlocal.slots.inner import SGD

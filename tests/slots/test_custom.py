@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal.flower.user_app.optimiser import (
+from fedlocal.flower.user_app.strategy_checks import (
     can_send_state_dict,
     check_loop_strategy,
     check_strategy_states,
@@ -29,7 +29,7 @@ from fedlocal.slots.correction import Chain, NoCorrection, Proximal
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.inner.desynced import Desynced
 from fedlocal.slots.mixing import Median, Screening, WeightedMean
-from fedlocal.slots.mixing.own_controls import PerClient
+from fedlocal.slots.mixing.per_client_controls import PerClient
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.utils.snapshot import Snapshot
 from strategies import d_pasgd, dynamic_averaging, fedavg, local_only, local_sgd

@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from fedlocal.flower.user_app.optimiser import check_loop_strategy
+from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import QSGD
 from fedlocal.slots.correction import Chain, Proximal

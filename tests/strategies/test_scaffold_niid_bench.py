@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fedlocal.flower.user_app.optimiser import check_loop_strategy
+from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.period import Epochs
 from strategies.scaffold import scaffold

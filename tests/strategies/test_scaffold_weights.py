@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedlocal import Clock, Deadline
-from fedlocal.flower.user_app.optimiser import check_loop_strategy
+from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
 from fedlocal.rounds.sum_readers import list_stack_readers
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.mixing import Median, WeightedMean

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.flower.user_app.optimiser import check_loop_strategy
+from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
 from fedlocal.rounds.messages.payload import pack_broadcast, unpack_broadcast
 from fedlocal.slots.compress import (
     QSGD,

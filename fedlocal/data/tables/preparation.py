@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.class_answers import tabulate_classes
+from fedlocal.data.tables.class_predictions import tabulate_classes
 from fedlocal.data.tables.columns import Frame, format_name_list
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import (

@@ -61,7 +61,7 @@ from fedlocal.flower.refusals import (
     mark_data_fault,
     mark_transient,
 )
-from fedlocal.flower.run_parts import explain_run_mismatch
+from fedlocal.flower.run_comparison import explain_run_mismatch
 from fedlocal.flower.secure.messages import NEW_OFFER, encode_masked_reply
 from fedlocal.flower.split_status import RECORDED, add_split_status
 from fedlocal.flower.transport import Machine

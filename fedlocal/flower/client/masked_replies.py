@@ -33,7 +33,7 @@ from fedlocal.flower.secure.summands import (
     build_upload_sum_layout,
     select_summed_tensors,
 )
-from fedlocal.rounds.reset_buffers import is_optimizer_state_reset
+from fedlocal.rounds.optimizer_reset import is_optimizer_state_reset
 from fedlocal.rounds.run_state import Upload
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.vectors.trees import Tree

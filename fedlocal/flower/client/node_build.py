@@ -50,7 +50,7 @@ from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import Node, list_partition_clients
 from fedlocal.flower.records import decode_run_spec
 from fedlocal.flower.refusals import CANNOT_BUILD, CANNOT_READ, Refused, log_and_redact_error
-from fedlocal.flower.run_parts import digest_shared_run
+from fedlocal.flower.run_comparison import digest_shared_run
 from fedlocal.flower.runtime import has_secure_aggregation
 from fedlocal.flower.site_scoring import encode_inferred_scoring
 from fedlocal.methods.simulation import MethodSimulation

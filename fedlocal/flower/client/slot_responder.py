@@ -35,7 +35,7 @@ from fedlocal.flower.records import (
 )
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
-from fedlocal.rounds.reset_buffers import (
+from fedlocal.rounds.optimizer_reset import (
     drop_optimizer_state,
     fill_optimizer_states,
     is_optimizer_state_reset,

@@ -10,7 +10,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import build_data_outline
 from fedlocal.data.tables.machines.schema import add_schema
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.run_parts import digest_shared_run, fingerprint_run_parts
+from fedlocal.flower.run_comparison import digest_shared_run, fingerprint_run_parts
 from fedlocal.flower.runtime import check_clients_per_node, has_secure_aggregation
 from fedlocal.flower.secure.maskable import check_maskable, check_site_count
 from fedlocal.flower.server.node_overrides import inline_preprocessing

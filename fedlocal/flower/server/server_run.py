@@ -31,7 +31,6 @@ from fedlocal.flower.server.masked_population import add_secure_aggregation
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
 from fedlocal.flower.server.node_overrides import resolve_aliases
-from fedlocal.flower.server.notice import describe_simulated_savings
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import (
     check_same_arrivals,
@@ -41,6 +40,7 @@ from fedlocal.flower.server.run_start import (
     wait_for_sites,
     warn_of_deployment_limits,
 )
+from fedlocal.flower.server.simulated_savings import describe_simulated_savings
 from fedlocal.flower.server.site_data import (
     DataChanged,
     adopt_site_data,

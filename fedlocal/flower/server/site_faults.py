@@ -12,7 +12,7 @@ from fedlocal.flower.refusals import (
     decode_refusal,
     read_refusal_cause,
 )
-from fedlocal.flower.server.left_out import ExcludedNode
+from fedlocal.flower.server.excluded_nodes import ExcludedNode
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.escaping import escape_controls
 

@@ -23,8 +23,8 @@ from fedlocal.flower.handshake import (
 )
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.refusals import is_data_fault
-from fedlocal.flower.run_parts import PARTS
-from fedlocal.flower.server.left_out import (
+from fedlocal.flower.run_comparison import PARTS
+from fedlocal.flower.server.excluded_nodes import (
     ExcludedNode,
     describe_node,
     describe_refusals,

@@ -12,7 +12,7 @@ from torch.optim.optimizer import (
 )
 from torch.utils.hooks import RemovableHandle
 
-from fedlocal.flower.user_app.optimiser import (
+from fedlocal.flower.user_app.strategy_checks import (
     check_optimizer,
     needs_guarantee,
     reject_extra_gradient,

@@ -11,7 +11,7 @@ from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import EncodesMessages, TracksDirection
-from fedlocal.slots.mixing.own_controls import has_per_client_part
+from fedlocal.slots.mixing.per_client_controls import has_per_client_part
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import Tree
 

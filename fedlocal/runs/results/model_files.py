@@ -5,7 +5,7 @@ from pathlib import Path
 
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee
-from fedlocal.runs.results.own_models import add_tied_names
+from fedlocal.runs.results.personalized_models import add_tied_names
 from fedlocal.runs.results.pretrained import CLIENTS_FOLDER, has_adapters, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.runs.results.row_files import save_rows

@@ -13,14 +13,14 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.directions import DIRECTIONS_KEY
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.reset_buffers import fill_optimizer_states
+from fedlocal.rounds.optimizer_reset import fill_optimizer_states
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.model_files import export_pretrained, save_models
 from fedlocal.runs.results.model_privacy import get_guarantee
-from fedlocal.runs.results.own_models import adapt_model, copy_model_with_params
+from fedlocal.runs.results.personalized_models import adapt_model, copy_model_with_params
 from fedlocal.runs.results.result_files import find_last_defined
 from fedlocal.runs.results.result_folder import clear_run_folder, save_metrics, save_tables
 from fedlocal.runs.results.save_warnings import (

@@ -22,7 +22,7 @@ from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import EPSILON_OF_RUN
-from fedlocal.runs.results.own_models import strip_simulation
+from fedlocal.runs.results.personalized_models import strip_simulation
 from fedlocal.runs.results.pretrained import compute_merged_deltas
 from fedlocal.runs.results.result import Result, attach_warnings
 from fedlocal.runs.results.shared_model import SharedModel

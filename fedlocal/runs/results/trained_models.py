@@ -14,7 +14,7 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.population import build_local_parts
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.own_models import (
+from fedlocal.runs.results.personalized_models import (
     compute_personalized_models,
     copy_model_for_loading,
     load_model_params,

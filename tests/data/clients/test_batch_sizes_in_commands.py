@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.user_app.optimiser import check_loop_strategy
+from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
 from fedlocal.report.analysis.protocols import read_protocol
 from fedlocal.report.runs import read_runs
 from tests.support.flower.lab import Lab

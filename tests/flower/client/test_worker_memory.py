@@ -22,7 +22,7 @@ from fedlocal.flower.node import Delivery
 from fedlocal.flower.node_models import encode_closing_records, encode_global_model
 from fedlocal.flower.records import RunSpec, TrainRequest, encode_train_request
 from fedlocal.flower.refusals import decode_refusal
-from fedlocal.flower.run_parts import digest_shared_run
+from fedlocal.flower.run_comparison import digest_shared_run
 from fedlocal.rounds.messages.payload import pack_broadcast
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state

@@ -7,13 +7,13 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Any
 
-from fedlocal.data.tables.files.damage import (
+from fedlocal.data.tables.files.examples import format_count_note
+from fedlocal.data.tables.files.layout import Layout
+from fedlocal.data.tables.files.malformed_rows import (
     check_not_truncated,
     check_row_widths,
     has_equal_row_widths,
 )
-from fedlocal.data.tables.files.examples import format_count_note
-from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.packing import Source
 
 

@@ -17,7 +17,6 @@ from fedlocal.data.tables.files.column_types import (
     describe_non_numeric,
     infer_column_types,
 )
-from fedlocal.data.tables.files.damage import find_line_numbers
 from fedlocal.data.tables.files.encoding import check_cp1252_fallback, read_text_sample
 from fedlocal.data.tables.files.examples import (
     ReadOptions,
@@ -25,12 +24,13 @@ from fedlocal.data.tables.files.examples import (
     drop_non_data_rows,
     format_count_note,
 )
-from fedlocal.data.tables.files.layout import Layout, find_layout
-from fedlocal.data.tables.files.naming import (
+from fedlocal.data.tables.files.label_columns import (
     has_numeric_collisions,
     mask_missing_names,
     parse_if_numeric,
 )
+from fedlocal.data.tables.files.layout import Layout, find_layout
+from fedlocal.data.tables.files.malformed_rows import find_line_numbers
 from fedlocal.data.tables.files.packing import (
     Source,
     open_table_file,

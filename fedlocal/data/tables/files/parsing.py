@@ -9,13 +9,13 @@ import numpy as np
 
 from fedlocal.data.tables.files.cells import MAX_EXACT_INTEGER, MISSING_WORDS
 from fedlocal.data.tables.files.column_types import iterate_float_blocks
-from fedlocal.data.tables.files.damage import (
+from fedlocal.data.tables.files.layout import Layout
+from fedlocal.data.tables.files.malformed_rows import (
     check_quotes,
     check_row_widths,
     iterate_byte_blocks,
     open_table_body,
 )
-from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.packing import Source
 from fedlocal.utils.reading import FileRefused
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.guarantees import Round
-from fedlocal.slots.mixing.robust.blend import Blend
+from fedlocal.slots.mixing.robust.pre_aggregation import Blend
 from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import weighted_mean

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.guarantees import Round
-from fedlocal.slots.mixing.robust.blend import Blend
 from fedlocal.slots.mixing.robust.distances import compute_squared_distances
+from fedlocal.slots.mixing.robust.pre_aggregation import Blend
 
 
 @dataclass(frozen=True)

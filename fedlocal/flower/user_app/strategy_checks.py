@@ -18,7 +18,7 @@ from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.mixing.batch_weights import is_batch_weighted
-from fedlocal.slots.mixing.own_controls import has_per_client_part
+from fedlocal.slots.mixing.per_client_controls import has_per_client_part
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import is_absent, is_present, leaves

@@ -6,7 +6,7 @@ import pytest
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.flower.server.notice import describe_simulated_savings
+from fedlocal.flower.server.simulated_savings import describe_simulated_savings
 
 SAVINGS = {
     "double_compression": "",

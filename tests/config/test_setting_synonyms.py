@@ -3,7 +3,7 @@
 import pytest
 
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.config.usual_names import TERMS
+from fedlocal.config.setting_synonyms import TERMS
 from tests.support.paths import ROOT
 from tests.support.strategies_in_conf import composed
 

@@ -11,7 +11,7 @@ import pytest
 from fedlocal.config import build as building
 from fedlocal.config.compose import compose
 from fedlocal.flower.client import node_build
-from fedlocal.flower.run_parts import PARTS, find_differences, fingerprint_run_parts
+from fedlocal.flower.run_comparison import PARTS, find_differences, fingerprint_run_parts
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.traffic import SECURE
 
