@@ -76,4 +76,4 @@ def mark_extended(items: list[pytest.Item]) -> None:
         # The second tier takes every test in a file that the first tier leaves out.
         is_smoke = item.get_closest_marker("smoke") and _spells_mark(item.path, "smoke")
         if not item.nodeid.startswith(FIRST_TIER) and not is_smoke:
-            item.add_marker(pytest.mark.all_extensions)
+            item.add_marker(pytest.mark.extended)

@@ -384,7 +384,9 @@ NAMES = {
     "fedlocal.objective.loss_context.without_context": (
         "fedlocal.objective.context_argument.drop_context_argument"
     ),
-    "fedlocal.objective.objective.products_in": "fedlocal.objective.precision.use_product_precision",
+    "fedlocal.objective.objective.products_in": (
+        "fedlocal.objective.precision.use_product_precision"
+    ),
     "fedlocal.objective.objective_of": "fedlocal.objective.construction.build_objective",
     "fedlocal.pieces.Legs": "fedlocal.slots.MessageCounts",
     "fedlocal.pieces.Optional": "fedlocal.slots.OptionalField",

@@ -101,7 +101,7 @@ INTENDED_WARNINGS = {
 }
 
 
-@pytest.mark.all_extensions
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sample(NAMES, 3))
 def test_an_example_learns(name, run_as_user, tmp_path):
     shutil.copytree(FOLDER, tmp_path / "examples")
