@@ -23,6 +23,7 @@ from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
 from fedlocal.runs.checkpoints.model_corrections import migrate_progress
 from fedlocal.runs.checkpoints.quantized_corrections import describe_8_bit_correction
+from fedlocal.runs.checkpoints.sampling_corrections import describe_sampling_correction
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import build_consensus_model, build_run_result
@@ -106,6 +107,7 @@ class SlotTrainer(Trainer):
         progress, corrections = migrate_progress(sim, progress._replace(state=state), version)
         warnings += describe_batch_correction(sim, version, state.round_index)
         warnings += describe_8_bit_correction(sim, version, state.round_index)
+        warnings += describe_sampling_correction(sim, version, state)
         return ActiveRun(SlotTrainer(sim), progress, warnings + corrections)
 
     @property

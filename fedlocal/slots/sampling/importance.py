@@ -79,8 +79,11 @@ def optimize_probabilities(weighted_norms: FloatArray, size: int) -> FloatArray:
     >>> optimize_probabilities(np.array([10.0, 1.0, 2.0, 3.0]), 2).round(3)
     array([1.   , 0.167, 0.333, 0.5  ])
     """
-    if not weighted_norms.any():
-        return np.full(len(weighted_norms), size / len(weighted_norms))
+    nonzero = np.count_nonzero(weighted_norms)
+    if nonzero < max(size, 1):
+        # Clients with zero updates share the places that the others leave.
+        share = (size - nonzero) / (len(weighted_norms) - nonzero)
+        return np.where(weighted_norms > 0, 1.0, share)
     ascending = np.sort(weighted_norms)
     sums = ascending.cumsum()
     remaining = size - np.arange(len(weighted_norms))[::-1]
