@@ -38,13 +38,10 @@ OPTIONAL_FILES = {
     WARNING_LIST,
     "clients.png",
     "heat.png",
-    *(f"{name}.{kind}" for name in ("target", "published") for kind in TABLE_FORMATS),
+    *(f"{name}.png" for name in CLASSIFIER_CURVES),
+    *(f"{name}.{kind}" for name in ("target", "published", "by_client") for kind in TABLE_FORMATS),
 }
 FILES = TABLE_FILES | OPTIONAL_FILES | {CURVES, "report.html"}
-FILES |= {
-    *(f"{name}.png" for name in CLASSIFIER_CURVES),
-    *(f"by_client.{kind}" for kind in TABLE_FORMATS),
-}
 
 
 def restrict_report_permissions(report: Report, into: Path) -> AbstractContextManager[None]:

@@ -133,7 +133,8 @@ SERVES = f'exec {sys.executable} -c "{LISTEN}" $1'
 
 @needs_proc
 def test_a_failure_is_an_error_with_its_reason_and_leaves_nothing(here, monkeypatch):
-    run = f"echo shortly before; echo $FLWR_HOME; echo ${END_MARKER_VARIABLE} failed: LookupError: no tea; sleep 600"
+    failure = f"echo ${END_MARKER_VARIABLE} failed: LookupError: no tea"
+    run = f"echo shortly before; echo $FLWR_HOME; {failure}; sleep 600"
     in_place_of_flower(monkeypatch, link=SERVES, run=run)
     groups, lines = set(), []
 

@@ -113,6 +113,12 @@ def test_released_tuples_gain_no_fields(state):
     assert not gained, f"released tuples gain no fields; use a new type for {', '.join(gained)}"
 
 
+@pytest.mark.parametrize("state", [state for state in STATES if "tuples" in released(state)])
+def test_stored_tuples_are_found_by_their_released_names(state):
+    stored = select_frozen(released(state)["tuples"], offered_names=())
+    assert [name for name in stored if surface.find(name) is None] == []
+
+
 def test_only_offered_and_stored_tuples_are_frozen():
     assert {*STORED} <= surface.tuples_of(ROOT).keys()
     frozen = select_frozen(released("f736fdd")["tuples"], ["fedlocal.RoundPlan"])

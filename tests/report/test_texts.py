@@ -107,3 +107,12 @@ def test_a_report_has_them_in_every_file_and_on_the_terminal(tmp_path, capsys):
         # The table folds long ones.
         assert text in printed or len(text) > 50
         assert text.replace("漢字", r"\u6f22\u5b57") in drawn
+
+
+def test_a_report_removes_the_optional_files_of_an_earlier_one(tmp_path):
+    run_folder(tmp_path / "runs/0")
+    stale = [tmp_path / name for name in ("by_client.csv", "roc.png", "calibration.png")]
+    for path in stale:
+        path.touch()
+    report([str(tmp_path / "runs"), "--out", str(tmp_path)])
+    assert not any(path.exists() for path in stale)

@@ -67,7 +67,8 @@ CALLER = """
 import signal, sys
 from pathlib import Path
 from fedlocal.flower.client.worker import call_in_worker, find_process
-print(call_in_worker(Path(sys.argv[1]), "os:getpid", node=find_process(int(sys.argv[2]))), flush=True)
+node = find_process(int(sys.argv[2]))
+print(call_in_worker(Path(sys.argv[1]), "os:getpid", node=node), flush=True)
 signal.pause() if sys.argv[3:] else None
 """
 

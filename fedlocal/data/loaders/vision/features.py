@@ -66,6 +66,7 @@ def _compute_features(
     reference = next(backbone.parameters(), x if x.is_floating_point() else torch.zeros(1))
     scale = None if pixels is None else pixels.scale(reference)
     was_training = backbone.training
+    modes = [(layer, layer.training) for layer in backbone.modules()]
     backbone.eval()
     try:
         batches = (load_inputs(part).to(reference.device) for part in x.split(batch_size))
@@ -73,6 +74,8 @@ def _compute_features(
         parts = [backbone(batch).cpu() for batch in inputs]
     finally:
         backbone.train(was_training)
+        for layer, training in modes:
+            layer.training = training
     features = torch.cat(parts)
     if len(features) != len(x) or not torch.isfinite(features).all():
         raise ValueError(

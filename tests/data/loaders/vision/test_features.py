@@ -74,3 +74,10 @@ def test_bytes_reach_the_backbone_as_the_numbers_they_mean(tmp_path):
     kept = images(x_train=x, x_test=x[:3], pixels=pixels)
     back = npz(extract_features(nn.Flatten(), kept, tmp_path / "f.npz"))
     assert torch.allclose(back.x_train, ((x / 255 - 0.5) / 0.25).flatten(1))
+
+
+def test_a_layer_in_eval_mode_stays_so(tmp_path):
+    network = backbone()
+    network[1].eval()
+    extract_features(network, images(), tmp_path / "features.npz")
+    assert [layer.training for layer in network] == [True, False, True]
