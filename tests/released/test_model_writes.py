@@ -7,11 +7,13 @@ import pytest
 import torch
 from torch.nn import functional as F
 
+from fedlocal import models
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.runs.checkpoints.model_corrections import migrate_progress
+from fedlocal.runs.checkpoints.model_corrections import can_trigger_legacy_bugs, migrate_progress
+from fedlocal.utils.torch_private import has_forward_hook
 from tests.released.stored_model_writes import MODELS, count_stored_rounds, train
 from tests.support.usercode import plain
 from tests.support.usercode.writers import make_clients
@@ -52,3 +54,10 @@ def test_a_run_continues_from_its_stored_buffers_as_a_plain_loop_does(name, fold
         model[1].num_batches_tracked.copy_(server.buffers[4])
     expected = plain.local_sgd(model, make_clients(), F.cross_entropy, rounds=1, size=None)
     assert plain.largest(dict(train(name, folder, 3).model.state_dict()), expected.tensors) < 1e-12
+
+
+def test_only_a_users_hook_makes_a_built_in_network_suspect():
+    model = models.torchvision((1, 32, 32), 10, name="squeezenet1_1")
+    assert has_forward_hook(model) and not can_trigger_legacy_bugs(model)
+    model.register_forward_hook(lambda *_: None)
+    assert can_trigger_legacy_bugs(model)

@@ -258,6 +258,9 @@ def _describe_object(value: Any) -> str:
     if hasattr(value, "__qualname__"):
         return f"{value.__module__}.{value.__qualname__}"
     class_path = f"{type(value).__module__}.{type(value).__qualname__}"
+    stored_path = f"fedlocal.slots.compress.wrappers.{type(value).__qualname__}"
+    if present_name(stored_path) == class_path:
+        class_path = stored_path
     if not isinstance(value, nn.Module):
         if not hasattr(value, "__dict__"):
             return class_path

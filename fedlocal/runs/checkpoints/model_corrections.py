@@ -3,13 +3,13 @@
 from torch import nn
 
 from fedlocal._compat.later_fields import list_restored_fields
+from fedlocal.methods.module_structure import list_hooks
 from fedlocal.objective.network.writes import get_writes
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.late_buffers import add_late_buffers
 from fedlocal.utils.formats import parse_release
-from fedlocal.utils.torch_private import has_forward_hook
 from fedlocal.utils.user_code import get_package
 
 CORRECTED_IN = (0, 7)
@@ -56,8 +56,12 @@ def can_trigger_legacy_bugs(model: nn.Module) -> bool:
 
 def _has_custom_code(layer: nn.Module) -> bool:
     """Return whether a layer has a class, a `forward` or a hook that no built-in model has."""
-    is_known = get_package(type(layer).__module__) in _MODEL_PACKAGES
-    return not is_known or "forward" in vars(layer) or has_forward_hook(layer)
+    if get_package(type(layer).__module__) not in _MODEL_PACKAGES:
+        return True
+    added = list_hooks(layer)
+    if "forward" in vars(layer):
+        added.append(layer.forward)
+    return any(get_package(getattr(one, "__module__", "")) != "fedlocal" for one in added)
 
 
 def describe_possible_change(completed_rounds: int) -> str:
@@ -66,7 +70,7 @@ def describe_possible_change(completed_rounds: int) -> str:
     if completed_rounds:
         change = f"may change after round {completed_rounds}"
     return (
-        f"{change}, because versions before 0.7 computed some custom models, custom methods and"
-        " 16-bit models wrongly; the changelog lists the cases. Run again in a new folder to"
+        f"{change}, because versions before 0.7 had faults with some custom models, methods and"
+        " data loaders, and with 16 bits; the changelog lists them. Run again in a new folder to"
         " correct all rounds"
     )
