@@ -388,10 +388,10 @@ def dataset_from_fields(loaded: object, source: str) -> Dataset:
     return Dataset(str(getattr(loaded, "name", source)), **needed, **optional)
 
 
-def list_client_ids(ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:
+def list_client_ids(client_ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the distinct client ids of some examples, sorted, without copying all ids."""
     parts = np.array_split(rows, 1 + (len(rows) >> 18))
-    return np.unique(np.concatenate([np.unique(ids[part]) for part in parts]))
+    return np.unique(np.concatenate([np.unique(client_ids[part]) for part in parts]))
 
 
 def _convert_client_ids(

@@ -40,14 +40,16 @@ class UnequalShapes(ValueError):
     """Two examples of a set differ in shape."""
 
 
-def convert_examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tensor, Tensor]:
+def convert_examples(
+    examples: Any, name: str, pixels: Pixels | None = None
+) -> tuple[Tensor, Tensor]:
     """Convert one set of examples to tensors and check them.
 
     A Dataset and a list are read once, item by item, and stacked: a random transform is drawn once
     for the whole run, unless the run streams its data.
 
     Args:
-        given: A pair (x [n, ...], y [n, ...]) of tensors or numpy arrays, a TensorDataset of two
+        examples: A pair (x [n, ...], y [n, ...]) of tensors or numpy arrays, a TensorDataset of two
             tensors, any map-style Dataset of items (x, y), a list of such items, or a `Dataset` of
             Hugging Face, see `fedlocal.data.hf_columns`.
         name: The client or set that holds the examples, for messages: "client 3".
@@ -66,7 +68,7 @@ def convert_examples(given: Any, name: str, pixels: Pixels | None = None) -> tup
     >>> x.shape, x.dtype, y.tolist()
     (torch.Size([2, 3]), torch.float64, [1, 0])
     """
-    x, y = extract_inputs_and_targets(given, name)
+    x, y = extract_inputs_and_targets(examples, name)
     if pixels is None:
         inputs = as_inputs(x, f"{name}: x")
     else:
@@ -147,14 +149,14 @@ def check_compatible_examples(pairs: Sequence[tuple[Tensor, Tensor]], names: Seq
 
 
 def place_examples(
-    inputs: Tensor, targets: Tensor, x: Tensor, y: Tensor, name: str
+    inputs: Tensor, targets: Tensor, train_inputs: Tensor, train_targets: Tensor, name: str
 ) -> tuple[Tensor, Tensor]:
-    """Return `inputs` and `targets` on the device and in the dtypes of the clients' `x` and `y`."""
-    if targets.dim() == 1 and targets.is_floating_point() and y.shape[1:] == (1,):
+    """Return `inputs` and `targets` on the device and in the dtypes of the clients' `train_inputs` and `train_targets`."""
+    if targets.dim() == 1 and targets.is_floating_point() and train_targets.shape[1:] == (1,):
         targets = targets[:, None]
-    inputs = place_like(inputs, x, f"{name}: x")
-    targets = place_like(targets, y, f"{name}: y")
-    check_compatible_examples([(x, y), (inputs, targets)], ["clients", name])
+    inputs = place_like(inputs, train_inputs, f"{name}: x")
+    targets = place_like(targets, train_targets, f"{name}: y")
+    check_compatible_examples([(train_inputs, train_targets), (inputs, targets)], ["clients", name])
     return inputs, targets
 
 
@@ -244,21 +246,21 @@ def read_example(item: Any, name: str, row: int) -> tuple[Tensor, Tensor]:
     )
 
 
-def _value_to_tensor(value: Any, label: str) -> Tensor:
+def _value_to_tensor(value: Any, display_name: str) -> Tensor:
     """Convert one example's input or target to a tensor; reject PIL images."""
     if type(value).__module__.startswith("PIL."):
-        raise ValueError(f"{label} is a PIL image; give the dataset transform=ToTensor()")
-    return value.detach() if isinstance(value, Tensor) else array_to_tensor(value, label)
+        raise ValueError(f"{display_name} is a PIL image; give the dataset transform=ToTensor()")
+    return value.detach() if isinstance(value, Tensor) else array_to_tensor(value, display_name)
 
 
-def _stack_tensors(values: list[Tensor], label: str) -> Tensor:
+def _stack_tensors(values: list[Tensor], display_name: str) -> Tensor:
     """Stack per-example tensors; raise ValueError for the first of another shape or dtype."""
     forms = [(format_dtype(value.dtype), list(value.shape)) for value in values]
     bad = next((row for row, form in enumerate(forms) if form != forms[0]), None)
     if bad is not None:
         error_type = ValueError if forms[bad][1] == forms[0][1] else UnequalShapes
         raise error_type(
-            f"{label} of example {bad} is {forms[bad][0]} {forms[bad][1]}, and of example 0"
+            f"{display_name} of example {bad} is {forms[bad][0]} {forms[bad][1]}, and of example 0"
             f" {forms[0][0]} {forms[0][1]}; all examples must have one shape and dtype, or come"
             " from a DataLoader whose collate_fn joins them"
         )

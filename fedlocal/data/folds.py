@@ -125,22 +125,22 @@ class Site:
         return np.flatnonzero(ids == client_id)
 
 
-def split_off_test_set(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
+def split_off_test_set(dataset: Dataset, test_rows: IntArray, keeps_client_ids: bool) -> Dataset:
     """Return the dataset with some of its training examples as the test set.
 
     If a group has examples in the test set, its other examples are not used for training.
 
     Args:
         dataset: The full dataset; its own test set is not used.
-        rows: Indices of the examples to test on.
-        by_clients: Whether the rows become local test examples of their clients, which still train.
+        test_rows: Indices of the examples to test on.
+        keeps_client_ids: Whether the rows become local test examples of their clients, which still train.
     """
     ids = dataset.client_ids
     ties = dataset.ties
     is_trained = np.ones(len(dataset.y_train), dtype=bool)
-    is_trained[rows] = False
+    is_trained[test_rows] = False
     train = rows_where(is_trained)
-    if ties is not None and (tied := np.isin(ties.groups[train], ties.groups[rows])).any():
+    if ties is not None and (tied := np.isin(ties.groups[train], ties.groups[test_rows])).any():
         log.warning("%d examples are not trained on: their groups are in the test set", tied.sum())
         train = train[~tied]
     if dataset.y_test is not None:
@@ -148,9 +148,9 @@ def split_off_test_set(dataset: Dataset, rows: IntArray, by_clients: bool) -> Da
     return replace(
         dataset,
         **select_training_rows(dataset, train),
-        x_test=select_subset(dataset.x_train, rows),
-        y_test=select_subset(dataset.y_train, rows),
-        test_client_ids=ids[rows] if by_clients and ids is not None else None,
+        x_test=select_subset(dataset.x_train, test_rows),
+        y_test=select_subset(dataset.y_train, test_rows),
+        test_client_ids=ids[test_rows] if keeps_client_ids and ids is not None else None,
         set_aside=(*dict.fromkeys([*dataset.set_aside, "test"]),),
         # The optimum is valid for the full dataset only.
         optimum=None,

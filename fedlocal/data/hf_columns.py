@@ -121,10 +121,10 @@ def _classify_columns(dataset: Any) -> dict[str, str]:
     }
 
 
-def _infer_target_column(kinds: Mapping[str, str]) -> str | None:
+def _infer_target_column(kind_by_column: Mapping[str, str]) -> str | None:
     """Infer the target column from the columns' names and kinds; None if it is ambiguous."""
-    usual = [key for key in kinds if key.lower() in _TARGET_COLUMN_NAMES]
-    classes = [key for key, kind in kinds.items() if kind == "class"]
+    usual = [key for key in kind_by_column if key.lower() in _TARGET_COLUMN_NAMES]
+    classes = [key for key, kind in kind_by_column.items() if kind == "class"]
     for candidates in ({*usual, *classes}, {*usual} & {*classes}):
         if len(candidates) == 1:
             return candidates.pop()
@@ -132,17 +132,21 @@ def _infer_target_column(kinds: Mapping[str, str]) -> str | None:
 
 
 def _choose_input_columns(
-    kinds: Mapping[str, str], ids: Collection[str] | None = None
+    kind_by_column: Mapping[str, str], id_columns: Collection[str] | None = None
 ) -> tuple[str, ...]:
     """Return the names of the input columns; empty if they are ambiguous."""
-    images = [key for key, kind in kinds.items() if kind == "image"]
+    images = [key for key, kind in kind_by_column.items() if kind == "image"]
     if images:
         return tuple(images) if len(images) == 1 else ()
-    tokens = [key for key in _TOKEN_COLUMN_NAMES if kinds.get(key) == "numbers"]
+    tokens = [key for key in _TOKEN_COLUMN_NAMES if kind_by_column.get(key) == "numbers"]
     if tokens:
         return (tokens[0],)
-    ids = {*filter(ID_COLUMN_PATTERN.fullmatch, kinds)} if ids is None else ids
-    others = {key: kind for key, kind in kinds.items() if key not in ids} or kinds
+    id_columns = (
+        {*filter(ID_COLUMN_PATTERN.fullmatch, kind_by_column)} if id_columns is None else id_columns
+    )
+    others = {
+        key: kind for key, kind in kind_by_column.items() if key not in id_columns
+    } or kind_by_column
     are_scalars = all(kind == "number" for kind in others.values())
     is_single_column = len(others) == 1 and {*others.values()} <= {"text", "numbers"}
     return tuple(others) if are_scalars or is_single_column else ()

@@ -25,23 +25,26 @@ _HIGH_BIT_DEPTH_NOTICE = (
 )
 
 
-def read_image_column(dataset: Any, column: str, label: str, size: int | None) -> Tensor:
+def read_image_column(dataset: Any, column: str, display_name: str, size: int | None) -> Tensor:
     """Decode an image column to float32 [n, C, H, W]; see `read_input_columns` in `hf_columns`."""
     rows = dataset.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
     files = (each[column][0].as_py() for each in rows.with_format("arrow"))
     losses = [
-        _describe_conversion_loss(file, f"{label} in row {row}") for row, file in enumerate(files)
+        _describe_conversion_loss(file, f"{display_name} in row {row}")
+        for row, file in enumerate(files)
     ]
-    x = _stack_images((row[column] for row in rows), label, size)
+    x = _stack_images((row[column] for row in rows), display_name, size)
     for loss in (_CMYK_NOTICE, _HIGH_BIT_DEPTH_NOTICE):
         if count := losses.count(loss):
             first = losses.index(loss)
-            log.warning("%s: %d images %s; the first is in row %d", label, count, loss, first)
+            log.warning(
+                "%s: %d images %s; the first is in row %d", display_name, count, loss, first
+            )
     return x
 
 
-def order_channels(x: Tensor, channels_last: bool | None, label: str) -> Tensor:
+def order_channels(x: Tensor, channels_last: bool | None, display_name: str) -> Tensor:
     """Permute images [n, H, W, C] to [n, C, H, W] if `channels_last` is True.
 
     If it is None and the shape looks channels-last, log a warning and change nothing.
@@ -50,13 +53,13 @@ def order_channels(x: Tensor, channels_last: bool | None, label: str) -> Tensor:
         log.warning(
             "%s is %s, like channels-last images, but image models take [C, H, W]; set"
             " dataset.channels_last=true to convert it, or false to keep it",
-            label,
+            display_name,
             list(x.shape[1:]),
         )
     return x.permute(0, 3, 1, 2).contiguous() if channels_last else x
 
 
-def _describe_conversion_loss(file: dict[str, Any] | None, label: str) -> str | None:
+def _describe_conversion_loss(file: dict[str, Any] | None, image_name: str) -> str | None:
     """Return a notice if an image file loses information as 8-bit RGB; otherwise None.
 
     Raises:
@@ -68,7 +71,7 @@ def _describe_conversion_loss(file: dict[str, Any] | None, label: str) -> str | 
         return None
     with Image.open(BytesIO(file["bytes"]) if file["bytes"] else file["path"]) as image:
         if image.mode[0] in "IF" and np.asarray(image).max() > 255:
-            raise ValueError(_explain_bad_image(label, f"of mode {image.mode}"))
+            raise ValueError(_explain_bad_image(image_name, f"of mode {image.mode}"))
         if image.mode == "CMYK":
             return _CMYK_NOTICE
         return (
@@ -78,27 +81,27 @@ def _describe_conversion_loss(file: dict[str, Any] | None, label: str) -> str | 
         )
 
 
-def _explain_bad_image(label: str, problem: str) -> str:
+def _explain_bad_image(image_name: str, problem: str) -> str:
     return (
-        f"{label} is {problem}; grayscale or RGB images of 8 bits per channel and without"
+        f"{image_name} is {problem}; grayscale or RGB images of 8 bits per channel and without"
         " transparent pixels are needed: scale other images to 0..255, or load the raw values with"
         " dataset=npz"
     )
 
 
-def _stack_images(decoded: Iterable[Any], label: str, size: int | None) -> Tensor:
+def _stack_images(decoded: Iterable[Any], display_name: str, size: int | None) -> Tensor:
     """Stack PIL images as float32 [n, C, H, W] in 0..1, resized to a square of `size` if given."""
     images = []
     for row, image in enumerate(decoded):
         if image is None or image.mode not in _SUPPORTED_MODES or _is_transparent(image):
             found = "missing" if image is None else f"of mode {image.mode}"
-            raise ValueError(_explain_bad_image(f"{label} in row {row}", found))
+            raise ValueError(_explain_bad_image(f"{display_name} in row {row}", found))
         plain = image.convert("L" if image.mode in _GRAYSCALE_MODES else "RGB")
         images.append(np.atleast_3d(np.asarray(plain if size is None else stretch(plain, size))))
     sizes = sorted({image.shape[1::-1] for image in images})
     if len(sizes) > 1:
         raise ValueError(
-            f"{label} has {len(sizes)} sizes of images, from {sizes[0]} to {sizes[-1]}; set"
+            f"{display_name} has {len(sizes)} sizes of images, from {sizes[0]} to {sizes[-1]}; set"
             " dataset.size=32, or in Python .map(lambda row: {NAME: row[NAME].resize((32, 32))})"
         )
     # Broadcast grayscale images to RGB if any image has color.

@@ -106,12 +106,12 @@ def _get_attribute(dataset: Any, key: str) -> Any:
         return getattr(dataset, key)
 
 
-def _to_object_array(listed: Any, where: str) -> NDArray[np.object_]:
-    """Convert a list, array or tensor to an array of Python objects; `where` names it in errors."""
-    values = _to_python(listed)
+def _to_object_array(attribute: Any, display_name: str) -> NDArray[np.object_]:
+    """Convert a list, array or tensor to an array of Python objects; `display_name` names it in errors."""
+    values = _to_python(attribute)
     if isinstance(values, str | bytes | Mapping | Set | Iterator) or not np.iterable(values):
         raise ValueError(
-            f"{where} has the type {type(values).__name__}; give a list, an array or a tensor with"
+            f"{display_name} has the type {type(values).__name__}; give a list, an array or a tensor with"
             " one value per example"
         )
     return np.fromiter(map(_to_python, values), object)
@@ -122,14 +122,14 @@ def _to_python(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else value
 
 
-def _to_integers_or_strings(values: NDArray[np.object_], where: str) -> NDArray[Any]:
+def _to_integers_or_strings(values: NDArray[np.object_], display_name: str) -> NDArray[Any]:
     """Convert objects to int64 or strings; raise ValueError for mixed, empty or other values."""
     are_texts = isinstance(values[0], str)
     for row, value in enumerate(values):
         is_whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
         if not (isinstance(value, str) and value.strip() if are_texts else is_whole):
             raise ValueError(
-                f"{where} must be all integers or all non-empty strings, but example {row} has"
+                f"{display_name} must be all integers or all non-empty strings, but example {row} has"
                 f" {value!r:.40}"
             )
     try:

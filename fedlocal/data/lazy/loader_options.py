@@ -93,22 +93,22 @@ def unpack_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOption
     )
 
 
-def warn_of_unused_options(loaders: Mapping[str, LoaderOptions], is_evaluated: bool) -> None:
+def warn_of_unused_options(loaders: Mapping[str, LoaderOptions], for_evaluation: bool) -> None:
     """Warn once about each `DataLoader` option that the run ignores.
 
     Args:
         loaders: The options of each loader, by the name of its dataset.
-        is_evaluated: Whether the loaders are for evaluation rather than training.
+        for_evaluation: Whether the loaders are for evaluation rather than training.
     """
     dataset_by_option = dict[str, str]()
     for name, options in loaders.items():
-        for unused in _describe_unused_options(options, is_evaluated):
+        for unused in _describe_unused_options(options, for_evaluation):
             dataset_by_option.setdefault(unused, name)
     for unused, name in dataset_by_option.items():
         log.warning("%s: the run does not use the DataLoader's %s", name, unused)
 
 
-def _describe_unused_options(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
+def _describe_unused_options(options: LoaderOptions, for_evaluation: bool) -> Iterator[str]:
     """Yield each `DataLoader` option that the run ignores, with the reason or a remedy."""
     loader: Any = options.loader
     batches = loader.batch_sampler
@@ -119,7 +119,7 @@ def _describe_unused_options(options: LoaderOptions, is_evaluated: bool) -> Iter
         yield "in_order=False; the run's seed decides the order of the batches"
     if type(loader).__iter__ is not DataLoader.__iter__:
         yield f"{type(loader).__name__}.__iter__; move what it does into collate_fn"
-    if is_evaluated and (options.weights is not None or options.epoch_share != 1):
+    if for_evaluation and (options.weights is not None or options.epoch_share != 1):
         yield f"sampler ({type(sampler).__name__}); an evaluation reads each example once"
     if sampler is batches:
         yield (
@@ -127,7 +127,7 @@ def _describe_unused_options(options: LoaderOptions, is_evaluated: bool) -> Iter
             " selects the examples and their median batch size, and collate_fn must join any"
         )
     elif type(sampler) not in _KNOWN_SAMPLERS and not (
-        is_evaluated and isinstance(sampler, Sequence)
+        for_evaluation and isinstance(sampler, Sequence)
     ):
         yield (
             f"order of examples; its sampler ({type(sampler).__name__}) only selects them, so give"
@@ -135,7 +135,7 @@ def _describe_unused_options(options: LoaderOptions, is_evaluated: bool) -> Iter
         )
 
 
-def _create_subset(items: Any, rows: list[int], name: str) -> Subset[Any]:
+def _create_subset(dataset: Any, rows: list[int], name: str) -> Subset[Any]:
     """Return the `Subset` that a sampler selects; warn if it repeats examples."""
     if len({*rows}) < len(rows):
         log.warning(
@@ -143,7 +143,7 @@ def _create_subset(items: Any, rows: list[int], name: str) -> Subset[Any]:
             " examples may have copies in training; oversample with a WeightedRandomSampler",
             name,
         )
-    return Subset(items, rows)
+    return Subset(dataset, rows)
 
 
 def _read_sampler_weights(sampler: WeightedRandomSampler, count: int, name: str) -> FloatArray:

@@ -28,7 +28,7 @@ def load_pairs(
     datasets_by_name: Mapping[str, Any],
     seed: int | None,
     cleanup: ExitStack,
-    note_draw: Callable[[], None],
+    on_random_draw: Callable[[], None],
 ) -> tuple[list[tuple[Any, Any]], bool]:
     """Load datasets of (x, y) pairs into memory, applying their transforms once.
 
@@ -36,7 +36,7 @@ def load_pairs(
         datasets_by_name: The datasets, by their names in messages.
         seed: Seed of the random transforms; None leaves the global generators alone.
         cleanup: Receives callbacks that restore the datasets' generators after the last dataset.
-        note_draw: Called if loading draws random numbers that only the seed makes reproducible.
+        on_random_draw: Called if loading draws random numbers that only the seed makes reproducible.
 
     Returns:
         The unvalidated (inputs, targets) of each dataset, and whether any transform is random. The
@@ -68,7 +68,7 @@ def load_pairs(
     cleanup.enter_context(generators.preserve_states())
     with nullcontext() if seed is None else seed_globals(seed % (1 << 32)):
         if generators.is_unseeded:
-            note_draw()
+            on_random_draw()
             generators.seed(torch.initial_seed() + crc32(next(iter(datasets_by_name)).encode()))
         global_states = read_global_states()
         dataset_states = generators.read_states()
@@ -79,14 +79,14 @@ def load_pairs(
             if peeked and not is_plain_pair(peeked.first):
                 return [], False
             if peeked and read_global_states() != global_states:
-                note_draw()
+                on_random_draw()
                 if seed is not None:
                     # Read each remaining set's first item, to match the draws of stored runs.
                     _ = [unseen.pop(later)[0] for later in [*unseen]]
                     peeked = None
             pairs.append(extract_inputs_and_targets(peeked or dataset, name))
         if read_global_states() != global_states:
-            note_draw()
+            on_random_draw()
         elif generators.read_states() == dataset_states:
             # A further read could take the numbers of a generator that later sets use too.
             cleanup.callback(_probe_randomness, datasets, has_drawn=False)

@@ -276,19 +276,19 @@ def warn_of_random_evaluation(name: str) -> None:
 
 
 def _warn_of_loading_differences(
-    datasets: Mapping[str, Any], joined: JoinedDatasets, is_evaluated: bool
+    datasets: Mapping[str, Any], joined: JoinedDatasets, for_evaluation: bool
 ) -> None:
     """Warn where the run reads the examples differently from a plain `DataLoader` loop."""
     name, first = next(iter(datasets.items()))
     if joined.lazy is not None:
         loaders = {one.name: one.options for one in joined.lazy.sets if one.options}
-        warn_of_unused_options(loaders, is_evaluated)
-    if joined.is_random and is_evaluated:
+        warn_of_unused_options(loaders, for_evaluation)
+    if joined.is_random and for_evaluation:
         warn_of_random_evaluation(name.partition(" of client")[0])
     elif joined.is_random and joined.lazy is None:
         log.warning(
             "the training examples are loaded, so their random transforms are drawn only once;"
             " stream=True, or dataset.stream=true, draws them anew in every step"
         )
-    if not is_evaluated and not isinstance(joined.x, CollatedInputs):
+    if not for_evaluation and not isinstance(joined.x, CollatedInputs):
         log_column_choice(first, name)

@@ -96,12 +96,14 @@ def read_global_states() -> list[bytes]:
     return [*map(pickle.dumps, states)]
 
 
-def _search_generators(root: Any, list_parts: Callable[[Any], Sequence[Any]]) -> list[Any]:
-    """Search breadth-first for random generators; `list_parts` returns an object's children."""
+def _search_generators(root: Any, list_children: Callable[[Any], Sequence[Any]]) -> list[Any]:
+    """Search breadth-first for random generators; `list_children` returns an object's children."""
     seen = {id(root): root}
     level = [root]
     for _ in range(_MAX_SEARCH_DEPTH):
-        new = {id(part): part for one in level for part in list_parts(one) if id(part) not in seen}
+        new = {
+            id(part): part for one in level for part in list_children(one) if id(part) not in seen
+        }
         seen = seen | new
         level = [*new.values()]
     found = (one for one in seen.values() if isinstance(one, _GENERATOR_TYPES))

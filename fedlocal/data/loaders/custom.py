@@ -236,22 +236,22 @@ def _warn_of_unseen_classes(dataset: Dataset) -> None:
         )
 
 
-def _extract_train_test_sets(result: Any, has_forward: bool) -> Sequence[Any]:
+def _extract_train_test_sets(result: Any, wraps_arrays: bool) -> Sequence[Any]:
     """Return the training set and the optional test set in a data function's result.
 
-    Each may be a list with one dataset per client. Any other result gives (). `has_forward` means
+    Each may be a list with one dataset per client. Any other result gives (). `wraps_arrays` means
     that the examples will be collated, so (x, y) arrays become `TensorDataset`s.
     """
     sets = (
         result if isinstance(result, tuple) and not _is_dataset_or_array_pair(result) else (result,)
     )
-    if has_forward and len(sets) == len(ARRAY_FIELDS):
+    if wraps_arrays and len(sets) == len(ARRAY_FIELDS):
         sets = tuple(sets[:2]), tuple(sets[2:])
     if len(sets) not in (1, 2) or not (
         has_client_list(result) or all(map(_is_dataset_or_array_pair, sets))
     ):
         return ()
-    if not has_forward:
+    if not wraps_arrays:
         return () if sets[0] is result and isinstance(result, tuple) else sets
     return [*map(_wrap_arrays, sets)]
 

@@ -95,8 +95,8 @@ def _convert_targets(name: str, y: Tensor, expects_floats: Callable[[Tensor], bo
     return y.to(torch.int64)
 
 
-def _infer_num_classes(name: str, parts: Sequence[Tensor]) -> int:
+def _infer_num_classes(name: str, labels_by_split: Sequence[Tensor]) -> int:
     """Count classes as the largest label plus one."""
-    if len(parts[0]) == 0:
+    if len(labels_by_split[0]) == 0:
         raise ValueError(f"dataset {name}: the train set is empty")
-    return count_classes(torch.cat([*parts]).numpy(force=True), f"dataset {name}")
+    return count_classes(torch.cat([*labels_by_split]).numpy(force=True), f"dataset {name}")

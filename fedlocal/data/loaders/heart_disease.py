@@ -267,8 +267,8 @@ def _choose_fill_value(name: str, measured: FloatArray) -> float:
     return float(np.median(measured)) if len(measured) else 0.0
 
 
-def _describe_features(statistics: _ColumnStatistics, missing: list[int]) -> list[Term]:
-    """Describe each feature of `_encode_table`; `missing` has each column's missing-value count."""
+def _describe_features(statistics: _ColumnStatistics, missing_counts: list[int]) -> list[Term]:
+    """Describe each feature of `_encode_table`; `missing_counts` has each column's missing-value count."""
     terms = list[Term]()
     for name, mean, std in zip(
         COLUMNS, statistics.mean.tolist(), statistics.std.tolist(), strict=True
@@ -276,7 +276,7 @@ def _describe_features(statistics: _ColumnStatistics, missing: list[int]) -> lis
         levels = CATEGORY_LEVELS.get(name, ())
         number = Term(name) if levels else Term(name, None, mean, std)
         terms += [Term(name, str(level)) for level in levels] if len(levels) > 2 else [number]
-    return [term._replace(filled=missing[COLUMNS.index(term.column)]) for term in terms]
+    return [term._replace(filled=missing_counts[COLUMNS.index(term.column)]) for term in terms]
 
 
 def _encode_hospitals(

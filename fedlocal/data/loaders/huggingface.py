@@ -287,19 +287,19 @@ def _select_splits(
     return [splits[name] for name in names]
 
 
-def _has_targets(part: Any, target: str) -> bool:
+def _has_targets(split: Any, target: str) -> bool:
     """Return whether a split has targets; in a competition's test set they are missing or -1."""
-    if target not in part.column_names or len(part) == 0:
+    if target not in split.column_names or len(split) == 0:
         return False
-    return any(value not in (None, -1) for value in part.with_format(None)[target])
+    return any(value not in (None, -1) for value in split.with_format(None)[target])
 
 
-def _concat_splits(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
+def _concat_splits(path: Path, splits: Sequence[Any], columns: set[Any]) -> Any:
     """Concatenate some columns of the splits, after unifying their types and class lists."""
     from datasets import concatenate_datasets
 
     with explain_parse_errors(path, "splits with the same columns"):
-        selected = [part.select_columns([*columns]) for part in parts]
+        selected = [part.select_columns([*columns]) for part in splits]
         source = f"{path}: the splits"
         return concatenate_datasets(unify_column_types(unify_class_lists(selected, source), source))
 

@@ -28,35 +28,35 @@ def find_class_conflicts(features: Sequence[Any]) -> list[str]:
     ]
 
 
-def unify_class_lists(parts: Sequence[Any], source: str) -> list[Any]:
+def unify_class_lists(datasets: Sequence[Any], source: str) -> list[Any]:
     """Give the datasets identical class lists, in order of first appearance.
 
     Raises:
         ValueError: A dataset has class numbers without names, and the other datasets disagree.
     """
-    parts = [*parts]
-    for column in find_class_conflicts([part.features for part in parts]):
+    datasets = [*datasets]
+    for column in find_class_conflicts([dataset.features for dataset in datasets]):
         names = [
             *dict.fromkeys(
-                name for part in parts for name in _get_class_names(part.features, column)
+                name for dataset in datasets for name in _get_class_names(dataset.features, column)
             )
         ]
-        parts = [_renumber_classes(part, column, names, source) for part in parts]
+        datasets = [_renumber_classes(dataset, column, names, source) for dataset in datasets]
         log.warning(
             "%s have different class lists for %s, and are joined by class name: %s",
             source,
             column,
             format_name_list(names),
         )
-    return parts
+    return datasets
 
 
-def unify_column_types(parts: Sequence[Any], source: str) -> list[Any]:
+def unify_column_types(datasets: Sequence[Any], source: str) -> list[Any]:
     """Cast each column to one type in all datasets: a `ClassLabel` if any, else the widest type."""
     import pyarrow as pa
     from datasets import Features
 
-    types = [part.features for part in parts]
+    types = [dataset.features for dataset in datasets]
     for column in [key for key in types[0] if any(each[key] != types[0][key] for each in types)]:
         if shared := next((each for each in types if _get_class_names(each, column)), None):
             names = format_name_list(_get_class_names(shared, column))
@@ -69,8 +69,8 @@ def unify_column_types(parts: Sequence[Any], source: str) -> list[Any]:
                 pa.unify_schemas(schemas, promote_options="permissive")
             )
         if shared:
-            parts = [_cast_column(part, column, shared[column]) for part in parts]
-    return [*parts]
+            datasets = [_cast_column(dataset, column, shared[column]) for dataset in datasets]
+    return [*datasets]
 
 
 def _get_class_names(features: Any, column: str) -> tuple[str, ...]:
@@ -78,15 +78,15 @@ def _get_class_names(features: Any, column: str) -> tuple[str, ...]:
     return tuple(getattr(features.get(column), "names", None) or ())
 
 
-def _renumber_classes(part: Any, column: str, names: list[str], source: str) -> Any:
+def _renumber_classes(dataset: Any, column: str, names: list[str], source: str) -> Any:
     """Return a dataset whose labels in `column` are indices into the shared class list `names`."""
     import pyarrow as pa
     from datasets import ClassLabel
 
-    if column not in part.features:
-        return part
-    table = part.with_format("arrow")[:]
-    old_names = _get_class_names(part.features, column)
+    if column not in dataset.features:
+        return dataset
+    table = dataset.with_format("arrow")[:]
+    old_names = _get_class_names(dataset.features, column)
     # A missing label and -1 both mark an example without a class.
     old_labels = table[column].cast(pa.int64()).fill_null(-1).to_numpy()
     if old_labels.max(initial=-1) >= len(old_names):
@@ -99,16 +99,16 @@ def _renumber_classes(part: Any, column: str, names: list[str], source: str) -> 
         np.maximum(old_labels, -1)
     ]
     labels = pa.array(new_labels, mask=table[column].is_null().to_numpy())
-    return _cast_column(part, column, ClassLabel(names=names), labels)
+    return _cast_column(dataset, column, ClassLabel(names=names), labels)
 
 
-def _cast_column(part: Any, column: str, feature: Any, values: Any = None) -> Any:
+def _cast_column(dataset: Any, column: str, feature: Any, values: Any = None) -> Any:
     """Cast a column, or its new `values`, without the cache file that `Dataset.cast` writes."""
     from datasets import Dataset, DatasetInfo, Features
     from datasets.table import InMemoryTable, cast_array_to_feature
 
-    table = part.with_format("arrow")[:]
+    table = dataset.with_format("arrow")[:]
     values = cast_array_to_feature(table[column] if values is None else values, feature)
     table = table.set_column(table.column_names.index(column), column, values)
-    features = Features({**part.features, column: feature})
+    features = Features({**dataset.features, column: feature})
     return Dataset(InMemoryTable(table), DatasetInfo(features=features))

@@ -151,15 +151,15 @@ def _read_parquet_shards(folder: Path, files: Sequence[Path], by_name: bool) -> 
 
 
 def _read_text_files(
-    folder: Path, splits: Mapping[str, list[Path]], client: str | None
+    folder: Path, splits: Mapping[str, list[Path]], client_column: str | None
 ) -> dict[str, Any]:
-    """Read each split's JSON or CSV files as a `datasets.Dataset`; `client` is a column name."""
+    """Read each split's JSON or CSV files as a `datasets.Dataset`; `client_column` is a column name."""
     from pyarrow import concat_tables
 
     def read_splits(names: Sequence[str]) -> dict[str, Any]:
         files = [file for name in names for file in splits[name]]
         with explain_parse_errors(folder, "a dataset", _FORMAT_ADVICE):
-            tables = dict(zip(files, read_tables(files, client), strict=True))
+            tables = dict(zip(files, read_tables(files, client_column), strict=True))
             parts = {name: [tables[file] for file in splits[name]] for name in names}
             return {
                 name: to_huggingface_dataset(concat_tables(split_tables, promote_options="default"))

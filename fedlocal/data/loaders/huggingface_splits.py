@@ -28,7 +28,7 @@ _SHARD_NAME_PATTERN = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*")
 
 
 def assign_files_to_splits(
-    path: Path, files: Sequence[Path], reading: int, subset: str | None = None
+    path: Path, files: Sequence[Path], loader_version: int, subset: str | None = None
 ) -> dict[str, list[Path]]:
     """Return the files of each split of a folder, or of its configuration `subset`.
 
@@ -37,13 +37,13 @@ def assign_files_to_splits(
             files of `subset`.
     """
     names = [file.relative_to(path) for file in files]
-    splits = _read_declared_splits(path, names, subset) if reading > 2 or subset else {}
+    splits = _read_declared_splits(path, names, subset) if loader_version > 2 or subset else {}
     if not splits and subset not in (None, "default"):
         raise ValueError(
             f"{path} has no files of the subset {subset}; check dataset.subset, or add"
             " dataset.download=true"
         )
-    splits = splits or _infer_splits(path, names, reading)
+    splits = splits or _infer_splits(path, names, loader_version)
     for split_files in splits.values():
         _warn_of_missing_shards(path, split_files)
     return {split: [path / name for name in split_files] for split, split_files in splits.items()}
@@ -56,9 +56,9 @@ def _warn_of_missing_shards(path: Path, names: Sequence[Path]) -> None:
             log.warning("%s has only %d of the %d shards of %s", path, count, int(total), stem)
 
 
-def _infer_splits(path: Path, names: Sequence[Path], reading: int) -> dict[str, list[Path]]:
-    """Group a folder's files into splits by their names; `reading` is the loader version."""
-    if reading < 3:
+def _infer_splits(path: Path, names: Sequence[Path], loader_version: int) -> dict[str, list[Path]]:
+    """Group a folder's files into splits by their names; `loader_version` is the loader version."""
+    if loader_version < 3:
         splits = _group_by_split(
             {
                 name: _find_split_word(str(name), _LEGACY_SPLIT_NAMES_BY_ROLE) or "all"
@@ -85,9 +85,9 @@ def _infer_splits(path: Path, names: Sequence[Path], reading: int) -> dict[str, 
     return splits
 
 
-def _group_by_split(split_of: Mapping[Path, str]) -> dict[str, list[Path]]:
+def _group_by_split(split_by_file: Mapping[Path, str]) -> dict[str, list[Path]]:
     splits = defaultdict[str, list[Path]](list)
-    for name, split in split_of.items():
+    for name, split in split_by_file.items():
         splits[split].append(name)
     return dict(splits)
 

@@ -270,26 +270,29 @@ def _concat_users(
 
 
 def _encode_inputs(
-    path: Path, parts: list[NDArray[Any]], preparation: str | None, splits_scripts: bool
+    path: Path, inputs_by_split: list[NDArray[Any]], preparation: str | None, splits_scripts: bool
 ) -> tuple[list[Tensor], list[str]]:
     """Convert raw inputs to tensors: decode image files, tokenize tweets, and keep numbers.
 
     Args:
         path: The dataset's folder.
-        parts: The training inputs, then any test inputs.
+        inputs_by_split: The training inputs, then any test inputs.
         preparation: A public text that defines the vocabulary, if any.
         splits_scripts: Whether scripts without spaces, like Chinese, may be split into characters.
 
     Returns:
         A tensor for each part, and the vocabulary's words ([] unless the inputs are tweets).
     """
-    kind = parts[0].dtype.kind
+    kind = inputs_by_split[0].dtype.kind
     if kind == "U":
-        files = [[path / _CELEBA_IMAGE_FOLDER / name for name in part.tolist()] for part in parts]
+        files = [
+            [path / _CELEBA_IMAGE_FOLDER / name for name in part.tolist()]
+            for part in inputs_by_split
+        ]
         return [read_images("leaf", each, _CELEBA_IMAGE_SIZE, stretch) for each in files], []
     if kind != "O":
-        return [torch.from_numpy(part) for part in parts], []
-    tweets = np.concatenate(parts).tolist()
+        return [torch.from_numpy(part) for part in inputs_by_split], []
+    tweets = np.concatenate(inputs_by_split).tolist()
     public_words = None
     if preparation is not None:
         public_words = read_public_words(
@@ -299,10 +302,10 @@ def _encode_inputs(
     texts = TokenizedTexts(
         tweets, reading=2, split=splits_scripts and needs_character_splitting(tweets, public_words)
     )
-    train, test = np.split(np.arange(len(tweets)), [len(parts[0])])
+    train, test = np.split(np.arange(len(tweets)), [len(inputs_by_split[0])])
     words = public_words or texts.build_vocabulary(
         train, min_count=2, max_words=_MAX_VOCABULARY_WORDS, path=path
     )
     x, x_test = (texts.encode(rows, words, _WORDS_PER_TWEET) for rows in (train, test))
     warn_of_unknown_words(path, x, x_test, "dataset.preparation gives another vocabulary")
-    return [x, x_test][: len(parts)], words
+    return [x, x_test][: len(inputs_by_split)], words

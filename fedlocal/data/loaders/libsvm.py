@@ -137,8 +137,8 @@ def _resolve_data_files(path: str | Path, test: str | Path | None) -> list[Path]
     return [file]
 
 
-def _parse_file(path: Path, num_features: int | None, fractions: bool) -> _SparseExamples:
-    """Parse a file into its labels and sparse entries; `fractions` allows non-integer labels."""
+def _parse_file(path: Path, num_features: int | None, is_regression: bool) -> _SparseExamples:
+    """Parse a file into its labels and sparse entries; `is_regression` allows non-integer labels."""
     labels: list[float] = []
     rows: list[int] = []
     columns: list[int] = []
@@ -148,7 +148,7 @@ def _parse_file(path: Path, num_features: int | None, fractions: bool) -> _Spars
         if not fields:
             continue
         try:
-            label, indices, numbers = _parse_line(fields, fractions)
+            label, indices, numbers = _parse_line(fields, is_regression)
             if indices and num_features is not None and indices[-1] > num_features:
                 raise ValueError(f"index {indices[-1]} is above num_features={num_features}")
         except ValueError as error:

@@ -104,11 +104,11 @@ def apply_table_settings(
 
 
 def _check_settings_match_statistics(
-    preprocessing: Preparation, notation: Notation, group: str | None, reading: int
+    preprocessing: Preparation, notation: Notation, group: str | None, loader_version: int
 ) -> None:
     """Reject settings that may invalidate the statistics from `fedlocal-deploy describe`.
 
-    Loader version 1 (`reading`) only warns. The data are not consulted: checking whether a setting
+    Loader version 1 (`loader_version`) only warns. The data are not consulted: checking whether a setting
     changes a cell would let the server query the site's rows.
     """
     inputs = {column.name.casefold() for column in preprocessing.columns}
@@ -122,24 +122,27 @@ def _check_settings_match_statistics(
             f"the statistics in {COLUMNS_FILE} were computed without this dataset.{key}; describe the"
             f" tables again with `fedlocal-deploy describe --{key}`, and merge the descriptions"
         )
-        if reading > 1:
+        if loader_version > 1:
             raise SetupError(reason)
         log.warning("%s", reason)
 
 
 def build_raw_table_preprocessing(
-    test: Preparation | None, num_classes: int | None
+    test_preprocessing: Preparation | None, num_classes: int | None
 ) -> Preparation | None:
     """Return the preprocessing to store for a run whose tables are read without a shared one.
 
-    The result is `test`, the preprocessing of the server's test table, with unnamed classes named
+    The result is `test_preprocessing`, the preprocessing of the server's test table, with unnamed classes named
     by index. It is None if the test data are not a table.
     """
-    if test is None or not test.columns:
+    if test_preprocessing is None or not test_preprocessing.columns:
         return None
-    if num_classes is None or test.target.classes:
-        return test
-    return replace(test, target=replace(test.target, classes=tuple(map(str, range(num_classes)))))
+    if num_classes is None or test_preprocessing.target.classes:
+        return test_preprocessing
+    return replace(
+        test_preprocessing,
+        target=replace(test_preprocessing.target, classes=tuple(map(str, range(num_classes)))),
+    )
 
 
 def read_preprocessed_table(path: Path, shared: Preparation | PublicKnowledge) -> Dataset:

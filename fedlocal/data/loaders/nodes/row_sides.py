@@ -41,12 +41,12 @@ class UnknownSides(Exception):
     """
 
 
-def create_split_record(keys: NDArray[Any], sides: IntArray) -> NDArray[Any]:
+def create_split_record(keys: NDArray[Any], assignments: IntArray) -> NDArray[Any]:
     """Build a structured array with each row's digests (`keys`) and train/test assignment."""
     record = np.ones(len(keys), RECORD_DTYPE)
     for name, _ in ROW_KEY_FIELDS:
         record[name] = keys[name]
-    record["side"] = sides
+    record["side"] = assignments
     return record
 
 
