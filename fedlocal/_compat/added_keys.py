@@ -106,7 +106,11 @@ PASSED_IF_REQUIRED = {
 
 
 def list_added_keys(option: str, table: dict[str, str]) -> list[str]:
-    """Return the dotted config keys that `table` lists for a Hydra option ("group/name").
+    """Return the dotted config keys that a Hydra option gained after its first release.
+
+    Args:
+        option: The config group and its option, as "group/name".
+        table: Maps such options to their added keys, which are separated by spaces.
 
     >>> list_added_keys("model/cnn", PASSED_IF_REQUIRED)
     ['model.padding']
@@ -123,5 +127,8 @@ _ALL_ADDED_KEYS = frozenset(
 
 
 def is_added_key(key: str) -> bool:
-    """Return whether a key, such as `model.padding`, was added after its option's release."""
+    """Return whether a dotted config key was added to a Hydra option after its first release.
+
+    An example is `model.padding`, which `model=cnn` did not have at first.
+    """
     return key in _ALL_ADDED_KEYS

@@ -22,7 +22,12 @@ def is_pickled(path: Path) -> bool:
 
 
 def read_pickled(path: Path) -> Any:
-    """Return the content of a checkpoint of format 1 as `checkpoint.to_plain` would give it."""
+    """Read a legacy pickled checkpoint (format 1) without loading the classes that it names.
+
+    Returns:
+        The content as later formats store it: each container or object is a list [type tag,
+        content], and the leaves are tensors and plain values.
+    """
     names = torch.serialization.get_unsafe_globals_in_checkpoint(path)
     allowed = [
         (
@@ -65,12 +70,19 @@ def _resolve_numpy_global(name: str) -> Any:
 
 
 def _list_allowed_dtypes() -> list[np.dtype[Any]]:
-    """Return the NumPy dtypes that may be unpickled; each has a separate class to allow."""
+    """Return the NumPy dtypes that arrays in a legacy pickled checkpoint may have.
+
+    Each dtype has its own class, which must be on the allowlist of `torch.load`.
+    """
     return [np.dtype(kind) for kind in ("?", "i8", "i4", "f8", "f4", "U1")]
 
 
 def _to_plain(value: Any) -> Any:
-    """Convert an unpickled value recursively to the [type tag, content] lists of later formats."""
+    """Convert an unpickled value recursively to the encoding of current checkpoints.
+
+    Each container or object becomes a list [type tag, content]: (1, 2) becomes ["tuple", [1, 2]].
+    Tensors and Python scalars are unchanged.
+    """
     if isinstance(value, _StandIn):
         if value.path == CLIENT_TABLE_CLASS:
             return ["clients", [_to_plain(vars(value)[key]) for key in CLIENT_TABLE_FIELDS]]

@@ -51,10 +51,12 @@ MODULES_WITH_ALIASES = {
 
 
 class LegacyNameFinder(MetaPathFinder):
-    """Import finder for legacy module names, and for current modules that keep legacy names.
+    """Import finder that keeps the legacy names of renamed modules and objects importable.
 
-    This finder precedes the other finders. Otherwise the submodules of a legacy package would be
-    found in the folder of the current package, and loaded a second time.
+    A legacy module name gives a stub that forwards to the current module. A current module whose
+    objects were renamed is loaded with aliases for them. This finder precedes the other finders.
+    Otherwise the submodules of a legacy package would be found in the folder of the current
+    package, and loaded a second time.
     """
 
     def find_spec(
@@ -76,7 +78,10 @@ class LegacyNameFinder(MetaPathFinder):
 
 
 class LegacyModuleLoader(Loader):
-    """Loader of a legacy module that only forwards the names of one or several current modules."""
+    """Loader of the stub that is imported under the legacy name of a moved module.
+
+    The stub has no code. It forwards each attribute to its current location, with a warning.
+    """
 
     def create_module(self, spec: ModuleSpec) -> None:
         """See `importlib.abc.Loader`."""
@@ -132,7 +137,11 @@ class LegacyMember:
 
 
 def adopt_legacy_overrides(kind: type) -> None:
-    """Register a subclass's overrides of legacy member names under the current names too."""
+    """Make a user's override of a renamed base-class member take effect, and warn of the rename.
+
+    If the new subclass `kind` overrides a member under its legacy name only, that definition is
+    also set under the current name, which is the one that fedlocal calls.
+    """
     for base in kind.__mro__[1:]:
         names = MEMBERS.get(f"{base.__module__}.{base.__qualname__}", {})
         for legacy_name, current_name in names.items():
@@ -148,7 +157,7 @@ def adopt_legacy_overrides(kind: type) -> None:
 def _make_module_getattr(
     module: str, original_getattr: Callable[[str], Any] | None = None
 ) -> Callable[[str], Any]:
-    """Return the `__getattr__` of a module that has legacy names.
+    """Return a module-level `__getattr__` that resolves renamed objects, with a warning.
 
     Args:
         module: The module's name.
@@ -179,7 +188,11 @@ def _make_module_getattr(
 
 
 def _list_public_names(legacy_name: str, current_name: str) -> list[str]:
-    """Return the `__all__` of a legacy module: the current module's names and their aliases."""
+    """Return the `__all__` of the stub that stands in for a moved module.
+
+    It has the public names of the module `current_name`, and the old names of the objects that the
+    module `legacy_name` offered before they were renamed or moved.
+    """
     module = import_module(current_name)
     names = getattr(module, "__all__", [name for name in vars(module) if name[0] != "_"])
     changed = [name for name in NAMES if name.rpartition(".")[0] == legacy_name]
@@ -206,7 +219,11 @@ def _import_object(name: str) -> Any:
 
 
 def _bind_as_method(function: Callable[..., Any], instance: Any) -> Callable[..., Any]:
-    """Bind `instance` to the function's argument that is named after the instance's class."""
+    """Let a function that has replaced a method still be called like that method.
+
+    `instance` is passed as the parameter that has its class's name in lower case, such as `clock`
+    for a `Clock`. If `instance` is None, the function is returned unchanged.
+    """
     if instance is None:
         return function
     instance_parameter = type(instance).__name__.lower()
@@ -221,7 +238,13 @@ def _bind_as_method(function: Callable[..., Any], instance: Any) -> Callable[...
 
 
 def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) -> None:
-    """Patch a method to accept legacy keywords; `names` maps them to the current keywords."""
+    """Patch a method in place to accept the old names of renamed keywords, with a warning.
+
+    Args:
+        kind: The class that defines the method.
+        method: The method's name.
+        names: Maps each legacy keyword to the current one.
+    """
     raw = vars(kind)[method]
     function = getattr(raw, "__func__", raw)
 
@@ -239,7 +262,11 @@ def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) 
 def _warn_renamed(
     legacy_name: str, current_name: str | None, advice: str = "", stacklevel: int = 3
 ) -> None:
-    """Issue a FutureWarning about a renamed object once per process; only record repetitions."""
+    """Issue a FutureWarning that `legacy_name` is now called `current_name`.
+
+    A process shows each message once; a repetition only goes to the run's log of warnings. `advice`
+    replaces the message's default ending, "use that".
+    """
     message = f"{legacy_name} is now {current_name}; {advice or 'use that'}"
     # Hydra looks up a name several times, at several places.
     if message in ISSUED_WARNINGS:
@@ -250,6 +277,6 @@ def _warn_renamed(
 
 
 def install_legacy_name_finder() -> None:
-    """Install the import finder that forwards legacy names."""
+    """Install the import hook that keeps renamed modules and objects importable by old names."""
     if not any(isinstance(finder, LegacyNameFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, LegacyNameFinder())

@@ -40,11 +40,15 @@ _GENERATED_METHODS = (
 
 @dataclass(frozen=True, eq=False)
 class LaterFields:
-    """The keyword-only fields that a dataclass gained after its release.
+    """Resolves name clashes between a dataclass's newer fields and its users' subclasses.
+
+    A "later field" is a keyword-only field that was added after the dataclass's first release. A
+    user's subclass may already use that name for another purpose. The base class then computes with
+    the field's default, and ignores the subclass's value.
 
     Attributes:
-        base: The dataclass.
-        methods: Its methods that a subclass overrides to replace the computation.
+        base: The fedlocal dataclass that gained fields.
+        methods: Names of the methods that a subclass overrides to replace the base's computation.
     """
 
     base: type
@@ -87,9 +91,11 @@ class LaterFields:
 
 
 def share_later_fields(instance: Any) -> Any:
-    """Return a copy whose base class also reads the fields that its subclass has repurposed.
+    """Return a copy of a user's component that treats clashing field names as release 0.5 did.
 
-    This is the behavior of release 0.5. An instance that needs no change is returned itself.
+    If a user's subclass defines and reads a field that its fedlocal base class gained later, the
+    base class normally ignores the value. In the copy, both classes use the value. An instance that
+    needs no change is returned itself.
     """
     if not hasattr(type(instance), _HAS_CLASH) or hasattr(instance, _IS_SHARED):
         return instance
@@ -99,10 +105,17 @@ def share_later_fields(instance: Any) -> Any:
 
 
 def list_restored_fields(root: Any) -> list[str]:
-    """List the fields nested in `root` whose values apply now, but were ignored by release 0.6.
+    """List the fields of users' subclasses whose values release 0.6 ignored, but that apply now.
 
-    These are later fields (see `LaterFields`) that a user's subclass redeclares and that have
-    non-default values. Each is returned as "Class.field".
+    This tells whether a resumed run may compute differently than before. Such a field was added to
+    a fedlocal base class after its first release, is redeclared by the subclass, and has a
+    non-default value.
+
+    Args:
+        root: The object to search, with all objects nested in it.
+
+    Returns:
+        Sorted names of the form "Class.field".
     """
     field_names = set[str]()
 
@@ -117,7 +130,11 @@ def list_restored_fields(root: Any) -> list[str]:
 
 
 class _ProtectedMember:
-    """A method, property or constant that the base class's `__init__` cannot replace."""
+    """Descriptor that keeps a subclass's method, property or constant from being overwritten.
+
+    If the base dataclass has gained a field of the same name, its `__init__` assigns to that name.
+    This descriptor ignores the assignment.
+    """
 
     def __init__(self, member: Any, field_default: Any) -> None:
         self._member = member
@@ -133,9 +150,11 @@ class _ProtectedMember:
 
 @cache
 def _find_repurposed_names(later: LaterFields, kind: type) -> frozenset[str]:
-    """Return the later fields that a subclass redeclares for a purpose of its own.
+    """Return the names of newer base-class fields that the subclass `kind` uses for itself.
 
-    A field counts if the subclass also reads it, or gives its name to a method or property.
+    The candidates are the fields that `later.base` gained after its first release. A name counts if
+    the subclass replaces the base's computation, declares the name again, and either reads the
+    attribute or defines it as a method or property.
     """
     subclasses = _list_derived_classes(later.base, kind)
     return frozenset(
@@ -146,9 +165,11 @@ def _find_repurposed_names(later: LaterFields, kind: type) -> frozenset[str]:
 
 
 def _find_redeclared_names(later: LaterFields, kind: type) -> frozenset[str]:
-    """Return the later fields that a subclass redeclares while replacing the base's computation.
+    """Return the names of newer base-class fields that the subclass `kind` declares again.
 
-    A field counts only if a class that overrides one of `later.methods` defines or uses it.
+    The candidates are the fields that `later.base` gained after its first release. A name counts
+    only if it is defined or used by a class that replaces the base's computation, by overriding one
+    of `later.methods`.
     """
     subclasses = _list_derived_classes(later.base, kind)
     overriders = [one for one in subclasses if vars(one).keys() & {*later.methods}]
@@ -176,6 +197,7 @@ def _defines_name(kind: type, name: str) -> bool:
 
 
 def _is_descriptor(kind: type, name: str) -> bool:
+    """Return whether the class body defines `name` as a method, property or other descriptor."""
     return hasattr(vars(kind).get(name), "__get__") and name not in list_declared_fields(kind)
 
 
@@ -186,7 +208,11 @@ def _has_method_using(kind: type, name: str) -> bool:
 
 
 def _reads_attribute(kind: type, name: str) -> bool:
-    """Return whether a class mentions an attribute anywhere, or a function that it calls does."""
+    """Return whether the code of the class `kind` may read the attribute `name`.
+
+    This is a guess from bytecode. The name must occur, as an identifier or a string, in a method or
+    property of the class, or in a user's module-level function that one of them refers to.
+    """
     members = (one for key, one in vars(kind).items() if key not in _GENERATED_METHODS)
     functions = (unwrap(getattr(one, "fget", getattr(one, "func", one))) for one in members)
     for method in filter(isfunction, functions):

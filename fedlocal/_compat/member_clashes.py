@@ -33,7 +33,12 @@ else:
 
 
 class BaseMemberView:
-    """A view of a component that shows the base classes' members, not a user's clashing names."""
+    """A proxy for a user's component that hides accidental overrides of base-class members.
+
+    A user's subclass may have a field or helper whose name its fedlocal base class gained in a
+    later release. For such a name the proxy returns the base class's member. Real overrides and all
+    other public attributes are the component's.
+    """
 
     def __init__(self, component: Any) -> None:
         self._component = component
@@ -50,7 +55,11 @@ class BaseMemberView:
 
 
 def view_as_base(component: T) -> T:
-    """Return a view of the component that hides a user's clashing fields and helpers.
+    """Return a view of a user's component that hides accidental overrides of base-class members.
+
+    If a field or helper only shares its name with a member that the fedlocal base class gained in a
+    later release, the view has the base class's member. Real overrides stay visible. A component
+    that cannot have such a clash is returned itself.
 
     >>> from fedlocal.slots.mixing import WeightedMean
     >>> class Mine(WeightedMean):
@@ -67,7 +76,10 @@ def view_as_base(component: T) -> T:
 
 @cache
 def find_later_members(kind: type) -> frozenset[str]:
-    """Return the public members added to a class's fedlocal bases after their first release."""
+    """Return the public names that the fedlocal base classes of `kind` gained in later releases.
+
+    A user's subclass that was written for the first release may use these names by accident.
+    """
     bases = _list_released_bases(kind)
     known = {
         name
@@ -79,7 +91,12 @@ def find_later_members(kind: type) -> frozenset[str]:
 
 @cache
 def resolve_member(kind: type, name: str) -> Any:
-    """Look up a member along the MRO, skipping user fields and helpers that only share its name."""
+    """Return the definition of the member `name` that fedlocal uses for the subclass `kind`.
+
+    It is the first real override along the MRO, or else the fedlocal base class's definition. A
+    user's dataclass field, or a member of another signature or type, is skipped as an accidental
+    name clash.
+    """
     base_member = _get_base_member(kind, name)
     return next(
         vars(base)[name]
@@ -91,7 +108,12 @@ def resolve_member(kind: type, name: str) -> Any:
 
 
 def list_name_clash_warnings(component: Any) -> Iterator[str]:
-    """Yield a warning for each clashing user member that may have been intended as an override."""
+    """Yield a warning for each member of a user's class that fails to act as an override.
+
+    Only members that the fedlocal base class gained after its first release are checked. The two
+    cases are a method that accepts the base method's call but shares no parameter name with it, and
+    a flag that is set to True as a field instead of a class attribute.
+    """
     kind = type(component)
     if _is_clash_free(kind):
         return
@@ -142,9 +164,13 @@ def is_override(value: Any, base_member: Any, by_name: bool = True) -> bool:
 
 
 def _accepts_arguments(value: Any, base_names: list[str], by_name: bool) -> bool:
-    """Return whether a method can be called with the base method's positional parameters.
+    """Return whether a subclass's method accepts the positional call of the base class's method.
 
-    With `by_name`, it must also take `*args` or have one same-named parameter at the same position.
+    Args:
+        value: The subclass's definition, which may not be callable at all.
+        base_names: The parameter names of the base class's method, without `self`.
+        by_name: Whether the method must also take `*args`, or have at least one of these names at
+            the same position.
     """
     if not callable(value):
         return False
@@ -163,7 +189,14 @@ def _accepts_arguments(value: Any, base_names: list[str], by_name: bool) -> bool
 def has_direct_override(kind: type, name: str, base_member: Any, by_name: bool = True) -> bool:
     """Return whether the body of the class `kind` overrides the base class's member `name`.
 
-    See `is_override` for the arguments.
+    An inherited definition, a dataclass field, and a member of another signature or type do not
+    count.
+
+    Args:
+        kind: The subclass.
+        name: The member's name.
+        base_member: The base class's definition.
+        by_name: Whether a method must also share a parameter name with the base class's method.
     """
     namespace = vars(kind)
     is_member = name in namespace and name not in list_declared_fields(kind)
@@ -171,10 +204,11 @@ def has_direct_override(kind: type, name: str, base_member: Any, by_name: bool =
 
 
 def allow_clashing_fields(kind: type) -> None:
-    """Let a new class and its subclasses have fields named like later base-class members.
+    """Patch a new subclass so that its dataclass fields may be named like base-class members.
 
-    Otherwise a field without a default would take the base class's member as its default, and a
-    property of the base class would refuse the field's value.
+    This concerns members that a fedlocal base class gained or renamed after its first release,
+    whose names a user's class may already have. Without the patch, a field without a default would
+    take the member as its default, and a property would refuse the field's value.
     """
     for name in find_later_members(kind) & vars(kind).keys():
         if isinstance(member := vars(kind)[name], property):
@@ -188,7 +222,11 @@ def allow_clashing_fields(kind: type) -> None:
 
 @cache
 def _is_clash_free(kind: type) -> bool:
-    """Return whether no instance of a class can clash with a later base-class member."""
+    """Return whether instances of `kind` cannot hide a base-class member by accident.
+
+    Only members that its fedlocal base classes gained after their first release matter. The result
+    is False if a field or helper has such a name, or a custom `__init__` might set one.
+    """
     members = {name: getattr_static(kind, name) for name in find_later_members(kind)}
     has_clash = any(
         _is_field(kind, name) or one is not resolve_member(kind, name)
@@ -208,11 +246,15 @@ def _get_base_member(kind: type, name: str) -> Any:
 
 
 def _is_field(kind: type, name: str) -> bool:
+    """Return whether `kind` is a dataclass with a field of this name, declared or inherited."""
     return is_dataclass(kind) and any(each.name == name for each in fields(kind))
 
 
 def _list_released_bases(kind: type) -> list[type]:
-    """Return the fedlocal classes in the MRO whose original members `FIRST_MEMBERS` lists."""
+    """Return the classes in the MRO of `kind` that fedlocal has released for subclassing.
+
+    These are the keys of `FIRST_MEMBERS`, the table of each class's members at its first release.
+    """
     return [base for base in kind.__mro__ if _get_qualified_name(base) in FIRST_MEMBERS]
 
 

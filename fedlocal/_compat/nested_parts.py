@@ -10,7 +10,10 @@ _OPAQUE_PACKAGES = frozenset({"numpy", "pandas", "scipy", "torch", *sys.stdlib_m
 
 
 def map_nested(function: Callable[[Any], Any], root: Any) -> Any:
-    """Apply a function to an object and to all that it holds, the innermost objects first.
+    """Return `root` with `function` applied to every nested item and attribute, and to itself.
+
+    The innermost objects come first, and each is visited once. A container or object whose contents
+    change is copied, so the original stays as it is.
 
     >>> from collections import Counter, namedtuple
     >>> pair = namedtuple("Pair", "x y")(1, (1, 3))
@@ -30,7 +33,12 @@ def map_nested(function: Callable[[Any], Any], root: Any) -> Any:
 
 
 def map_children(function: Callable[[Any], Any], owner: Any) -> Any:
-    """Apply a function to items or attributes; return the owner itself if none of them changes."""
+    """Return a copy of `owner` with `function` applied to its direct items or attributes.
+
+    Lists, tuples and dicts have their items mapped, and other objects their attributes. `owner`
+    itself is returned if nothing changes, or if it is a class or another object of torch, NumPy,
+    pandas, SciPy or the standard library.
+    """
     if isinstance(owner, list | tuple):
         children = dict(enumerate(owner))
     elif isinstance(owner, dict):

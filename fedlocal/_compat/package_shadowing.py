@@ -67,7 +67,10 @@ def _make_alias_spec(name: str, target: str) -> ModuleSpec | None:
 
 
 class ShadowingModuleLoader(SourceFileLoader):
-    """Loader that makes a user's module fall back on the bundled package that it shadows."""
+    """Loader of a user's module that has the name of a fedlocal package, such as `strategies`.
+
+    Attributes that the user's module lacks are looked up in fedlocal's package.
+    """
 
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
@@ -78,7 +81,10 @@ class ShadowingModuleLoader(SourceFileLoader):
 
 
 def _get_bundled_attribute(package: str, name: str) -> Any:
-    """Return an attribute of the bundled package that a user's module shadows."""
+    """Return the attribute `name` of `fedlocal.<package>`, or raise AttributeError.
+
+    This is the fallback `__getattr__` of a user's module that has the same name as the package.
+    """
     bundled = import_module(f"fedlocal.{package}")
     if name.startswith("__") or not hasattr(bundled, name):
         raise AttributeError(f"module {package!r} has no attribute {name!r}", name=name)
@@ -103,7 +109,10 @@ class ModuleAliasLoader(Loader):
 
 
 def find_shadowing_module(name: str) -> ModuleSpec | None:
-    """Return the import spec of a user's module that shadows a bundled package, or None."""
+    """Return the import spec of a user's module that hides fedlocal's package `name`, or None.
+
+    For example, a user's strategies.py on `sys.path` hides fedlocal's package `strategies`.
+    """
     if name in sys.modules:
         spec = sys.modules[name].__spec__
     else:
@@ -135,7 +144,11 @@ def qualify_target(target: str) -> str:
 
 
 def qualify_targets(config: Any) -> Any:
-    """Return a plain configuration with `qualify_target` applied to each `_target_`."""
+    """Return a config whose built-in `_target_` paths cannot resolve to a user's module.
+
+    `config` consists of plain dicts and lists. If a user's module hides the package `strategies`,
+    for example, each "strategies.fedavg" becomes "fedlocal.strategies.fedavg".
+    """
     if isinstance(config, list):
         return [qualify_targets(each) for each in config]
     if not isinstance(config, dict):
@@ -147,6 +160,9 @@ def qualify_targets(config: Any) -> Any:
 
 
 def install_shadowed_package_finder() -> None:
-    """Install the import finder that keeps bundled packages importable when they are shadowed."""
+    """Install the import hook for users' modules named `strategies`, `partitions` or `conf`.
+
+    fedlocal's packages with these names then stay importable as `fedlocal.<name>`.
+    """
     if not any(isinstance(finder, ShadowedPackageFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, ShadowedPackageFinder())

@@ -13,7 +13,9 @@ LEGACY_RECIPES_OVERRIDE = f"+{LEGACY_KEY}=legacy"
 
 
 def to_legacy_override(override: str) -> str:
-    """Return an override that selects the earlier versions of the recipes that it names.
+    """Rewrite an `experiment=` override to select the experiment configs of release 0.4.
+
+    Only the three configs whose 0.4 versions are kept in conf/experiment/legacy are affected.
 
     >>> to_legacy_override("experiment=pfl_cifar10"), to_legacy_override("name=pfl_cifar10")
     ('experiment=legacy/pfl_cifar10', 'name=pfl_cifar10')
@@ -26,13 +28,19 @@ def to_legacy_override(override: str) -> str:
 
 
 def restore_recipe_selection(override: str, release: tuple[int, ...]) -> str:
-    """Translate a stored override so that it selects the same recipe as in its release."""
+    """Rewrite an old run's `experiment=` override to select the config that the run used.
+
+    Args:
+        override: A Hydra override stored with the run. It is returned as it is, unless it names a
+            recipe (a file in conf/experiment) whose version of that time is now in legacy/.
+        release: The version of fedlocal that stored the run, such as (0, 4).
+    """
     repaired_in = (0, 6) if override.endswith("=stich_speedup") else (0, 5)
     return to_legacy_override(override) if release < repaired_in else override
 
 
 def to_legacy_path(path: str) -> str:
-    """Map a changed recipe's config path to its legacy version; leave other paths unchanged.
+    """Return the path of an experiment config's 0.4 version if one is kept, or else `path`.
 
     >>> to_legacy_path("experiment/pfl_cifar10")
     'experiment/legacy/pfl_cifar10'
@@ -41,7 +49,7 @@ def to_legacy_path(path: str) -> str:
 
 
 def is_legacy_override(override: str) -> bool:
-    """Return whether an override selects a recipe as it was up to 0.4.
+    """Return whether a Hydra override selects the 0.4 version of an experiment config.
 
     >>> [is_legacy_override(f"experiment=legacy/fl_simulator_cifar10{end}") for end in ("", "_v5")]
     [True, False]

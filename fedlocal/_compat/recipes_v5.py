@@ -18,7 +18,10 @@ INCOMPARABLE_RECIPES = (
 
 
 class ReplacesDefault(ABC):
-    """Interface of a default component that can rebuild the different default of release 0.5."""
+    """Interface of a strategy component that replaced another as the default in release 0.6.
+
+    It can rebuild the earlier default, so that a run of release 0.5 resumes as it began.
+    """
 
     @abstractmethod
     def restore_former(self) -> Any:
@@ -55,9 +58,15 @@ CHANGED_SETTINGS = {
 
 
 def restore_recipes(texts: Mapping[str, str]) -> dict[str, str]:
-    """Rebuild the recipes of release 0.5 that `CHANGED_SETTINGS` alone cannot restore.
+    """Rebuild the 0.5 versions of the experiment configs `flamby_heart` and `stich_speedup`.
 
-    Both `texts`, the current files, and the result map paths in conf/ to YAML text.
+    Sweeps of release 0.5 need these files, which have changed by more than a setting's value.
+
+    Args:
+        texts: The YAML text of the current config files, by their paths in conf/.
+
+    Returns:
+        The YAML text of the two rebuilt files, by their paths in conf/.
     """
     flamby = yaml.safe_load(texts["experiment/flamby_heart.yaml"])
     del flamby["per_strategy"]["fedadagrad"]

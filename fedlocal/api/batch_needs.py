@@ -43,16 +43,23 @@ def check_batch_compatibility(
 
 
 def check_loss_labels(task: Task, loss: Loss) -> None:
-    """Raise ValueError if the loss takes a `LossContext`, but labels are unknown in advance."""
+    """Raise ValueError if the loss needs all labels before training, but the data list none.
+
+    A loss that takes a `LossContext` argument needs them, as the context has label counts. `task`
+    records whether the training set lists the targets that the loss gets.
+    """
     if takes_context(loss) and not task.has_labels:
         raise ValueError(
-            f"loss={get_loss_name(loss)} reads a context, which needs each example's target in advance:"
-            " the last entry of its tuple, or the Dataset's attribute `targets`"
+            f"loss={get_loss_name(loss)} reads a context, which needs each example's target in"
+            " advance: the last entry of its tuple, or the Dataset's attribute `targets`"
         )
 
 
 def _list_pair_only_settings(algorithm: Algorithm, data: RunData) -> dict[str, bool]:
-    """Map each setting that needs plain pairs (x, y) to whether the run uses it."""
+    """Return the features that need (x, y) tensor batches, and whether the run uses each.
+
+    The keys describe the features for an error message.
+    """
     hooks = Hooks(algorithm.full_strategy)
     mixing = type(algorithm.full_strategy.mixing).__name__
     return {
@@ -66,7 +73,10 @@ def _list_pair_only_settings(algorithm: Algorithm, data: RunData) -> dict[str, b
 
 
 def _check_per_client_batch_sizes(algorithm: Algorithm) -> None:
-    """Raise ValueError if a setting does not support per-client batch sizes."""
+    """Raise ValueError if a run with per-client batch sizes has a feature that needs one size.
+
+    These features are differential privacy, asynchronous training and training on the server.
+    """
     strategy = algorithm.full_strategy
     mixing = type(algorithm.full_strategy.mixing).__name__
     needs_one_size = {

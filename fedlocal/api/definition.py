@@ -44,12 +44,24 @@ class Problem:
     """The learning problem of a run: the model, the loss and the data.
 
     Attributes:
+        model: The initial model, or a function that returns the model for a client's id.
+        clients: The training data of each client.
+        loss: The loss function; None chooses one that suits the targets.
+        test: The global test set, if any.
+        options: Which parameters are frozen or personal, how buffers are treated, and the L2 term.
+        validation: The global validation set, if any.
+        client_test: The per-client test sets, if any.
         learnt: Privacy costs of earlier uses of the clients' examples, apart from preprocessing.
         set_aside: Which of `test` and `validation` were held out from the clients' examples, for
             privacy accounting; None if unknown.
+        public: Unlabeled inputs that the server and all clients of a `Method` may use.
+        stream: Whether a Dataset is read batch by batch instead of being loaded at once.
+        workers: Number of processes that read streamed batches ahead.
         copies_frozen: Whether the caller may change the model later. The run then copies its frozen
             parameters, unless they are stored in a `frozen_dtype` or the copy does not fit.
-        origin: Properties of the datasets, recorded when the command opened them.
+        forward: The user's function (model, batch) that calls the model, if any.
+        origin: Which datasets are streamed or randomly transformed, if the `fedlocal` command has
+            opened them already.
     """
 
     model: nn.Module | Callable[[int], nn.Module]

@@ -43,9 +43,10 @@ def place_evaluation_sets(
 
     Args:
         data: The datasets of a `Strategy` run.
-        root: The server's examples, the number to take from the validation set, or None.
-        built: The objective.
-        seed: Seed of the run.
+        root: The examples that the server trains on (FLTrust's root dataset), or the number of them
+            to take from the validation set; None if the server does not train.
+        built: The model, the loss and the training examples, already on the device.
+        seed: Seed for drawing the server's examples from the validation set.
     """
     clients = data.clients
     held_out = data.client_test
@@ -66,10 +67,16 @@ def place_evaluation_sets(
 
 
 def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dict[str, Source]:
-    """Return `data.sets` on the device and in the dtype of `like`.
+    """Move the run's training and evaluation sets to its device, and return them by name.
 
-    `client_test` is omitted if it shares the tensors of the training set. With `has_columns`,
-    in-memory floating-point targets [n] become [n, 1].
+    Args:
+        data: The run's datasets.
+        like: A tensor with the device and the floating-point dtype to use.
+        has_columns: Whether to reshape in-memory floating-point targets from [n] to [n, 1].
+
+    Returns:
+        Those of "clients" (the training set), "client_test", "validation" and "test" that exist.
+        "client_test" is omitted if it shares the tensors of the training set.
     """
     scale = data.clients.pixels and data.clients.pixels.scale(like)
     sources = dict[str, Source]()
@@ -93,7 +100,11 @@ def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dic
 
 
 def _place_client_test(held_out: HeldOut, clients: Clients, built: BuiltObjective) -> HeldOut:
-    """Return the clients' test examples on the run's device, after a trial on the model."""
+    """Move the per-client test sets to the run's device, and check that they fit the model.
+
+    `built` has the model and the training examples on that device. Test examples that are on other
+    machines are not checked.
+    """
     objective = built.objective
     if held_out.x is clients.x and clients.here is not None:
         # The examples are on other machines.
@@ -104,7 +115,14 @@ def _place_client_test(held_out: HeldOut, clients: Clients, built: BuiltObjectiv
 
 
 def _place_set(dataset: Any, clients: Clients, built: BuiltObjective, name: str) -> Examples | None:
-    """Return one evaluation set on the run's device, checked on the model; None stays None."""
+    """Move an evaluation set to the run's device, and check that it fits the model.
+
+    Args:
+        dataset: The examples; for None, None is returned.
+        clients: The training data, whose image format the set must follow.
+        built: The model, the loss and the training examples, already on the device.
+        name: The set's name in error messages, such as "test".
+    """
     if dataset is None:
         return None
     x = built.objective.x

@@ -37,8 +37,10 @@ def fit_runtime_to_batches(
 ) -> Any:
     """Return a runtime that trains fewer clients at once if their image batches are large.
 
-    Otherwise a short run of a small model would take many clients' images at once. On a CPU, such
-    clients are faster one at a time.
+    If one client's batch has at least 1 MiB of float32 images, a vmapped runtime with
+    `executor="auto"` is set to train clients one at a time on a CPU, where that is faster, and in
+    chunks on a GPU. Otherwise a short run of a small model would hold many clients' images at once.
+    In all other cases the runtime is unchanged.
     """
     batch_numel = int(clients.widths(batch_size or None).max()) * objective.x.shape[1:].numel()
     if objective.x.dim() < 4 or 4 * batch_numel < _LARGE_INPUT_BYTES:
@@ -53,7 +55,11 @@ def fit_runtime_to_batches(
 
 
 def split_large_batches(sim: Simulation) -> Simulation:
-    """Enable gradient accumulation if a batch would span all token windows of a large client.
+    """Return the run with gradient accumulation if its full batches of text are too large.
+
+    This concerns language-model runs that take all token sequences of a client as one batch, for
+    `batch_size=0` or a full gradient. If such a batch cannot be split into micro-batches, a warning
+    is logged. Other runs are returned unchanged.
 
     Raises:
         ValueError: Such a batch cannot be split, and its logits do not fit into memory.
@@ -93,11 +99,15 @@ def split_large_batches(sim: Simulation) -> Simulation:
 
 
 def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
-    """Return the setting or computation that causes large batches; "" if there is none.
+    """Return why a language-model run would compute an oversized batch; "" if it would not.
 
     Args:
-        sim: A run whose largest client has too many windows for one batch.
-        has_large_chunks: Whether even the chunks of a full gradient have too many windows.
+        sim: A run whose largest client has too many token sequences for one forward pass.
+        has_large_chunks: Whether even the fixed-size chunks, in which a gradient over all of a
+            client's examples is normally computed, have too many sequences.
+
+    Returns:
+        "batch_size=0" or "a full gradient", for a message to the user, or "".
     """
     if sim.batch_size is None:
         return "batch_size=0"
@@ -111,7 +121,7 @@ def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
     ):
         return ""
     is_random_in_training, _ = sim.objective.random
-    # The conditions under which `full_batch` makes a single part.
+    # The conditions under which `build_full_batch` makes a single part.
     is_one_part = isinstance(sim.runtime, Loop) or is_random_in_training
     return "a full gradient" if has_large_chunks or is_one_part or not sim.can_pad else ""
 

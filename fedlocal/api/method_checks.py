@@ -64,7 +64,14 @@ _REASONS = {
 
 
 def check_method(method: Method) -> None:
-    """Raise ValueError for missing settings or a wrong signature; warn of a misnamed hook."""
+    """Check that a user's subclass of `Method` is defined correctly.
+
+    Warns of a hook whose name looks mistaken, and of a class attribute `lr`, `period` or `epochs`
+    that has no effect.
+
+    Raises:
+        ValueError: `__init__` has not set these three attributes, or a hook has a wrong signature.
+    """
     name = type(method).__name__
     if missing := [key for key in ("lr", "period", "epochs") if key not in vars(method)]:
         raise ValueError(
@@ -94,7 +101,11 @@ def check_settings_apply(
     environment: Environment,
     observation: Observation,
 ) -> None:
-    """Raise one ValueError for all settings that the method's hooks would ignore."""
+    """Raise ValueError if the run has settings that a user's `Method` would silently ignore.
+
+    A `Method` has its own training code, to which fedlocal cannot add `privacy`, for example. The
+    message lists every such setting with its remedy.
+    """
     if keys := [*_list_unsupported_settings(method, problem, algorithm, environment, observation)]:
         others = "".join(f". Nor can {key}: {_REASONS[key]}" for key in keys[1:])
         raise ValueError(

@@ -179,7 +179,10 @@ def prepare_method(
 
 
 def _check_accumulation(sim: MethodSimulation) -> None:
-    """Check gradient accumulation on a trial batch of local data; see `check_micro_batches`."""
+    """Raise ValueError if splitting a sample batch into micro-batches changes its gradient.
+
+    Nothing is checked without gradient accumulation, or if no client's data are on this machine.
+    """
     task = sim.data.task
     client = next(iter(sim.clients.present), None)
     if task.micro_batches == 1 or client is None:
@@ -196,7 +199,13 @@ def _check_accumulation(sim: MethodSimulation) -> None:
 
 
 def _place_public_inputs(public: Any, like: Tensor, source: Source) -> Any:
-    """Return an array of public inputs as a tensor on the device; anything else as it is."""
+    """Move the unlabeled inputs that the server and all clients share to the run's device.
+
+    Args:
+        public: The inputs. Anything but a tensor or a NumPy array is returned unchanged.
+        like: A tensor with the device and the floating-point dtype to use.
+        source: The training set, whose image normalization is applied to the inputs too.
+    """
     if not isinstance(public, Tensor | np.ndarray):
         return public
     inputs = place_like(as_tensor(load_inputs(public), "public"), like, "public")
@@ -206,7 +215,11 @@ def _place_public_inputs(public: Any, like: Tensor, source: Source) -> Any:
 def _create_model(
     problem: Problem, device: torch.device, seed: int, dtype: torch.dtype | None, client: int
 ) -> nn.Module:
-    """Return a new initial model of a client; equal architectures get equal weights."""
+    """Return a new initial model for a client, on the device, with chosen parameters frozen.
+
+    `problem.model` is copied if it is a module. If it is a function of the client's id, it is
+    called under the same `seed` for every client, so equal architectures get equal weights.
+    """
     model: Any = problem.model
     if callable(model) and not isinstance(model, nn.Module | type):
         _check_model_factory(model)
@@ -239,10 +252,15 @@ def _check_model_factory(function: Callable[..., Any]) -> None:
 
 
 def _resolve_dense_targets(augment: Augment, source: Source, loss: Any) -> DenseTargets | None:
-    """Return how the augmentation transforms per-pixel targets; None if targets stay unchanged.
+    """Detect per-pixel targets, such as masks, that augmentation must move with their images.
+
+    `source` is the training set, and `loss` may name a target value for pixels outside the image.
+
+    Returns:
+        The properties of these targets; None if the augmentation leaves the targets unchanged.
 
     Raises:
-        ValueError: The batches are not (images, targets) pairs that it can augment.
+        ValueError: The batches are not (images, targets) pairs that `augment` supports.
     """
     if augment == NoAugment():
         return None
@@ -262,7 +280,11 @@ def _resolve_dense_targets(augment: Augment, source: Source, loss: Any) -> Dense
 def _select_train_set(
     clients: Clients, attack: Attack | None, source: Source, evaluate: Evaluate, seed: int
 ) -> ExampleSet | None:
-    """Return the examples for measuring the training loss; None if clients are remote."""
+    """Return the examples for measuring the training loss; None if clients are remote.
+
+    They are chosen from the training set `source`, among the examples of the clients that do not
+    take part in `attack`. `evaluate` may limit their number.
+    """
     if clients.here is not None:
         return None
     rows = find_honest_rows(clients, attack).astype(np.int64)
@@ -270,7 +292,12 @@ def _select_train_set(
 
 
 def _resolve_goal(sim: MethodSimulation, checkpoint: Checkpointing) -> MethodSimulation:
-    """Return the run with the metric and direction of its goal and of best-round selection."""
+    """Return the run with the metrics that it monitors for stopping and for its best round.
+
+    The stopping goal gets its default metric if it names none. The best round is chosen by
+    `checkpoint.best`, or else by the metric of early stopping. For each monitored metric, the mode
+    "auto" becomes "max" or "min".
+    """
     goal = replace(sim.goal, metric=sim.goal.column)
     if goal.column not in COST_FIELDS and (goal.is_set or goal.column != Goal().column):
         goal = replace(goal, mode=_resolve_mode(sim, "goal.metric", goal.column, goal.mode))
@@ -282,5 +309,12 @@ def _resolve_goal(sim: MethodSimulation, checkpoint: Checkpointing) -> MethodSim
 
 
 def _resolve_mode(sim: MethodSimulation, key: str, column: str, mode: Mode) -> Mode:
-    """Return whether to maximize or minimize `column`; `key` names the option in errors."""
+    """Return whether larger ("max") or smaller ("min") values of a monitored metric are better.
+
+    Args:
+        sim: The run.
+        key: The setting that names the metric, such as "goal.metric", for error messages.
+        column: The metric's name in the run's history, such as "test_loss".
+        mode: The user's choice; "auto" infers the direction from the metric.
+    """
     return choose_mode(key, column, mode, find_direction(sim, column))

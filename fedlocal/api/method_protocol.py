@@ -34,7 +34,9 @@ def apply_optimizer_and_uplink(
 ) -> Algorithm:
     """Return the algorithm with the client optimizer `inner` and the compressor `uplink` applied.
 
-    For a `Method`, a `WeightedMean` as `mixing` gives the weights of the default `aggregate`.
+    A `Strategy` has these components replaced, and a user's `Method` gets them through
+    `algorithm.protocol`; None keeps the default. If a `Method` keeps the default `aggregate` hook,
+    a `WeightedMean` in `algorithm.mixing` also moves there, as the clients' weights.
 
     Raises:
         ValueError: The strategy does not support this optimizer or compressor.
@@ -69,9 +71,10 @@ def apply_optimizer_and_uplink(
 def complete_protocol(
     algorithm: Algorithm, environment: Environment, clients: Clients
 ) -> RunProtocol:
-    """Return a `Method`'s `RunProtocol` with clipping, sampling, availability and attack set.
+    """Return the settings that fedlocal applies around the hooks of a user's `Method`.
 
-    These settings are validated as they would be for FedAvg.
+    The result is `algorithm.protocol` with the run's gradient clipping, client sampling, client
+    availability and attack filled in. These settings are validated as they would be for FedAvg.
     """
     base_protocol = algorithm.protocol
     num_clients = len(clients)
@@ -91,7 +94,17 @@ def complete_protocol(
 def create_update_link(
     protocol: RunProtocol, model: nn.Module, like: Tensor, seed: int
 ) -> UpdateLink | None:
-    """Return the link that compresses or attacks client updates; None if the run does neither."""
+    """Create the converter between a `Method`'s `state_dict` replies and flat update vectors.
+
+    Args:
+        protocol: The run's settings, with the uplink compressor and the attack.
+        model: The initial model, which gives the layout of the parameters.
+        like: A tensor with the run's device and dtype.
+        seed: The run's seed.
+
+    Returns:
+        The converter; None if the run neither compresses updates nor has an attack on them.
+    """
     if protocol.uplink == Identity() and not is_update_attack(protocol.attack):
         return None
     link = UpdateLink.from_model(protocol.uplink, model, like, seed)
@@ -100,7 +113,11 @@ def create_update_link(
 
 
 def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
-    """Return the run with a data attack's poisoned training examples and triggered test set."""
+    """Return the run with the training examples of its Byzantine clients poisoned.
+
+    A backdoor attack also adds test examples with its trigger, on which its success is measured. A
+    run without a data-poisoning attack is returned unchanged.
+    """
     attack = sim.protocol.attack
     source = sim.data.source
     if not isinstance(attack, DataAttack):
@@ -116,7 +133,11 @@ def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
 
 
 def _compose_fedavg(protocol: RunProtocol) -> Strategy:
-    """Return FedAvg with the protocol's components, so that `Strategy` checks can be reused."""
+    """Return a FedAvg `Strategy` with the optimizer, compressor, weights and sampling given.
+
+    It is never trained. It lets the checks for strategies validate `protocol`, the settings of a
+    run with a user's `Method`.
+    """
     return Strategy(
         protocol.inner,
         ConstantPeriod(1),
@@ -127,7 +148,14 @@ def _compose_fedavg(protocol: RunProtocol) -> Strategy:
 
 
 def _replace_components(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strategy:
-    """Replace a strategy's optimizer and uplink; raise ValueError if it depends on them."""
+    """Return the strategy with the client optimizer `inner` and the update compressor `uplink`.
+
+    None keeps the strategy's component. Warns if `inner` overrides a learning rate, momentum or
+    weight decay that the strategy was given.
+
+    Raises:
+        ValueError: The strategy already compresses its updates, or depends on its own optimizer.
+    """
     optimizer: Any = strategy.inner
     if uplink is not None and strategy.uplink != Identity():
         raise ValueError(
@@ -152,7 +180,10 @@ def _replace_components(strategy: Strategy, inner: Any, uplink: Compressor | Non
 
 
 def _find_base_lr(lr: Any) -> float | None:
-    """Return the base learning rate of a schedule; None if it has none."""
+    """Return the base learning rate of a schedule, or None if it has none.
+
+    A constant learning rate is returned unchanged.
+    """
     while isinstance(lr, Rate):
         lr = getattr(lr, "lr", getattr(lr, "rate", None))
     return lr

@@ -84,7 +84,11 @@ def warn_of_lost_eval_mode(user_model: object, get_training_model: Callable[[], 
 
 
 def warn_of_ignored_hooks(model: object, forward: object, strategy: object) -> None:
-    """Warn if the model has Lightning hooks that neither `forward` nor the strategy mentions."""
+    """Warn if the model has PyTorch Lightning hooks that the run will not call.
+
+    The hooks are `training_step` and `configure_optimizers`. A hook counts as called if its name
+    occurs in the source of the user's `forward` function, or of a `Method` with its own `train`.
+    """
     classes = [kind for kind in type(model).__mro__ if kind.__name__ != "LightningModule"]
     hooks = [name for name in _LIGHTNING_HOOKS if any(name in vars(kind) for kind in classes)]
     if not hooks:

@@ -33,7 +33,11 @@ def build_run_objective(
     data: RunData,
     strategy: Strategy,
 ) -> BuiltObjective:
-    """Return the model and the loss on the run's device, after checking them on trial batches."""
+    """Set up what a `Strategy` run optimizes: its model, loss and training data on the device.
+
+    The model and the loss are first checked on sample batches. The result also has the model's
+    initial parameters.
+    """
     task = None
     loss = problem.loss
     if problem.forward is not None or data.is_collated:
@@ -59,7 +63,11 @@ def build_run_objective(
 
 
 def _configure_allocator(model: nn.Module, num_clients: int) -> None:
-    """Let the CPU allocator reuse model-sized blocks, as the checks copy the model many times."""
+    """Let malloc reuse freed blocks of the model's size, if enough memory is free.
+
+    This speeds up the checks before training, which copy the model many times. `num_clients` is
+    used to estimate the memory of a round.
+    """
     trained = (one for one in model.parameters() if one.requires_grad and not is_lazy(one))
     model_bytes = sum(one.numel() * one.element_size() for one in trained)
     # Few strategies keep more than four copies per client.
@@ -69,7 +77,13 @@ def _configure_allocator(model: nn.Module, num_clients: int) -> None:
 def _infer_task_on_device(
     problem: Problem, environment: Environment, observation: Observation, data: RunData
 ) -> tuple[Task, Loss]:
-    """Copy the model to the run's device, and return the task and the loss from `infer_task_and_loss`."""
+    """Dry-run a copy of the model on the run's device, to choose and check the loss.
+
+    This is needed for a user's `forward` function, and for batches that are not (x, y) tensors.
+
+    Returns:
+        The `Task`, which calls the model on such a batch, and the run's loss.
+    """
     user_model = cast(nn.Module, problem.model)
     device = pick_device(environment.device)
     check_model(user_model)
@@ -81,7 +95,11 @@ def _infer_task_on_device(
 
 
 def drop_unsafe_trimming(objective: Objective, sets: EvaluationSets) -> Objective:
-    """Disable the removal of padding if the model's output depends on the padding of any set."""
+    """Return the objective without trimming of padded sequences if trimming changes outputs.
+
+    Trimming cuts trailing padding off a batch to save computation. Its effect on the model is
+    tested on the training examples and on each of the evaluation `sets`.
+    """
     pairs = [(part.x, part.y) for part in (objective, *sets) if part is not None]
     if objective.trimming and is_sensitive_to_padding(objective.model, objective.trimming, pairs):
         return replace(objective, trimming=None)
@@ -91,7 +109,11 @@ def drop_unsafe_trimming(objective: Objective, sets: EvaluationSets) -> Objectiv
 def decide_scoring(
     objective: Objective, sets: EvaluationSets, data: RunData, user_scoring: Scoring | None
 ) -> Objective:
-    """Return the objective with its scoring: how metrics interpret outputs and targets."""
+    """Return the objective with a record of how metrics interpret its outputs and targets.
+
+    The record says, for example, whether the task is classification and whether outputs are logits.
+    Whatever `user_scoring` leaves open is inferred by running the model on sample batches.
+    """
     placed = {"clients": objective, "validation": sets.validation, "test": sets.test}
     if data.client_test is not None and data.client_test.x is not data.clients.x:
         placed["client_test"] = sets.client_test

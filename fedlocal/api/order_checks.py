@@ -21,7 +21,13 @@ log = get_logger(__name__)
 
 
 def adapt_to_real_arrivals(sim: AnySimulation) -> AnySimulation:
-    """Validate a run with real arrival times, and cap its rounds to the recording, if any.
+    """Check an asynchronous run whose client updates arrive at measured, not simulated, times.
+
+    The times are measured live (`runtime.arrivals=real`), or replayed from an earlier run
+    (`clock=arrivals`).
+
+    Returns:
+        For a replay, the run limited to the rounds that were recorded; otherwise the run unchanged.
 
     Raises:
         ValueError: The run uses a feature that real arrival times do not support.
@@ -42,7 +48,10 @@ def adapt_to_real_arrivals(sim: AnySimulation) -> AnySimulation:
 
 
 def _list_unsupported_features(sim: Simulation) -> Iterator[str]:
-    """Yield a description of each feature of the run that real arrival times do not support."""
+    """Yield a description of each feature of an asynchronous run that needs simulated timing.
+
+    These features are refused if client updates arrive in a live or recorded order.
+    """
     strategy = sim.strategy
     if sim.find(RegionLinks):
         yield "regions, whose servers exist only on the simulated clock"
@@ -62,7 +71,11 @@ def _list_unsupported_features(sim: Simulation) -> Iterator[str]:
 
 
 def _check_watched_columns(sim: Simulation) -> None:
-    """Reject a goal, best round or period based on client metrics, which live runs lack."""
+    """Raise ValueError if a run with `runtime.arrivals=real` monitors a `client_*` metric.
+
+    The clients of such a run evaluate only the final model. Their metrics therefore cannot decide
+    when to stop, which round is the best, or how many local steps to take.
+    """
     watched = {
         "goal.metric": sim.goal.column if sim.goal.is_set else None,
         "checkpoint.best": sim.keep_best.column if sim.keep_best else None,
@@ -77,7 +90,13 @@ def _check_watched_columns(sim: Simulation) -> None:
 
 
 def _limit_rounds(sim: Simulation, clock: StoredClock) -> Simulation:
-    """Cap the rounds to those that the recorded arrivals cover, at K arrivals per round."""
+    """Limit a replay of recorded asynchronous updates to the rounds that the recording covers.
+
+    A round takes as many of the updates in `clock` as the run has clients.
+
+    Raises:
+        ValueError: The recording has more clients than the run, or less than one round.
+    """
     num_clients = len(sim.clients)
     max_client_id = max((event.client for event in clock.events), default=0)
     if max_client_id >= num_clients:

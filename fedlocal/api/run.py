@@ -316,7 +316,11 @@ def simulate(
 
 
 def _configure_model_memory(model: Any, *options: Any) -> Any:
-    """Apply `apply_memory_options` to a model, or wrap a model factory so that it does."""
+    """Return the model with the memory-saving options of `simulate` applied.
+
+    `options` are `frozen`, `frozen_dtype` and `gradient_checkpointing`, in this order. If `model`
+    is a function of the client's id, it is wrapped so that each of its models gets them.
+    """
     if isinstance(model, FunctionType | partial):
         return wraps(model)(lambda client: apply_memory_options(model(client), *options))
     return apply_memory_options(model, *options)

@@ -28,7 +28,11 @@ Run = TypeVar("Run", bound=AnySimulation)
 
 
 def check_run(sim: Simulation) -> None:
-    """Raise ValueError if the strategy cannot train this model with this loss."""
+    """Raise ValueError if the strategy conflicts with the model, the loss or other settings.
+
+    The checks cover the averaging of buffers, losses that take a `LossContext`, and aggregation on
+    the clients. Clients with too few examples for the strategy's batches only cause a warning.
+    """
     _check_buffers(sim)
     _check_loss_context(sim)
     _warn_of_identical_batches(sim)
@@ -42,7 +46,14 @@ def check_clock(clock: Clock, num_clients: int) -> None:
 
 
 def bind_fitted_clock(sim: Run) -> Run:
-    """Bind a `FittedClock` to the run's workload; raise ValueError if it cannot time the run."""
+    """Give a clock that was fitted to measured runs the model and message sizes of this run.
+
+    Warns if the predicted round times are an extrapolation. A run with any clock other than a
+    `FittedClock` is returned unchanged.
+
+    Raises:
+        ValueError: The clock's measurements do not apply to this run.
+    """
     if not isinstance(sim.clock, FittedClock):
         return sim
     workload = read_workload(summarize_workload(sim))
@@ -55,7 +66,14 @@ def bind_fitted_clock(sim: Run) -> Run:
 def check_cohorts(
     hooks: Hooks, num_clients: int, participation: float, attack: Attack | None
 ) -> None:
-    """Raise ValueError if the aggregation rule or the sampling rejects cohorts of this size."""
+    """Raise ValueError if aggregation or sampling cannot work with this many clients per round.
+
+    Args:
+        hooks: Gives access to the checks of the strategy's aggregation and sampling rules.
+        num_clients: Total number of clients.
+        participation: Fraction of the clients that is sampled in each round.
+        attack: The attack, if any, which gives the expected number of Byzantine clients in a round.
+    """
     num_sampled = cohort_size(num_clients, participation)
     byzantine = () if attack is None or isinstance(attack, NoAttack) else attack.ids
     hooks.check_cohort(num_sampled, len(byzantine) * num_sampled / num_clients)
@@ -63,7 +81,12 @@ def check_cohorts(
 
 
 def _check_buffers(sim: Simulation) -> None:
-    """Raise ValueError if the model's buffers cannot be averaged under the strategy."""
+    """Raise ValueError if the model's buffers cannot be averaged under the strategy.
+
+    Averaging buffers, such as BatchNorm statistics, needs synchronous clients that all start from
+    one model. Also warns if `buffers=personal` has no effect, or if the buffers of a layer with
+    personal parameters are averaged.
+    """
     layout = sim.objective.layout
     if sim.buffers == "personal" and not layout.buffers.names and not layout.personal.names:
         log.warning("buffers=personal does nothing: the model's forward pass updates no buffer")
@@ -121,19 +144,23 @@ def check_private_batch_order(sim: Simulation) -> None:
 
 
 def _check_loss_context(sim: Simulation) -> None:
-    """Raise ValueError if the loss reads client context during a gradient exchange."""
+    """Raise ValueError if the loss takes a `LossContext` where the strategy cannot supply one.
+
+    The context exists only during local steps, but some strategies compute and exchange gradients
+    before these steps.
+    """
     loss = sim.objective.in_context
     correction = sim.strategy.correction
     if loss is not None and correction.needs_gradient_exchange:
         raise ValueError(
-            f"loss={get_loss_name(loss)} reads client context that exists only during local steps, and"
-            f" correction={type(correction).__name__} exchanges gradients before them; use another"
-            " strategy, such as scaffold, or a loss of output and target alone"
+            f"loss={get_loss_name(loss)} reads client context that exists only during local steps,"
+            f" and correction={type(correction).__name__} exchanges gradients before them; use"
+            " another strategy, such as scaffold, or a loss of output and target alone"
         )
 
 
 def _warn_of_identical_batches(sim: Simulation) -> None:
-    """Warn if clients have too few examples for two disjoint mini-batches."""
+    """Warn if the strategy draws two mini-batches per step, but some clients can fill only one."""
     min_examples = 2 * sim.min_paired_batch_size
     num_small_clients = (
         int((sim.clients.sizes < min_examples).sum()) if sim.strategy.draws_pairs else 0
@@ -149,7 +176,11 @@ def _warn_of_identical_batches(sim: Simulation) -> None:
 
 
 def _check_client_side_aggregation(sim: Simulation) -> None:
-    """Reject settings that need client updates if the aggregation rule runs on the clients."""
+    """Raise ValueError for settings that do not work if clients aggregate among themselves.
+
+    With `on_clients=true` the server receives no updates. This rules out limits on their norms,
+    diagnostics of them, and further components in the strategy.
+    """
     strategy = sim.strategy
     mixing = strategy.mixing
     if not isinstance(mixing, RunsOnClients):

@@ -28,16 +28,17 @@ from fedlocal.utils.run_warnings import warn
 
 
 class RunData(NamedTuple):
-    """The examples of a run, not yet on its device; None for a set that it lacks.
+    """A run's datasets before they are moved to its device; a set that it lacks is None.
 
     Attributes:
         clients: The training examples and their assignment to clients.
         client_test: The per-client test sets.
         validation: The global validation set.
         test: The global test set.
-        batch_sizes: The run's batch size, or the largest one if all clients have loaders.
+        batch_sizes: One batch size, a tuple of per-client sizes, or None for full batches. If all
+            clients' DataLoaders keep their own sizes, it is the largest of these.
         evaluate: The evaluation settings, with `clients` resolved to True or False.
-        origin: Properties of the source datasets, such as whether they are streamed or random.
+        origin: Which of the user's datasets are streamed or randomly transformed.
     """
 
     clients: Clients
@@ -81,7 +82,8 @@ def open_data(
 ) -> RunData:
     """Open the run's datasets, hold out client test sets, and resolve the batch sizes.
 
-    `needs_pairs` opens the data of a `Method` like those of a `Strategy`, as data attacks require.
+    With `needs_pairs`, datasets are opened as (x, y) tensors where possible, even if the hooks of a
+    user's `Method` would read the batches. Data-poisoning attacks require this.
 
     Raises:
         ValueError: A set is invalid, or the run lacks one that it needs.
@@ -146,7 +148,11 @@ def open_data(
 
 
 def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) -> DatasetOpener:
-    """Return the `DatasetOpener` that loads or streams the run's datasets; see `open_data`."""
+    """Return the `DatasetOpener` that loads or streams the run's datasets.
+
+    With `needs_pairs`, it produces (x, y) tensors where possible, even if the hooks of a user's
+    `Method` would read the batches.
+    """
     method = None if needs_pairs else algorithm.strategy
     return DatasetOpener(
         stream=problem.stream,
@@ -163,7 +169,13 @@ def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) ->
 def _open_clients(
     client_data: Any, opener: DatasetOpener, opened: dict[str, JoinedDatasets]
 ) -> Clients:
-    """Return the training data as `Clients`, and record newly opened data in `opened`."""
+    """Concatenate the clients' training datasets into one `Clients` object.
+
+    Args:
+        client_data: One dataset per client, or a `Clients` object, which is returned unchanged.
+        opener: Loads or streams the datasets.
+        opened: Receives the concatenated datasets under the key "clients".
+    """
     if isinstance(client_data, Clients):
         return client_data
     named = {f"client {k}": one for k, one in enumerate(list_client_datasets(client_data))}
@@ -180,7 +192,15 @@ def _open_clients(
 def _open_client_tests(
     client_test: Any, num_clients: int, opener: DatasetOpener, opened: dict[str, JoinedDatasets]
 ) -> HeldOut | None:
-    """Return the per-client test sets, if any, and record newly opened data in `opened`."""
+    """Concatenate the per-client test sets into one `HeldOut` object.
+
+    Args:
+        client_test: A dataset or None for each client. If the argument itself is None or a
+            `HeldOut`, it is returned unchanged.
+        num_clients: Number of clients.
+        opener: Loads or streams the datasets.
+        opened: Receives the concatenated datasets under the key "client_test".
+    """
     if client_test is None or isinstance(client_test, HeldOut):
         return client_test
     test_sets = [*client_test]
@@ -199,7 +219,11 @@ def _list_consecutive_rows(sizes: Any) -> list[IntArray]:
 
 
 def _check_evaluations(problem: Problem, observation: Observation) -> None:
-    """Raise ValueError if, without client test sets, fine-tuning or a metric has no data."""
+    """Raise ValueError if a requested evaluation has no data to run on.
+
+    This is called for runs without per-client test sets. Evaluation after local fine-tuning is then
+    impossible, and extra metrics need a global test or validation set.
+    """
     if observation.evaluate is not None and observation.evaluate.fine_tune_steps:
         raise ValueError(
             "evaluate.fine_tune_steps is for the evaluation of clients; give evaluate.clients=true"

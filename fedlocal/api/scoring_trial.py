@@ -47,15 +47,17 @@ _SAMPLED_BATCHES = 4
 
 @dataclass(frozen=True, eq=False)
 class ScoringTrial:
-    """Infers how metrics interpret outputs and targets, by running the model on trial batches.
+    """A dry run of the model that infers how metrics should interpret outputs and targets.
+
+    It finds out, for example, whether the task is classification and whether outputs are logits.
 
     Attributes:
         model: The initial model, which is not changed.
         loss: The run's loss, as evaluations call it.
-        task: Calls the model on a batch; None for plain pairs.
-        sources: The sets on the run's device, by their names in `data.sets`.
-        data: The examples.
-        trimming: Removes the padding of plain pairs, if the run does so.
+        task: Calls the model on a batch; None if batches are (x, y) tensors for `model(x)`.
+        sources: The datasets on the run's device, by name; "clients" is the training set.
+        data: The run's datasets and batch sizes before the move to the device.
+        trimming: Cuts trailing padding off batches of sequences; None if the run keeps the padding.
     """
 
     model: nn.Module

@@ -27,9 +27,11 @@ _ADVICE = "shift them to the next token: x = ids[:, :-1], y = labels[:, 1:]"
 def check_targets_shifted(
     model: nn.Module, loss: Any, sets: Mapping[str, tuple[Tensor, Tensor]]
 ) -> None:
-    """Refuse targets that copy the inputs of a causal language model; warn for other models.
+    """Check that token targets are shifted to the next token, and are not copies of the inputs.
 
-    A custom loss is not checked, because it may shift the targets by itself.
+    `sets` maps each dataset's name to its (inputs, targets). Copied targets only cause a warning
+    unless the model is known to be a causal language model. A custom loss is not checked, because
+    it may shift the targets by itself.
 
     Raises:
         ValueError: Some sequence's targets are its inputs, and the model is a causal one.
@@ -59,7 +61,11 @@ def check_targets_shifted(
 
 
 def _compute_copied_fraction(x: Tensor, y: Tensor) -> float:
-    """Return the fraction of sequences whose non-negative targets equal their input tokens."""
+    """Return the fraction of sequences whose targets `y` are unshifted copies of the tokens `x`.
+
+    Negative targets are ignored. A sequence does not count as copied if it has too few targets to
+    rule out chance, or if its targets equal the next tokens as well.
+    """
     ignored = y < 0
     is_equal = ((y == x) | ignored).all(1)
     is_next = ((y[:, :-1] == x[:, 1:]) | ignored[:, :-1]).all(1)
@@ -67,7 +73,11 @@ def _compute_copied_fraction(x: Tensor, y: Tensor) -> float:
 
 
 def _are_all_copied(x: Tensor, y: Tensor) -> bool:
-    """Return whether all non-negative targets, pooled over sequences, equal their input tokens."""
+    """Return whether all targets `y` are unshifted copies of the input tokens `x`.
+
+    Negative targets are ignored. The result is False if the whole batch has too few targets to rule
+    out chance, or if they equal the next tokens as well.
+    """
     counted = y >= 0
     is_next = (y[:, :-1] == x[:, 1:])[counted[:, :-1]]
     is_shifted = len(is_next) > 0 and is_next.all()

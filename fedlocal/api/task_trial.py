@@ -73,16 +73,20 @@ def infer_task_and_loss(
     has_hooks: bool = False,
     is_method: bool = False,
 ) -> tuple[Task, Loss]:
-    """Run trial batches; return the `Task` that calls the model on a batch, and the run's loss.
+    """Dry-run the model on sample batches, to choose the loss and check it on every dataset.
 
     Args:
         model: The model on the run's device; it is not changed.
-        sets: The datasets on the run's device, by name; see `place_sources`.
-        data: The examples.
+        sets: The datasets on the run's device, by name; "clients" is the training set.
+        data: Gives the batch sizes, and which clients are on this machine.
         problem: Gives the loss and `forward`.
         observation: Gives the metrics.
         has_hooks: Whether a user's hooks may handle batches and targets, so that checks only warn.
         is_method: Whether the run is that of a `fedlocal.Method`.
+
+    Returns:
+        The `Task`, which calls the model on a batch and holds what the dry run found out about its
+        outputs, and the user's loss or a default that suits the targets.
 
     Raises:
         ValueError: The model, the loss and the examples do not fit together.
@@ -154,9 +158,18 @@ def _run_task_trial(
     observation: Observation,
     uses_legacy_loss: bool,
 ) -> tuple[Task, Loss] | None:
-    """Return the task and the loss from one trial; None if only custom hooks can run the batches.
+    """Make one dry run of the model on sample batches, to choose and check the loss.
 
-    With `uses_legacy_loss`, float targets of 0 and 1 default to the squared error.
+    Args:
+        trial: The copy of the model, the datasets and the batch size to try.
+        user_loss: The user's loss; None chooses a default.
+        data: Says which clients are on this machine.
+        observation: Gives the metrics, which are checked if `forward` returns only a loss.
+        uses_legacy_loss: Whether float targets of 0 and 1 default to the squared error.
+
+    Returns:
+        The `Task`, which calls the model on a batch, and the loss. None if the default call does
+        not work, and the hooks of a user's `Method` may call the model in another way.
     """
     if (train := trial.sample_outputs("clients")) is None:
         return None
@@ -314,9 +327,16 @@ class _Trial:
 
 
 def _choose_binary_float_loss(train: DatasetSample) -> Loss | None:
-    """Warn and return the squared error if targets are 0.0/1.0 in the output's shape; else None.
+    """Return the legacy default loss, the squared error, for float targets that are all 0 or 1.
 
-    Released programs rely on this loss for the lazy examples of a `fedlocal.Method`.
+    Programs for earlier releases rely on this default when a `fedlocal.Method` streams its
+    examples. A warning advises the user to state the loss.
+
+    Args:
+        train: The model's output on a training batch, and the training targets.
+
+    Returns:
+        The loss; None if the targets have other values, or another shape than the output.
     """
     targets = train.targets
     fits = targets.is_floating_point() and train.first.shape == train.output.shape

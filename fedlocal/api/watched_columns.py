@@ -13,16 +13,16 @@ from fedlocal.utils.checks import did_you_mean
 
 
 def resolve_mode(sim: Simulation, key: str, column: str, mode: Mode) -> Mode:
-    """Return whether larger ("max") or smaller ("min") values of a column are better.
+    """Return whether larger ("max") or smaller ("min") values of a monitored metric are better.
 
     Args:
         sim: The run.
-        key: The option that names the column, for messages.
-        column: The column.
-        mode: The given mode; "auto" takes that of the metric.
+        key: The setting that names the metric, such as "goal.metric", for error messages.
+        column: The metric's name in the run's history, such as "test_loss".
+        mode: The user's choice; "auto" infers the direction from the metric.
 
     Raises:
-        ValueError: The run has no such column, or no mode is given and the metric has none.
+        ValueError: The run does not measure the metric, or its direction cannot be inferred.
     """
     columns = {**list_evaluation_columns(sim), LOCAL_LOSS: False}
     if column not in columns and is_model_metric_column(sim, column):
@@ -52,7 +52,10 @@ def resolve_mode(sim: Simulation, key: str, column: str, mode: Mode) -> Mode:
 
 
 def _is_undefined(sim: Simulation, column: str) -> bool:
-    """Return whether a column is empty for lack of test examples or classes."""
+    """Return whether the metric named `column` can have no value in this run.
+
+    This holds for an accuracy in a regression, and for a `test_*` metric without a test set.
+    """
     objective = sim.objective
     is_regression = (
         objective.sample_targets.is_floating_point() and not objective.decision.has_classes

@@ -39,12 +39,17 @@ _KEYS_BY_OPTIMIZER = {"muon": _MUON_KEYS, "adam": _ADAM_KEYS, "adamw": _ADAM_KEY
 def add_baselines(
     jobs: Sequence[Job], sweep: DictConfig, compose: Composer
 ) -> tuple[list[list[str]], list[str]]:
-    """Return the overrides of a sweep's jobs and their baselines, and messages for the user.
+    """Add centralized (`pooled`) and `local_only` baseline jobs to a sweep.
+
+    Each baseline gets the optimizer and the training length of the job that it is compared with.
 
     Args:
         jobs: Overrides of each job.
         sweep: Configuration of the sweep.
         compose: Returns the configuration for a job's overrides; None if they are invalid.
+
+    Returns:
+        The overrides of all jobs, and messages for the user on baselines that train differently.
     """
     if _has_legacy_sgd_baselines(folder := Path(sweep.hydra.sweep.dir)):
         line = (
@@ -57,9 +62,10 @@ def add_baselines(
 
 
 def _has_legacy_sgd_baselines(folder: Path) -> bool:
-    """Return whether a sweep's baselines use plain SGD, because they began before version 0.6.
+    """Return whether the sweep in `folder` started its baseline jobs before version 0.6.
 
-    For such an old sweep, the first call records the answer in the sweep's `folder`.
+    Such baselines keep plain SGD, and do not take the optimizer of the compared jobs. For a sweep
+    of that age, the first call writes the answer to a file in `folder`.
     """
     if not (path := folder / BASELINES_RECORD).is_file():
         version = record_first_version(folder)
@@ -75,6 +81,8 @@ def _has_legacy_sgd_baselines(folder: Path) -> bool:
 
 class _BaselineMatcher:
     """Gives each baseline the optimizer and training length of the job it is compared with.
+
+    The baselines of a sweep are centralized (`pooled`) and `local_only` training.
 
     Attributes:
         messages: Messages about settings that could not be matched, as an ordered set.
@@ -185,7 +193,13 @@ class _BaselineMatcher:
 
 
 def _list_shared_overrides(job: Job, training: TrainingSetup | None) -> list[str]:
-    """Return the optimizer overrides of a job that its baselines can take unchanged."""
+    """Return the optimizer overrides of a sweep job that its baseline jobs can take unchanged.
+
+    Args:
+        job: The job's Hydra overrides. Those of the group `inner` are always returned.
+        training: The job's effective optimizer settings. They tell whether a key such as
+            `strategy.momentum` is the clients' or the server's. None leaves out all such keys.
+    """
     values = {} if training is None else training.optimizer | {"strategy.lr": training.lr}
 
     def is_shared(key: str) -> bool:
@@ -202,7 +216,11 @@ def _list_shared_overrides(job: Job, training: TrainingSetup | None) -> list[str
 
 
 def _list_conditions(cfg: DictConfig) -> list[str]:
-    """Return the active settings that baselines normally omit, such as `attack` or `privacy`."""
+    """Return the names of the federated conditions, such as `attack`, that a config turns on.
+
+    The others are faults, privacy, availability, deadlines, compression and partial participation.
+    A baseline job normally runs without them, so the user is told if it has any.
+    """
     choices = cfg.hydra.runtime.choices
     groups = "attack", "faults", "privacy", "availability", "deadline", "uplink", "downlink"
     chosen = [group for group in groups if choices.get(group) not in (None, "none", "identity")]

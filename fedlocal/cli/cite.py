@@ -30,7 +30,7 @@ UNCITED_OPTIONS = (
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the command; exit with code 2 for an unknown name."""
+    """Run `fedlocal-cite`, which prints BibTeX entries; exit with code 2 for an unknown name."""
     parser = argparse.ArgumentParser(
         prog="fedlocal-cite",
         description="Print BibTeX for options of strategy=, mixing=, attack= and loss=, or"
@@ -49,17 +49,22 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def cite(names: list[str]) -> list[str]:
-    """Return the distinct BibTeX entries of the named options, in the order of the names.
+    """Return the distinct BibTeX entries for names such as "fedavg", in the order of the names.
+
+    A name is that of a strategy, an aggregation rule, an attack or a loss, or "fedlocal".
 
     Raises:
-        ValueError: Unknown strategy, or a strategy without an entry.
+        ValueError: A name is unknown, or has no entry.
     """
     found = [entry for name in names for entry in _find_option_entries(name)]
     return list(dict.fromkeys(found))
 
 
 def read_option_targets() -> dict[str, str]:
-    """Map the name of each citable strategy, aggregation rule, attack and loss to its target."""
+    """Map each citable config option to the dotted path of its function or class (`_target_`).
+
+    The options are the strategies, aggregation rules, attacks and losses in conf/.
+    """
     conf = _locate_package("conf")
     paths = [path for g in GROUPS for path in sorted((conf / g).glob("*.yaml"))]
     target_by_option = {}
@@ -76,7 +81,11 @@ def read_option_targets() -> dict[str, str]:
 
 
 def _find_option_entries(name: str) -> list[str]:
-    """Return the BibTeX entries of an option or of "fedlocal"; raise ValueError without any."""
+    """Return the BibTeX entries for a config option, such as "fedavg", or for "fedlocal".
+
+    Raises:
+        ValueError: The name is unknown, or has no entry.
+    """
     if name == "fedlocal":
         return [build_fedlocal_citation()]
     options = read_option_targets()
@@ -115,7 +124,11 @@ def _read_bibliography(folder: Path) -> tuple[tuple[frozenset[str], str], ...]:
 
 
 def _parse_entries(text: str) -> Iterator[tuple[frozenset[str], str]]:
-    """Parse BibTeX text; yield each entry's strategy names, and its text without that field."""
+    """Yield (strategy names, entry text) for the entries of a BibTeX file.
+
+    The names come from fedlocal's custom field `strategies = {...}`, which is removed from the
+    yielded text. Entries without this field are skipped.
+    """
     for entry in re.findall(r"^@\w+\{.*?^\}", text, re.M | re.S):
         mark = re.search(r"^ *strategies = \{(.*)\},\n", entry, re.M)
         if mark is not None:
@@ -133,13 +146,16 @@ def _locate_package(package: str) -> Path:
 
 
 def _list_citation_keys() -> list[str]:
-    """Return one aligned line per option, with its name and its citation keys."""
+    """Return one line for each citable config option, with its name and its BibTeX keys."""
     known = read_option_targets()
     width = max(map(len, known))
     return [f"{name:{width}}  {_format_citation_keys(target)}" for name, target in known.items()]
 
 
 def _format_citation_keys(target: str) -> str:
-    """Return the citation keys of a target, separated by spaces, or "no entry"."""
+    """Return the BibTeX keys for a function's or class's dotted path, or "no entry".
+
+    Several keys are separated by spaces.
+    """
     keys = [re.split(r"[{,]", entry)[1] for entry in _find_target_entries(target)]
     return " ".join(keys) or "no entry"

@@ -19,7 +19,10 @@ TOLERANCE = 0.15
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the command; exit with 2 if the runs or the clock are refused."""
+    """Run `fedlocal-clock`, which fits a model of round times to measured runs, or checks one.
+
+    The exit code is 2 if the runs or the model's file cannot be used.
+    """
     parser = argparse.ArgumentParser(
         prog="fedlocal-clock",
         description="Fit a clock to a few short distributed or deployed runs. With clock=fitted or"
@@ -47,7 +50,11 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _fit_or_check_clock(options: argparse.Namespace) -> None:
-    """Fit and write a clock, or load one for `--check`; print its error on each run."""
+    """Fit a model of round times (a clock) to finished runs, and write it to `--out`.
+
+    With `--check`, an existing clock is loaded and nothing is written. In both cases, the measured
+    and the predicted time of each run are printed.
+    """
     # These import torch, which --help need not wait for.
     from fedlocal.report.analysis.clock_fit import fit_clock, measure_run, predict_round_seconds
     from fedlocal.rounds.clock.fitted import read_clock, write_clock
@@ -87,7 +94,11 @@ def _fit_or_check_clock(options: argparse.Namespace) -> None:
 
 
 def _describe_clock(clock: "FittedClock") -> Iterator[str]:
-    """Yield lines with the setup that a clock was fitted to, and its fitted costs."""
+    """Yield printable lines about a fitted model of round times.
+
+    They give the runtime and the trained model of the measured runs, the fitted bandwidth, and the
+    fitted times of a round, a local step and compression.
+    """
     yield f"{clock.runtime}, {clock.processes} processes, batch_size={clock.batch_size}"
     yield f"model: {clock.model}"
     yield f"fixed cost of a round: {1e3 * clock.seconds_per_round:.1f} ms"
@@ -99,6 +110,7 @@ def _describe_clock(clock: "FittedClock") -> Iterator[str]:
 
 @contextmanager
 def _prefix_errors_with_run(label: str) -> Iterator[None]:
+    """Re-raise a ValueError from the context with "run <label>: " before its message."""
     try:
         yield
     except ValueError as error:
@@ -106,6 +118,7 @@ def _prefix_errors_with_run(label: str) -> Iterator[None]:
 
 
 def _print_warning(text: str) -> None:
+    """Print a warning or an error on standard error, after the command's name."""
     print(f"fedlocal-clock: {escape_controls(text)}", file=sys.stderr)
 
 

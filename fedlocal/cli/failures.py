@@ -35,7 +35,10 @@ STARTUP_FILES = (HYDRA_RECORDS, SWEEP, STORED_CONF, FAILED)
 
 
 class Diverged(Exception):
-    """The divergence guard ended a run. In a sweep this is a result, not an error."""
+    """Raised when a single run has ended early because its training diverged.
+
+    It is not raised in a sweep, where divergence counts as a job's result.
+    """
 
 
 def print_notice(text: str) -> None:
@@ -97,7 +100,11 @@ def handle_job_failure(conf: Any, error: Exception) -> int:
 
 
 def _handle_rank_failure(error: Exception) -> int:
-    """Print the error of a rank other than 0, which writes no files; return the exit code."""
+    """Print the error of a distributed worker other than rank 0, without writing any file.
+
+    Returns:
+        The exit code: 2 for a `ConfigError` or a `HookError`, and otherwise 1.
+    """
     is_refused = isinstance(error, ConfigError | HookError)
     if is_refused or isinstance(error, RankError):
         print_notice(format_error_line(error))
@@ -118,7 +125,15 @@ def _write_error_file(folder: Path, reason: str) -> None:
 def record_failed_job(
     sweep: str, number: int, overrides: Sequence[str], code: int, reason: str
 ) -> None:
-    """Print why a job of a sweep has no result, and list the job in the sweep's folder."""
+    """Print why a sweep job failed, and append the line to the sweep's failed.txt.
+
+    Args:
+        sweep: Path of the sweep's folder.
+        number: The job's number.
+        overrides: The job's overrides, of which those that vary in the sweep are shown.
+        code: The job's exit code.
+        reason: The error message.
+    """
     varying = format_varying_settings(sweep, overrides)
     line = escape_controls(f"job {number}{f' ({varying})' if varying else ''}: {reason}")
     print_notice(line)
@@ -128,12 +143,20 @@ def record_failed_job(
 
 
 def is_unreported_failure(record: logging.LogRecord) -> bool:
-    """Return False for a search's log record about a failed trial, which is already reported."""
+    """Return whether to keep a log record of Hydra's Optuna sweeper; this is a logging filter.
+
+    It drops only the complaint that a job returned None, since fedlocal has already reported that
+    job's error.
+    """
     return "Got 'None'" not in record.getMessage()
 
 
 def collect_exit_codes(sweep: Path) -> list[int]:
-    """Return the exit codes of a sweep's failed jobs; delete the list if all have a result."""
+    """Return the exit codes of the jobs that failed.txt in the sweep's folder lists.
+
+    The file is deleted if all these jobs have a result anyway, which happens when they had finished
+    before and only an attempt to extend them failed.
+    """
     file = sweep / FAILED
     if not file.exists():
         return []

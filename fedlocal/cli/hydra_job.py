@@ -68,16 +68,18 @@ def prepare_guarded_job(
     stacked: bool = False,
     inherited: WarningLog = COMMAND_WARNINGS,
 ) -> Callable[[], float | None]:
-    """Prepare a job; return a function that runs it. Errors are reported instead of raised.
+    """Build a job, and return a function that runs it; errors are printed instead of raised.
 
-    The function returns the final value of the search metric, or None if either step fails.
+    The function returns the final value of the metric that a hyperparameter search optimizes, or
+    None if building or running has failed.
 
     Args:
         cfg: The job's configuration, which must be Hydra's current one.
         exit_codes: List to which the exit code of a failed job is appended.
-        deferred_signals: Signals of jobs that run together; None if the job defers them itself.
+        deferred_signals: List in which the caller collects interrupt signals, so that the job can
+            stop after its round. With None, the job installs its own signal handlers.
         stacked: Whether the job trains in one batch with other jobs of its sweep.
-        inherited: The command's warnings, for a job in a process that is not forked.
+        inherited: Warnings that the command issued before the job, to store with the job's own.
     """
     conf = HydraConfig.get()
     collected = WarningLog(inherited.messages | get_config_warnings(conf))
@@ -96,7 +98,10 @@ def prepare_guarded_job(
 
 
 def _store_build_warnings(folder: Path, collected: WarningLog) -> None:
-    """Store the warnings of a job that failed before its first round, if it leaves a folder."""
+    """Write the collected warnings into the folder of a job that failed before its first round.
+
+    Only rank 0 writes, and only if the folder was kept to hold the job's error file.
+    """
     if not get_rank() and (folder / ERROR).exists() and not (folder / ORIGIN).exists():
         append_warnings(
             folder, collected.messages, is_private=bool(inherit_file_mode(folder / ERROR))
@@ -106,11 +111,15 @@ def _store_build_warnings(folder: Path, collected: WarningLog) -> None:
 def prepare_job(
     cfg: DictConfig, deferred_signals: list[int] | None, stacked: bool
 ) -> Callable[[], float | None]:
-    """Check one job; return a function that runs it and returns the goal's last metric value.
+    """Build and validate the current Hydra job, and return a function that runs it.
+
+    The function prints the results, and returns the final value of the metric that a hyperparameter
+    search optimizes, if there is one.
 
     Args:
         cfg: The job's configuration, which must be Hydra's current one.
-        deferred_signals: Signals of jobs that run together; None if the job defers them itself.
+        deferred_signals: List in which the caller collects interrupt signals, so that the job can
+            stop after its round. With None, the job installs its own signal handlers.
         stacked: Whether the job trains in one batch with other jobs of its sweep.
     """
     # Before the slow imports: Hydra has just written its records.
@@ -165,7 +174,10 @@ def prepare_job(
 
 
 def _restrict_record_permissions(cfg: DictConfig) -> None:
-    """Make Hydra's records of a DP job and its sweep, which hold the seed, owner-only."""
+    """Let only the owner read the files that Hydra saved for a differentially private job.
+
+    These files, and those of the job's sweep, contain the random seed, which must stay secret.
+    """
     if is_private(cfg) and not get_rank():
         protect_seed_files(Path(HydraConfig.get().runtime.output_dir))
         if _get_sweep_name() is not None:
@@ -173,7 +185,11 @@ def _restrict_record_permissions(cfg: DictConfig) -> None:
 
 
 def _build_job(cfg: DictConfig, folder: Path) -> "Job":
-    """Build a job with the settings that the run in its folder began with."""
+    """Build the runnable job; if `folder` holds a run to resume, restore that run's settings.
+
+    `cfg` is changed in place. In a distributed run, rank 0 reads the folder and sends the restored
+    settings to the other ranks.
+    """
     from fedlocal.config.build import build
     from fedlocal.config.stored_split import restore_data_split
     from fedlocal.jobs.kept_settings import find_stored_preprocessing, restore_settings
@@ -198,7 +214,9 @@ def _build_job(cfg: DictConfig, folder: Path) -> "Job":
 
 
 def _join_slurm_tasks() -> None:
-    """Make the tasks of srun or submitit the ranks of this job.
+    """Set torchrun's environment variables, so that Slurm tasks form one distributed run.
+
+    Each task that srun or submitit has started becomes one rank.
 
     Raises:
         ConfigError: srun has started a sweep in each of its tasks.
@@ -219,7 +237,23 @@ def _run_and_report(
     sweep: str | None,
     deferred_signals: list[int] | None,
 ) -> float | None:
-    """Run a job and print its result; return the final value of the search metric."""
+    """Run a job, print its results, and return the value that a hyperparameter search optimizes.
+
+    Args:
+        job: The built job.
+        folder: Its output folder.
+        description: Its name, overrides and configuration, to store with the results.
+        sweep: Name of its sweep; None for a single run.
+        deferred_signals: List in which the caller collects interrupt signals. With None, the job
+            installs its own signal handlers.
+
+    Returns:
+        The metric's final value, or None without a finite one. A sweep job that has diverged
+        returns the worst possible value, plus or minus infinity.
+
+    Raises:
+        Diverged: The job has diverged, and is not part of a sweep.
+    """
     from fedlocal.cli.job_output import print_result, print_setup
     from fedlocal.config.search import choose_search_metric
     from fedlocal.jobs.run import run_job
@@ -251,7 +285,7 @@ def _run_and_report(
 
 
 def add_import_path(folder: str) -> None:
-    """Make the user's own files importable by `_target_`, in every process of a sweep."""
+    """Append `folder` to `sys.path`, so that a `_target_` can name the user's modules in it."""
     if folder not in sys.path:
         sys.path.append(folder)
 
@@ -266,15 +300,20 @@ def _read_composition(cfg: DictConfig) -> ComposedConfig:
 
 
 def _resolve_job_overrides(cfg: DictConfig) -> list[str]:
-    """Return the job's overrides with references resolved, using the default for a null `K`."""
+    """Return the current Hydra job's overrides with their `${...}` interpolations resolved.
+
+    If the number of clients `K` is still null, `${K}` resolves to the default number.
+    """
     with assume_client_count(cfg):
         return _read_composition(cfg).overrides
 
 
 def _find_partition_override(cfg: DictConfig) -> list[str]:
-    """Return the override for a partition that is chosen only by a reference to it.
+    """Return ["partition=NAME"] if other processes need it to rebuild the job, or else [].
 
-    The overrides that other processes get have values in place of references.
+    An interpolation such as `${partition.alpha}` in an override implicitly selects the configured
+    partition scheme. Other processes get the overrides with interpolations resolved, so they need
+    that choice spelled out.
     """
     composed = _read_composition(cfg)
     task = HydraConfig.get().overrides.task

@@ -28,7 +28,12 @@ from fedlocal.utils.run_layout import SUMMARY
 
 
 def print_setup(job: Job, description: dict[str, Any], sweep: str | None) -> None:
-    """Print the examples that clients share, and for a single run its aggregation rule."""
+    """Print notes on a job before its training starts.
+
+    One note counts the examples that several clients hold, if any. A single run (`sweep` is None)
+    also describes its aggregation rule. On Flower it prints the run's banner too, from the name and
+    configuration in `description`.
+    """
     if job.num_redundant_examples and NOTICES.is_new(
         f"{job.num_shared_examples} {job.num_redundant_examples}"
     ):
@@ -63,12 +68,14 @@ def print_result(
     history: list[Row],
     was_finished: bool,
 ) -> str:
-    """Print the final metrics, and for a single run its rounds; return the printed name of the run.
+    """Print a job's final metrics, and return the run's name as it was printed.
+
+    A single run also gets a table of its rounds, and notes on its goal and its communication.
 
     Args:
         job: The job.
         folder: Its folder, with the summary.
-        description: The result of `describe_run`.
+        description: Its name, overrides and configuration.
         sweep: Name of its sweep, if any.
         history: Its rows of metrics.
         was_finished: Whether the run was finished before this command.
@@ -101,7 +108,8 @@ def print_result(
     row = _select_comparable_metrics(job, history[-1])
     print(
         escape_controls(
-            f"{name}  {format_round_metrics(row)}  {format_round_speed(row)}{spent} -> {folder}{note}"
+            f"{name}  {format_round_metrics(row)}  {format_round_speed(row)}{spent}"
+            f" -> {folder}{note}"
         )
     )
     return name
@@ -123,7 +131,11 @@ def _print_goal(goal: Goal, history: list[Row]) -> None:
 
 
 def _select_comparable_metrics(job: Job, row: Row) -> Row:
-    """Return a row in which the metrics that cannot be compared across runs are None."""
+    """Return a round's metrics with None for those that would mislead in a comparison of runs.
+
+    These are the global test accuracy and R² if clients have personal parameters, and the mean
+    client accuracy if one client is held out as the test set.
+    """
     if isinstance(job.simulation, Simulation) and job.simulation.has_personal:
         # A mean over personalized models on the data of all clients compares with no other run.
         row = row | {"test_accuracy": None, "test_r2": None}

@@ -14,7 +14,11 @@ _WORKER = re.compile(r"LokyProcess-(\d+)")
 
 
 def assign_joblib_gpu(launcher: DictConfig, device: str) -> None:
-    """Give a job in a worker of joblib that worker's GPU; do nothing in other processes."""
+    """Assign this joblib worker a GPU and a share of its memory, through environment variables.
+
+    `launcher` is the config of Hydra's launcher, whose `n_jobs` workers divide the GPUs. Nothing
+    happens outside a joblib worker, or if `device` is "cpu".
+    """
     worker = _WORKER.fullmatch(current_process().name)
     if worker is None or device == "cpu" or "n_jobs" not in launcher:
         return

@@ -53,11 +53,12 @@ OPTUNA_LOGGER = "hydra_plugins.hydra_optuna_sweeper._impl"
 
 
 def main() -> None:
-    """Run the command; exit with code 2 and one line for user errors, 1 and a traceback for bugs.
+    """Run the `fedlocal` command: one training run or a sweep, configured by Hydra overrides.
 
-    The traceback of an exception in the user's code has only the user's frames. A single run that
-    diverges ends with code 1 and one line.
-    In a sweep the other jobs continue; the code of a bug takes precedence.
+    An error that the user can fix prints one line, and gives exit code 2. A bug prints a traceback,
+    without fedlocal's frames if it is in the user's code, and gives code 1. A single run that
+    diverges prints one line, and gives code 1. A sweep continues after a failed job, and code 1
+    takes precedence over code 2.
     """
     ignore_stdio_errors()
     extend_hydra()

@@ -53,10 +53,11 @@ def run_in_processes(
     on_killed: Callable[[int, int], T],
     assigns_gpus: bool = True,
 ) -> list[T]:
-    """Return the results of the jobs, each of which runs in a process of its own.
+    """Run each job in its own forked process, and return the results in the jobs' order.
 
     Args:
-        jobs: The jobs, which begin in this order.
+        jobs: Functions that are started in this order. Each gets a list to which the interrupt
+            signals of its process are appended.
         num_parallel: Number of parallel jobs, each with its share of the cores and GPU memory.
         on_killed: Returns the result of a killed job, given its index and exit code.
         assigns_gpus: Whether each job gets the least busy GPU, for a `device` without an index.
@@ -118,7 +119,10 @@ def _find_gpus(num_parallel: int) -> GpuPool | None:
 
 
 def _measure_gpus(deferred_signals: list[int]) -> list[float]:
-    """Return the free memory of each GPU; the argument exists only to fit the type `Job`."""
+    """Return the fraction of each GPU's memory that is free.
+
+    `deferred_signals` is unused; every function that is run in a child process receives it.
+    """
     with warnings.catch_warnings(action="ignore"):
         return measure_free_memory()
 
@@ -126,7 +130,11 @@ def _measure_gpus(deferred_signals: list[int]) -> list[float]:
 def _run_with_resource_share(
     job: Job[T], num_parallel: int, gpu: GpuShare | None, deferred_signals: list[int]
 ) -> T:
-    """Run one of `num_parallel` parallel jobs with its share of the CPU cores and GPU memory."""
+    """Run one of `num_parallel` parallel jobs with its share of the CPU cores and GPU memory.
+
+    `gpu` is the GPU assigned to the job, if any. `deferred_signals`, the list that collects this
+    process's interrupt signals, is passed on to the job.
+    """
     share_cores(num_parallel)
     # If `device` has an index, all jobs may be on that GPU.
     os.environ[MEMORY_SHARE_VARIABLE] = str(1 / num_parallel)
@@ -146,7 +154,11 @@ def _start_process(job: Job[Any]) -> tuple[Connection, Any]:
 
 
 def _run_child_job(job: Job[Any], pipe: Connection) -> None:
-    """Run a job and send its result, unless a signal ends it."""
+    """Run a job in this child process, and send its result to the parent through `pipe`.
+
+    Interrupt signals are collected in a list that the job gets. If the job stops for one, the
+    process exits without a result. It also exits when its parent dies.
+    """
     Thread(target=_end_with_parent, daemon=True).start()
     deferred_signals: list[int] = []
     for number in INTERRUPT_SIGNALS:

@@ -38,9 +38,10 @@ def is_distributed(cfg: Any) -> bool:
 
 @contextmanager
 def expand_resume_on_ranks(command_line: list[str]) -> Iterator[list[str]]:
-    """Yield the command's arguments with `resume=DIR` expanded from the folder on rank 0.
+    """Yield the command line with `resume=DIR` replaced by the arguments that started that run.
 
-    A run with `runtime=distributed` that is resumed without a launcher has one rank.
+    In a distributed run, rank 0 reads DIR and sends the arguments to the other ranks. If such a run
+    is resumed without torchrun or srun, the context sets up an environment with a single rank.
     """
     resume_arguments = [argument for argument in command_line if argument.startswith(RESUME_PREFIX)]
     if not resume_arguments:
@@ -75,6 +76,7 @@ def expand_resume_on_ranks(command_line: list[str]) -> Iterator[list[str]]:
 
 
 def _has_distributed_run(folder: Path) -> bool:
+    """Return whether a folder holds a run with `runtime=distributed`; False if unreadable."""
     # `expand_resume_argument` reports a missing or damaged folder.
     with suppress(Exception):
         return is_distributed(OmegaConf.load(folder / HYDRA_RECORDS / "config.yaml"))
@@ -82,14 +84,15 @@ def _has_distributed_run(folder: Path) -> bool:
 
 
 def _broadcast_resume_arguments(command_line: list[str], is_guess: bool) -> list[str]:
-    """Expand `resume=DIR` on rank 0, and return the resulting arguments on every rank.
+    """Return the resumed run's arguments on every rank, after rank 0 has read them from disk.
 
     Each rank also changes to the working directory of rank 0, if it exists on its host.
 
     Args:
         command_line: The arguments on this rank's command line.
-        is_guess: Whether this task lacks the run's folder and may be an independent run.
-            It then uses a shorter timeout, and reports the missing folder if it cannot connect.
+        is_guess: Whether this Slurm task lacks the run's folder, and so cannot tell if the run is
+            distributed. It then uses a shorter timeout, and reports the missing folder if it cannot
+            connect.
     """
     from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect
@@ -125,9 +128,9 @@ def broadcast_settings(
     """Broadcast the settings that rank 0 restored from the run's folder to all ranks.
 
     Args:
-        cfg: This rank's configuration; changed in place. Its other settings stay, such as paths.
-        before: The unresolved configuration before `restore_settings`.
-        reading_file: On rank 0, the file that records how a resumed run read its table, if any.
+        cfg: This rank's configuration, in which only the restored keys are changed, in place.
+        before: The configuration, with interpolations unresolved, before anything was restored.
+        reading_file: On rank 0, the file with the resumed run's table preprocessing, if any.
 
     Yields:
         That file on rank 0, and a temporary copy of it on the other ranks.
@@ -158,7 +161,10 @@ def broadcast_settings(
 def _apply_config_changes(
     cfg: DictConfig, before: Mapping[str, Any], after: Mapping[str, Any]
 ) -> None:
-    """Change a configuration in the keys in which `after` differs from `before`."""
+    """Apply the differences from `before` to `after` to `cfg`, recursively and in place.
+
+    Keys that only `before` has are removed, and new or changed keys get the values in `after`.
+    """
     for key in before.keys() - after.keys():
         cfg.pop(key, None)
     for key, new in after.items():

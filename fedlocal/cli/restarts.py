@@ -18,7 +18,14 @@ def record_run_folder(command_line: Sequence[str], folder: str) -> None:
 
 
 def reuse_folder_on_restart(command_line: Sequence[str], arguments: list[str]) -> list[str]:
-    """Return the arguments for Hydra; after a restart they name the previous run folder."""
+    """Return `arguments`, with the previous attempt's run folder if torchrun has restarted.
+
+    The run then resumes from its checkpoint.
+
+    Args:
+        command_line: The arguments as the user typed them, under which the folder was recorded.
+        arguments: The processed arguments that Hydra is about to get.
+    """
     if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
         return arguments
     others = [one for one in arguments if not one.startswith(RUN_DIR_PREFIX)]
@@ -27,7 +34,8 @@ def reuse_folder_on_restart(command_line: Sequence[str], arguments: list[str]) -
     if others == arguments:
         print_warning(
             "torchrun has restarted the job, and the earlier run folder is unknown: the run"
-            f" starts from scratch; set {RUN_DIR_PREFIX}DIR so that a restart resumes from the checkpoint"
+            f" starts from scratch; set {RUN_DIR_PREFIX}DIR so that a restart resumes from the"
+            " checkpoint"
         )
     return arguments
 

@@ -128,7 +128,14 @@ def _read_sweep_arguments(folder: Path) -> list[str]:
 
 
 def _restore_recorded_command(path: Path) -> tuple[list[str], list[str]]:
-    """Return the job's and Hydra's recorded overrides, and change to the recorded directory.
+    """Read a run's overrides from Hydra's saved config, and change to its working directory.
+
+    Args:
+        path: The file in which Hydra saved its configuration for a run or a sweep.
+
+    Returns:
+        The overrides of the job's settings, and those of Hydra itself. The latter omit the output
+        folder and the run mode, which the caller sets again.
 
     Raises:
         ValueError: The file is damaged.

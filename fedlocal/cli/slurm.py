@@ -14,7 +14,11 @@ MAX_REQUEUES = 20
 
 
 class Requeue(Callback):
-    """Hydra callback that replaces the launcher's default of 0 requeues, unless 0 is given."""
+    """Hydra callback that lets Slurm jobs be requeued when they reach their time limit.
+
+    It raises `hydra.launcher.max_num_timeout` from its default of 0 to `MAX_REQUEUES`, unless the
+    command line sets that key.
+    """
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Set the requeue limit before Hydra creates the launcher, wherever it was chosen."""
@@ -26,7 +30,10 @@ class Requeue(Callback):
 
 
 class JoinTasks(Callback):
-    """Hydra callback that makes the tasks of srun the ranks of a run with `runtime=distributed`."""
+    """Hydra callback that joins the Slurm tasks of one `srun` into one distributed run.
+
+    With `runtime=distributed`, each task becomes a rank. Only rank 0 gets an output folder.
+    """
 
     def on_run_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Find this task's rank before Hydra creates a folder, which only rank 0 has."""

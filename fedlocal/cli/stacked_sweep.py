@@ -60,10 +60,12 @@ def use_batched_runtime(job: Job, config: Mapping[str, Any], name: str) -> Job:
 
 
 def train_stacked(jobs: Sequence[Callable[[], T]]) -> list[T]:
-    """Run sweep jobs in lockstep, with their clients in shared batches; return the results.
+    """Run sweep jobs in lockstep, and return their results.
+
+    The local steps of compatible jobs' clients are computed together, as one vectorized batch.
 
     Raises:
-        Interrupted: A signal arrived, and all jobs have finished their rounds.
+        Interrupted: A signal arrived; it is raised once every job has finished its current round.
     """
 
     def catch_interrupt(job: Callable[[], T]) -> T | Interrupted:

@@ -18,7 +18,10 @@ from fedlocal.utils.version import __version__
 
 
 class SweepConf(Callback):
-    """Hydra callback that makes a sweep independent of later changes in conf/."""
+    """Hydra callback that saves a snapshot of fedlocal's conf/ in a sweep's folder.
+
+    All jobs are composed from the snapshot, so later changes in conf/ do not affect the sweep.
+    """
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Copy conf/ into the sweep's folder once, and point all jobs' overrides to the copy."""
@@ -37,7 +40,11 @@ class SweepConf(Callback):
 
 
 def _restore_grid(config: DictConfig) -> None:
-    """Recompose the sweep's grid and shared settings, in place, from its copy of conf/."""
+    """Reload a sweep's settings from the snapshot of conf/ that was saved when it began.
+
+    This replaces, in `config` itself, the swept values (`hydra.sweeper.params`) and all settings
+    outside `hydra`.
+    """
     overrides: Any = OmegaConf.to_container(config.hydra.overrides, resolve=False)
     loader = GlobalHydra.instance().config_loader()
     stored: Any = OmegaConf.to_container(

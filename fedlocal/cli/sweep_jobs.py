@@ -106,12 +106,15 @@ def assign_job_folders(jobs: Sequence[Job], sweep: Path, compose: Composer) -> F
 
 
 def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
-    """Yield the overrides of existing runs that rounding a sweep's `range(...)` must preserve.
+    """Yield the overrides of a sweep's existing runs that must not be rounded when it resumes.
+
+    Values of `range(...)` are normally corrected, such as 0.30000000000000004 to 0.3. That must not
+    keep a job from finding its earlier run. Runs with a damaged origin.json are skipped.
 
     Args:
         sweep: Folder of the sweep.
-        is_numbered: Whether the jobs' folders are numbered. Only then can
-            `assign_job_folders` find a run by its rounded values.
+        is_numbered: Whether the jobs' folders are numbered. A run can then be found by its rounded
+            values, so only the overrides that rounding leaves unchanged are yielded.
     """
     for path in sweep.rglob(ORIGIN):
         # A job reports its own damaged file.
@@ -121,14 +124,22 @@ def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
 
 
 def _list_rounding_variants(stored: Job) -> set[tuple[str, ...]]:
-    """Return three forms of a run's overrides: stored, rounded, and rounded with 0 for 0.0."""
+    """Return the spellings of an existing run's overrides that count as the same sweep job.
+
+    These are the overrides as `stored`, the overrides without floating-point error (0.3 for
+    0.30000000000000004), and the latter without a trailing ".0" on the corrected values.
+    """
     rounded = (*map(round_override, stored),)
     short = tuple(one if one in stored else one.removesuffix(".0") for one in rounded)
     return {(*stored,), rounded, short}
 
 
 def _restore_unrounded_values(job: Job, run: Origin) -> Job:
-    """Return a job with its run's unrounded values, such as 0.30000000000000004 for 0.3."""
+    """Return a sweep job's overrides with the exact floats of the existing run that it resumes.
+
+    If `run`, that run's stored record, has lr=0.30000000000000004, this replaces the job's lr=0.3,
+    so that the run's settings do not change.
+    """
     for stored in (one for one in run.overrides if round_override(one) != one):
         key = override_key(stored)
         if key in map(override_key, job):
@@ -139,7 +150,10 @@ def _restore_unrounded_values(job: Job, run: Origin) -> Job:
 
 
 def _is_rounded_form(override: str, stored: str) -> bool:
-    """Return whether `override` sets the key of the override `stored` to its rounded value."""
+    """Return whether `override` equals the override `stored` without its floating-point error.
+
+    For example, "lr=0.3" is the rounded form of "lr=0.30000000000000004".
+    """
     value = override.partition("=")[2]
     if override_key(override) != override_key(stored) or not is_number(value):
         return False
@@ -147,7 +161,11 @@ def _is_rounded_form(override: str, stored: str) -> bool:
 
 
 def _read_run_origins(sweep: Path) -> Iterator[tuple[int, Origin]]:
-    """Yield the folder number and the provenance record of each started run of a sweep."""
+    """Yield (folder number, content of origin.json) for each started run in a sweep's folder.
+
+    That file has the overrides and the configuration that the run began with. A damaged file is
+    skipped silently, because its job reports the damage.
+    """
     numbers = (path.parent.name for path in sweep.glob(f"*/{ORIGIN}"))
     for number in sorted(int(name) for name in numbers if name.isdecimal()):
         try:
@@ -160,13 +178,17 @@ def _read_run_origins(sweep: Path) -> Iterator[tuple[int, Origin]]:
 def _match_jobs_to_folders(
     jobs: Sequence[Job], origins: dict[int, Origin], compose: Composer, is_legacy: bool
 ) -> dict[int, int]:
-    """Map job indices to existing folders, matched on all settings, or else on all but length.
+    """Map the index of each sweep job that has an existing run to that run's folder number.
+
+    Jobs are first matched to runs with equal settings. The rest are matched to runs that differ
+    only in settings that may change on resuming, such as the number of rounds.
 
     Args:
         jobs: Overrides of each job.
-        origins: Provenance records of the existing runs, by folder number.
+        origins: The stored overrides and configuration of each existing run, by folder number.
         compose: Returns the configuration for a job's overrides; None if they are invalid.
-        is_legacy: Whether the sweep began before 0.5, so that the data decide no settings.
+        is_legacy: Whether the sweep began before release 0.5, when the number of clients and the
+            partition were not inferred from the dataset.
     """
 
     def compose_job(job: Job, ignores_length: bool) -> DictConfig | None:
@@ -212,9 +234,15 @@ def _match_jobs_to_folders(
 
 
 def _has_resolved_overrides(job: Job, run: Origin, compose: Composer) -> bool:
-    """Return whether a job's overrides equal a run's once `${K}` is the run's client count.
+    """Return whether a sweep job that uses `${K}` has the same overrides as an existing run.
 
-    Returns False unless the job refers to `${K}` and leaves `K` to the data.
+    This is for jobs whose number of clients `K` is unknown until the data are loaded, so the run's
+    `K` is substituted. For all other jobs the result is False.
+
+    Args:
+        job: The job's overrides.
+        run: The stored overrides and configuration of the run.
+        compose: Returns the configuration for a job's overrides; None if they are invalid.
     """
     cfg = compose(job) if any("${K}" in one for one in job) else None
     if cfg is None or not (cfg.K is None or "K" in cfg.get(DATA_DERIVED_KEY, ())):
@@ -229,7 +257,12 @@ def _has_resolved_overrides(job: Job, run: Origin, compose: Composer) -> bool:
 
 
 def _list_equivalent_configs(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]:
-    """Yield a run's configuration, and variants that set its data-derived settings explicitly."""
+    """Yield the configurations under which a sweep job counts as the same as an existing run.
+
+    The first is `cfg`, composed from the run's overrides. If the run inferred the number of clients
+    `K` or the partition from its dataset, the others state one or both explicitly, with the values
+    in `stored`, the run's saved configuration.
+    """
     yield cfg
     keys = [*cfg.get(DATA_DERIVED_KEY, ())]
     for explicit_keys in (each for size in (1, 2) for each in combinations(keys, size)):
@@ -317,7 +350,8 @@ def _find_duplicate_jobs(
 def _strip_numeric_value(override: str) -> str:
     """Return only the key of a numeric override, as "lr" for "lr=0.1"; others unchanged.
 
-    A number refers to no setting, so it cannot change which settings a job reads.
+    The result is a cache key for finding the settings that a job ignores. A number cannot change
+    these, unless it names an option of a config group, in which case it is kept.
     """
     key, _, value = override.partition("=")
     is_option = override_key(key) in read_top_level_names()[1]

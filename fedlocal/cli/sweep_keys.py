@@ -38,11 +38,13 @@ _COMPOSITION_ERRORS = (HydraException, OmegaConfBaseException, ValueError)
 class _JobKeys:
     """The config keys of the sweep jobs that share one combination of group options.
 
+    An example of a combination is `strategy=fedprox model=cnn`.
+
     Attributes:
         known: All keys that these jobs have.
         given: The keys that their overrides set.
         missing: The keys that the command or the experiment sets, and that they do not have.
-        unlisted: The given keys that the user's class or function takes, and no file lists.
+        unlisted: Keys that are set and that the user's `_target_` accepts, but no YAML file has.
         error: The reason why the jobs cannot be composed, even without the missing keys.
     """
 
@@ -58,13 +60,21 @@ class _JobKeys:
 
 
 def can_select_option(override: str) -> bool:
-    """Return whether an override may choose an option or a target, also in a user's group."""
+    """Return whether an override may select a config group's option or a `_target_`.
+
+    Such an override, like `strategy=fedprox`, decides which keys a job has. Since users can add
+    groups, every undotted key with a non-numeric value counts.
+    """
     key, _, value = override.partition("=")
     return key.endswith("._target_") or ("." not in key.partition("@")[0] and not is_number(value))
 
 
 class KeyRouter:
-    """Removes the keys that a job's options do not have, if other jobs of the sweep have them."""
+    """Passes each override of a grid sweep only to the jobs whose configuration has its key.
+
+    With `strategy=fedavg,fedprox strategy.mu=0.1`, for example, `strategy.mu` is removed from the
+    FedAvg job, where Hydra would reject it.
+    """
 
     def __init__(
         self,
@@ -229,9 +239,10 @@ class KeyRouter:
 
 
 def _list_parameters(cfg: DictConfig, group: str, given_keys: set[str]) -> set[str] | None:
-    """Return the dotted keys that a group's target takes; None if it cannot be imported.
+    """Return the parameters of a config group's `_target_`, as keys like "model.width".
 
-    A target with `**kwargs` also takes all of `given_keys`.
+    A target with `**kwargs` also accepts all of `given_keys`, the dotted keys that the job sets in
+    this group. The result is None if the target cannot be imported.
     """
     # It imports torch.
     from fedlocal.config.type_checks import list_accepted_keys
@@ -246,14 +257,22 @@ def _list_parameters(cfg: DictConfig, group: str, given_keys: set[str]) -> set[s
 
 
 def _call_in_subprocess(read: Callable[[], set[str] | None]) -> set[str] | None:
-    """Call `read` in a subprocess: if user code starts CUDA here, forked jobs lose the GPU."""
+    """Return the result of calling `read` in a child process; None if that process dies.
+
+    `read` imports user code, which may initialize CUDA. If that happened in this process, the jobs
+    that are forked from it later could not use the GPU.
+    """
     from fedlocal.cli.processes import run_in_processes
 
     return run_in_processes([lambda _: read()], 1, lambda *_: None, assigns_gpus=False)[0]
 
 
 def _rewrite_job(job: Job, dropped: set[str], unlisted: set[str]) -> Iterator[str]:
-    """Yield a job's overrides without the `dropped` keys, and with ++ on the `unlisted` keys."""
+    """Yield a job's overrides, without those whose keys are in `dropped`.
+
+    Overrides of the `unlisted` keys, which no YAML file defines, get the prefix ++ so that Hydra
+    adds them.
+    """
     for one in job:
         # With its sign, the key of a `+` or `~` is in neither set.
         key = one.partition("=")[0]
@@ -262,7 +281,10 @@ def _rewrite_job(job: Job, dropped: set[str], unlisted: set[str]) -> Iterator[st
 
 
 def _find_nearest_options(options: Options, others: Iterable[Options]) -> list[Options]:
-    """Return the combinations among `others` that differ from `options` in the fewest groups."""
+    """Return the combinations among `others` that differ from `options` in the fewest groups.
+
+    A combination is a tuple of config group choices, such as ("strategy=fedavg", "model=cnn").
+    """
     distances = {other: len({*options} - {*other}) for other in others}
     least = min(distances.values())
     return [other for other, distance in distances.items() if distance == least]
@@ -274,11 +296,14 @@ def _format_differing_options(options: Options, other: Options) -> str:
 
 
 def _check_similar_keys(key: str, option: str, unset: Iterable[str]) -> None:
-    """Raise ConfigError if an option lacks `key`, but has a similarly named key that is unset.
+    """Raise ConfigError if a sweep would drop `key` from jobs that have it under another name.
+
+    For example, a strategy may have `local_momentum` in place of `momentum`. Silently dropping the
+    override would make the comparison unfair.
 
     Args:
-        key: The dotted key that would be dropped from the option's jobs.
-        option: The option, for the message.
+        key: The dotted key that would be dropped.
+        option: The config choice of these jobs, such as "strategy=bmuf", for the message.
         unset: Keys that are specific to the option and that no override sets. Such a key is similar
             if its last part contains the last part of `key` as whole words.
     """

@@ -11,12 +11,14 @@ from fedlocal.config.rounding import round_setting
 def round_ranges(
     jobs: list[list[str]], overrides: Sequence[Override], preserved: Iterable[str]
 ) -> list[list[str]]:
-    """Return Hydra's jobs with 0.3 in place of a range's 0.30000000000000004.
+    """Return the jobs' overrides without the floating-point error of `range(...)` values.
+
+    For example, lr=0.30000000000000004 becomes lr=0.3.
 
     Args:
         jobs: Overrides of each job.
-        overrides: Overrides of the sweep.
-        preserved: Overrides that stay as they are; read only if a range is inexact.
+        overrides: The sweep's parsed overrides, which have the ranges.
+        preserved: Overrides to leave as they are. They are iterated only if some value is inexact.
     """
     effective = {one.get_key_element(): one for one in overrides}
     rounded = dict(pair for one in effective.values() for pair in _list_corrections(one))
@@ -28,7 +30,10 @@ def round_ranges(
 
 
 def _list_corrections(override: Override) -> Iterator[tuple[str, str]]:
-    """Yield (Hydra's override, exact override) for each inexact value of a float range."""
+    """Yield (Hydra's override, exact override) for each inexact value of a float range.
+
+    An example is ("lr=0.30000000000000004", "lr=0.3"). Other overrides yield nothing.
+    """
     values = override.value()
     if not isinstance(values, RangeSweep) or isinstance(values.range(), range):
         return

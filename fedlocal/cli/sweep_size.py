@@ -36,7 +36,7 @@ def check_sweep_size(overrides: Sequence[Override], limit: int = MAX_JOBS) -> No
 
 
 class SweepSize(Callback):
-    """Hydra callback that enforces the size limits of Hydra's and Optuna's grids."""
+    """Hydra callback that ends the command if a Hydra or Optuna grid has too many points."""
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """End the command if the grid has too many combinations."""

@@ -46,13 +46,16 @@ def skip_teardown() -> None:
 
 
 def _is_command() -> bool:
-    """Return whether the program is `fedlocal`; another caller may choose another exit code."""
+    """Return whether this process was started as `fedlocal` or `python -m fedlocal`.
+
+    Only then is it safe to exit early: a script that calls `main` may choose another exit code.
+    """
     program = Path(_get_file(sys.modules["__main__"]))
     return program.name == "fedlocal" or program == INSTALL_ROOT / "fedlocal" / "__main__.py"
 
 
 def _has_user_modules() -> bool:
-    """Return whether a module was imported from outside the environment and fedlocal."""
+    """Return whether any imported module lies outside fedlocal, the stdlib and site-packages."""
     installed = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib", "scripts"))
     fedlocal_folders = (
         INSTALL_ROOT / name for name in (*FEDLOCAL_PACKAGES, "conf", "hydra_plugins")

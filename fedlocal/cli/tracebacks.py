@@ -43,7 +43,7 @@ def print_traceback(error: BaseException) -> None:
 
 @contextmanager
 def shorten_warnings() -> Iterator[None]:
-    """Print a `UserWarning` from fedlocal's code as one line, without its place in that code."""
+    """Within the context, show fedlocal's `UserWarning`s without file name and source line."""
     original = warnings.formatwarning
 
     def format_warning(message: object, category: type, filename: str, *place: Any) -> str:
@@ -80,6 +80,7 @@ def _select_frames(stack: StackSummary) -> StackSummary:
 
 
 def _is_user_frame(frame: FrameSummary) -> bool:
+    """Return whether a traceback frame is in a source file of the user, not of a library."""
     # Generated code and compiled extensions have names such as <string> and lib.pyx.
     return Path(frame.filename).is_absolute() and is_user_file(frame.filename)
 

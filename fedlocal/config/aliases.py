@@ -32,7 +32,9 @@ _REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\\\{)|(?<=\{oc\.select:))[\w.]+")
 
 @dataclass(frozen=True)
 class Aliases:
-    """Translates American spellings, such as "optimizer", to the spellings that runs store.
+    """Translates American spellings in config keys and values to the British ones that runs store.
+
+    For example, `strategy.optimizer` is an alias of `strategy.optimiser`.
 
     Attributes:
         settings: The flattened configuration, whose `_target_` values decide which aliases apply.
@@ -125,18 +127,24 @@ class Aliases:
 
 
 def _respell_outside_braces(match: re.Match[str]) -> str:
-    """Return the stored spelling of a matched alias; inside braces, the alias unchanged.
+    """Return the British spelling of a matched American word, unless it stands inside braces.
 
-    Braces enclose a reference or a mapping, whose names may be the user's.
+    This is a callback for `re.sub` on config values. Braces enclose an interpolation or a mapping,
+    whose names may be the user's, so a word in them is returned unchanged.
     """
     before = match.string[: match.start()]
     return match[0] if before.count("{") > before.count("}") else STORED_SPELLINGS[match[0]]
 
 
 def resolve_aliases_in_place(defaults: Sequence[Any], repo: Any) -> None:
-    """Resolve the aliases in the cached files and parsed overrides that Hydra is about to merge.
+    """Respell American config keys, such as `optimizer`, as the British keys that runs store.
 
-    Overrides keep their recorded text, because the jobs of a sweep may have other targets.
+    This changes the cached files and parsed overrides that Hydra is about to merge. An override's
+    recorded text is kept, because another job of a sweep may have a `_target_` without that alias.
+
+    Args:
+        defaults: Hydra's defaults list, which names the config files to merge.
+        repo: Hydra's caching config repository, which holds the files and the overrides.
     """
     files: list[tuple[str, Any, Any]] = [
         (entry.package, file, OmegaConf.to_container(file.config))

@@ -47,7 +47,9 @@ SWEEP = re.compile(r"(choice|range|interval|glob|tag|sort|shuffle)\(|.*,", re.DO
 
 
 def quote_numeric_names(argument: str) -> str:
-    """Quote names that look like numbers; Hydra reads the folder 2026_12_21 as 20261221.
+    """Quote an override's value if it is a name or a path that looks like a number.
+
+    Hydra would otherwise read the folder 2026_12_21 as 20261221.
 
     >>> quote_numeric_names("hydra.run.dir=2026_12_21")
     "hydra.run.dir='2026_12_21'"
@@ -63,10 +65,12 @@ def quote_numeric_names(argument: str) -> str:
 
 
 def check_argument_syntax(arguments: Sequence[str]) -> None:
-    """Refuse arguments that Hydra would read as flags, or as one option merged from several.
+    """Reject common mistakes in the syntax of command-line overrides.
 
     Raises:
-        ValueError: Names the argument and its right spelling; or it is nested too deeply.
+        ValueError: A setting is written as a flag (`--lr=0.1`), a sweep over options as a list
+            (`strategy=[a,b]`), or a value is nested too deeply. For the first two mistakes, the
+            message gives the right form.
     """
     keys, groups = read_top_level_names()
     for one in arguments:
@@ -139,10 +143,12 @@ def allow_shared_keys(arguments: Sequence[str]) -> list[str]:
 
 
 def enable_baseline_sweep(arguments: Sequence[str]) -> list[str]:
-    """Turn a run with baselines into a sweep.
+    """Return the command's arguments, with `-m` added if they contain `baselines=true`.
+
+    The centralized and local-only baselines run as further jobs, which needs Hydra's multirun mode.
 
     Raises:
-        ValueError: The command is a hyperparameter search.
+        ValueError: Baselines are requested in a hyperparameter search.
     """
     if not any(one.lower() == "baselines=true" for one in arguments):
         return [*arguments]
@@ -156,8 +162,12 @@ def enable_baseline_sweep(arguments: Sequence[str]) -> list[str]:
 def defer_key_lookup_to_jobs(arguments: Sequence[str]) -> list[str]:
     """Wrap nested overrides in `choice()`, so Hydra checks them per job in a sweep over groups.
 
-    Hydra requires an ordinary override's key to exist in the default option as well. It exempts
-    swept keys, even those with a single value.
+    In a grid over `strategy`, for example, Hydra would reject `strategy.mu=0.1` because the default
+    strategy has no `mu`. It exempts swept keys, even those with a single value. The arguments of
+    other commands are returned unchanged.
+
+    Raises:
+        ValueError: A search varies a config group whose `_target_` is overridden as well.
 
     >>> words = ["-m", "strategy=fedprox,fednova", "strategy.mu=0.1", "model.name='7'"]
     >>> defer_key_lookup_to_jobs(words)
@@ -200,12 +210,13 @@ def _is_sweep(argument: str) -> bool:
 
 
 def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
-    """Pass the `_target_` of a swept group only to the jobs that choose the option `own`.
+    """Return a sweep's jobs with a user's `_target_` removed from those with built-in options.
 
-    If all jobs got it, the same object would run under several names.
+    If a config group is swept, only its option `own`, the placeholder for user code, keeps the
+    `_target_` override. Otherwise the same object would run under several names.
 
     Raises:
-        ValueError: No job has this option.
+        ValueError: A swept group has a `_target_` override, but no job chooses `own`.
 
     >>> target = "loss._target_=mine.f"
     >>> route_custom_targets([["loss=mse", target], ["loss=own", target]])
@@ -257,6 +268,6 @@ def _has_custom_option(option: str) -> bool:
 
 
 def parse_target_group(argument: str) -> str:
-    """Return the group whose `_target_` is given; "" for other arguments."""
+    """Return the config group of a `GROUP._target_=...` override; "" for any other argument."""
     found = re.match(r"\+{0,2}(\w+)(\.own)?\._target_=", argument)
     return found[1] if found else ""

@@ -26,14 +26,15 @@ Settings = dict[str, Any]
 
 
 class TrainingSetup(NamedTuple):
-    """The optimizer and the length of a job's training.
+    """The client optimizer and the training length of a job, for baseline jobs to copy.
 
     Attributes:
         cfg: The job's configuration.
-        optimizer: The settings that give a baseline the same optimizer; empty if none do.
+        optimizer: Config values, by dotted key, that reproduce the client optimizer; empty if no
+            config option can express it.
         lr: The learning rate.
         rounds: The number of rounds.
-        steps: The local steps of the run; None if they depend on the data or on the run.
+        steps: A client's local steps over all rounds; None if they are not known in advance.
     """
 
     cfg: DictConfig
@@ -44,7 +45,7 @@ class TrainingSetup(NamedTuple):
 
 
 def describe_training(cfg: DictConfig) -> TrainingSetup:
-    """Build the strategy of a job, and return how its clients train."""
+    """Build a job's strategy to find its client optimizer, learning rate, rounds and steps."""
     with assume_client_count(cfg):
         if (built := build_user_method(cfg)) is not None:
             method, protocol = built
@@ -70,7 +71,11 @@ def describe_training(cfg: DictConfig) -> TrainingSetup:
 
 
 def _describe_optimizer(inner: Any, decay: float) -> Settings:
-    """Return the settings of an optimizer; `decay` is the weight decay of the corrections."""
+    """Return the config values, by dotted key, that reproduce the client optimizer `inner`.
+
+    `decay` is weight decay that the strategy applies outside the optimizer; it is added to the
+    optimizer's own. The result is empty for an optimizer other than SGD, Adam, AdamW or Muon.
+    """
     if not isinstance(inner, SGD | AdamW):
         return {}
     has_momentum = isinstance(inner, Momentum)
@@ -101,9 +106,10 @@ def _describe_optimizer(inner: Any, decay: float) -> Settings:
 
 
 def match_optimizer(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
-    """Return the settings, including `lr`, that give a baseline the compared job's optimizer.
+    """Return the config values that a baseline job must change to use the optimizer of `job`.
 
-    A baseline that has the optimizer already keeps the learning rate of the sweep.
+    They include the job's `lr` where needed. If the two optimizers already agree, the result is
+    empty, and the baseline keeps its learning rate.
     """
     baseline_optimizer = baseline.optimizer
     lacking = {
@@ -119,9 +125,10 @@ def match_optimizer(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
 
 
 def match_rounds(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
-    """Return the settings that give a baseline the compared job's local steps and lr schedule.
+    """Return the config values that make a baseline job train as long as `job` does.
 
-    These are the settings that count rounds, converted to the baseline's rounds.
+    A baseline's round may have fewer local steps. The values adjust `rounds` to give the same total
+    of steps, and stretch the learning-rate schedule over the baseline's rounds.
     """
     settings = Settings()
     rounds = baseline.rounds
@@ -137,7 +144,11 @@ def match_rounds(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
 
 
 def _rescale_lr_schedule(job: DictConfig, baseline: DictConfig, ratio: float) -> Iterator[Any]:
-    """Yield the keys and values of a schedule for a baseline with `ratio` times as many rounds."""
+    """Yield the (config key, value) pairs that stretch a job's lr schedule for its baseline job.
+
+    The baseline has `ratio` times as many rounds as the job. Nothing is yielded unless both use the
+    same built-in schedule.
+    """
     rate = job.get("rate")
     target = OmegaConf.select(baseline, "rate._target_")
     if rate is None or rate._target_ != target or not target.startswith("fedlocal."):

@@ -30,7 +30,10 @@ ALGORITHM_KEYS = (
 
 
 def is_algorithm_key(key: str) -> bool:
-    """Return whether a key configures the federated algorithm, so that baselines omit it."""
+    """Return whether a dotted config key is specific to federated training, as `uplink` is.
+
+    The centralized and local-only baselines of a sweep do not inherit overrides of such keys.
+    """
     return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in ALGORITHM_KEYS)
 
 
@@ -45,9 +48,12 @@ def append_baseline_jobs(
 ) -> list[list[str]]:
     """Return a sweep's jobs followed by their baselines, all with per-client evaluation.
 
+    The baselines are centralized (`pooled`) and `local_only` training on the same data.
+
     Args:
         jobs: Overrides of each job.
-        complete: Returns a job's baseline, given the job and the baseline with plain SGD.
+        complete: Takes a job's overrides and those of its baseline with plain SGD, and returns the
+            baseline's final overrides. The default leaves them unchanged.
 
     Raises:
         ValueError: The length of the runs is given in rounds, which the baselines do not have.
@@ -78,7 +84,11 @@ def append_baseline_jobs(
 
 
 def _select_baseline_overrides(job: Sequence[str]) -> list[str]:
-    """Return the overrides of a job that its baselines, which are synchronous, get too."""
+    """Return the overrides of a sweep job that its centralized and local-only baselines inherit.
+
+    Settings of the federated algorithm are left out. So is `clock=arrivals`, the replay of an
+    asynchronous run, because the baselines are synchronous.
+    """
     arrival_keys = ("clock", "clock.path") if "clock=arrivals" in job else ()
     keys = map(override_key, job)
     pairs = zip(keys, job, strict=True)

@@ -46,17 +46,28 @@ _LINEAR_STEPS_REASON = "it computes with the clients' updates as known multiples
 
 
 def sgd(momentum: float | None = None, nesterov: bool | None = None) -> OptimizerFactory:
-    """Return the optimizer factory of `inner=sgd`; None leaves a setting unspecified."""
+    """Return a factory for SGD as the clients' optimizer; this is the config option `inner=sgd`.
+
+    The strategy supplies the learning rate and weight decay. An argument of None is not passed on.
+    """
     return _bind_settings(plain_or_momentum, momentum=momentum, nesterov=nesterov)
 
 
 def adam(betas: tuple[float, float] | None = None, eps: float | None = None) -> OptimizerFactory:
-    """Return the factory of `inner=adam`; None means the strategy's value, or else PyTorch's."""
+    """Return a factory for Adam as the clients' optimizer, for the config option `inner=adam`.
+
+    The strategy supplies the learning rate and weight decay. An argument of None takes the
+    strategy's value if it has one, and otherwise PyTorch's default.
+    """
     return _bind_settings(Adam, betas=_parse_betas(betas), eps=eps)
 
 
 def adamw(betas: tuple[float, float] | None = None, eps: float | None = None) -> OptimizerFactory:
-    """Return the factory of `inner=adamw`; None means the strategy's value, or else PyTorch's."""
+    """Return a factory for AdamW as the clients' optimizer, for the config option `inner=adamw`.
+
+    The strategy supplies the learning rate and weight decay. An argument of None takes the
+    strategy's value if it has one, and otherwise PyTorch's default.
+    """
     return _bind_settings(AdamW, betas=_parse_betas(betas), eps=eps)
 
 
@@ -68,20 +79,21 @@ def _bind_settings(constructor: Callable[..., Buffered], **settings: object) -> 
 
 
 def _parse_betas(betas: tuple[float, float] | None) -> tuple[float, ...] | None:
+    """Return Adam's betas as a tuple, or None for None; raise ValueError unless there are two."""
     if betas is not None and len(betas) != 2:
         raise ValueError(f"betas must be two numbers, got {betas}; for example [0.9,0.999]")
     return betas and tuple(betas)
 
 
 def has_standard_optimizer(cfg: DictConfig) -> bool:
-    """Return whether a configuration has `inner=sgd`, `adam` or `adamw`."""
+    """Return whether the config sets the client optimizer `inner` to `sgd`, `adam` or `adamw`."""
     return cfg.get("inner") is not None and cfg.inner._target_.startswith(f"{__name__}.")
 
 
 def apply_client_optimizer(
     cfg: DictConfig, strategy: Strategy, make_strategy: Callable[..., Strategy]
 ) -> Strategy:
-    """Return the strategy with the chosen client optimizer.
+    """Return the strategy with the client optimizer that `cfg.inner` chooses, if it chooses one.
 
     Args:
         cfg: The configuration.
@@ -105,7 +117,7 @@ def apply_client_optimizer(
 
 
 def _is_baseline(cfg: DictConfig) -> bool:
-    """Return whether the strategy is `local_only` or `pooled`."""
+    """Return whether the strategy is a baseline: `local_only`, or centralized (`pooled`)."""
     target = cfg.strategy._target_
     weights = cfg.strategy.get("weights")
     is_pooled = (target, weights) == ("strategies.minibatch_sgd", "examples")
@@ -115,9 +127,10 @@ def _is_baseline(cfg: DictConfig) -> bool:
 def _apply_baseline_optimizer(
     cfg: DictConfig, strategy: Strategy, make_strategy: Callable[..., Strategy]
 ) -> Strategy:
-    """Return the baseline `local_only` or `pooled` with the optimizer that `inner=` chooses.
+    """Return a local-only or centralized baseline with the optimizer that `cfg.inner` chooses.
 
-    `pooled` applies the optimizer on the server. `make_strategy` rebuilds the baseline.
+    The centralized baseline (`pooled`) applies any optimizer but SGD on the server, to the mean
+    gradient. `make_strategy` builds `strategy` again with other arguments, such as SGD's momentum.
     """
     original: Any = strategy.inner
     choice: OptimizerFactory | None = (
@@ -140,14 +153,18 @@ def _apply_baseline_optimizer(
 
 
 def unwrap_optimizer(inner: InnerOptimiser) -> InnerOptimiser:
-    """Return the optimizer that takes the steps, without a wrapper that averages."""
+    """Return the client optimizer inside an averaging wrapper, or `inner` if it is no wrapper.
+
+    The wrappers average the iterates (`WeightedIterate`) or the optimizer state (`Desynced`).
+    """
     return inner.inner if isinstance(inner, WeightedIterate | Desynced) else inner
 
 
 def _replace_optimizer(strategy: Strategy, optimizer: Any) -> Strategy:
-    """Return the strategy with another client optimizer, inside any averaging wrapper.
+    """Return the strategy with `optimizer` as its client optimizer.
 
-    A server that steps along the mean gradient gets the optimizer too.
+    A wrapper that averages iterates or optimizer state is kept around the new optimizer. If the
+    server takes an optimizer step on the clients' mean gradient, its optimizer is replaced too.
     """
     original = strategy.inner
     inner = (
@@ -159,7 +176,13 @@ def _replace_optimizer(strategy: Strategy, optimizer: Any) -> Strategy:
 
 
 def _build_adamw_replacement(cfg: DictConfig, original: InnerOptimiser) -> InnerOptimiser:
-    """Return Muon or a user's optimizer, which takes over all settings of AdamW."""
+    """Build the optimizer of `cfg.inner`, Muon or a user's class, to replace a strategy's AdamW.
+
+    Hyperparameters that `cfg.inner` does not set are copied from `original`, the replaced AdamW.
+
+    Raises:
+        ValueError: `original` is not AdamW, or `cfg.inner` names a `torch.optim` optimizer.
+    """
     target = locate_target("inner", cfg.inner._target_)
     if isinstance(target, type) and issubclass(target, torch.optim.Optimizer):
         raise ValueError(
@@ -184,7 +207,17 @@ def _build_adamw_replacement(cfg: DictConfig, original: InnerOptimiser) -> Inner
 
 
 def _convert_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: OptimizerFactory) -> Buffered:
-    """Return the chosen optimizer with the settings of a strategy's AdamW."""
+    """Build the SGD, Adam or AdamW that the user chose in place of a strategy's Adam or AdamW.
+
+    Args:
+        cfg: The run's configuration.
+        inner: The strategy's client optimizer. Its learning rate, weight decay and treatment of
+            state between rounds carry over, as do its betas and eps where they apply.
+        choice: Factory of the new optimizer, whose own settings take precedence.
+
+    Raises:
+        ValueError: The strategy depends on its own optimizer, or a setting is given twice.
+    """
     original: Any = unwrap_optimizer(inner)
     if type(original) not in (Adam, AdamW, LayeredAdamW):
         raise _build_incompatibility_error(
@@ -215,7 +248,17 @@ def _replace_sgd(
     choice: OptimizerFactory,
     make_strategy: Callable[..., Strategy],
 ) -> Strategy:
-    """Replace a strategy's SGD with the chosen optimizer, also for its personalized models."""
+    """Return the strategy with Adam or AdamW in place of SGD, also for its personalized models.
+
+    Args:
+        cfg: The run's configuration.
+        strategy: A strategy whose clients use SGD.
+        choice: Factory of the optimizer that the user chose. Choosing SGD changes nothing.
+        make_strategy: Builds the strategy again with other arguments.
+
+    Raises:
+        ValueError: The strategy needs SGD, or a setting cannot apply to the chosen optimizer.
+    """
     if choice.func is plain_or_momentum:
         for key in choice.keywords:
             name = f"local_{key}" if f"local_{key}" in cfg.strategy else key
@@ -254,7 +297,10 @@ def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
 
 
 def _check_without_momentum(cfg: DictConfig, optimizer: InnerOptimiser) -> None:
-    """Raise ValueError if the optimizer that `inner=` would replace is SGD with momentum."""
+    """Raise ValueError if the strategy's client `optimizer` is SGD with momentum.
+
+    This is called before another optimizer replaces SGD, which would silently drop the momentum.
+    """
     if isinstance(optimizer, Momentum):
         key = f"strategy.{_find_momentum_key(cfg.strategy)}"
         raise _build_incompatibility_error(
@@ -265,9 +311,14 @@ def _check_without_momentum(cfg: DictConfig, optimizer: InnerOptimiser) -> None:
 def _infer_state_policy(
     cfg: DictConfig, optimizer: SGD, make_strategy: Callable[..., Strategy]
 ) -> Buffers:
-    """Return how a strategy treats optimizer state between rounds; "reset" if it has none.
+    """Return whether a strategy keeps, resets or averages optimizer state between rounds.
 
-    Plain SGD has no state, so the strategy is rebuilt with momentum to find out.
+    The optimizer that replaces the strategy's plain SGD, `optimizer`, must follow this policy.
+    Plain SGD has no state, so `make_strategy` rebuilds the strategy with momentum to find out. A
+    strategy without a policy gets "reset".
+
+    Raises:
+        ValueError: The strategy resets the state on a schedule that only SGD supports.
     """
     parameters = signature(make_strategy).parameters
     if optimizer.buffers != "keep":
@@ -289,18 +340,24 @@ def _infer_state_policy(
 
 
 def _find_momentum_key(keys: Any) -> str:
-    """Return the name of the clients' momentum among a strategy's settings."""
+    """Return the strategy setting for client momentum: "local_momentum" or "momentum".
+
+    The first is returned if it is among `keys`, the names of the strategy's settings.
+    """
     return "local_momentum" if "local_momentum" in keys else "momentum"
 
 
 def _check_given_once(cfg: DictConfig, keys: list[str]) -> None:
-    """Raise ValueError if the strategy also has one of these keys of the group `inner`."""
+    """Raise ValueError if a hyperparameter is set for both the optimizer and the strategy.
+
+    `keys` has the names, such as "betas", that are set under `cfg.inner`, the client optimizer.
+    """
     for key in (key for key in keys if key in cfg.strategy):
         raise ValueError(f"inner.{key} would hide strategy.{key}; set strategy.{key} instead")
 
 
 def _get_companion_decay(companion: Companion | None) -> float:
-    """Return the weight decay of the personalized models; 0 if they have none."""
+    """Return the weight decay of `companion`, the trainer of personalized models, or else 0."""
     return getattr(companion, "weight_decay", 0.0)
 
 
@@ -310,7 +367,10 @@ def _get_hyperparameters(inner: InnerOptimiser) -> dict[str, Any]:
 
 
 def _build_incompatibility_error(cfg: DictConfig, reason: str, other: str = "") -> ValueError:
-    """Build the error for an `inner=` that the strategy rejects; `other` is an alternative."""
+    """Build the error for a client optimizer (`inner=`) that the strategy does not support.
+
+    The message gives `reason`, and suggests the setting `other` if that is not empty.
+    """
     return ValueError(
         f"inner={cfg.inner._target_.rpartition('.')[2]} does not work with {cfg.strategy._target_}:"
         f" {reason}; leave inner= out{f', or use {other}' if other else ''}"

@@ -135,7 +135,9 @@ _GPU_PATHS = {
     "model.frozen_dtype=bfloat16": "model.frozen=[last_layer]",
     "runtime.program=compiled": "",
     "model._target_=fedlocal.cli.check.models.WithLSTM": "model=own",
-    "loss._target_=torch.nn.CrossEntropyLoss": f"loss=own {_CUSTOM_MODEL}.segmenter dataset.path=masks.npz",
+    "loss._target_=torch.nn.CrossEntropyLoss": (
+        f"loss=own {_CUSTOM_MODEL}.segmenter dataset.path=masks.npz"
+    ),
     "runtime=flower": "strategy=scaffold",
 }
 # The modules that a setting needs, and the extra that installs them.
@@ -162,8 +164,9 @@ class Case(NamedTuple):
     """A short run that tests one option or setting in `fedlocal-check`.
 
     Attributes:
-        name: The overrides that the case tests.
-        needs: Further overrides, which may name input files in the working directory.
+        name: The Hydra overrides under test, such as "model=gpt", which also label the case.
+        needs: Further overrides that the run requires, separated by spaces. They may name input
+            files in the working directory.
     """
 
     name: str
@@ -193,7 +196,11 @@ class Case(NamedTuple):
 
 
 def list_all_cases() -> list[Case]:
-    """Return a case for each option of `GROUPS`, other settings and common model idioms."""
+    """Return all the short test runs of `fedlocal-check`.
+
+    They cover the options of the config groups in `GROUPS`, further settings, and model code that
+    is hard for vmap or CUDA graphs.
+    """
     options = [
         f"{group}={path.stem}"
         for group in GROUPS
@@ -209,7 +216,7 @@ def list_all_cases() -> list[Case]:
 
 
 def list_quick_cases() -> list[Case]:
-    """Return the cases of `--quick`, which need no optional dependency."""
+    """Return the test runs of `fedlocal-check --quick`, which need no optional dependency."""
     return [*map(_build_case, _QUICK)]
 
 

@@ -7,7 +7,10 @@ from fedlocal.utils.escaping import escape_controls
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the command; exit with code 1 if a check fails, and with 2 for an unknown device."""
+    """Run `fedlocal-check`, which tests correctness, reproducibility and speed on a device.
+
+    The exit code is 1 if a check fails, and 2 for an unknown device.
+    """
     parser = argparse.ArgumentParser(
         prog="fedlocal-check",
         description="Run every method and option on a device and compare the results with"

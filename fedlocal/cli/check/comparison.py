@@ -70,12 +70,18 @@ class _FinalResults(NamedTuple):
 
 
 def choose_comparison_dtype(device: torch.device) -> str:
-    """Return the name of the dtype in which cases are compared."""
+    """Return the dtype for comparing a device with the CPU: "float64", or else "float32".
+
+    The latter is for devices that do not support double precision.
+    """
     return "float64" if has_float64(device) else "float32"
 
 
 def compute_tolerance(dtype: str) -> float:
-    """Return the relative difference that a case may have: half of the digits of its dtype."""
+    """Return the largest relative difference allowed between results on a device and the CPU.
+
+    It is the square root of the machine epsilon of `dtype`, so half of the digits must agree.
+    """
     return torch.finfo(getattr(torch, dtype)).eps ** 0.5
 
 
@@ -159,7 +165,10 @@ def _run_on_flower(overrides: str) -> _FinalResults:
 
 @contextmanager
 def _collect_compiler_warnings() -> Iterator[list[logging.LogRecord]]:
-    """Collect the reasons why steps run uncompiled, also while the report has disabled logging."""
+    """Yield a list that collects the logged warnings about failures to compile local steps.
+
+    Warnings are enabled inside the context, even if the caller has disabled logging.
+    """
     handler = BufferingHandler(capacity=100)
     previous_level = logging.root.manager.disable
     handler.setLevel(logging.WARNING)

@@ -20,7 +20,10 @@ _ARRAYS = {
 
 
 def write_inputs(folder: Path) -> None:
-    """Write the images, masks, texts and traces that `cases.py` names."""
+    """Write the small synthetic data files that the test runs of `fedlocal-check` read.
+
+    They hold vectors, images, segmentation masks, texts, and clients' step times and availability.
+    """
     rng = np.random.default_rng(0)
     for name, (shape, count) in _ARRAYS.items():
         x = rng.standard_normal(shape, np.float32)
@@ -48,7 +51,10 @@ def _write_arrays(path: Path, x: NDArray[np.float32], y: NDArray[np.int64]) -> N
 
 
 def write_language_model(folder: Path) -> None:
-    """Write a tiny untrained Llama, if transformers is installed; its import takes seconds."""
+    """Save a tiny untrained Llama in `folder`/llama; do nothing without transformers.
+
+    This is separate from the other input files because importing transformers takes seconds.
+    """
     if find_spec("transformers") is None:
         return
     from transformers import LlamaConfig, LlamaForCausalLM

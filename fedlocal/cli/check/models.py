@@ -72,12 +72,15 @@ class _WithAdapter(nn.Module):
 
 
 def adapted(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
-    """Return an MLP whose first layer has a LoRA adapter."""
+    """Build the MLP on which LoRA strategies are tested; its first layer has a LoRA adapter."""
     return nn.Sequential(_WithAdapter(prod(input_shape), 24), nn.Tanh(), nn.Linear(24, num_outputs))
 
 
 def smooth(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
-    """Return an MLP with tanh, since a rounding error can make the gradient of ReLU jump."""
+    """Build an MLP with the smooth activation tanh, on which mixed precision is tested.
+
+    With ReLU, a rounding error could make the gradient jump.
+    """
     return nn.Sequential(nn.Linear(prod(input_shape), 32), nn.Tanh(), nn.Linear(32, num_outputs))
 
 

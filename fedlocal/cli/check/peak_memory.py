@@ -16,7 +16,7 @@ _INTERVAL = 0.005
 
 @contextmanager
 def track_peak_memory(device: torch.device) -> Iterator[Callable[[], int]]:
-    """Yield a function that returns the most bytes in use so far, above those at the start.
+    """Track a device's memory; yield a function that returns its peak growth so far, in bytes.
 
     On CUDA these are the bytes of tensors. On a CPU the resident size of the process is sampled.
     """

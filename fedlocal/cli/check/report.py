@@ -72,11 +72,18 @@ def _describe_environment(device: torch.device) -> str:
         size = format_count(torch.get_num_threads(), "thread")
     else:
         size = f"{get_gpu_memory_budget(device) / 1e9:.0f} GB"
-    return f"Device: {escape_markdown(describe_device(device))}, {size}. {', '.join(libraries)}, {system}."
+    return (
+        f"Device: {escape_markdown(describe_device(device))}, {size}."
+        f" {', '.join(libraries)}, {system}."
+    )
 
 
 def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[str]:
-    """Print the results of the cases; return their number by status."""
+    """Run each case on the device and on the CPU, and print how well the results agree.
+
+    Returns:
+        The number of cases by status: "passed", "failed" or "skipped".
+    """
     outcomes = [*_compare_cases(cases, device)]
     dtype = choose_comparison_dtype(device)
     count = Counter[str](outcome.status for outcome in outcomes)
@@ -129,7 +136,13 @@ def _print_reproducibility(cases: Sequence[Case], device: torch.device) -> bool:
 
 
 def _print_speed(device: torch.device, quick: bool) -> bool:
-    """Print time and peak memory against a plain PyTorch loop; return whether no run raised."""
+    """Benchmark fedlocal against a plain PyTorch loop, and print their time and peak memory.
+
+    With `quick`, only the first model is measured.
+
+    Returns:
+        Whether all benchmarks ran without an exception.
+    """
     size = ON_CPU if device.type == "cpu" else ON_GPU
     rows = []
     passed = True
@@ -173,6 +186,7 @@ def _print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
 
 
 def _print_progress(text: str) -> None:
+    """Print a progress message on standard error, apart from the report."""
     print(f"fedlocal-check: {text}", file=sys.stderr, flush=True)
 
 

@@ -123,7 +123,10 @@ def _generate_examples(workload: Workload, steps: int) -> _Examples:
 def _run_fedlocal_rounds(
     workload: Workload, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
-    """Run one FedAvg round in fedlocal per iteration, and yield how its steps were executed."""
+    """Run one FedAvg round in fedlocal each time that this endless generator is advanced.
+
+    Each client takes `steps` local steps. The yielded text describes how they were executed.
+    """
     strategy = Strategy(SGD(_LEARNING_RATE), ConstantPeriod(steps))
     sim = prepare(
         Problem(workload.model(), clients),
@@ -140,7 +143,11 @@ def _run_fedlocal_rounds(
 def _run_pytorch_rounds(
     workload: Workload, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
-    """Run FedAvg rounds in a plain PyTorch loop, with all examples on the device."""
+    """Run one FedAvg round in plain PyTorch each time that this endless generator is advanced.
+
+    Each client takes `steps` local steps, with all examples on the device. The yielded text is
+    always "plain loop".
+    """
     model = workload.model().to(device)
     clients = [(x.to(device), y.to(device)) for x, y in clients]
     optimizer = torch.optim.SGD(model.parameters(), _LEARNING_RATE)
