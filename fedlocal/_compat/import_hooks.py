@@ -136,22 +136,22 @@ class LegacyMember:
         return getattr(owner if instance is None else instance, self._current_name)
 
 
-def adopt_legacy_overrides(kind: type) -> None:
+def adopt_legacy_overrides(subclass: type) -> None:
     """Make a user's override of a renamed base-class member take effect, and warn of the rename.
 
-    If the new subclass `kind` overrides a member under its legacy name only, that definition is
+    If the new `subclass` overrides a member under its legacy name only, that definition is
     also set under the current name, which is the one that fedlocal calls.
     """
-    for base in kind.__mro__[1:]:
+    for base in subclass.__mro__[1:]:
         names = MEMBERS.get(f"{base.__module__}.{base.__qualname__}", {})
         for legacy_name, current_name in names.items():
             # A user's unrelated helper or field may have the legacy name.
-            if has_direct_override(kind, legacy_name, vars(base)[current_name], by_name=False):
+            if has_direct_override(subclass, legacy_name, vars(base)[current_name], by_name=False):
                 _warn_renamed(
-                    f"{kind.__name__}.{legacy_name}", current_name, "rename it", stacklevel=5
+                    f"{subclass.__name__}.{legacy_name}", current_name, "rename it", stacklevel=5
                 )
-                if current_name not in vars(kind):
-                    setattr(kind, current_name, vars(kind)[legacy_name])
+                if current_name not in vars(subclass):
+                    setattr(subclass, current_name, vars(subclass)[legacy_name])
 
 
 def _make_module_getattr(

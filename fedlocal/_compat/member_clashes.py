@@ -136,46 +136,48 @@ def list_name_clash_warnings(component: Any) -> Iterator[str]:
             )
 
 
-def is_override(value: Any, base_member: Any, by_name: bool = True) -> bool:
+def is_override(definition: Any, base_member: Any, by_name: bool = True) -> bool:
     """Return whether a definition overrides the base class's member, or only shares its name.
 
     A method is an override if it accepts the same call. Any other member is an override if it is a
     property, or a value of the same type.
 
     Args:
-        value: The subclass's definition.
+        definition: The subclass's definition.
         base_member: The base class's definition.
         by_name: Whether a method must have the name of an argument in common, too.
     """
     if isfunction(base_member):
-        return _accepts_arguments(value, [*signature(base_member).parameters][1:], by_name)
-    if hasattr(value, "__get__"):
-        return not callable(value)
+        return _accepts_arguments(definition, [*signature(base_member).parameters][1:], by_name)
+    if hasattr(definition, "__get__"):
+        return not callable(definition)
     base_type = (
         base_member.fget.__annotations__.get("return")
         if hasattr(base_member, "fget")
         else type(base_member)
     )
     try:
-        return isinstance(value, base_type) or base_type is float
+        return isinstance(definition, base_type) or base_type is float
     except TypeError:
         # `Any`, or a type with parameters.
         return True
 
 
-def _accepts_arguments(value: Any, base_names: list[str], by_name: bool) -> bool:
+def _accepts_arguments(definition: Any, base_names: list[str], by_name: bool) -> bool:
     """Return whether a subclass's method accepts the positional call of the base class's method.
 
     Args:
-        value: The subclass's definition, which may not be callable at all.
+        definition: The subclass's definition, which may not be callable at all.
         base_names: The parameter names of the base class's method, without `self`.
         by_name: Whether the method must also take `*args`, or have at least one of these names at
             the same position.
     """
-    if not callable(value):
+    if not callable(definition):
         return False
     try:
-        bound_signature = signature(value.__get__(()) if hasattr(value, "__get__") else value)
+        bound_signature = signature(
+            definition.__get__(()) if hasattr(definition, "__get__") else definition
+        )
         bound_signature.bind(*base_names)
     except (TypeError, ValueError):
         return False

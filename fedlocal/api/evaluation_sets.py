@@ -66,13 +66,15 @@ def place_evaluation_sets(
     return EvaluationSets(test, validation, client_test, root)
 
 
-def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dict[str, Source]:
+def place_sources(
+    data: RunData, like: Tensor, unsqueezes_targets: bool = False
+) -> dict[str, Source]:
     """Move the run's training and evaluation sets to its device, and return them by name.
 
     Args:
         data: The run's datasets.
         like: A tensor with the device and the floating-point dtype to use.
-        has_columns: Whether to reshape in-memory floating-point targets from [n] to [n, 1].
+        unsqueezes_targets: Whether to reshape in-memory floating-point targets from [n] to [n, 1].
 
     Returns:
         Those of "clients" (the training set), "client_test", "validation" and "test" that exist.
@@ -94,7 +96,7 @@ def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dic
         with suggest_streaming_on_oom(x.nbytes + y.nbytes):
             x = place_like(x, like, f"{name}: x")
             y = place_like(y, like, f"{name}: y")
-        is_column = has_columns and name not in data.origin.lazy and y.is_floating_point()
+        is_column = unsqueezes_targets and name not in data.origin.lazy and y.is_floating_point()
         sources[name] = Source(x, y[:, None] if is_column and y.dim() == 1 else y, scale)
     return sources
 

@@ -102,7 +102,9 @@ def prepare_method(
     evaluate = data.evaluate
     protocol = complete_protocol(algorithm, environment, clients)
     evaluated_ids = select_evaluated_clients(data.client_test, clients.here is None, evaluate, seed)
-    sources = place_sources(data, like, has_columns=problem.loss is None and not problem.forward)
+    sources = place_sources(
+        data, like, unsqueezes_targets=problem.loss is None and not problem.forward
+    )
     source = sources["clients"]
     sets = {
         name: ExampleSet(sources[name], np.arange(len(sources[name].x)))

@@ -198,17 +198,17 @@ def _build_job(cfg: DictConfig, folder: Path) -> "Job":
         _join_slurm_tasks()
     is_shared = count_ranks() > 1 and is_distributed(cfg)
     before: Any = OmegaConf.to_container(cfg, resolve=False) if is_shared else {}
-    reading_file = None
+    preprocessing_file = None
     if not get_rank():
         restore_settings(cfg, _resolve_job_overrides(cfg), folder)
         restore_data_split(cfg, folder)
         if isinstance(cfg.K, int) and cfg.K >= MANY_CLIENTS and _get_sweep_name() is None:
             print_notice(f"preparing {cfg.K:,} clients")
-        reading_file = find_stored_preprocessing(cfg, _resolve_job_overrides(cfg), folder)
+        preprocessing_file = find_stored_preprocessing(cfg, _resolve_job_overrides(cfg), folder)
     with (
-        broadcast_settings(cfg, before, reading_file)
+        broadcast_settings(cfg, before, preprocessing_file)
         if is_shared
-        else nullcontext(reading_file) as stored
+        else nullcontext(preprocessing_file) as stored
     ):
         return build(cfg, stored)
 

@@ -256,12 +256,12 @@ def _has_resolved_overrides(job: Job, run: Origin, compose: Composer) -> bool:
         return False
 
 
-def _list_equivalent_configs(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]:
+def _list_equivalent_configs(cfg: DictConfig, run_config: dict[str, Any]) -> Iterator[DictConfig]:
     """Yield the configurations under which a sweep job counts as the same as an existing run.
 
     The first is `cfg`, composed from the run's overrides. If the run inferred the number of clients
     `K` or the partition from its dataset, the others state one or both explicitly, with the values
-    in `stored`, the run's saved configuration.
+    in `run_config`, the run's saved configuration.
     """
     yield cfg
     keys = [*cfg.get(DATA_DERIVED_KEY, ())]
@@ -270,8 +270,11 @@ def _list_equivalent_configs(cfg: DictConfig, stored: dict[str, Any]) -> Iterato
         pop_data_derived_settings(variant)
         with open_dict(variant):
             if "K" in explicit_keys:
-                variant.K = stored["K"]
-            if stored["partition"].get(TARGET) == NATURAL_TARGET and "partition" in explicit_keys:
+                variant.K = run_config["K"]
+            if (
+                run_config["partition"].get(TARGET) == NATURAL_TARGET
+                and "partition" in explicit_keys
+            ):
                 use_natural_partition(variant)
             if rest := [key for key in keys if key not in explicit_keys]:
                 variant[DATA_DERIVED_KEY] = rest

@@ -70,11 +70,11 @@ def describe_training(cfg: DictConfig) -> TrainingSetup:
         return TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds))
 
 
-def _describe_optimizer(inner: Any, decay: float) -> Settings:
+def _describe_optimizer(inner: Any, extra_decay: float) -> Settings:
     """Return the config values, by dotted key, that reproduce the client optimizer `inner`.
 
-    `decay` is weight decay that the strategy applies outside the optimizer; it is added to the
-    optimizer's own. The result is empty for an optimizer other than SGD, Adam, AdamW or Muon.
+    `extra_decay` is weight decay that the strategy applies outside the optimizer; it is added to
+    the optimizer's own. The result is empty for an optimizer other than SGD, Adam, AdamW or Muon.
     """
     if not isinstance(inner, SGD | AdamW):
         return {}
@@ -82,7 +82,7 @@ def _describe_optimizer(inner: Any, decay: float) -> Settings:
     settings: Settings = {
         "strategy.momentum": inner.momentum if has_momentum else 0.0,
         "strategy.nesterov": inner.nesterov if has_momentum else False,
-        "strategy.weight_decay": inner.weight_decay + decay,
+        "strategy.weight_decay": inner.weight_decay + extra_decay,
     }
     if isinstance(inner, SGD):
         return {"inner": "sgd"} | settings

@@ -44,7 +44,9 @@ def is_optimizer_key(key: str) -> bool:
 
 def append_baseline_jobs(
     jobs: Sequence[Sequence[str]],
-    complete: Callable[[Sequence[str], Sequence[str]], Sequence[str]] = lambda _, plain: plain,
+    adapt_baseline: Callable[[Sequence[str], Sequence[str]], Sequence[str]] = lambda _, plain: (
+        plain
+    ),
 ) -> list[list[str]]:
     """Return a sweep's jobs followed by their baselines, all with per-client evaluation.
 
@@ -52,8 +54,8 @@ def append_baseline_jobs(
 
     Args:
         jobs: Overrides of each job.
-        complete: Takes a job's overrides and those of its baseline with plain SGD, and returns the
-            baseline's final overrides. The default leaves them unchanged.
+        adapt_baseline: Takes a job's overrides and those of its baseline with plain SGD, and
+            returns the baseline's final overrides. The default leaves them unchanged.
 
     Raises:
         ValueError: The length of the runs is given in rounds, which the baselines do not have.
@@ -75,7 +77,7 @@ def append_baseline_jobs(
     ]
     common = [_select_baseline_overrides(job) for job in evaluated_jobs]
     added = dict.fromkeys(
-        (*complete(job, [f"strategy={strategy}", *others]),)
+        (*adapt_baseline(job, [f"strategy={strategy}", *others]),)
         for strategy in BASELINES
         for job, others in zip(evaluated_jobs, common, strict=True)
     )

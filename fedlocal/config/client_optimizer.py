@@ -206,14 +206,16 @@ def _build_adamw_replacement(cfg: DictConfig, original: InnerOptimiser) -> Inner
     )
 
 
-def _convert_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: OptimizerFactory) -> Buffered:
+def _convert_adamw(
+    cfg: DictConfig, inner: InnerOptimiser, make_optimizer: OptimizerFactory
+) -> Buffered:
     """Build the SGD, Adam or AdamW that the user chose in place of a strategy's Adam or AdamW.
 
     Args:
         cfg: The run's configuration.
         inner: The strategy's client optimizer. Its learning rate, weight decay and treatment of
             state between rounds carry over, as do its betas and eps where they apply.
-        choice: Factory of the new optimizer, whose own settings take precedence.
+        make_optimizer: Factory of the new optimizer, whose own settings take precedence.
 
     Raises:
         ValueError: The strategy depends on its own optimizer, or a setting is given twice.
@@ -223,9 +225,9 @@ def _convert_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: OptimizerFact
         raise _build_incompatibility_error(
             cfg, f"its optimizer {type(original).__name__} is part of the method"
         )
-    _check_given_once(cfg, [key for key in ("betas", "eps") if key in choice.keywords])
-    if choice.func is AdamW and type(original) is not Adam:
-        return replace(original, **choice.keywords)
+    _check_given_once(cfg, [key for key in ("betas", "eps") if key in make_optimizer.keywords])
+    if make_optimizer.func is AdamW and type(original) is not Adam:
+        return replace(original, **make_optimizer.keywords)
     if type(original) is LayeredAdamW and original.decayed != "all":
         raise _build_incompatibility_error(
             cfg, f"only AdamW supports decayed={original.decayed}", "strategy.decayed=all"
@@ -235,17 +237,19 @@ def _convert_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: OptimizerFact
             cfg, "strategy.optimizer has chosen AdamW", "its default"
         )
     shared = {"lr": original.lr, "buffers": original.buffers, "weight_decay": original.weight_decay}
-    if choice.func is not plain_or_momentum:
-        return choice(**shared, **{"betas": original.betas, "eps": original.eps} | choice.keywords)
+    if make_optimizer.func is not plain_or_momentum:
+        return make_optimizer(
+            **shared, **{"betas": original.betas, "eps": original.eps} | make_optimizer.keywords
+        )
     if isinstance(inner, Desynced):
         raise _build_incompatibility_error(cfg, "it averages Adam's two moments")
-    return choice(**shared)
+    return make_optimizer(**shared)
 
 
 def _replace_sgd(
     cfg: DictConfig,
     strategy: Strategy,
-    choice: OptimizerFactory,
+    make_optimizer: OptimizerFactory,
     make_strategy: Callable[..., Strategy],
 ) -> Strategy:
     """Return the strategy with Adam or AdamW in place of SGD, also for its personalized models.
@@ -253,30 +257,32 @@ def _replace_sgd(
     Args:
         cfg: The run's configuration.
         strategy: A strategy whose clients use SGD.
-        choice: Factory of the optimizer that the user chose. Choosing SGD changes nothing.
+        make_optimizer: Factory of the optimizer that the user chose. Choosing SGD changes nothing.
         make_strategy: Builds the strategy again with other arguments.
 
     Raises:
         ValueError: The strategy needs SGD, or a setting cannot apply to the chosen optimizer.
     """
-    if choice.func is plain_or_momentum:
-        for key in choice.keywords:
+    if make_optimizer.func is plain_or_momentum:
+        for key in make_optimizer.keywords:
             name = f"local_{key}" if f"local_{key}" in cfg.strategy else key
             raise ValueError(f"{cfg.strategy._target_} has its own SGD; set strategy.{name} for it")
         return strategy
     original: Any = unwrap_optimizer(strategy.inner)
     _check_allows_adam(cfg, strategy)
     companion = strategy.companion
-    if choice.func is AdamW and (decay_of(strategy.correction) or _get_companion_decay(companion)):
+    if make_optimizer.func is AdamW and (
+        decay_of(strategy.correction) or _get_companion_decay(companion)
+    ):
         reason = "it adds strategy.weight_decay to the gradients, so the decay cannot be decoupled"
         raise _build_incompatibility_error(cfg, reason, "inner=adam")
-    optimizer = choice(
+    optimizer = make_optimizer(
         original.lr,
         _infer_state_policy(cfg, original, make_strategy),
         weight_decay=original.weight_decay,
     )
     if companion is not None and type(personal_sgd := getattr(companion, "inner", None)) is SGD:
-        personal_optimizer = choice(1.0, "reset", weight_decay=personal_sgd.weight_decay)
+        personal_optimizer = make_optimizer(1.0, "reset", weight_decay=personal_sgd.weight_decay)
         strategy = replace(strategy, companion=replace(companion, inner=personal_optimizer))
     return _replace_optimizer(strategy, optimizer)
 
@@ -366,12 +372,12 @@ def _get_hyperparameters(inner: InnerOptimiser) -> dict[str, Any]:
     return {one.name: getattr(inner, one.name) for one in fields(inner) if one.repr}
 
 
-def _build_incompatibility_error(cfg: DictConfig, reason: str, other: str = "") -> ValueError:
+def _build_incompatibility_error(cfg: DictConfig, reason: str, alternative: str = "") -> ValueError:
     """Build the error for a client optimizer (`inner=`) that the strategy does not support.
 
-    The message gives `reason`, and suggests the setting `other` if that is not empty.
+    The message gives `reason`, and suggests the setting `alternative` if that is not empty.
     """
     return ValueError(
         f"inner={cfg.inner._target_.rpartition('.')[2]} does not work with {cfg.strategy._target_}:"
-        f" {reason}; leave inner= out{f', or use {other}' if other else ''}"
+        f" {reason}; leave inner= out{f', or use {alternative}' if alternative else ''}"
     )
