@@ -18,7 +18,12 @@ def find_test_client_ids(
 ) -> list[IntArray] | None:
     """Return, for each simulated client, the dataset's client ids whose test examples it gets.
 
-    Returns None if the clients must hold out training examples instead.
+    Some datasets tag each example with a client id, such as a writer or a hospital, and the
+    partition may give several ids to one simulated client.
+
+    Returns:
+        One array of ids per simulated client. None if the test set cannot be divided by id, in
+        which case the clients are evaluated on held-out training examples.
     """
     ids = dataset.client_ids
     if ids is None or dataset.test_client_ids is None:
@@ -55,14 +60,17 @@ def find_test_client_ids(
 
 
 def _assign_client_ids(ids: IntArray, partition: Partition) -> list[IntArray] | None:
-    """Assign each client id of the dataset to the first client with all of its used examples.
+    """Find which simulated client owns each client id (such as a writer) of the dataset.
+
+    The owner is the first simulated client that holds all examples with that id. Examples that the
+    partition leaves out do not count, and a client's primary examples take precedence over copies.
 
     Args:
         ids: The client id of each training example.
         partition: The example indices of each simulated client.
 
     Returns:
-        The ids of each simulated client; None if the partition splits the examples of an id.
+        The ids that each simulated client owns; None if some id has no owner.
     """
     is_used = np.zeros(len(ids), dtype=bool)
     for rows in partition:
@@ -80,5 +88,9 @@ def _assign_client_ids(ids: IntArray, partition: Partition) -> list[IntArray] | 
 
 
 def _list_first_chunks(partition: Partition) -> list[IntArray]:
-    """Return each client's first chunk of example indices; later chunks may be shared copies."""
+    """Return the indices of each client's primary examples, which form its first chunk.
+
+    A partition stores one or more index arrays (chunks) per client. Further chunks may be redundant
+    copies of other clients' examples.
+    """
     return [chunks[0] for chunks in partition.chunks]

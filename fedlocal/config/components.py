@@ -45,9 +45,11 @@ log = get_logger(__name__)
 
 
 def build_configured_strategy(cfg: DictConfig) -> Strategy:
-    """Build the strategy with the chosen schedules, optimizer, correction and compressors.
+    """Build the federated algorithm that `cfg.strategy` names, with separately chosen parts.
 
-    A strategy that fixes one of these components keeps it.
+    Other config groups choose the schedules of local steps and learning rates, the client
+    optimizer, a gradient correction and the compressors. They cannot replace a component that the
+    algorithm's definition fixes.
     """
     make_strategy = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
     schedules = _build_schedules(cfg)
@@ -77,7 +79,10 @@ def build_configured_strategy(cfg: DictConfig) -> Strategy:
 
 
 def _build_correction(cfg: DictConfig, strategy: Strategy) -> Correction:
-    """Return the strategy's gradient correction, chained with the separately chosen one."""
+    """Return the strategy's gradient correction, chained with that of `cfg.correction`, if any.
+
+    A correction modifies the gradient of each local step, as FedProx's proximal term does.
+    """
     original = strategy.correction
     chosen = instantiate_group("correction", cfg.get("correction"), _convert_="all")
     if chosen is None:
@@ -92,14 +97,14 @@ def _build_correction(cfg: DictConfig, strategy: Strategy) -> Correction:
 
 
 def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
-    """Build the component that trains personalized models; None if `companion=` chooses none.
+    """Build the companion: the component that trains a personalized model for each client.
 
-    If the target returns a whole strategy, its `companion` is used.
-
-    The models use the optimizer settings of the strategy's local steps, unless the group sets them.
+    `cfg.companion._target_` may return a companion, or a whole strategy whose companion is then
+    used. The personalized models inherit the client optimizer settings of `strategy`, unless
+    `cfg.companion` sets them. Returns None if no companion is configured.
 
     Raises:
-        ValueError: The target gives no component for personalized models.
+        ValueError: The `_target_` returns neither a companion nor a strategy that has one.
     """
     if (group := cfg.get("companion")) is None:
         return None
@@ -127,7 +132,12 @@ def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
 
 
 def _get_sgd_settings(inner: InnerOptimiser, decay: float) -> dict[str, float]:
-    """Return the SGD hyperparameters of an optimizer; `decay` is the corrections' weight decay."""
+    """Return the `momentum`, `nesterov` and total `weight_decay` of the clients' local steps.
+
+    Args:
+        inner: The client optimizer.
+        decay: Weight decay that the strategy adds to the gradients outside the optimizer.
+    """
     return {
         "momentum": getattr(inner, "momentum", 0.0),
         "nesterov": getattr(inner, "nesterov", False),
@@ -136,17 +146,19 @@ def _get_sgd_settings(inner: InnerOptimiser, decay: float) -> dict[str, float]:
 
 
 def has_explicit_loss(cfg: DictConfig) -> bool:
-    """Return whether the run has another loss than the default."""
+    """Return whether `cfg.loss` names a specific loss, rather than the automatic choice."""
     return cfg.get("loss") is not None and locate_target("loss", cfg.loss._target_) is not loss_for
 
 
 def build_loss(cfg: DictConfig, dataset: Dataset) -> Loss | None:
-    """Return the loss: a function with bound keywords, or an instance of a class.
+    """Build the loss that `cfg.loss` names, or else the default loss for the dataset's targets.
 
-    None defers the choice to the model's trial pass, if the targets are known only from a batch.
+    Returns:
+        A callable (output, target). None if no loss is named and the targets are known only once a
+        batch has been built; the loss is then chosen after a first forward pass of the model.
 
     Raises:
-        ValueError: It does not take output and target, or does not fit the data.
+        ValueError: The named loss does not take output and target, or does not fit the data.
     """
     if not has_explicit_loss(cfg):
         is_unknown = isinstance(dataset.x_train, CollatedInputs) or find_forward(cfg)
@@ -166,7 +178,11 @@ def _choose_default_loss(dataset: Dataset) -> Loss:
 
 
 def instantiate_loss(group: DictConfig) -> Loss:
-    """Build the loss of a config group, with its legacy flag for passing the context by name."""
+    """Build the loss callable from its `_target_` and keyword arguments in `group`.
+
+    The backward-compatibility key `CONTEXT_BY_NAME_ATTRIBUTE` is not passed as an argument. If it
+    is true, it is set as an attribute of the loss.
+    """
     # The copy keeps its parent: a loss may refer to the rest of the configuration.
     group = deepcopy(group)
     with open_dict(group):
@@ -189,7 +205,11 @@ def _check_loss_signature(path: str, loss: Any) -> None:
 
 
 def _check_loss(loss: Any, dataset: Dataset) -> None:
-    """Raise ValueError for a loss that does not fit the targets of the whole dataset."""
+    """Raise ValueError if a built-in loss cannot be used with the dataset's labels.
+
+    Binary cross-entropy needs two classes, and balanced class weights need all labels on one
+    machine.
+    """
     if isinstance(loss, BinaryCrossEntropy) and (dataset.num_classes or 2) != 2:
         raise ValueError(
             f"loss=bce is for two classes or for targets in [0, 1], and dataset {dataset.name} has"
@@ -204,7 +224,11 @@ def _check_loss(loss: Any, dataset: Dataset) -> None:
 
 
 def _check_compressor_used(cfg: DictConfig, slot: str) -> None:
-    """Raise ValueError for a compressor that the strategy does not use."""
+    """Raise ValueError if the user chose a compressor that the strategy would ignore.
+
+    Call this for a direction `slot`, "uplink" or "downlink", in which the strategy already has a
+    compressor of its own.
+    """
     is_referenced = f"${{{slot}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
     if not is_referenced and instantiate_group(slot, cfg[slot]) != Identity():
         raise ValueError(
@@ -214,7 +238,10 @@ def _check_compressor_used(cfg: DictConfig, slot: str) -> None:
 
 
 def _warn_of_forced_feedback(cfg: DictConfig, slot: str, compressor: Compressor) -> None:
-    """Warn if `error_feedback=false` is ignored because the strategy always uses error feedback."""
+    """Warn if `error_feedback=false` is ignored because the strategy always uses error feedback.
+
+    `slot` is "uplink" or "downlink", and `compressor` is the strategy's compressor for it.
+    """
     if (
         cfg[slot].get("error_feedback") is False
         and has_error_feedback(compressor)
@@ -227,7 +254,15 @@ def _warn_of_forced_feedback(cfg: DictConfig, slot: str, compressor: Compressor)
 
 
 def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
-    """Build the chosen period and learning rate schedules, keyed by the strategy's parameters."""
+    """Build the configured schedules of local steps per round and of the learning rates.
+
+    Returns:
+        Keyword arguments for the strategy's function: those of `period`, `lr` and `outer_lr` (the
+        server's learning rate) for which the user chose a schedule.
+
+    Raises:
+        ValueError: The strategy does not take a chosen schedule, or its period is set twice.
+    """
     hints = get_type_hints(locate_target("strategy", cfg.strategy._target_))
     schedules: dict[str, Component] = {}
     for group, setting, kind in (("period", "period", Period), ("rate", "lr", Rate)):
@@ -259,7 +294,10 @@ def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
 
 
 def _warn_of_unused_regions(cfg: DictConfig, strategy: Strategy) -> None:
-    """Warn of links between regions that the strategy does not use."""
+    """Warn if the clock models links between regions of clients, but the strategy has no regions.
+
+    The simulated time then omits these links, which makes comparisons of run times unfair.
+    """
     if "region_latency_seconds" in cfg.clock and not isinstance(strategy.mixing, InRegions):
         log.warning(
             "this method has no regions, so its simulated time does not include the links between"
@@ -269,7 +307,10 @@ def _warn_of_unused_regions(cfg: DictConfig, strategy: Strategy) -> None:
 
 
 def _check_period(cfg: DictConfig, strategy: Strategy, chosen_period: Component | None) -> None:
-    """Raise ValueError for a period that the strategy does not use."""
+    """Raise ValueError if the strategy ignores the chosen schedule of local steps per round.
+
+    `chosen_period` is the schedule that `period=` selects; None if the user selected none.
+    """
     if chosen_period is None:
         return
     if strategy.rounds is not None:
@@ -320,7 +361,7 @@ def build_callbacks(cfg: DictConfig) -> list[Any]:
 
 
 def build_extensions(cfg: DictConfig) -> list[Any]:
-    """Instantiate the user-defined extensions under the key `extensions`.
+    """Instantiate the user's extensions of a training round, listed under `cfg.extensions`.
 
     Raises:
         ValueError: An extension cannot be instantiated.
@@ -361,7 +402,8 @@ def _list_group_entries(cfg: DictConfig, group: str) -> list[tuple[Any, DictConf
 
 
 def nothing(**settings: object) -> None:
-    """Ignore all settings and return None; this is the `_target_` of a group's option `none`.
+    """Ignore all keyword arguments and return None, which turns an optional component off.
 
-    A sweep can then give all options of a group the same settings, and compare them with none.
+    This is the Hydra `_target_` of options named `none`. It accepts any setting, so that a sweep
+    can apply the same overrides to `none` as to the other options of the group.
     """

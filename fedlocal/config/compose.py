@@ -46,7 +46,9 @@ class ComposedConfig(NamedTuple):
 
 
 def compose(line: str) -> ComposedConfig:
-    """Compose the configuration as the command does, and leave Hydra's state as it is.
+    """Compose a Hydra configuration from Python, as the `fedlocal` command line would.
+
+    Hydra's global state is left unchanged.
 
     Args:
         line: Overrides as in a shell, for example "strategy=vrl_sgd K=4".
@@ -74,12 +76,15 @@ def compose(line: str) -> ComposedConfig:
 
 
 def is_command() -> bool:
-    """Return whether this process runs a job of the command, and not one from `compose`."""
+    """Return whether this process runs a Hydra job, as it does under the `fedlocal` command.
+
+    Composing a configuration from Python with `compose` does not start such a job.
+    """
     return HydraConfig.initialized()
 
 
 def interpolate_overrides(overrides: Sequence[str], cfg: DictConfig) -> list[str]:
-    """Return overrides with the values of the settings that they refer to.
+    """Return the overrides with each `${...}` reference replaced by its value in `cfg`.
 
     >>> cfg = OmegaConf.create({"K": 3, "x": None})
     >>> interpolate_overrides(["H=${K}", "name=run ${K}", "spill=${x}"], cfg)
@@ -105,23 +110,32 @@ def interpolate_overrides(overrides: Sequence[str], cfg: DictConfig) -> list[str
 
 
 def _is_quoted_number(unresolved: str, resolved: str) -> bool:
-    """Return whether a value is a quoted call of a resolver that gave a number."""
+    """Return whether an override's value is a quoted OmegaConf resolver call that gave a number.
+
+    Args:
+        unresolved: The value as typed, with its quotes, such as `'${div:1,4}'`.
+        resolved: The same value after interpolation, such as `'0.25'`.
+    """
     is_call = re.fullmatch(r"""(['"])\$\{\w+:.*\}\1""", unresolved) is not None
     return is_call and is_number(resolved[1:-1])
 
 
 def select_group_choices(choices: Mapping[str, str]) -> dict[str, str]:
-    """Return the chosen option of each group."""
+    """Return Hydra's {config group: chosen option}, without its own groups and unset ones.
+
+    The internal prefix of user-defined groups is removed from their names.
+    """
     chosen = {str(k): v for k, v in choices.items() if v and "hydra/" not in str(k)}
     return {key.removeprefix(f"{USER_NAMESPACE}."): option for key, option in chosen.items()}
 
 
 def describe_run(composed: ComposedConfig) -> dict[str, Any]:
-    """Return the description of a run that its folder stores.
+    """Return the metadata about a run's configuration that is saved in its output folder.
 
-    The description has the name, overrides, choices and configuration. Its entry `find_effective_settings` has the
-    effective values of the settings that the run does not read, and `published` has the results
-    that the run's recipe states.
+    Returns:
+        A dict with the run's `name`, `overrides`, config group `choices` and resolved `config`. The
+        entry `used` maps overruled settings, such as `lr`, to the values in effect. If the
+        experiment reproduces a paper, `published` holds the paper's results.
     """
     effective = find_effective_settings(composed.cfg)
     config: Any = OmegaConf.to_container(composed.cfg, resolve=True)
@@ -149,7 +163,7 @@ def describe_run(composed: ComposedConfig) -> dict[str, Any]:
 
 
 def format_run_name(overrides: Sequence[str]) -> str:
-    """Name a run by its overrides, without those of tracking.
+    """Return a default run name: the overrides joined by commas, except those of `tracking`.
 
     >>> format_run_name(["strategy=vrl_sgd", "tracking=wandb", "tracking.mode=offline"])
     'strategy=vrl_sgd'
@@ -161,7 +175,10 @@ def format_run_name(overrides: Sequence[str]) -> str:
 
 
 def add_option_names(description: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a run description's effective config, with each group's option as its `name`.
+    """Return a run's config for experiment trackers, with each group's chosen option as `name`.
+
+    `description` is the run's saved metadata. Settings that had no effect, such as an overruled
+    `lr`, are replaced by the values that the run used.
 
     >>> config = {"K": 2, "strategy": {"lr": 0.1}}
     >>> description = {"config": config, "choices": {"strategy": "fedavg"}}

@@ -69,10 +69,12 @@ def build_dataset(
     preprocessing_file: Path | None = None,
     data_function: DataFunction | None = None,
 ) -> Dataset:
-    """Return the dataset, with a part of its training examples as a validation set if asked.
+    """Load the dataset of `cfg.dataset`, and split off a validation set if one is configured.
 
-    `preprocessing_file` records how a resumed run read its table. `data_function` is the
-    user's data function, if the job has imported it already.
+    Args:
+        cfg: The configuration of the run.
+        preprocessing_file: When a run on tabular data is resumed, its saved preprocessing.
+        data_function: The user's own dataset loader, if the job has imported it already.
     """
     if data_function is None and has_data_function(cfg.dataset):
         data_function = DataFunction(cfg)
@@ -91,7 +93,11 @@ def build_dataset(
 
 
 def _load_once(cache: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
-    """Return the cached dataset, loading it if needed, and record its warnings for this job."""
+    """Return the dataset cached under `key`, calling `load` if it is not cached yet.
+
+    The warnings of loading are cached too, and added to the warning log of each job that calls
+    this.
+    """
     if key not in cache:
         with collect_warnings() as collected:
             cache[key] = load(), collected.messages
@@ -106,12 +112,19 @@ def load_data_and_fill_settings(
     preprocessing_file: Path | None,
     data_function: DataFunction | None,
 ) -> tuple[Dataset, str]:
-    """Load the dataset, and set the `open_keys` of `cfg` (`K`, the partition) from its client ids.
+    """Load the dataset, and set the client count `K` and the partition from its client ids.
 
     A dataset whose settings refer to `K` is loaded again with the decided value.
 
+    Args:
+        cfg: The configuration of the run; changed in place.
+        open_keys: Those of "K" and "partition" that the user left for the data to decide.
+        preprocessing_file: When a run on tabular data is resumed, its saved preprocessing.
+        data_function: The user's own dataset loader, if the job has imported it already.
+
     Returns:
-        The dataset, and a hint on how to get the split of version 0.4 ("" if that is the split).
+        The dataset, and a message that names the chosen values and the overrides that restore
+        fedlocal 0.4's defaults. The message is "" if the data changed no default.
     """
     initial_settings = _format_dataset_settings(cfg)
     with assume_client_count(cfg) if initial_settings is None else nullcontext():
@@ -139,7 +152,16 @@ def _load_and_split_dataset(
     preprocessing_file: Path | None = None,
     data_function: DataFunction | None = None,
 ) -> Dataset:
-    """Load the dataset, and apply its test part, size limits and validation split."""
+    """Load the dataset without a cache, and apply the configured splits and size limits.
+
+    A cross-validation fold or a held-out client may become the test set, and a fraction of the
+    training examples may become the validation set.
+
+    Args:
+        cfg: The configuration of the run.
+        preprocessing_file: When a run on tabular data is resumed, its saved preprocessing.
+        data_function: The user's own dataset loader; None for a built-in dataset.
+    """
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group = deepcopy(cfg.dataset)
     options = select_generic_options(cfg.dataset)
@@ -179,7 +201,11 @@ def _load_and_split_dataset(
 
 
 def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
-    """Return the keyword arguments of `as_dataset` for the result of a custom data function."""
+    """Return the flags with which `as_dataset` converts the result of a user's dataset loader.
+
+    The flags say whether the batch size is 1, whether a forward function and a loss are configured,
+    and whether the loss and the model are user-defined.
+    """
     return {
         "is_single": max(list_batch_sizes(cfg.batch_size)) == 1,
         "has_forward": bool(find_forward(cfg)),
@@ -190,7 +216,13 @@ def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
 
 
 def _call_loader(cfg: DictConfig, data_function: DataFunction | None, group: DictConfig) -> Dataset:
-    """Call the loader or custom data function of a dataset config, and return a `Dataset`."""
+    """Call the configured dataset loader, and convert its result to a `Dataset`.
+
+    Args:
+        cfg: The configuration of the run.
+        data_function: Wrapper that seeds and calls a user's loader; None for a built-in loader.
+        group: The dataset settings to load with, which may be a modified copy of `cfg.dataset`.
+    """
     if data_function is not None:
         return data_function.load(group, partial(_bind_loader, cfg))
     call_loader, to_dataset = _bind_loader(cfg, group)
@@ -200,7 +232,12 @@ def _call_loader(cfg: DictConfig, data_function: DataFunction | None, group: Dic
 def _bind_loader(
     cfg: DictConfig, group: DictConfig
 ) -> tuple[Callable[[], Any], Callable[..., Dataset]]:
-    """Return a function that calls the loader, and one that converts its result to a `Dataset`."""
+    """Bind the dataset settings `group` to the loader that they name, without calling it yet.
+
+    Returns:
+        A function without arguments that calls the loader, and a function that converts the
+        loader's result to a `Dataset`.
+    """
     generic_options = select_generic_options(group)
     options = {key: generic_options[key] for key in ("stream", "workers") if key in generic_options}
     if has_data_function(group):
@@ -215,7 +252,7 @@ def _bind_loader(
 
 
 def _needs_client_ids(cfg: DictConfig) -> bool:
-    """Return whether a run holds out a named client, or partitions by client ids."""
+    """Return whether the run needs each example's client id, to partition or hold out by it."""
     with assume_client_count(cfg):
         return isinstance(choose_test_part(cfg), Site) or is_split_by_client_id(cfg)
 
@@ -223,9 +260,13 @@ def _needs_client_ids(cfg: DictConfig) -> bool:
 def _warn_unless_streamed(
     group: DictConfig, dataset: Dataset, generic_keys: Collection[str]
 ) -> None:
-    """Warn if `dataset.stream` or `dataset.workers` is set but has no effect.
+    """Warn if `dataset.stream` or `dataset.workers` is set, but the data are held in memory.
 
-    For a custom loader, only the keys in `generic_keys` are checked; it handles the others.
+    Args:
+        group: The dataset settings.
+        dataset: The loaded dataset.
+        generic_keys: The settings that fedlocal applies instead of passing them to the loader. For
+            a user's loader, only these can cause a warning.
     """
     if isinstance(dataset.x_train, StreamedInputs) or are_all_remote(dataset.here):
         return

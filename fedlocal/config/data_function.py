@@ -48,13 +48,17 @@ _LOCK = RLock()
 
 @dataclass(frozen=True)
 class Replay:
-    """How to call a user's data function to reproduce the split of an earlier release's run.
+    """Instructions for calling a user's dataset loader the way an older fedlocal release did.
+
+    A resumed run needs them to get its original train/test split, which could depend on the global
+    random state and on earlier jobs of the sweep.
 
     Attributes:
-        release: A key of `LEGACY_CALLS_BY_RELEASE`.
+        release: The release whose seeding to imitate, "0.6" or "0.7".
         earlier: Dataset settings of the jobs that loaded their data before, in the same process.
-        redraws: Whether the transforms follow the run's seed, as the old draws cannot be repeated.
-        seed: Stands for the unknown states in which the old process found the generators.
+        redraws: Whether random data transforms are seeded by the run's seed, as in new runs,
+            because their original random numbers cannot be reproduced.
+        seed: Seed that stands in for the unknown initial random state of the original process.
     """
 
     release: str
@@ -69,18 +73,20 @@ class Replay:
 
 
 def has_data_function(dataset: Any) -> bool:
-    """Return whether the settings of a dataset name a user's function."""
+    """Return whether the config `dataset` has a user-written loader as its `_target_`."""
     is_named = isinstance(dataset, Mapping) and "_target_" in dataset
     return is_named and not str(dataset["_target_"]).startswith("fedlocal.")
 
 
 class DataFunction:
-    """The user's data function of one job.
+    """A wrapper that imports and calls a user's dataset loader reproducibly, for one job.
 
-    Create it before the job's other components, so that all of them come from the same import.
+    It imports the user's modules anew with seeded global random generators, so that the data do not
+    depend on earlier jobs in the process. Create it before the job's other components, so that all
+    of them come from the same import.
 
     Attributes:
-        replay: How a run of an earlier release got its rows; None for other runs.
+        replay: For a run resumed from an older release, how to reproduce its data split; else None.
     """
 
     def __init__(self, cfg: DictConfig) -> None:
@@ -178,7 +184,10 @@ class DataFunction:
 
 @contextmanager
 def silence_warnings() -> Iterator[None]:
-    """Drop the log messages about data that the run will not use."""
+    """Suppress log messages up to WARNING in the block, and keep them out of the run's records.
+
+    This is for loading data that are discarded afterwards.
+    """
     level = logging.root.manager.disable
     logging.disable(logging.WARNING)
     try:
@@ -190,9 +199,11 @@ def silence_warnings() -> Iterator[None]:
 
 @contextmanager
 def _use_generator_states(states: Mapping[str, Any]) -> Iterator[None]:
-    """Set the global generators, and afterwards restore those that the block has left alone.
+    """Run a block with the global random generators set to `states`, given by generator name.
 
-    The others keep their states, since a model may rely on a seed that the data's file has set.
+    Afterwards, a generator that the block neither seeded nor drew from gets its previous state
+    back. The others stay as the block left them, since a user's model may rely on a seed that the
+    user's data module has set.
     """
     with _LOCK, record_seeding() as seeded:
         before = get_global_states()

@@ -31,9 +31,11 @@ def build_clients(dataset: Dataset, partition: Partition) -> Clients:
 
 
 def _list_client_names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
-    """Return each client's name: the joined names of the dataset's client ids that it holds.
+    """Return a display name for each simulated client, from the dataset's own client names.
 
-    Returns None if the dataset has no names, or the partition splits one id across clients.
+    A simulated client that merges several of the dataset's clients, such as hospitals, gets their
+    names joined by commas. Returns None if the dataset has no names, or if the partition splits one
+    of the dataset's clients.
     """
     names = dataset.client_names
     ids = dataset.client_ids
@@ -46,7 +48,10 @@ def _list_client_names(dataset: Dataset, partition: Partition) -> tuple[str, ...
 
 
 def _check_owners(dataset: Dataset, partition: Partition) -> None:
-    """Refuse to give a client examples that another machine holds."""
+    """Raise ValueError unless each client of the partition gets only examples with its own id.
+
+    This applies to deployments, where each client's examples stay on its own machine.
+    """
     assert dataset.client_ids is not None
     for client, chunks in enumerate(partition.chunks):
         others = set(dataset.client_ids[np.concatenate(chunks)].tolist()) - {client}

@@ -8,7 +8,9 @@ DOTTED_NAME = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)+")
 
 
 def find_dotted_target(config_path: str) -> str | None:
-    """Return the `_target_` that the path of an option stands for, if it has the dotted form.
+    """Return "module.Name" for a Hydra config path "strategy/module.Name"; otherwise None.
+
+    Users may name their own class or function as `strategy=module.Name`, without a YAML file.
 
     >>> [find_dotted_target(one) for one in ("strategy/mine.Mine", "strategy/a.yaml", "model/a.B")]
     ['mine.Mine', None, None]
@@ -19,7 +21,9 @@ def find_dotted_target(config_path: str) -> str | None:
 
 
 def allow_strategy_keys(overrides: Sequence[str]) -> list[str]:
-    """With `strategy=module.Name`, prefix `strategy.*` overrides with ++: no file lists them.
+    """Prefix `strategy.*` overrides with ++ if the strategy is given as `strategy=module.Name`.
+
+    No YAML file declares the keys of such a strategy, so Hydra would otherwise reject them.
 
     >>> allow_strategy_keys(["strategy=mine.Mine", "strategy.mu=1", "+strategy.lr=1", "K=2"])
     ['strategy=mine.Mine', '++strategy.mu=1', '++strategy.lr=1', 'K=2']

@@ -15,7 +15,10 @@ _KEY = "warnings"
 
 
 def attach_config_warnings(cfg: DictConfig, messages: Mapping[str, str]) -> None:
-    """Keep the warnings of composing a configuration in Hydra's part of it."""
+    """Store the warnings from composing `cfg` in `cfg.hydra.runtime`, for the job to read later.
+
+    The job may run in another process. `messages` maps each warning's text to its category.
+    """
     if messages:
         with open_dict(cfg.hydra.runtime):
             # OmegaConf would resolve a reference that a message quotes.
@@ -23,5 +26,8 @@ def attach_config_warnings(cfg: DictConfig, messages: Mapping[str, str]) -> None
 
 
 def get_config_warnings(hydra: Any) -> dict[str, str]:
-    """Return the messages of `attach_config_warnings` from Hydra's part of a configuration."""
+    """Return the warnings issued while a configuration was composed, as {text: category}.
+
+    `hydra` is the node `cfg.hydra`, in which they were stored.
+    """
     return json.loads(hydra.runtime[_KEY]) if _KEY in hydra.runtime.keys() else {}

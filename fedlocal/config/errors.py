@@ -46,7 +46,10 @@ class ConfigError(Exception):
 
 
 def instantiate_group(name: str, group: Any, **options: Any) -> Any:
-    """Instantiate a group of the configuration; an error in it gets the group's name as a note."""
+    """Call Hydra's `instantiate(group, **options)` on the config node `group`.
+
+    If instantiation fails, the node's `name`, such as "model", is added to the exception as a note.
+    """
     packages = ("strategies", "partitions")
     if isinstance(group, DictConfig) and any(map(find_shadowing_module, packages)):
         group = qualify_targets(OmegaConf.to_container(group, resolve=True))
@@ -106,7 +109,11 @@ def _explain_unknown_option(config_path: str, options: list[str]) -> str:
 
 
 def _explain_module_usage(group: str, module: str, options: list[str]) -> str:
-    """Return advice for a user's module that was given as an option; "" if no such file exists."""
+    """Return the correct syntax for a user who typed a Python file's name as `group=module`.
+
+    Returns "" if the working directory has no such module, or if the config group's `options` lack
+    `own`, the option that loads user code.
+    """
     files = [file for file in (f"{module}.py", f"{module}/__init__.py") if os.path.isfile(file)]
     if not files or not module.isidentifier() or "own" not in options:
         return ""
@@ -122,7 +129,10 @@ def _explain_module_usage(group: str, module: str, options: list[str]) -> str:
 
 
 def _suggest_option(option: str, options: list[str]) -> str:
-    """Return " (did you mean ...?)" with namesakes in other groups and the nearest option.
+    """Return a " (did you mean ...?)" hint for an unknown option of a config group; or "".
+
+    The hint lists other config groups that have an option of this name, and the most similar of the
+    group's valid `options`.
 
     >>> _suggest_option("VRL-SGD", ["local_sgd", "vrl_sgd"]), _suggest_option("ldawa", ["diana"])
     (' (did you mean vrl_sgd?)', '')
@@ -146,7 +156,10 @@ def _normalize_name(option: str) -> str:
 
 
 def _explain_missing_multirun(override: str, is_list: bool) -> str:
-    """Return the message for an override with several values in a command without `-m`."""
+    """Return the error message for an override with several values but no `-m` (multirun) flag.
+
+    `is_list` is True for comma-separated values, which the user may have meant as one list.
+    """
     key, _, value = override.partition("=")
     line = f"{override} has several values; add -m for a sweep with one run per value"
     if not is_list or (key in read_top_level_names()[1] and key not in MULTI_OPTION_GROUPS):
@@ -158,6 +171,7 @@ def _explain_missing_multirun(override: str, is_list: bool) -> str:
 
 
 def _explain_malformed_override(error: OverrideParseException) -> str:
+    """Return the error message for a command-line override that Hydra cannot parse."""
     return (
         f"cannot read the override {error.override!r}; it must be key=value without spaces, and"
         " quotes protect special characters: 'key=\"a, b\"'"
@@ -165,7 +179,11 @@ def _explain_malformed_override(error: OverrideParseException) -> str:
 
 
 def prefix_group_name(error: Exception, line: str) -> str:
-    """Put the name of the group, if the error has it, before the message."""
+    """Return the error message `line`, prefixed by the config group that failed, as "model: ...".
+
+    The group's name is the first note of `error`. The message is unchanged if there is no note, or
+    if it already starts with that name.
+    """
     place = next(iter(getattr(error, "__notes__", ())), "")
     return line if line.startswith(place) else f"{place}: {line}"
 
@@ -203,10 +221,10 @@ def suggest_key(group: Any, group_key: str, key: str, known: Sequence[str]) -> s
     """Return a hint such as " (did you mean lr?)" for an unknown key; "" if there is none.
 
     Args:
-        group: The group in which the key was given, which may have it further inside.
-        group_key: Its name, "" for the top level.
-        key: The key.
-        known: The keys of the group.
+        group: The config node that lacks the key; its nested nodes are searched for it.
+        group_key: The dotted name of that node; "" for the top level.
+        key: The unknown key.
+        known: The valid keys of the node.
     """
     content: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
     names = [name for name in flatten(content) if not name.startswith("hydra.")]
@@ -230,16 +248,17 @@ def _split_message_lines(error: BaseException) -> list[str]:
 
 
 def list_frames(error: BaseException) -> list[traceback.FrameSummary]:
-    """Return an error's traceback frames, without those of the keyword alias wrapper.
+    """Return an error's traceback frames, except those in `fedlocal.utils.spelling`.
 
-    A call with wrong arguments fails inside that wrapper, but is the fault of its caller.
+    That module wraps functions to accept alternative spellings of keywords. A call with wrong
+    arguments fails inside the wrapper, but should be attributed to the caller.
     """
     frames = traceback.extract_tb(error.__traceback__)
     return [frame for frame in frames if frame.filename != spelling.__file__]
 
 
 def describe_user_code_error(error: BaseException) -> str | None:
-    """Return file, line and error in a line if user code raised it, None if fedlocal did.
+    """Return "FILE, line N: ERROR" if user code raised the error; None if fedlocal did.
 
     An error that a library raises is attributed to the library's caller.
     """

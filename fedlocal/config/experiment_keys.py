@@ -38,15 +38,17 @@ def drop_experiment_keys(
     read_files: Callable[[], list[ConfigFile]],
     compose: Callable[[tuple[str, ...]], DictConfig],
 ) -> None:
-    """Remove and record the experiment's keys that the chosen options do not have.
+    """Remove an experiment file's settings for components that the user has replaced.
 
-    A key that the user types too stays. It is still recorded, for a sweep over the options.
+    For example, an experiment sets `model.norm`, but the user chooses `model=cnn`, which has no
+    such key. The keys are recorded in `cfg.hydra`, to be reported. A key that the user also gave on
+    the command line stays, but is still recorded for the checks of a sweep.
 
     Args:
         cfg: The configuration of a run; changed in place.
-        overrides: The overrides that it was composed from.
-        read_files: Returns its files, in the order in which they were merged.
-        compose: Returns the configuration of some overrides.
+        overrides: The overrides that `cfg` was composed from.
+        read_files: Returns the YAML files of `cfg`, in the order in which they were merged.
+        compose: Composes another configuration from the given overrides.
     """
     files = read_files() if can_have_replaced_options(cfg, overrides) else []
     for key in chain(
@@ -66,9 +68,10 @@ def drop_experiment_keys(
 def _list_keys_missing_from_option(
     cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]
 ) -> Iterator[str]:
-    """Yield a recipe's keys that an option chosen on the command line lacks in its YAML file.
+    """Yield a recipe's keys that the YAML file of an option chosen on the command line lacks.
 
-    An example is `model.norm` with `model=cnn`.
+    A recipe is an experiment file that reproduces a paper. If it sets `model.norm` and the user
+    gives `model=cnn`, this yields "model.norm". `compose` builds a configuration from overrides.
     """
     block = cfg.get(PUBLISHED)
     if not isinstance(block, DictConfig) or "sources" not in block or "recipe" not in block:
@@ -86,13 +89,21 @@ def _list_keys_missing_from_option(
 def _list_refused_keys(
     cfg: DictConfig, overrides: Sequence[str], files: Sequence[ConfigFile]
 ) -> Iterator[str]:
-    """Yield a recipe's keys that a replacement `_target_` rejects and that nothing else uses."""
+    """Yield an experiment's keys that a component chosen by the user does not accept.
+
+    This covers recipes (experiment files that reproduce a paper) among the merged YAML `files`. A
+    key is left out if one of the `overrides` sets it or another setting refers to it.
+    """
     refused = [key for key in _list_replaced_keys(cfg, files) if not is_accepted(cfg, key)]
     yield from select_unused_keys(cfg, refused, overrides)
 
 
 def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
-    """Yield a recipe's keys in the groups whose option or `_target_` has since been replaced."""
+    """Yield the dotted keys that a recipe sets for components which the user has replaced.
+
+    A recipe is an experiment file that reproduces a paper. A component, such as the model, is
+    replaced if `cfg` has another option or `_target_` for it. `files` are the merged YAML files.
+    """
     setters = map_keys_to_files(files)
     recipes = [file for file in files if file.is_recipe]
     for recipe, group in ((recipe, group) for recipe in recipes for group in _GROUPS):
@@ -111,7 +122,11 @@ def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterato
 
 
 def _list_experiment_only_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
-    """Yield the keys that only experiments set, in groups whose option was chosen afterwards."""
+    """Yield the keys that an experiment file sets for an option which was replaced afterwards.
+
+    The command line or a later experiment file may replace the option, as `model=cnn` does. Keys
+    that a non-experiment file also sets are left out. `files` are the YAML files in merge order.
+    """
     experiments = [file for file in files if file.path.startswith("experiment/")]
     option_keys = {key for file in files if file not in experiments for key in file.settings}
     choices = cfg.hydra.runtime.choices
@@ -133,7 +148,10 @@ def _list_experiment_only_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> 
 
 
 def _find_rejected_prefix(cfg: DictConfig, key: str) -> str | None:
-    """Return the shortest prefix of a dotted key that a `_target_` rejects; None if none does."""
+    """Return a dotted key up to the first name that its component does not accept; or None.
+
+    For "model.lora.rank", this is "model.lora" if the model's `_target_` takes no argument `lora`.
+    """
     # It imports torch, which help and completion do not need.
     from fedlocal.config.type_checks import list_accepted_keys
 

@@ -31,7 +31,7 @@ def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
     """Return the cross-validation fold or held-out client that replaces the test set, if any.
 
     Raises:
-        ValueError: The settings do not name one part.
+        ValueError: The settings ask for both, or the fold is invalid.
     """
     options = select_generic_options(cfg.dataset)
     folds = options.get("folds")
@@ -48,7 +48,14 @@ def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
 def load_with_test_part(
     part: Fold | Site, group: DictConfig, load: Callable[[DictConfig], Dataset]
 ) -> Dataset:
-    """Load the dataset with a cross-validation fold or one client's examples as its test set."""
+    """Load the dataset with a cross-validation fold or one client's examples as its test set.
+
+    Args:
+        part: The fold or client to hold out.
+        group: The dataset settings; their test split options are changed in place.
+        load: Loads a dataset from such settings. It may be called a second time, to fit the
+            preprocessing without the test examples.
+    """
     if TEST_FRACTION_KEY in group:
         group[TEST_FRACTION_KEY] = 0.0
     full_dataset = load(group)
@@ -82,6 +89,8 @@ def split_public_inputs(
 ) -> tuple[Tensor | None, tuple[Tensor, Tensor] | None]:
     """Split `dataset.public_examples` unlabeled inputs off the validation set, with a fixed seed.
 
+    These inputs serve as public data, which the server and all clients may read.
+
     Returns:
         The public inputs, and the remaining validation pair (x, y). Each is None if it is empty.
 
@@ -94,8 +103,8 @@ def split_public_inputs(
         return None, validation
     if dataset.here is not None:
         raise ValueError(
-            f"dataset.{PUBLIC_KEY}={count} needs a validation set, and dataset=on_nodes has none; load"
-            " the public inputs in the method's setup_server or setup_client"
+            f"dataset.{PUBLIC_KEY}={count} needs a validation set, and dataset=on_nodes has"
+            " none; load the public inputs in the method's setup_server or setup_client"
         )
     size = 0 if validation is None else len(validation[0])
     if validation is None or not 0 < count <= size:
@@ -118,7 +127,11 @@ def to_optional_pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor
 
 
 def warn_of_overlap(dataset: Dataset, key: str) -> None:
-    """Warn that the setting `key` leaks training text if it holds out overlapping windows."""
+    """Warn that examples held out of a character-level text dataset overlap its training data.
+
+    The examples are sliding windows over a text, so the held-out scores are too high. `key` is the
+    setting that holds them out, for the message. Other datasets cause no warning.
+    """
     has_characters = dataset.num_tokens is not None and dataset.num_tokens == dataset.num_classes
     if has_characters and dataset.name in ("shakespeare", "tiny_shakespeare", "text", "leaf"):
         log.warning(
@@ -129,11 +142,17 @@ def warn_of_overlap(dataset: Dataset, key: str) -> None:
 
 
 def select_generic_options(group: DictConfig) -> dict[str, Any]:
-    """Return the generic dataset options, such as `limit`, that are not loader parameters."""
+    """Return the dataset settings, such as `limit`, that fedlocal applies on the loader's behalf.
+
+    A setting of `group` is left out if the loader accepts it as an argument.
+    """
     keys = [key for key in (*SHARED_DATASET_KEYS, "seed") if key in group.keys()]
     return {key: group[key] for key in keys if not can_take_parameter("dataset", group, key)}
 
 
 def has_public_preprocessing(dataset: Dataset) -> bool:
-    """Return whether the dataset is a raw table whose preprocessing uses public statistics."""
+    """Return whether the dataset is a raw table whose preprocessing is independent of its rows.
+
+    Its scaling and encoding are then given in advance, and reveal nothing about private examples.
+    """
     return isinstance(dataset, RawTableDataset) and dataset.draft.is_public

@@ -48,7 +48,7 @@ _LOCK = RLock()
 
 
 def extend_hydra() -> None:
-    """Make Hydra compose fedlocal's configuration for the rest of this process."""
+    """Install fedlocal's config loader, resolvers, launchers and sweeper in Hydra, process-wide."""
     _HYDRA.ConfigLoaderImpl = Loader
     register_resolvers()
     for group, options in _OPTIONS.items():
@@ -58,7 +58,10 @@ def extend_hydra() -> None:
 
 @contextmanager
 def borrow_hydra() -> Iterator[Any]:
-    """Initialize Hydra with fedlocal's configuration, yield its loader, and restore its state."""
+    """Initialize Hydra for fedlocal within a block, and yield Hydra's config loader.
+
+    Hydra's global state is restored afterwards, since the caller may be another Hydra application.
+    """
     with _LOCK:
         # What other plugins register when Hydra discovers them must stay.
         Plugins.instance()

@@ -28,14 +28,14 @@ _RESIZE_MODES = {
 
 @dataclass(frozen=True)
 class ImageReading:
-    """The conversion of an image file to an input of a classifier.
+    """The preprocessing settings that turn an image file into a classifier's input tensor.
 
     Attributes:
         shape: The shape of an input, [C, H, W] or [H, W].
-        scaling: Mean and std by which values from 0 to 1 are scaled.
-        fit: "stretch" or "crop" for files of another size; None if they are refused.
-        background: The color of transparent pixels; None if they are refused.
-        classes: The names of the classes.
+        scaling: Mean and std that normalize pixel values in [0, 1].
+        fit: How images of another size are resized, "stretch" or "crop"; None rejects such images.
+        background: The color that replaces transparent pixels; None rejects such pixels.
+        classes: The class names, by output index.
     """
 
     shape: tuple[int, ...]
@@ -47,15 +47,17 @@ class ImageReading:
 
 @dataclass(frozen=True)
 class ImageFormat:
-    """The images after the dataset's and the model's conversions.
+    """The size and normalization of the images that reach a network's first layer.
+
+    A run saves this as `image_format.json`, so that later uses of its weights can match it.
 
     Attributes:
         size: Height and width; empty for flattened images.
-        scaling: Mean and std by which values from 0 to 1 are scaled; None if unknown.
+        scaling: Mean and std that normalize pixel values in [0, 1]; None if unknown.
         pretrained: Whether the model converts the images for pretrained weights.
-        transform_input: Whether the network scales them again, as torchvision's pretrained
-            GoogLeNet and Inception v3 do.
-        reading: The dataset's conversion of files; None if it is unknown.
+        transform_input: Whether the network normalizes the images again, as torchvision's
+            pretrained GoogLeNet and Inception v3 do.
+        reading: How the dataset turns image files into tensors; None if unknown.
     """
 
     size: tuple[int, ...]
@@ -72,7 +74,11 @@ class ImageFormat:
 def infer_image_format(
     dataset: Dataset, model: nn.Module, group: DictConfig | None = None
 ) -> ImageFormat | None:
-    """Return the format of the images that a model's layers get; None if no format is known."""
+    """Return the size and normalization of the images that reach the model's first layer.
+
+    With the dataset settings `group`, the result also says how image files are preprocessed.
+    Returns None if neither the dataset nor the model declares an image format.
+    """
     scaling = get_image_scaling(dataset)
     conversion = vars(model).get("image_input")
     if not isinstance(conversion, ImageInput):

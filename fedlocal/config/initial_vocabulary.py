@@ -49,7 +49,10 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
 
 
 def _read_stored_vocabulary(folder: Path) -> Vocabulary | None:
-    """Read a run's vocabulary, or the class names of its table; None if it stored neither."""
+    """Read the vocabulary (tokens and class names) saved in a run's folder; None if there is none.
+
+    For a run on tabular data, the result holds only the class names of the target column.
+    """
     if (folder / VOCABULARY).exists():
         return read_vocabulary(folder / VOCABULARY)
     if (folder / PREPARATION).exists():
@@ -94,8 +97,8 @@ def _describe_token_mismatch(
     if stored.tokenizer and stored.tokenizer_sha256 == current.tokenizer_sha256:
         return ""
     return (
-        f"another vocabulary: {_describe_unit(stored)}, but this run has {_describe_unit(current)}; use the tokenizer"
-        " of that run"
+        f"another vocabulary: {_describe_unit(stored)}, but this run has"
+        f" {_describe_unit(current)}; use the tokenizer of that run"
     )
 
 
@@ -117,7 +120,16 @@ def _describe_class_mismatch(
 def _describe_index_changes(
     kind: str, stored: Sequence[str], current: Sequence[str], advice: str | None
 ) -> str:
-    """Describe the renumbered, new and missing words, characters or classes; "" if none."""
+    """Return warning text on how a vocabulary differs from that of the initial weights; or "".
+
+    The text counts the renumbered, new and missing entries.
+
+    Args:
+        kind: What the entries are: "words", "characters" or "classes".
+        stored: The entries with which the weights were trained, in index order.
+        current: The entries of this run, in index order.
+        advice: A remedy to append, if any.
+    """
     if [*stored] == [*current]:
         return ""
     index = {name: at for at, name in enumerate(stored)}

@@ -33,7 +33,10 @@ _ABSENT = object()
 
 
 def check_source_run(weights: Path, cfg: DictConfig, images: ImageFormat | None) -> None:
-    """Warn of differences between this run and the run in the folder of the weights.
+    """Warn if the initial weights were trained with other model settings or image preprocessing.
+
+    The settings of the run that trained them are read from the folder of the weights. Also warns if
+    the file lacks that run's personalized layers.
 
     Args:
         weights: The file of initial weights.
@@ -63,7 +66,7 @@ def check_source_run(weights: Path, cfg: DictConfig, images: ImageFormat | None)
 
 
 def _read_summary(folder: Path) -> dict[str, Any]:
-    """Return the summary of the run in a folder; {} for a folder of another program."""
+    """Return the parsed summary file in a folder; {} unless a fedlocal run wrote one there."""
     path = folder / SUMMARY
     if not (path.is_file() and (folder / LEDGER).exists()):
         return {}
@@ -97,7 +100,13 @@ def _warn_of_changed_images(
 def _list_image_differences(
     stored: ImageFormat, current: ImageFormat, size_key: str
 ) -> Iterator[tuple[str, str]]:
-    """Yield each difference, with the setting that removes it."""
+    """Yield (description, remedy) texts for each difference between two image formats.
+
+    Args:
+        stored: The format on which the initial weights were trained.
+        current: The format of this run.
+        size_key: The config key that sets the image size, to name in the remedy.
+    """
     if stored.size and current.size and stored.size != current.size:
         before, after = ("x".join(map(str, each.size)) for each in (stored, current))
         yield f"their size was {before} and is {after}", f"{size_key}={stored.size[0]}"
@@ -116,7 +125,10 @@ def _list_image_differences(
 
 
 def _is_same_scaling(one: Pixels, other: Pixels) -> bool:
-    """Return whether two scalings agree; a single constant stands for all channels."""
+    """Return whether two image normalizations have the same mean and std, within 1% of the std.
+
+    A single mean and std apply to all channels.
+    """
     first = [*zip(one.mean, one.std, strict=True)] * len(other.mean)
     second = [*zip(other.mean, other.std, strict=True)] * len(one.mean)
     return all(
@@ -126,7 +138,7 @@ def _is_same_scaling(one: Pixels, other: Pixels) -> bool:
 
 
 def _format_scaling(scaling: Pixels) -> str:
-    """Return a scaling as a value of `dataset.normalize`."""
+    """Format an image normalization as "{mean:[...],std:[...]}", for `dataset.normalize=`."""
     channels = [*zip(scaling.mean, scaling.std, strict=True)]
     channels = channels[:1] if len({*channels}) == 1 else channels
     mean, std = (",".join(f"{channel[at]:.4g}" for channel in channels) for at in (0, 1))
@@ -136,7 +148,10 @@ def _format_scaling(scaling: Pixels) -> str:
 def _warn_of_changed_settings(
     weights: Path, stored: Mapping[str, Any], cfg: DictConfig, keys: list[str]
 ) -> None:
-    """Warn if any of `keys` differs between this run and the run that wrote the weights."""
+    """Warn if any of `keys` differs between this run and the run that wrote the weights.
+
+    `stored` is the configuration of that earlier run. Keys that either run lacks are skipped.
+    """
     current = {
         group: OmegaConf.to_container(cfg[group], resolve=True) for group in ("model", "dataset")
     }

@@ -18,7 +18,10 @@ EXTENSIONS = "extensions"
 
 
 def has_extensions(cfg: DictConfig) -> bool:
-    """Return whether the key `extensions` configures components, rather than a user variable."""
+    """Return whether `cfg.extensions` has an entry with a `_target_` to instantiate.
+
+    Any other value is a user's own config variable that happens to have this name.
+    """
     parts = None if EXTENSIONS not in cfg else cfg[EXTENSIONS]
     return isinstance(parts, DictConfig) and any(
         isinstance(part, DictConfig) and "_target_" in part for part in parts.values()
@@ -26,7 +29,10 @@ def has_extensions(cfg: DictConfig) -> bool:
 
 
 def read_deterministic_flag(cfg: DictConfig) -> bool | None:
-    """Return the setting `deterministic`; None if it is a variable of the user, as before 0.5.
+    """Return `cfg.deterministic`, the flag for deterministic cuDNN kernels; None if it is unset.
+
+    Before 0.5, users could define their own variable of this name. A non-boolean value that another
+    setting refers to is taken as such a variable, and also gives None.
 
     >>> cfg = OmegaConf.create({"deterministic": 3, "H": "${deterministic}"})
     >>> read_deterministic_flag(cfg) is None
@@ -40,16 +46,16 @@ def read_deterministic_flag(cfg: DictConfig) -> bool | None:
 
 
 def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
-    """Warn of top-level keys that nothing reads, and refuse keys of a group without an option.
+    """Validate the top-level config keys, and warn of those that nothing reads.
 
-    Such keys can only be added with a +, for example to mark a run.
+    Unknown keys are not errors, because a user may add one with + just to tag a run.
 
     Args:
         cfg: The configuration.
-        readers: Other configurations that may refer to it.
+        readers: Other configurations whose `${...}` references also count as reading a key.
 
     Raises:
-        ValueError: Names the key.
+        ValueError: A config group has settings, such as `rate.lr`, but no chosen option.
     """
     keys, groups = read_top_level_names()
     text = "".join(str(OmegaConf.to_container(one, resolve=False)) for one in (cfg, *readers))
@@ -75,7 +81,10 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
 
 
 def _explain_missing_option(group: str, settings: DictConfig) -> str:
-    """Return the message for a group without an option, as `~rate` leaves it under a recipe."""
+    """Return the error message for a config group that has `settings` but no chosen option.
+
+    This happens, for example, if `~rate` removes the option while an experiment sets `rate.*` keys.
+    """
     given = "".join(f"{group}.{key} is set, but " for key in [*settings][:1])
     line = f"{given}no option of {group} is chosen; choose one with {group}=..."
     for neutral in ("none", "constant", "identity"):

@@ -18,10 +18,11 @@ _LEGACY_LAYERS = {
 
 
 def find_legacy_layer(cfg: DictConfig) -> str | None:
-    """Return a layer name showing that a user's experiment expects a recipe's 0.4 network.
+    """Return a configured layer name that exists only in an experiment's old network; or None.
 
-    Looks among the frozen layers, the personal layers and the initial weights for a name that only
-    that network has; returns None if there is none.
+    Two built-in experiments changed their networks after release 0.4. A user's file that extends
+    one of them needs the old network if its frozen layers, personalized layers or initial weights
+    have such a name.
     """
     recipe = OmegaConf.select(cfg, f"{PUBLISHED}.recipe", throw_on_resolution_failure=False)
     if recipe not in [*_LEGACY_LAYERS] or cfg.hydra.runtime.choices.get("experiment") == recipe:
@@ -40,7 +41,10 @@ def find_legacy_layer(cfg: DictConfig) -> str | None:
 
 
 def _read_tensor_names(path: Any) -> list[str]:
-    """Return the names in a file of weights; none if it is unreadable, which the run reports."""
+    """Return the tensor names in a safetensors file; [] if `path` is no readable file of that kind.
+
+    An unreadable file is reported later, when the run loads the weights.
+    """
     from safetensors import SafetensorError, safe_open
 
     if isinstance(path, str) and Path(path).is_file():

@@ -54,7 +54,12 @@ log = get_logger(__name__)
 
 
 class Loader(ConfigLoaderImpl):
-    """Hydra's config loader, extended by aliases, user names, `per_strategy` and recipes."""
+    """Hydra's config loader, extended by fedlocal's rules of composition.
+
+    It resolves alternative spellings of keys, prefers user-defined names to newer built-in ones,
+    and applies `per_strategy` overrides. It also drops an experiment's settings for replaced
+    components, and records the published results with which a run can be compared.
+    """
 
     def __init__(self, config_search_path: Any) -> None:
         super().__init__(config_search_path)
@@ -263,12 +268,12 @@ class Loader(ConfigLoaderImpl):
 
 
 def _select_sources(overrides: list[str]) -> list[str]:
-    """Return the overrides that decide where configuration files are found."""
+    """Return the overrides that say where config files are found, such as `hydra.searchpath`."""
     return [one for one in overrides if "hydra.searchpath=" in one or STORED_CONF_PREFIX in one]
 
 
 def _open_stored_conf(overrides: list[str]) -> StoredConf | None:
-    """Return the copy of conf/ that the overrides name, if any."""
+    """Open the sweep's snapshot of conf/ that `+hydra.stored_conf=PATH` names; None without one."""
     if (
         given := next((one for one in overrides if one.startswith(STORED_CONF_PREFIX)), None)
     ) is None:
@@ -277,10 +282,11 @@ def _open_stored_conf(overrides: list[str]) -> StoredConf | None:
 
 
 def _make_plus_optional(override: str) -> str:
-    """Let `+KEY=...` set a key that earlier versions lacked, so that their commands still run.
+    """Give an override Hydra's `++` prefix (add or replace) if its key may or may not exist.
 
-    The optional keys `scoring.*` need no plus. conf/config.yaml lacks them, because they would
-    be merged into a user's own `scoring`. The optional keys of a warm-up need none either.
+    This applies to `+KEY=...` for a key that fedlocal has since defined, so that old commands still
+    run. It also applies to the optional keys `rate.warmup_*` and `scoring.*`, so that they need no
+    plus. conf/config.yaml omits `scoring.*`, which would be merged into a user's own `scoring`.
 
     >>> _make_plus_optional("+deterministic=true")
     '++deterministic=true'

@@ -33,12 +33,12 @@ def compose_per_strategy(
     list_strategies: Callable[[], Collection[str]],
     is_sweep: bool = False,
 ) -> DictConfig:
-    """Compose a configuration with the `per_strategy` settings of its strategy.
+    """Compose a configuration, applying `per_strategy.NAME.KEY=VALUE` if its strategy is NAME.
 
     Args:
-        load: Composes ordinary overrides.
-        overrides: The overrides as given.
-        list_strategies: Returns the options of the group `strategy`.
+        load: Composes a configuration from ordinary Hydra overrides.
+        overrides: The command-line overrides, including those with `per_strategy`.
+        list_strategies: Returns the valid strategy names.
         is_sweep: Whether this is the configuration of a whole sweep, which only checks the settings
             and passes them on to its jobs.
     """
@@ -85,9 +85,14 @@ def compose_per_strategy(
 def _record_typed_overrides(
     cfg: DictConfig, overrides: Sequence[str], recipe_overrides: Collection[str] = ()
 ) -> DictConfig:
-    """Store the command line's `per_strategy` settings in Hydra's task overrides; return `cfg`.
+    """Correct `cfg.hydra.overrides.task` to show the user's `per_strategy` overrides; return `cfg`.
 
-    The overrides that came from the recipe's `per_strategy` settings are removed from that record.
+    Args:
+        cfg: The composed configuration; changed in place.
+        overrides: The command-line overrides. Those with `per_strategy` were withheld from Hydra,
+            and are inserted into its record.
+        recipe_overrides: Overrides generated from an experiment file's `per_strategy` block. The
+            user did not give them, so they are removed from the record.
     """
     recorded = [one for one in get_task_overrides(cfg) if one not in recipe_overrides]
     return restore_overrides(cfg, recorded, overrides, [*filter(parse_strategy_setting, overrides)])

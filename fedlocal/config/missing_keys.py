@@ -22,7 +22,10 @@ _DROPPED = "dropped_keys"
 
 
 def is_nested_override(override: str) -> bool:
-    """Return whether an override sets a key or choice inside a group, without `+`, `++` or `~`."""
+    """Return whether an override has a dotted key and no `+` or `~` prefix, as `model.hidden=8`.
+
+    Overrides of `hydra.*` and `per_strategy.*` do not count.
+    """
     return re.match(r"(?!hydra\.|per_strategy\.)(\w+@)?\w+(\.\w+)+=", override) is not None
 
 
@@ -72,7 +75,12 @@ def _is_unknown_key_error(override: str, error: Exception) -> bool:
 
 
 def compose_sweep(load: ComposeFunction, overrides: list[str]) -> DictConfig:
-    """Compose a sweep's configuration; a grid over options leaves unknown keys to its jobs."""
+    """Compose a sweep's configuration by `load(overrides)`, tolerating option-specific keys.
+
+    In a grid over options, such as `strategy=fedavg,fedprox strategy.mu=0.1`, a key may exist only
+    in some jobs. Its override is skipped here and passed on to the jobs. In other sweeps, an
+    unknown key raises Hydra's error.
+    """
     cfg, missing = compose_known_keys(load, overrides, overrides)
     if not missing:
         return cfg
@@ -108,12 +116,15 @@ def restore_overrides(
 
 
 def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], is_checked: bool = True) -> None:
-    """Record keys of an experiment that the chosen options do not have.
+    """Note in `cfg.hydra.runtime` which of an experiment file's settings the run leaves out.
+
+    A setting is left out if the user replaced its component, such as the model, by one without it.
 
     Args:
         cfg: The configuration of a run; changed in place.
-        keys: The keys.
-        is_checked: Whether a sweep refuses an option that has such a key under another name.
+        keys: The dotted keys of these settings.
+        is_checked: Whether a sweep should fail if the new component has the same setting under
+            another name.
     """
     if added := dict.fromkeys(keys, is_checked):
         with open_dict(cfg.hydra.runtime):
@@ -121,15 +132,19 @@ def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], is_checked: bool =
 
 
 def get_dropped_keys(hydra: Any) -> dict[str, bool]:
-    """Return the experiment's keys that the chosen options lack, from Hydra's configuration.
+    """Return the experiment file's keys that were dropped because the user replaced a component.
 
-    Each key maps to whether a sweep refuses an option that has the key under another name.
+    `hydra` is the node `cfg.hydra`. Each key maps to whether a sweep should fail if the new
+    component has the same setting under another name.
     """
     return dict(hydra.runtime[_DROPPED]) if _DROPPED in hydra.runtime.keys() else {}
 
 
 def print_dropped_keys(hydra: Any, file: TextIO | None = None) -> None:
-    """Print a line, once in a sweep, for each option that lacks keys of the experiment."""
+    """Print which settings of the experiment file were dropped because a component lacks them.
+
+    `hydra` is the node `cfg.hydra`. There is one line per config group, printed once in a sweep.
+    """
     by_group: dict[str, list[str]] = {}
     for key in sorted(get_dropped_keys(hydra)):
         by_group.setdefault(get_group(key), []).append(key)

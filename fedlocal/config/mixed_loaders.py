@@ -14,10 +14,11 @@ log = get_logger(__name__)
 
 
 def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
-    """Warn if a client has examples of loaders with different options.
+    """Warn if the partition gives a client examples from torch `DataLoader`s with unequal options.
 
     Raises:
-        ValueError: One of these loaders has probabilities, which hold only among its own examples.
+        ValueError: A client mixes other examples with those of a loader that has a weighted
+            sampler, whose probabilities are defined only within that loader.
     """
     x = dataset.x_train
     if not isinstance(x, StreamedInputs) or dataset.here is not None:
@@ -47,7 +48,10 @@ def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
 
 
 def _list_options(lazy_set: LazyDataset) -> dict[str, Any]:
-    """Return the `DataLoader` options that sets on one client should share, by display name."""
+    """Return a dataset's `collate_fn`, `drop_last` and samples per example and epoch, by name.
+
+    These `DataLoader` options should agree between datasets whose examples go to the same client.
+    """
     return {
         "collate_fn": lazy_set.collate,
         "drop_last": bool(lazy_set.options and lazy_set.options.drop_last),

@@ -54,11 +54,17 @@ _RESCALING_MODELS = ("fedlocal.models.torchvision", "fedlocal.models.timm")
 def build_configured_model(
     cfg: DictConfig, dataset: Dataset, loss: Loss | None, client: int | None = None
 ) -> nn.Module:
-    """Build the model for the dataset's shapes, and for a client if it takes `client_id`.
+    """Build the seeded model that `cfg.model` describes, and load its initial weights, if any.
+
+    Args:
+        cfg: The configuration of the run.
+        dataset: Gives the input shape and the number of outputs.
+        loss: The run's loss; with binary cross-entropy, a classifier gets a single logit.
+        client: Passed to the constructor as `client_id`, for models that differ between clients.
 
     Raises:
-        FileNotFoundError: There is no file of initial weights.
-        ValueError: Its constructor, the kind of its inputs or the initial weights do not fit.
+        FileNotFoundError: The file of initial weights is missing.
+        ValueError: The constructor fails, or the model does not fit the data or the weights.
     """
     make_model = build_model_factory(cfg)
     if client is not None:
@@ -118,22 +124,30 @@ def build_configured_model(
 
 
 def select_scaling(cfg: DictConfig, pixels: Pixels | None) -> dict[str, Any]:
-    """Return the keyword `scaling` (image mean and std) for a torchvision or timm model.
+    """Return the keyword argument that tells a torchvision or timm model how images are normalized.
 
-    Returns {} for other models, and if the user has set `model.scaling`.
+    The result is {"scaling": ...} with the dataset's mean and std from `pixels`, or with None if
+    they are unknown. It is {} for other models, and if the user has set `model.scaling`.
     """
     is_taken = cfg.model._target_ in _RESCALING_MODELS and "scaling" not in cfg.model
     return {"scaling": pixels and asdict(pixels)} if is_taken else {}
 
 
 def find_forward(cfg: DictConfig) -> Any:
-    """Return the function of `model.forward`; None without one, or if the model takes that key."""
+    """Import the user's custom forward function, whose dotted path is `cfg.model.forward`.
+
+    Returns None if the key is unset, or if it is an argument of the model's constructor.
+    """
     path = _select_shared_options(cfg).get("forward") if "forward" in cfg.model else None
     return None if path is None else locate_target("model", path, "forward")
 
 
 def _select_shared_options(cfg: DictConfig) -> dict[str, Any]:
-    """Return the generic `model.*` settings that fedlocal applies in place of the constructor."""
+    """Return the `model.*` settings, such as `forward`, that fedlocal offers for every model.
+
+    fedlocal applies the returned settings itself, and does not pass them to the model's
+    constructor.
+    """
     group = cfg.model
     given = [key for key in SHARED_MODEL_KEYS if key in group.keys()]
     keys = {key for key in given if not can_take_parameter("model", group, key)}
@@ -144,7 +158,7 @@ def _select_shared_options(cfg: DictConfig) -> dict[str, Any]:
 
 
 def has_client_id_parameter(cfg: DictConfig) -> bool:
-    """Return whether the chosen model has an argument `client_id` without a value."""
+    """Return whether the model's constructor takes a `client_id` that `cfg.model` does not set."""
     try:
         parameters = inspect.signature(locate_target("model", cfg.model._target_)).parameters
     except (TypeError, ValueError):
@@ -153,7 +167,11 @@ def has_client_id_parameter(cfg: DictConfig) -> bool:
 
 
 def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
-    """Warn if the dataset's word vectors are not loaded, or the model's belong to other words."""
+    """Warn if `dataset.word_vectors` and `model.word_vectors` (pretrained embeddings) disagree.
+
+    Either only the dataset names a file, so the embedding starts from random values, or the model's
+    file lists other words than the dataset's vocabulary.
+    """
     dataset_vectors = cfg.dataset.get("word_vectors")
     model_vectors = cfg.model.get("word_vectors")
     if dataset_vectors == model_vectors:
@@ -177,7 +195,11 @@ def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
 
 
 def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module) -> None:
-    """Warn if a pretrained network gets images of unknown scale, or shrunk and enlarged again."""
+    """Warn if the dataset's images may not suit a pretrained network.
+
+    This is so if their normalization is unknown, or if `dataset.size` is below the network's input
+    size, so that they must be upscaled.
+    """
     conversion = vars(model)["image_input"]
     assert isinstance(conversion, ImageInput) and conversion.size and conversion.expected
     awaits_sites = are_all_remote(dataset.here) and cfg.dataset.get("sizes") is None
@@ -204,7 +226,12 @@ def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module)
 
 
 def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
-    """Warn if the initial weights were trained with other tokens, classes or preprocessing."""
+    """Warn if the initial weights were trained with other tokens, classes or preprocessing.
+
+    Raises:
+        FileNotFoundError: The file `model.initial_weights` is missing.
+        ValueError: The path holds only a PEFT adapter, or a file next to the weights is damaged.
+    """
     weights = cfg.model.initial_weights
     preparation = dataset.preparation
     if weights is None:
@@ -269,17 +296,25 @@ def load_weights(model: nn.Module, path: Path) -> None:
 
 
 def _format_tensor_shape(tensor: Tensor) -> str:
-    """Return the shape of a tensor and the kind of its numbers; their precision may differ."""
+    """Format a tensor's shape as "[3, 4]", adding "of integers" or "of complex numbers" if so.
+
+    The precision is omitted, so that float16 and float32 weights give the same text.
+    """
     kind = "complex numbers" if tensor.is_complex() else "integers"
     return f"{list(tensor.shape)}" + ("" if tensor.is_floating_point() else f" of {kind}")
 
 
 def _describe_tensor(name: str, shapes: dict[str, str]) -> str:
+    """Return "NAME of shape ..." for an error message, or "no NAME" if `shapes` lacks the name."""
     return f"{name} of shape {shapes[name]}" if name in shapes else f"no {name}"
 
 
 def build_model_factory(cfg: DictConfig) -> Callable[..., nn.Module]:
-    """Return the chosen model as a function of (input_shape, num_outputs), without run options."""
+    """Return the configured model's constructor, to be called with (input_shape, num_outputs).
+
+    The `model.*` settings are bound to it, except those that fedlocal applies itself, such as
+    `frozen` and `initial_weights`.
+    """
     # A deep copy keeps its parent, so the model's settings may refer to others, as ${lr} does.
     settings = deepcopy(cfg.model)
     with open_dict(settings):
@@ -289,13 +324,17 @@ def build_model_factory(cfg: DictConfig) -> Callable[..., nn.Module]:
 
 
 def read_model_options(cfg: DictConfig) -> ModelOptions:
-    """Return the options of the group `model` that configure the run."""
+    """Return the `model.*` settings on how the model is trained, such as its frozen layers."""
     given = OmegaConf.to_container(cfg.model, resolve=True)
     return ModelOptions(**{key: given[key] for key in MODEL_OPTIONS})  # type: ignore[index, call-overload]
 
 
 def _check_per_token_targets(target: str, dataset: Dataset) -> None:
-    """Refuse a built-in per-token model without per-token targets, and the reverse."""
+    """Raise ValueError if a built-in text model and the dataset disagree on the kind of target.
+
+    Both must have a target at every token position, or both one per example. `target` is the
+    model's dotted path, `cfg.model._target_`.
+    """
     name = target.removeprefix("fedlocal.models.")
     if name in ("gpt", "causal_lm") and not dataset.has_token_targets:
         raise ValueError(

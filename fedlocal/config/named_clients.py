@@ -35,7 +35,11 @@ _DATASETS_WITH_CLIENT_IDS = (
 def mark_data_derived_settings(
     cfg: DictConfig, list_user_keys: Callable[[], Collection[str]]
 ) -> None:
-    """Record in the configuration which of `partition` and `K` the data may decide.
+    """Record in `cfg` whether `partition` and the client count `K` are left to the dataset.
+
+    If the dataset turns out to have client ids, they decide those of the two settings that the user
+    has not set. The list of these keys is stored under `DATA_DERIVED_KEY` until the data are
+    loaded.
 
     Args:
         cfg: A composed configuration; changed in place.
@@ -66,14 +70,17 @@ def has_partition_reference(settings: DictConfig | ListConfig) -> bool:
 
 
 def has_client_count_reference(cfg: DictConfig) -> bool:
-    """Return whether a setting refers to `K`, other than a loader's `num_clients`."""
+    """Return whether a setting other than `num_clients` interpolates the client count `${K}`."""
     text = str(OmegaConf.to_container(cfg)).replace("'num_clients': '${K}'", "")
     return re.search(r"\$\{[^{}]*\bK\b", text) is not None
 
 
 @contextmanager
 def assume_client_count(cfg: DictConfig) -> Iterator[None]:
-    """Let a `K` of null have the default value inside the context, so that references resolve."""
+    """Set a null client count `cfg.K` to the default for the duration of a block.
+
+    Settings that refer to `${K}` can then be resolved before the data have decided the real count.
+    """
     if cfg.K is not None:
         yield
         return
@@ -85,16 +92,25 @@ def assume_client_count(cfg: DictConfig) -> Iterator[None]:
 
 
 def pop_data_derived_settings(cfg: DictConfig) -> list[str]:
-    """Remove and return the record of which of `partition` and `K` the data may decide."""
+    """Remove from `cfg` and return the list of settings that the dataset's client ids may decide.
+
+    The list has those of "partition" and "K" (the client count) that the user did not set.
+    """
     with open_dict(cfg):
         return [*cfg.pop(DATA_DERIVED_KEY, ())]
 
 
 def fill_data_derived_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset") -> str:
-    """Set `partition` and `K` from the data's client ids, if in `keys`; also a `K` of null.
+    """Set the client count `K` and the partition so that each client id in the data is a client.
+
+    Args:
+        cfg: The configuration of a run; changed in place. A null `K` is always filled in.
+        keys: Those of "K" and "partition" that the user did not set, and that may be changed.
+        dataset: The loaded data.
 
     Returns:
-        A line that says how to get the default split of version 0.4; "" if the run has that split.
+        A message that names the chosen values and the overrides that restore fedlocal 0.4's
+        defaults; "" if the data changed no default.
     """
     count = _count_named_clients(cfg, dataset)
     default_split = _describe_split(cfg)
@@ -119,18 +135,18 @@ def fill_data_derived_settings(cfg: DictConfig, keys: Collection[str], dataset: 
 
 
 def _describe_split(cfg: DictConfig) -> dict[str, str]:
-    """Return the current `partition` and `K` as overrides, by key."""
+    """Return the partition and client count as overrides: {"partition": ..., "K": "K=8"}."""
     scheme = str(OmegaConf.select(cfg, "partition._target_")).rpartition(".")[2]
     return {"partition": f"partition={scheme}", "K": f"K={cfg.K}"}
 
 
 def has_natural_partition(cfg: DictConfig) -> bool:
-    """Return whether a configuration has `partition=natural`."""
+    """Return whether `cfg` has `partition=natural`, which splits by the dataset's client ids."""
     return OmegaConf.select(cfg, "partition._target_") == NATURAL_TARGET
 
 
 def use_natural_partition(cfg: DictConfig) -> None:
-    """Replace the partition of a configuration by `partition=natural`."""
+    """Switch `cfg` in place to `partition=natural`, which splits by the dataset's client ids."""
     if not has_natural_partition(cfg):
         option = Path(str(files("fedlocal.conf") / "partition" / "natural.yaml"))
         settings: Any = OmegaConf.create(read_text(option))
@@ -168,7 +184,11 @@ def warn_of_ignored_client_ids(cfg: DictConfig, dataset: "Dataset", by_client_id
 
 
 def _count_named_clients(cfg: DictConfig, dataset: "Dataset") -> int:
-    """Return the number of clients that the data name; 0 if a loader made them from `K`."""
+    """Return the number of natural clients, such as writers, according to the dataset's ids.
+
+    Returns 0 if there are no ids, if a built-in loader generated them from the configured client
+    count, or if the data stay on separate machines.
+    """
     is_generated = (
         str(cfg.dataset._target_).startswith("fedlocal.") and "num_clients" in cfg.dataset
     )
@@ -178,7 +198,11 @@ def _count_named_clients(cfg: DictConfig, dataset: "Dataset") -> int:
 
 
 def _choose_client_count(dataset: "Dataset") -> int:
-    """Return the number of client ids; without any 8, or fewer if there are fewer examples."""
+    """Return the default number of clients: one for each distinct client id of the dataset.
+
+    Without ids it is 8, but at most the number of training examples, or of groups of examples that
+    must stay together.
+    """
     examples = len(dataset.x_train) if dataset.ties is None else dataset.ties.count
     return _count_ids(dataset) or min(DEFAULT_CLIENT_COUNT, examples)
 

@@ -18,13 +18,15 @@ CLIENT_COLUMN_TARGETS = (CSV_TARGET, "fedlocal.data.huggingface", "fedlocal.data
 def compose_for_named_clients(
     compose_with: Callable[..., DictConfig], is_partition_chosen: Callable[[], bool]
 ) -> DictConfig:
-    """Compose a run; add `partition=natural` if its data name clients, unless overruled.
+    """Compose a run's config, defaulting to `partition=natural` for data that identify clients.
 
-    The composed values decide, so a path may be quoted, swept or refer to other settings.
+    Such data have a client column, or are a folder with one CSV file per client. A partition given
+    on the command line is always kept. The decision uses the composed values, so the dataset's path
+    may be quoted, swept or interpolated.
 
     Args:
-        compose_with: Returns the configuration with some more overrides.
-        is_partition_chosen: Returns whether a file of the configuration chooses the partition.
+        compose_with: Composes the configuration, with its arguments as additional overrides.
+        is_partition_chosen: Returns whether a YAML file of the configuration chooses the partition.
     """
     cfg = compose_with()
     overridden = {one.lstrip("+").partition("=")[0] for one in get_task_overrides(cfg)}
@@ -50,13 +52,16 @@ def compose_for_named_clients(
 
 
 def get_task_overrides(cfg: DictConfig) -> list[str]:
-    """Return the overrides of a configuration as they are written; they may refer to settings."""
+    """Return the job's overrides from `cfg.hydra`, with `${...}` references left unresolved."""
     written: Any = OmegaConf.to_container(cfg.hydra.overrides.task, resolve=False)
     return written
 
 
 def _resolve_dataset_setting(cfg: DictConfig, key: str) -> object:
-    """Return a setting of the dataset, which may refer to Hydra's; None if it is not known yet."""
+    """Return the resolved value of `cfg.dataset[key]`; None if it is missing or unresolvable.
+
+    `${hydra:...}` references work here although Hydra has not started the job yet.
+    """
     hydra = HydraConfig.instance()
     before = hydra.cfg
     if key in cfg.dataset.keys() and OmegaConf.is_interpolation(cfg.dataset, key):

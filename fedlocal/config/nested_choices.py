@@ -17,7 +17,10 @@ _UNUSED = re.compile(r"In 'experiment/(.+)': Could not override '(\w+@\w+(?:\.\w
 
 
 class ChoiceRepository(UserFirstRepository):
-    """A config repository that can omit nested choices from the defaults lists of experiments.
+    """A Hydra config repository that can skip entries in an experiment's defaults list.
+
+    An experiment may choose an option inside another, such as `partition@partition.base`. If the
+    user replaces the outer option, Hydra would fail on that nested choice.
 
     Attributes:
         dropped_choices: The omitted choices, each as GROUP@PACKAGE.
@@ -59,7 +62,11 @@ class ChoiceRepository(UserFirstRepository):
 
 
 def format_choice_key(entry: Any) -> str:
-    """Return the group of an entry of a defaults list; GROUP@PACKAGE for a nested choice."""
+    """Return the config group that an entry of a Hydra defaults list selects an option for.
+
+    This is a name such as "model", or GROUP@PACKAGE if the option is nested in another, as in
+    "partition@partition.base".
+    """
     group = str(getattr(entry, "group", "")).lstrip("/")
     package = str(entry.package).removeprefix("_global_.")
     return f"{group}@{package}" if "." in package else group

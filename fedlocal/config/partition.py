@@ -41,7 +41,11 @@ REDUNDANT = "partitions.redundant"
 
 
 def get_partition_labels(dataset: Dataset) -> NDArray[np.int64]:
-    """Return the labels to partition the examples by, [n]: categories, classes, or else zeros."""
+    """Return the label of each training example that label-skew partitions split by, [n].
+
+    These are the dataset's separate `categories` if it has them, or else its class targets. Data
+    with neither, as for regression, get all zeros.
+    """
     if (categories := get_categories(dataset)) is not None:
         return categories
     if not dataset.has_labels:
@@ -50,7 +54,10 @@ def get_partition_labels(dataset: Dataset) -> NDArray[np.int64]:
 
 
 def warn_of_label_mismatch(dataset: Dataset, task: Task | None) -> None:
-    """Warn if the class targets of a batch differ from the labels used for partitioning."""
+    """Warn if the class targets of a batch differ from the labels used for partitioning.
+
+    `task` holds the targets that were observed in a sample batch; None skips the check.
+    """
     targets = None if task is None or task.has_labels or not dataset.has_labels else task.targets
     if targets is not None and targets.dim() == 1 and not targets.is_floating_point():
         log.warning(
@@ -62,7 +69,10 @@ def warn_of_label_mismatch(dataset: Dataset, task: Task | None) -> None:
 
 
 def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -> Partition:
-    """Split the training examples by the chosen scheme.
+    """Assign the training examples to `cfg.K` clients by the scheme in `cfg.partition`.
+
+    `labels` [n] are the classes by which label-skew schemes split. Examples of one group, such as a
+    patient's visits, stay together in such splits.
 
     Raises:
         ValueError: The scheme or its seed does not fit the data or the number of clients.
@@ -129,14 +139,15 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
 
 
 def is_split_by_client_id(cfg: DictConfig) -> bool:
-    """Return whether the chosen scheme gets the client ids of the examples, not their labels."""
+    """Return whether the configured partition splits by the examples' client ids, not labels."""
     return _is_client_id_scheme(_build_scheme(cfg)[0])
 
 
 def _check_copies(cfg: DictConfig, dataset: Dataset) -> None:
-    """Raise ValueError if settings would copy examples that must stay on their machines.
+    """Raise ValueError if a deployment is configured to copy examples between clients.
 
-    The check also applies on a server that holds no examples.
+    `strategy=ri_sgd` and `partition=redundant` make such copies, but a deployment's examples must
+    stay on their machines. The check also applies on a server that holds no examples.
     """
     if dataset.here is None or cfg.K == 1:
         return
@@ -150,10 +161,13 @@ def _check_copies(cfg: DictConfig, dataset: Dataset) -> None:
 
 
 def _wrap_in_redundant(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
-    """For `strategy=ri_sgd`, wrap the scheme so that clients share copies; else return it.
+    """Return the partition function `scheme`, with data redundancy added for `strategy=ri_sgd`.
+
+    In RI-SGD, each client also holds copies of some examples of the others. For other strategies,
+    `scheme` is returned unchanged.
 
     Raises:
-        ValueError: The scheme would be wrapped twice.
+        ValueError: `strategy=ri_sgd` is combined with `partition=redundant`, which adds copies too.
     """
     if OmegaConf.select(cfg, "strategy._target_") != RI_SGD:
         return scheme
@@ -171,7 +185,11 @@ def _wrap_in_redundant(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[
 
 
 def _expand_groups_to_examples(groups: Partition, ties: Ties) -> Partition:
-    """Expand a partition of groups to their examples; shared chunks stay shared."""
+    """Convert a partition of group indices, such as patients, to a partition of example indices.
+
+    `ties` gives the group of each example. An index array that several clients share in `groups` is
+    also one shared array in the result.
+    """
     chunks = {id(chunk): chunk for client_chunks in groups.chunks for chunk in client_chunks}
     rows = dict(zip(chunks, ties.examples(*chunks.values()), strict=True))
     return Partition.from_chunks(
@@ -180,10 +198,10 @@ def _expand_groups_to_examples(groups: Partition, ties: Ties) -> Partition:
 
 
 def _build_scheme(cfg: DictConfig) -> tuple[Any, int]:
-    """Return the partition scheme, called as scheme(labels, K, seed=seed), and its seed.
+    """Return the partition function, called as scheme(labels, K, seed=seed), and its seed.
 
     Raises:
-        ValueError: A base has a seed of its own, or the seed is negative.
+        ValueError: The seed is negative, or a nested `partition.base` sets its own seed.
     """
     # The copy keeps its parent: a scheme may refer to the rest of the configuration.
     scheme = deepcopy(cfg.partition)
@@ -211,7 +229,7 @@ def _build_scheme(cfg: DictConfig) -> tuple[Any, int]:
 
 
 def _is_client_id_scheme(scheme: "partial[Any] | Callable[..., Any]") -> bool:
-    """Return whether the scheme, or the base it is built on, splits by client ids."""
+    """Return whether a partition function, or the `base` that it wraps, splits by client ids."""
     if isinstance(scheme, partial):
         if scheme.func is flwr_partition:
             return scheme.keywords.get("name") in NATURAL_ID_PARTITIONERS

@@ -48,7 +48,7 @@ class StrategySetting(NamedTuple):
 
 
 def parse_strategy_setting(override: str) -> StrategySetting | None:
-    """Return the setting of one strategy that an override gives; None for other overrides.
+    """Parse an override `+per_strategy.STRATEGY.KEY=VALUE`; return None for any other override.
 
     >>> parse_strategy_setting("+per_strategy.fedprox.strategy.mu=0.01")
     StrategySetting(strategy='fedprox', key='strategy.mu', value='0.01')
@@ -60,12 +60,15 @@ def parse_strategy_setting(override: str) -> StrategySetting | None:
 
 
 def _split_strategy_and_key(first: str, rest: str) -> tuple[str, str]:
-    """Split the dotted path `first`.`rest` into (strategy name, config key).
+    """Split the dotted path after `per_strategy.` into (strategy name, config key).
 
-    A strategy name such as `module.Class` ends where a top-level key of fedlocal begins.
+    `first` is the path up to its first dot, and `rest` is the remainder. A user's strategy name,
+    such as `module.Class`, has dots itself; it ends where a top-level config key begins.
 
-    >>> _split_strategy_and_key("mine", "Mine.strategy.mu"), _split_strategy_and_key("fedavg", "variable.lr")
-    (('mine.Mine', 'strategy.mu'), ('fedavg', 'variable.lr'))
+    >>> _split_strategy_and_key("mine", "Mine.strategy.mu")
+    ('mine.Mine', 'strategy.mu')
+    >>> _split_strategy_and_key("fedavg", "variable.lr")
+    ('fedavg', 'variable.lr')
     """
     parts = rest.split(".")
     known = {name for names in read_top_level_names() for name in names}
@@ -77,27 +80,33 @@ def _split_strategy_and_key(first: str, rest: str) -> tuple[str, str]:
 
 
 def select_ordinary_overrides(overrides: Sequence[str]) -> list[str]:
-    """Return the overrides that are not settings of one strategy."""
+    """Return the overrides that do not have the form `+per_strategy.STRATEGY.KEY=VALUE`."""
     return [one for one in overrides if parse_strategy_setting(one) is None]
 
 
 def has_per_strategy_reference(*texts: object) -> bool:
-    """Return whether settings refer to `${per_strategy}`, which makes it a variable of the user."""
+    """Return whether any of these overrides or configs, as text, interpolates `${per_strategy}`.
+
+    If so, `per_strategy` is the user's own variable, and not a block of strategy-specific settings.
+    """
     return any(re.search(rf"\$\\?\{{\s*\.*{PER_STRATEGY}\b", str(text)) for text in texts)
 
 
 def collect_strategy_settings(
     overrides: Sequence[str], recipe: Any, strategies: Collection[str]
 ) -> list[StrategySetting]:
-    """Return the `per_strategy` settings of a recipe and of the command line, which prevails.
+    """Merge the strategy-specific (`per_strategy`) settings of YAML files and the command line.
+
+    The command line takes precedence.
 
     Args:
-        overrides: The overrides of a run.
-        recipe: The value of `per_strategy` in its configuration files.
-        strategies: The options of the group `strategy`.
+        overrides: The command-line overrides of a run.
+        recipe: The block `per_strategy` of the YAML files, as {strategy: {key: value}}.
+        strategies: The valid strategy names.
 
     Raises:
-        ValueError: A setting names an unknown strategy, no key, or a key that cannot differ.
+        ValueError: A setting names an unknown strategy, no key, or a key that must be the same in
+            the whole sweep, such as `experiment`.
     """
     from_command = [setting for one in overrides if (setting := parse_strategy_setting(one))]
     keys = {*map(override_key, select_ordinary_overrides(overrides))}
@@ -117,7 +126,11 @@ def collect_strategy_settings(
 
 
 def _parse_recipe_settings(recipe: Any) -> list[StrategySetting]:
-    """Parse a recipe's `per_strategy` mapping; raise ValueError if it is malformed."""
+    """Flatten an experiment file's block `per_strategy`, {strategy: {key: value}}, into a list.
+
+    Raises:
+        ValueError: The block does not have this form.
+    """
     if not isinstance(recipe, Mapping) or not all(isinstance(x, Mapping) for x in recipe.values()):
         raise ValueError(
             f"{PER_STRATEGY} needs a strategy and a key, as in +{PER_STRATEGY}.fedprox.lr=0.01;"
@@ -150,9 +163,13 @@ def select_strategy_overrides(overrides: Sequence[str], strategy: str) -> list[s
 
 
 def route_strategy_settings(jobs: Sequence[Sequence[str]]) -> tuple[list[list[str]], list[str]]:
-    """Return the jobs of a sweep with only the settings of their own strategies, and warnings.
+    """Remove from each job of a sweep the `per_strategy` overrides meant for other strategies.
 
-    Jobs that differed only in the removed settings become one job.
+    Each job is a list of overrides. Jobs that differed only in the removed overrides become one
+    job.
+
+    Returns:
+        The remaining jobs, and a warning for each `per_strategy` override that no job uses.
     """
     routed_jobs = list[list[str]]()
     seen = set[tuple[str, ...]]()

@@ -23,11 +23,14 @@ SOURCE_KEYS = ("_target_", "path", "root", "repo")
 
 
 def find_held_out_sets(dataset: Dataset, target: str) -> tuple[str, ...] | None:
-    """Return which sets were split off the clients' examples; None if a loader does not say.
+    """Return which of "test" and "validation" were split off from the clients' private examples.
+
+    The privacy accounting needs this. The result is None, for unknown, if a user's loader declares
+    no such set.
 
     Args:
-        dataset: The dataset.
-        target: `_target_` of its loader.
+        dataset: The loaded dataset.
+        target: The dotted path of its loader, `cfg.dataset._target_`.
     """
     return (
         dataset.set_aside
@@ -37,13 +40,20 @@ def find_held_out_sets(dataset: Dataset, target: str) -> tuple[str, ...] | None:
 
 
 def find_preprocessing_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
-    """Yield the privacy cost of the preprocessing statistics of the clients' examples."""
+    """Yield an unbounded privacy cost if preprocessing used exact statistics of private data.
+
+    An example is standardizing columns by their means and deviations. Otherwise nothing is yielded.
+    """
     if dataset.learnt:
         yield build_non_private_cost(dataset.learnt)
 
 
 def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
-    """Yield the privacy cost of the run behind the initial weights, unless it had other data."""
+    """Yield the differential privacy cost already spent on training `model.initial_weights`.
+
+    Nothing is yielded if this run is not private, has no initial weights, or has weights that were
+    verifiably trained on other data. For weights of unknown provenance, epsilon is None.
+    """
     if cfg.model.initial_weights is None or not is_private(cfg):
         return
     weights = Path(cfg.model.initial_weights)
@@ -65,7 +75,10 @@ def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
 
 
 def _is_from_folder(weights: Path) -> bool:
-    """Return whether a checksum shows that the run in the file's folder wrote the file."""
+    """Return whether a weights file passes the check against the run's checksums in its folder.
+
+    If so, the run described in that folder wrote the weights. Returns False without checksums.
+    """
     try:
         check_unchanged(weights)
     except FileRefused:
@@ -74,7 +87,10 @@ def _is_from_folder(weights: Path) -> bool:
 
 
 def _identify_source(dataset: Mapping[str, Any]) -> dict[str, str]:
-    """Return the settings that identify the source of a dataset's examples."""
+    """Return the dataset settings that say where its examples come from, such as loader and path.
+
+    Two runs with equal results are taken to have trained on the same data.
+    """
     is_builtin = str(dataset["_target_"]).startswith(BUILTIN_DATASET_PREFIX)
     keys = (
         SOURCE_KEYS

@@ -35,11 +35,14 @@ _KEYS = ("recipe", "sources", "deviations", "incomparable", "examples")
 
 
 def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]) -> None:
-    """Replace a recipe's block `published` by this run's reference results and deviations.
+    """Record in `cfg` which published results this run reproduces, and how its setup differs.
+
+    An experiment file may list a paper's results in a block `published`. The block is replaced by a
+    record for this run under `PUBLISHED_RECORD_KEY`. Without such a block nothing changes.
 
     Args:
         cfg: The configuration of a run; changed in place.
-        compose: Returns the configuration of some overrides.
+        compose: Composes a configuration from overrides; used to get the paper's settings.
 
     Raises:
         ValueError: The block is malformed.
@@ -88,7 +91,11 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
 
 
 def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
-    """Record overrides applied after composition, by key, as changes to the published protocol."""
+    """Add overrides to the record in `cfg` of how a run differs from the paper it reproduces.
+
+    `overrides` maps each key that was changed after composition to its text "key=value". Keys that
+    do not affect the comparison, such as `device`, are skipped. Other runs have no such record.
+    """
     if PUBLISHED_RECORD_KEY in cfg.keys():
         added = [line for key, line in overrides.items() if not _is_within(key, _NON_PROTOCOL_KEYS)]
         cfg[PUBLISHED_RECORD_KEY].changed = [*cfg[PUBLISHED_RECORD_KEY].changed, *added]
@@ -97,12 +104,15 @@ def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
 def complete_published_record(
     record: Mapping[str, Any], shape: Sequence[int], num_test_examples: int
 ) -> dict[str, Any]:
-    """Return a run's record of published results, noting training data of an unexpected shape.
+    """Check the loaded data against the paper that a run reproduces, and return the final record.
+
+    If the training data have another shape than the paper's, this is added to the list `changed`.
 
     Args:
-        record: The record that composition made.
-        shape: Shape of the run's training examples, [n, ...].
-        num_test_examples: Number of its test examples.
+        record: The paper's results and the run's differences from its setup, as far as the
+            configuration shows them.
+        shape: Shape of the run's training inputs, [n, ...].
+        num_test_examples: Size of the test set; recorded if the images come from an npz file.
     """
     complete = dict(record)
     expected = complete.pop("examples", None)
@@ -116,7 +126,7 @@ def complete_published_record(
 
 
 def _check_keys(block: Mapping[str, Any]) -> None:
-    """Raise ValueError if a recipe's block `published` has unknown keys or wrong types."""
+    """Raise ValueError if an experiment's block `published` has unknown keys or wrong types."""
     if unknown := [key for key in block if key not in _KEYS]:
         raise ValueError(f"there is no key {unknown[0]}; it has {', '.join(_KEYS)}")
     if not isinstance(block.get("recipe"), str):
@@ -127,7 +137,11 @@ def _check_keys(block: Mapping[str, Any]) -> None:
 
 
 def _parse_results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResult]]:
-    """Yield (selecting overrides, published result) for each result in a recipe's `sources`."""
+    """Parse the results of papers that an experiment file lists under `published.sources`.
+
+    Yields:
+        The overrides that a result belongs to, such as ["strategy=fedavg"], and the result.
+    """
     for source in sources:
         if not isinstance(source, dict) or not isinstance(source.get("results"), dict):
             raise ValueError("each source needs results, such as {strategy=fedavg: 68.2}")
@@ -141,7 +155,11 @@ def _parse_results(sources: Sequence[Any]) -> Iterator[tuple[list[str], Publishe
 
 
 def _list_deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
-    """Yield the deviations of a run; an entry {overrides: text} applies to the runs it selects."""
+    """Yield the experiment's notes on differences from its paper that apply to the run `cfg`.
+
+    An entry is either a text, which always applies, or {overrides: text}, which applies only if
+    `cfg` has the values of these overrides.
+    """
     for entry in entries:
         if not isinstance(entry, dict):
             yield str(entry)
@@ -164,9 +182,13 @@ def _has_settings(overrides: Sequence[str], cfg: DictConfig) -> bool:
 
 
 def _list_protocol_changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[str]:
-    """Yield the settings in which a run differs from the published protocol, as overrides.
+    """Yield "key=value" for each setting in which a run differs from the paper it reproduces.
 
-    `is_npz` says that the run reads the protocol's images from an npz file, which is no change.
+    Args:
+        cfg: The configuration of the run.
+        protocol: The configuration with the paper's settings.
+        is_npz: Whether the run reads the paper's images from an npz file. The different loader then
+            does not count as a change.
     """
     ignored = [*_NON_PROTOCOL_KEYS, *find_unread_settings(cfg)]
     if is_npz:
@@ -199,6 +221,7 @@ def _read_unresolved(cfg: DictConfig) -> Any:
 
 
 def _get_chosen_option(cfg: DictConfig, group: str) -> str | None:
+    """Return the option chosen for a Hydra config group, such as "cnn" for "model"; or None."""
     return cfg.hydra.runtime.choices.get(group)
 
 

@@ -18,10 +18,10 @@ log = get_logger(__name__)
 
 
 def build_lr_schedule(cfg: DictConfig) -> Any:
-    """Return the schedule of the group `rate`; None if no option is chosen.
+    """Build the clients' learning rate schedule, with any warm-up; None if `cfg.rate` is unset.
 
     Raises:
-        ValueError: The warm-up is invalid, or the schedule has one already.
+        ValueError: The warm-up settings are invalid, or the schedule already includes a warm-up.
     """
     group = cfg.get("rate")
     warmup = _read_warmup(group)
@@ -47,7 +47,10 @@ def warn_of_long_warmup(cfg: DictConfig, rate: object, steps: int | None) -> Non
 
 
 def _read_warmup(group: Any) -> dict[str, Any]:
-    """Return the `rate.warmup_*` settings that the schedule's own target does not take."""
+    """Return the `warmup_*` settings of `group`, the config of a learning rate schedule.
+
+    Settings that the schedule's constructor accepts are left out, since it applies them itself.
+    """
     if not isinstance(group, DictConfig) or "_target_" not in group:
         return {}
     given = [key for key in WARMUP_KEYS if key in group.keys()]

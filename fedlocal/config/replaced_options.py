@@ -39,7 +39,7 @@ class ConfigFile(NamedTuple):
     Attributes:
         path: Its name, such as "model/cnn".
         settings: The values that it sets, by their dotted keys in the whole configuration.
-        choices: The options that its defaults list selects, by `format_choice_key`.
+        choices: The option that its defaults list selects for each config group.
     """
 
     path: str
@@ -55,9 +55,11 @@ class ConfigFile(NamedTuple):
 def drop_added_keys(
     cfg: DictConfig, overrides: Sequence[str], read_files: Callable[[], list[ConfigFile]]
 ) -> None:
-    """Remove keys that later releases added to an option whose `_target_` the user replaced.
+    """Keep settings that newer fedlocal releases introduced from reaching a user's `_target_`.
 
-    This keeps a target that was written for an earlier release working.
+    A user may reuse a built-in option, such as `model=mlp`, with a custom `_target_` written for an
+    earlier release. To keep that code working, newer keys that it does not expect are removed, and
+    changed defaults get their old values. Settings that the user gave stay.
 
     Args:
         cfg: The configuration of a run; changed in place.
@@ -85,10 +87,11 @@ def drop_added_keys(
 def drop_shadowed_per_strategy(
     cfg: DictConfig, overrides: Sequence[str], read_files: Callable[[], list[ConfigFile]]
 ) -> None:
-    """Remove a recipe's `per_strategy` settings whose keys a file extending the recipe sets.
+    """Let a user's experiment file override the `per_strategy` values of the one that it extends.
 
-    This concerns only recipes with a legacy version. They had no such settings in release 0.4, so
-    the file's values applied. In 0.5 the recipe's values did, so a warning says how to get them.
+    If the user's file sets `lr`, the built-in experiment's `per_strategy.NAME.lr` is removed. This
+    concerns only built-in experiments that gained such settings after release 0.4. In 0.5 the
+    built-in values prevailed, so a warning says how to get them.
 
     Args:
         cfg: The configuration of a run; changed in place.
@@ -132,7 +135,7 @@ def drop_shadowed_per_strategy(
 
 
 def map_keys_to_files(files: Sequence[ConfigFile]) -> dict[str, ConfigFile]:
-    """Return the last file that sets each key, which decides its value."""
+    """Map each dotted config key to the last of the `files` that sets it, whose value wins."""
     return {key: file for file in files for key in file.settings}
 
 
@@ -156,7 +159,11 @@ def _read_settings(cfg: DictConfig) -> dict[str, Any]:
 
 
 def can_have_replaced_options(cfg: DictConfig, overrides: Sequence[str]) -> bool:
-    """Return whether an option or target may be replaced, so that the files must be read again."""
+    """Return whether `cfg` may hold settings meant for a component that the user has replaced.
+
+    This is possible with an experiment file, a custom search path, or an overridden or user-defined
+    `_target_`. If this quick test fails, callers need not reread the YAML files to find out.
+    """
     settings = _read_settings(cfg)
     targets = (str(value) for key, value in settings.items() if key.endswith(_TARGET))
     return (
@@ -170,12 +177,15 @@ def can_have_replaced_options(cfg: DictConfig, overrides: Sequence[str]) -> bool
 def _list_unpassed_added_keys(
     cfg: DictConfig, file: ConfigFile, setters: Mapping[str, ConfigFile]
 ) -> Iterator[str]:
-    """Yield the keys added to an option in later releases that a user's target must not get.
+    """Yield a built-in option's newer keys that must not be passed to a user's custom `_target_`.
+
+    These keys were added to the option after its first release, so the user's code may not expect
+    them. A key that another file overrides is not yielded.
 
     Args:
         cfg: The configuration of a run.
-        file: The file of the option.
-        setters: The last file that sets each key.
+        file: The YAML file of the option, such as "model/mlp".
+        setters: For each dotted key, the last file that sets it.
     """
     for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED):
         is_passed = is_accepted if table is PASSED_IF_ACCEPTED else _is_required
@@ -191,9 +201,14 @@ def _list_unpassed_added_keys(
 def _find_changed_settings(
     cfg: DictConfig, files: Sequence[ConfigFile], setters: Mapping[str, ConfigFile]
 ) -> Iterator[tuple[str, Any]]:
-    """Yield (key, legacy value) for each changed default that would reach a user's `_target_`.
+    """Yield (key, old value) for defaults that changed in 0.6 and reach a user's `_target_`.
 
-    `setters` has the last file that sets each key.
+    The user's code may rely on the old default. Values that the user set are not yielded.
+
+    Args:
+        cfg: The configuration of a run.
+        files: The YAML files from which it was composed.
+        setters: For each dotted key, the last file that sets it.
     """
     for target, (key, legacy_value, current_value) in CHANGED_SETTINGS.items():
         group = key.partition(".")[0]
@@ -220,7 +235,10 @@ def has_key(cfg: DictConfig, key: str) -> bool:
 
 
 def has_other_target(cfg: DictConfig, group: str, *files: ConfigFile) -> bool:
-    """Return whether a group has an importable `_target_` that none of the files set."""
+    """Return whether the `_target_` of a config group differs from those that `files` give it.
+
+    Two paths to the same object count as equal. Returns False if the comparison fails on an import.
+    """
     key = f"{group}.{_TARGET}"
     target = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
     originals = [file.settings[key] for file in files if key in file.settings]
@@ -236,7 +254,10 @@ def has_other_target(cfg: DictConfig, group: str, *files: ConfigFile) -> bool:
 
 
 def is_set_by_override(key: str, overrides: Sequence[str]) -> bool:
-    """Return whether an override sets a key, a part of it, or a mapping that contains it."""
+    """Return whether any override sets the dotted `key`, directly or indirectly.
+
+    For "model.lora", both `model.lora.rank=4` and `model={lora: ...}` count.
+    """
     entry = re.compile(rf"[{{,]\s*{re.escape(key.rpartition('.')[2])}\s*:")
     return any(
         f"{typed}.".startswith(f"{key}.") or (key.startswith(f"{typed}.") and entry.search(one))
@@ -245,7 +266,11 @@ def is_set_by_override(key: str, overrides: Sequence[str]) -> bool:
 
 
 def is_accepted(cfg: DictConfig, key: str) -> bool:
-    """Return whether the target of a key's group takes the key."""
+    """Return whether the configured component accepts a dotted key, such as "model.norm".
+
+    The signature of the `_target_` next to the key decides, along with the keys that fedlocal
+    handles itself. Returns True if that `_target_` cannot be imported.
+    """
     # It imports torch, which help and completion do not need.
     from fedlocal.config.type_checks import is_accepted_key
 
@@ -258,7 +283,11 @@ def is_accepted(cfg: DictConfig, key: str) -> bool:
 
 
 def _is_required(cfg: DictConfig, key: str) -> bool:
-    """Return whether a target has no default for a key, or looks it up in its `**kwargs`."""
+    """Return whether the configured component needs a value for a key such as "model.norm".
+
+    It does if its `_target_` has that parameter without a default, or takes `**kwargs` and has the
+    name as a string constant in its code.
+    """
     if (parameter := _find_parameter(cfg, key)) is not None:
         return parameter.default is Parameter.empty
     target = _find_target(cfg, key)
@@ -268,7 +297,10 @@ def _is_required(cfg: DictConfig, key: str) -> bool:
 
 
 def _find_target(cfg: DictConfig, key: str) -> Any:
-    """Return the class or function that gets a key; None if it cannot be imported."""
+    """Import the callable that receives a dotted key: `model._target_` for "model.norm".
+
+    Returns None if it cannot be imported.
+    """
     group = key.rpartition(".")[0]
     try:
         return locate_target(group, OmegaConf.select(cfg, f"{group}.{_TARGET}"))
@@ -277,7 +309,10 @@ def _find_target(cfg: DictConfig, key: str) -> Any:
 
 
 def _find_parameter(cfg: DictConfig, key: str) -> Parameter | None:
-    """Return the parameter that a key sets; None if the target names none."""
+    """Return the parameter that a dotted key sets: `norm` of `model._target_` for "model.norm".
+
+    Returns None if there is no such parameter, or if the signature is unavailable.
+    """
     try:
         return signature(_find_target(cfg, key)).parameters.get(key.rpartition(".")[2])
     except (TypeError, ValueError):
@@ -285,7 +320,10 @@ def _find_parameter(cfg: DictConfig, key: str) -> Parameter | None:
 
 
 def _warn_of_target_default(cfg: DictConfig, key: str, value: Any) -> None:
-    """Warn if a target's own default differs from the value in the option."""
+    """Warn if dropping the dotted `key` makes a user's `_target_` run with a different value.
+
+    `value` is the built-in YAML default, which the default in the user's signature then replaces.
+    """
     if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != value:
         target = OmegaConf.select(cfg, f"{key.rpartition('.')[0]}.{_TARGET}")
         log_once(

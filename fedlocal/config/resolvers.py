@@ -20,7 +20,10 @@ MAX_NAME_LENGTH = 80
 
 
 def choose_records_folder(run_folder: str) -> str | None:
-    """Return Hydra's output subfolder; None for an existing run, to preserve its records."""
+    """Return ".hydra", the subfolder for Hydra's config dumps; None if the run already exists.
+
+    None turns the dumps off, so that the original ones in `run_folder` are not overwritten.
+    """
     return None if (Path(run_folder) / ORIGIN).exists() else HYDRA_RECORDS
 
 
@@ -36,11 +39,14 @@ def format_folder_suffix(name: str | None) -> str:
 def choose_default_goal_metric(
     personal: Sequence[str] | None, buffers: str, clients: bool | None
 ) -> str | None:
-    """Return the default metric of goals and searches; None leaves the choice to the strategy.
+    """Return the default of `goal.metric`, which early stopping and hyperparameter search use.
+
+    This is the mean client accuracy if the model is partly personalized and the clients are
+    evaluated. Otherwise it is None, which leaves the choice to the strategy.
 
     Args:
-        personal: Names of personal parameters.
-        buffers: Treatment of the model's buffers.
+        personal: Names of the parameters that each client keeps for itself.
+        buffers: The setting `model.buffers`; "personal" if each client keeps its own buffers.
         clients: Whether every client is evaluated on examples of its own; None for the default.
     """
     is_personal = bool(personal) or buffers == "personal"
@@ -50,7 +56,13 @@ def choose_default_goal_metric(
 def resolve_search_direction(
     metric: str | None, mode: str, *, _root_: DictConfig | None = None
 ) -> str:
-    """Return whether a search maximizes or minimizes the goal's metric."""
+    """Return "maximize" or "minimize" for Optuna; this is the resolver `${search_direction:}`.
+
+    Args:
+        metric: The name of the metric to optimize; None for the default.
+        mode: "max", "min", or "auto" to infer the direction from the metric.
+        _root_: The whole configuration, which OmegaConf passes.
+    """
     return choose_search_direction(DictConfig({}) if _root_ is None else _root_, metric, mode)
 
 
@@ -71,15 +83,19 @@ _CALL = re.compile(rf"(?<!\\)((?:\\\\)*\$\{{\s*)(?=(?:{'|'.join(RESOLVERS)})\s*:
 
 
 def register_resolvers(namespace: str = "") -> None:
-    """Register the resolvers with OmegaConf, in place of any others of the same names."""
+    """Register fedlocal's OmegaConf resolvers, such as `div`, with the name prefix `namespace`.
+
+    Existing resolvers of the same names are replaced.
+    """
     for name, resolver in RESOLVERS.items():
         OmegaConf.register_new_resolver(namespace + name, resolver, replace=True)
 
 
 def qualify_resolvers(cfg: DictConfig) -> None:
-    """Rewrite `${div:...}` as `${fedlocal.div:...}`, which no resolver of the caller can replace.
+    """Rewrite resolver calls in `cfg` in place, from `${div:...}` to `${fedlocal.div:...}`.
 
-    OmegaConf looks up a resolver whenever a value is read, long after composition.
+    OmegaConf looks up a resolver whenever a value is read, long after composition. The prefix
+    avoids clashes with resolvers of the same name in the calling application.
 
     >>> cfg = OmegaConf.create({"a": [{"b": "${div:1,${add:1,3}}"}]})
     >>> qualify_resolvers(cfg)

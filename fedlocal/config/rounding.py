@@ -16,7 +16,9 @@ _DECIMAL_ERROR = 1e-24
 
 
 def round_setting(value: Any) -> Any:
-    """Return the short decimal from which a float differs only by rounding; else the value.
+    """Remove floating-point noise from a config value, as in 0.30000000000000004 -> 0.3.
+
+    Values that are not within rounding error of a short decimal are returned unchanged.
 
     >>> [round_setting(value) for value in (0.1 + 0.2, 1 / 3, 1 - 1e-14, "a")]
     [0.3, 0.3333333333333333, 0.99999999999999, 'a']
@@ -32,11 +34,12 @@ def round_setting(value: Any) -> Any:
 
 
 def _is_binary_residue(value: float) -> bool:
-    """Return whether a number is the rounding error that a range leaves in place of zero.
+    """Return whether a tiny number is a zero of Hydra's `range(...)` spoiled by binary rounding.
 
-    This error is a few units in the last place of the step, so it is a short binary fraction.
-    Hydra adds with 28 decimal digits, which alters the fraction's last digits. A typed number is
-    either far from such a fraction, as 1e-17 is, or has its digits, as the machine epsilon does.
+    Such an error is a few units in the last place of the range's step, so it has few significant
+    bits. Hydra's 28-digit decimal sums then alter its last digits. The test is therefore that the
+    value is near, but not equal to, a short binary fraction. Intended values fail it: 1e-17 is not
+    near one, and the machine epsilon equals one.
     """
     mantissa, exponent = frexp(value)
     fraction = ldexp(round(ldexp(mantissa, _RESIDUE_BITS)), exponent - _RESIDUE_BITS)
@@ -46,11 +49,11 @@ def _is_binary_residue(value: float) -> bool:
 
 @cache
 def _is_decimal_residue(value: float) -> bool:
-    """Return whether a number is the error that Hydra's decimal range leaves in place of zero.
+    """Return whether a tiny number is a zero of Hydra's `range(...)` spoiled by decimal rounding.
 
-    If the binary errors cancel, only the digits of the step beyond the 28th remain:
-    `range(-0.2,0.1,0.1)` leaves 2.6e-29. The last addition is therefore repeated for each step of
-    up to three digits.
+    Hydra adds the step with 28 decimal digits, so `range(-0.2,0.1,0.1)` gives 2.6e-29 instead of 0.
+    The test tries every step of up to three significant digits, to see if adding it can leave
+    `value`.
     """
     for digits, power in product(range(-999, 1000), range(1, 10)):
         step = digits / 10**power
@@ -63,7 +66,7 @@ def _is_decimal_residue(value: float) -> bool:
 
 
 def round_override(override: str) -> str:
-    """Return an override with `round_setting` applied to its value.
+    """Return a "key=value" override with floating-point noise removed from its value.
 
     >>> round_override("lr=0.30000000000000004"), round_override("K=3")
     ('lr=0.3', 'K=3')

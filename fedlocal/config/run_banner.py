@@ -42,9 +42,10 @@ _TABLE_WARNINGS = ("float32 cannot tell", "inputs without a repeated value")
 
 
 def print_run_banner(job: Job, description: Mapping[str, Any]) -> None:
-    """Print the preprocessing of tabular data, and what the run trains; see `format_headline`.
+    """Print the start-up summary of a run: its data, model, strategy, device and related notes.
 
-    `description` is the run's description, from `fedlocal.config.compose.describe_run`.
+    `description` is the run's metadata, with its `config` and the `choices` of its config groups.
+    Warnings about the preprocessing of tabular data are also added to the run's warning log.
     """
     choices = description["choices"] | {
         "model": _describe_model(description["choices"], description["config"]["model"])
@@ -61,7 +62,10 @@ def print_run_banner(job: Job, description: Mapping[str, Any]) -> None:
 
 
 def print_sweep_banner(job: Job) -> None:
-    """Print the preprocessing of tabular data, the device and the scoring, once per sweep."""
+    """Print a sweep job's start-up summary, skipping lines that the sweep has already printed.
+
+    The summary covers the preprocessing of tabular data, the device and how outputs are scored.
+    """
     lines = (
         *_describe_table(job, alone=False),
         *_advise_on_split(job),
@@ -83,12 +87,18 @@ def _record_table_warnings(job: Job) -> None:
 
 
 def _advise_on_split(job: Job) -> list[str]:
-    """Return the job's advice on a partition that the data chose, as zero or one lines."""
+    """Return the banner line saying that the data's client ids chose the partition or client count.
+
+    The list is empty if they did not.
+    """
     return [job.split_advice] if job.split_advice else []
 
 
 def _describe_model(choices: Mapping[str, str], model: Mapping[str, Any]) -> str:
-    """Return the model's option, with the name and the weights of a library's network."""
+    """Return the model's display name, such as "cnn" or "pretrained torchvision resnet18".
+
+    `choices` has the chosen option of each config group, and `model` has the model's settings.
+    """
     name = choices["model"]
     if name in ("timm", "torchvision"):
         name = f"{name} {model.get('name')}"
@@ -96,10 +106,10 @@ def _describe_model(choices: Mapping[str, str], model: Mapping[str, Any]) -> str
 
 
 def _describe_table(job: Job, alone: bool = True) -> tuple[str, ...]:
-    """Return the lines that describe tabular data and their preprocessing; () for other data.
+    """Return the banner lines on a tabular dataset and its preprocessing; () for other data.
 
-    `alone` is False for a sweep, whose jobs may have different clients. The clients are
-    then listed only if they are the table's natural clients.
+    `alone` is False in a sweep, whose jobs may partition the rows differently. Per-client
+    statistics are then shown only if the table itself defines the clients.
     """
     table = job.overview
     overview = () if table is None else table.format_table(each=alone or table.natural)
@@ -107,7 +117,11 @@ def _describe_table(job: Job, alone: bool = True) -> tuple[str, ...]:
 
 
 def _describe_evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
-    """Return a line on the evaluation size, for datasets that evaluate a subset by default."""
+    """Return a banner line with the number of evaluations and the tokens that each one covers.
+
+    This applies only if `choices["dataset"]` is "tokens" or "instructions", which evaluate a subset
+    by default. Otherwise the result is empty.
+    """
     sim = job.simulation
     if not isinstance(sim, Simulation) or choices["dataset"] not in ("tokens", "instructions"):
         return ()
@@ -123,7 +137,11 @@ def _describe_evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ..
 
 
 def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
-    """Yield lines on the parts of a large run that keep every update or old states in memory."""
+    """Yield banner lines that explain a large run's memory use; nothing for a small run.
+
+    Each line names the components that force the run to hold all client updates at once, or extra
+    client states. `choices` has the chosen option of each config group.
+    """
     from rich.filesize import decimal
 
     sim = job.simulation
@@ -194,7 +212,10 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
 
 
 def _describe_attack(attack: Attack, choices: Mapping[str, str]) -> str:
-    """Return the headline's phrase that names the attack and its Byzantine clients."""
+    """Return "ATTACK by CLIENTS" for the start-up banner, or a note that all clients are honest.
+
+    `choices` has the chosen option of each config group, which gives the attack's name.
+    """
     if isinstance(attack, NoAttack):
         return f"all clients are honest, and metrics over clients leave out {attack.names}"
     option = choices.get("attack", "own")

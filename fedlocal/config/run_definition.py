@@ -46,7 +46,18 @@ def build_problem(
     public: Tensor | None,
     client_test: Any,
 ) -> Problem:
-    """Return the `Problem` with these fields, and the others from the configuration and dataset."""
+    """Assemble the `Problem`, which says what a run learns: its model, data and loss.
+
+    Args:
+        cfg: Gives the model's training options and forward function.
+        dataset: Gives the test set, and the facts that the privacy accounting needs.
+        model: The model, or a function from a client's index to its model.
+        clients: The clients' training examples.
+        loss: The loss; None to choose it automatically.
+        validation: The validation set (x, y), if any.
+        public: Unlabeled inputs that the server and all clients may read, if any.
+        client_test: The test examples of each client, if any.
+    """
     # A node's own test set is scored only as `client_test`, to which the site's rules apply.
     is_test_local = bool(dataset.here) and dataset.test_client_ids is not None
     return Problem(
@@ -68,7 +79,11 @@ def build_problem(
 def build_algorithm(
     cfg: DictConfig, strategy: Strategy | Method, protocol: RunProtocol
 ) -> Algorithm:
-    """Return the strategy with the configured run length, batches, sampling and privacy."""
+    """Bundle a strategy with the configured rounds, batching, client sampling and privacy.
+
+    `protocol` holds the training settings, such as the client optimizer and upload compression,
+    that the run applies for a user-defined `Method`.
+    """
     privacy = _instantiate_optional_group(cfg, "privacy")
     return Algorithm(
         strategy=strategy,
@@ -92,8 +107,9 @@ def fill_evaluation_defaults(
 ) -> None:
     """Replace a null `evaluate.clients` or `goal.metric` in `cfg` by the algorithm's default.
 
-    Both are read before `prepare`, for example by checkpoint.best=${goal.metric}. `is_remote` says
-    whether examples are on other machines.
+    This must happen before the simulation is built, since other settings may refer to them, as in
+    `checkpoint.best=${goal.metric}`. Whether clients are evaluated by default depends on their
+    sizes in `partition`, and on whether their examples are on other machines (`is_remote`).
     """
     if cfg.evaluate.clients is None:
         sizes = [len(rows) for rows in partition]
@@ -103,7 +119,11 @@ def fill_evaluation_defaults(
 
 
 def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> Environment:
-    """Return the configured hardware and simulated system; `has_engine` is True on Flower."""
+    """Build the `Environment` of a run: its device, and its simulated clock, faults and attacks.
+
+    `runtime` executes the clients' local steps. `has_engine` says whether an external framework,
+    such as Flower, runs the job.
+    """
     return Environment(
         runtime=runtime,
         device=cfg.device,
@@ -120,7 +140,10 @@ def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> En
 
 
 def build_observation(cfg: DictConfig, checkpoint: Checkpointing, scoring: Scoring) -> Observation:
-    """Return the configured evaluation, diagnostics, goal and metrics."""
+    """Build the `Observation`: what a run measures and saves, and its stopping goal.
+
+    The evaluation schedule, diagnostics, goal and metrics come from `cfg`.
+    """
     return Observation(
         evaluate=instantiate_group("evaluate", cfg.evaluate),
         diagnostics=cfg.diagnostics,
@@ -137,12 +160,18 @@ def _instantiate_optional_group(cfg: DictConfig, group: str) -> Any:
 
 
 def _build_step_options(cfg: DictConfig) -> StepOptions:
+    """Build the local steps' augmentation, precision, gradient clipping and accumulation."""
     augment = instantiate_group("augment", cfg.augment) or NoAugment()
     return StepOptions(augment, cfg.precision, cfg.clip_norm, cfg.accumulate)
 
 
 def _validate_spill_folder(folder: str | None, has_engine: bool) -> str | None:
-    """Return the folder for offloaded client states; raise ValueError if an engine runs the job."""
+    """Check and return `folder`, where client states are offloaded to disk; None disables this.
+
+    Raises:
+        ValueError: A folder is given although Flower runs the job (`has_engine`). Flower's nodes
+            store their states themselves.
+    """
     if folder is not None and has_engine:
         raise ValueError(
             f"spill={folder} offloads client states in this process to disk, but with"

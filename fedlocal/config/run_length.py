@@ -15,9 +15,12 @@ log = get_logger(__name__)
 
 
 def choose_round_limit(cfg: DictConfig, strategy: object, is_private: bool) -> int:
-    """Return the maximum number of rounds; `stop_at_steps` replaces a limit derived from `steps`.
+    """Return the maximum number of communication rounds of a run, normally `cfg.rounds`.
 
-    `cfg.rounds` keeps its value, and so do the defaults that refer to it.
+    With `stop_at_steps=true` and no explicit `rounds`, it is a number of rounds that suffices for
+    `cfg.steps` local steps. With differential privacy (`is_private`) it never exceeds `cfg.rounds`,
+    for which the noise is calibrated. `cfg` is not changed, so this warns if a learning rate
+    schedule may be planned for the wrong length.
     """
     if is_budget_goal(cfg.get("goal")):
         _warn_of_schedules(cfg, f"the budget of {cfg.goal.metric}")
@@ -32,7 +35,11 @@ def choose_round_limit(cfg: DictConfig, strategy: object, is_private: bool) -> i
 
 
 def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
-    """Warn if the rounds counted from `steps` take another number of local steps."""
+    """Warn if the run will not take the `cfg.steps` local steps that were asked for.
+
+    By default, the number of rounds is derived from `steps` assuming `H` local steps per round, but
+    the strategy may take a different or varying number.
+    """
     if cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds:
         return
     if is_budget_goal(cfg.get("goal")):
@@ -53,7 +60,10 @@ def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
 
 
 def _warn_of_schedules(cfg: DictConfig, cause: str) -> None:
-    """Warn that `cause` may end the run in another round than its lr schedules plan for."""
+    """Warn of each learning rate schedule that is planned for exactly `cfg.rounds` rounds.
+
+    `cause` names, for the message, the setting that may end the run earlier or later.
+    """
     written: Any = OmegaConf.to_container(cfg, resolve=False)
     for group in ("rate", "outer_rate"):
         if "rounds}" in str(written.get(group)):
@@ -64,6 +74,6 @@ def _warn_of_schedules(cfg: DictConfig, cause: str) -> None:
 
 
 def _count_rounds(strategy: Strategy, steps: int) -> int | None:
-    """Return the rounds needed for `steps` local steps; None if that depends on the run."""
+    """Return the rounds that a strategy needs for `steps` local steps; None if not known ahead."""
     steps_in: Any = strategy.period.steps_in
     return None if steps_in(steps) is None else bisect_left(range(steps), steps, key=steps_in)

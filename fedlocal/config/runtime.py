@@ -25,10 +25,12 @@ def instantiate_runtime(cfg: DictConfig) -> Any:
 
 
 def instantiate_clock(cfg: DictConfig) -> Clock:
-    """Instantiate the group `clock`; `runtime.arrivals=real` replaces it by measured time.
+    """Build the clock that models the clients' computation and communication times.
+
+    With `runtime.arrivals=real`, a clock of measured wall time replaces the simulated `cfg.clock`.
 
     Raises:
-        ValueError: The run asks both to replay a stored order of arrivals and to measure a new one.
+        ValueError: Measured time is combined with a clock that replays a recorded order of updates.
     """
     clock = instantiate_group("clock", cfg.clock)
     if cfg.runtime.get("arrivals") != "real" or not has_arrivals_option(cfg.runtime):

@@ -14,16 +14,20 @@ _KEYS = [field.name for field in fields(Scoring)]
 
 
 def has_scoring(cfg: DictConfig) -> bool:
-    """Return whether the key `scoring` holds settings; it may be a user's value or component."""
+    """Return whether `cfg.scoring` holds fedlocal's settings for scoring model outputs.
+
+    It does if it is a mapping without `_target_`. Anything else is a user's own key of that name.
+    """
     given = cfg.get("scoring")
     return isinstance(given, DictConfig) and "_target_" not in given
 
 
 def build_scoring(cfg: DictConfig) -> Scoring:
-    """Build the `Scoring` that the keys `scoring.*` specify.
+    """Build the settings for scoring model outputs against targets, from the keys `scoring.*`.
 
     Raises:
-        ValueError: A value is invalid, and nothing refers to it as a variable.
+        ValueError: A value is invalid. If another setting interpolates `${scoring...}`, the keys
+            are instead taken as the user's own variables, and the defaults are returned.
     """
     if not has_scoring(cfg):
         return Scoring()

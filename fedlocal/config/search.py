@@ -14,9 +14,9 @@ _GRID_SAMPLER = "optuna.samplers.GridSampler"
 
 
 def use_goal_direction() -> None:
-    """Make the direction of the goal's metric the default of Optuna's sweeper, which minimizes.
+    """Make Hydra's Optuna sweeper maximize or minimize by default, as `goal.metric` requires.
 
-    As a default it holds wherever the sweeper is chosen, and yields to a given direction.
+    The sweeper would otherwise always minimize. An explicit `hydra.sweeper.direction` still wins.
     """
     # The search for plugins stores their defaults.
     Plugins.instance()
@@ -29,14 +29,23 @@ def use_goal_direction() -> None:
 
 
 def choose_search_metric(goal: Goal, best: KeepBest | None) -> KeepBest:
-    """Return the column whose final value a search optimizes, and its mode."""
+    """Return the name and direction of the metric that a hyperparameter search optimizes.
+
+    This is the metric of the run's stopping `goal`. If the goal is only a budget of time, bytes or
+    steps, it is the metric `best` that selects the best checkpoint, or else the test accuracy.
+    """
     if find_budget(goal) is None:
         return KeepBest(goal.column, goal.mode)
     return best or KeepBest(Goal().column, "max")
 
 
 def choose_search_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:
-    """Return "maximize" or "minimize", by the mode, the declaration of the metric or its name."""
+    """Return "maximize" or "minimize" for a hyperparameter search on `metric`.
+
+    `mode` is "max", "min", or "auto" to infer the direction from the metric's definition or name. A
+    `metric` of None means test accuracy. If the run's goal is only a budget of time, bytes or
+    steps, `checkpoint.best` and `checkpoint.mode` replace both arguments.
+    """
     if is_budget_goal(cfg.get("goal")):
         metric = cfg.checkpoint.best
         mode = cfg.checkpoint.mode if metric else "auto"
@@ -48,7 +57,7 @@ def choose_search_direction(cfg: DictConfig, metric: str | None, mode: str) -> s
 
 
 def _build_metrics(cfg: DictConfig) -> Mapping[str, object]:
-    """Return the configured metrics by name."""
+    """Return the configured metrics by name; {} if building them fails for any reason."""
     # Every command imports this file, and few need it.
     from fedlocal.config.components import build_metrics
 

@@ -101,7 +101,7 @@ TERMS = (
 
 
 def find_setting_hint(name: str) -> str:
-    """Return how to set what other projects call by this name; "" for an unknown name.
+    """Return a hint with fedlocal's equivalent of another library's setting; "" if unknown.
 
     >>> find_setting_hint("num-server-rounds")
     'communication rounds: write for example rounds=200'

@@ -35,9 +35,11 @@ _PRIMARY = "config.yaml"
 
 
 def save_conf(path: Path, first_version: str) -> None:
-    """Write the installed conf/ into one JSON file for a sweep.
+    """Save a snapshot of fedlocal's YAML config files (conf/) as one JSON file at `path`.
 
-    `first_version` is the fedlocal version that began the sweep.
+    A sweep composes its jobs from the snapshot, so that upgrading fedlocal does not change them.
+    `first_version` is the release that began the sweep; if it is before 0.6, the experiment files
+    are saved with their earlier settings.
     """
     root = Path(str(files("fedlocal.conf")))
     texts = {
@@ -51,7 +53,10 @@ def save_conf(path: Path, first_version: str) -> None:
 
 
 class StoredConf(CachedPackageSource):
-    """A Hydra config source that reads a sweep's copy of conf/, or else the installed files.
+    """A Hydra config source that reads the snapshot of conf/ which a sweep has saved.
+
+    This keeps the sweep's defaults fixed across upgrades of fedlocal. Files that the snapshot lacks
+    come from the installed package.
 
     Attributes:
         texts: The text of each stored file, by its path in conf/.
@@ -103,7 +108,11 @@ def _parse_stored_file(name: str, text: str, version: str) -> tuple[bytes, bool]
 
 
 def _upgrade_primary_config(stored: Any, installed: Any) -> Any:
-    """Return a stored config.yaml with the installed one's new keys, groups and Hydra settings."""
+    """Merge a sweep's saved config.yaml over the installed one, both given as plain dicts.
+
+    The saved values and group choices win. Newer keys and groups, and the whole section `hydra`,
+    come from the installed file.
+    """
     chosen = {(*one,): one for one in stored["defaults"] if isinstance(one, dict)}
     defaults = [chosen.get((*one,), one) for one in installed["defaults"]]
     merged: Any = OmegaConf.to_container(OmegaConf.merge(installed, stored))

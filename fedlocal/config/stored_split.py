@@ -44,9 +44,11 @@ UNRECORDED = {
 
 
 def restore_data_split(cfg: DictConfig, folder: Path) -> list[str]:
-    """Change `cfg` so that a user's data function reproduces the split of the run in a folder.
+    """Change `cfg` so that a resumed run gets its original data split from a user's loader.
 
-    If no calls give that split, the configuration stays as it is, and the resume refuses the data.
+    Before release 0.8, the split could depend on the run's seed and on earlier jobs of a sweep.
+    This finds the loader calls that reproduce the data of the run in `folder`. If there are none,
+    `cfg` stays unchanged, and resuming later fails on the changed data.
 
     Returns:
         The change as overrides; [] if nothing was changed.
@@ -69,7 +71,10 @@ def restore_data_split(cfg: DictConfig, folder: Path) -> list[str]:
 
 
 def has_stored_partition(job: Job, folder: Path) -> bool:
-    """Return whether each client has the example indices and class counts stored in a folder."""
+    """Return whether the job's partition equals the one saved in the run folder `folder`.
+
+    Each client's example indices are compared, and its class counts if they were saved.
+    """
     path = folder / PARTITION
     with explain_parse_errors(path, "a partition", "run again in another folder"):
         if digest(load_npz(path)) != digest(job.partition):
@@ -80,7 +85,10 @@ def has_stored_partition(job: Job, folder: Path) -> bool:
 
 
 def _read_replay(folder: Path) -> Replay | None:
-    """Read how a run's data split is reproduced; None if an ordinary call reproduces it."""
+    """Read from a run's `split.json` how to call the user's loader to get the run's data split.
+
+    Returns None if the loader needs no special treatment, as in runs of the current release.
+    """
     with explain_parse_errors(
         folder / SPLIT, "the record of a split", "remove it to let the run find its rows"
     ):
@@ -90,7 +98,14 @@ def _read_replay(folder: Path) -> Replay | None:
 
 
 class _MatchLevel(IntEnum):
-    """The degree to which rebuilt data match the stored run."""
+    """How closely reloaded data match those of the run that is being resumed.
+
+    Attributes:
+        NOTHING: The data differ, or could not be loaded.
+        PARTITION: The clients' example indices and class counts match; no more can be compared.
+        TARGETS: The targets match, but the streamed inputs may differ.
+        EXAMPLES: The hash of all data matches.
+    """
 
     NOTHING = 0
     # The stored digest is missing, or covers transforms that cannot be repeated.
@@ -115,7 +130,7 @@ class _Trial(NamedTuple):
 
 
 class _StoredRun:
-    """A run with which rebuilt data are compared."""
+    """A saved run that is being resumed, against whose data hashes reloaded data are checked."""
 
     def __init__(self, cfg: DictConfig, folder: Path) -> None:
         self._cfg = cfg
@@ -167,9 +182,10 @@ class _StoredRun:
 
 
 def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
-    """Search for the calls of the user's data function that reproduce a stored run's split.
+    """Find how to call the user's loader so that it gives the data split of the run in `folder`.
 
-    Returns None if an ordinary call reproduces it, or if there is no unique match.
+    The search tries the seeding of older releases, and repeats the loader calls of earlier sweep
+    jobs. Returns None if a normal call already gives the split, or if there is no unique match.
     """
     run = _StoredRun(cfg, folder)
     ordinary = run.compare(None)
@@ -196,7 +212,14 @@ def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
 
 
 def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial]]:
-    """Yield each repeatable way to call the data function, and how well it matches the run."""
+    """Reload the data of the saved run in `folder` in each way that an older release may have.
+
+    The candidates differ in how the user's loader is seeded, and in which calls of earlier sweep
+    jobs precede it. Candidates whose split depends on an unknown random state are skipped.
+
+    Yields:
+        The candidate, and how closely its data match those of `run`.
+    """
     with explain_parse_errors(
         folder / ORIGIN, "the origin of a run", "run again in another folder"
     ):
@@ -224,9 +247,16 @@ def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial
 
 
 def _list_call_histories(folder: Path, job_settings: dict[str, Any]) -> list[list[dict[str, Any]]]:
-    """Return the possible sequences of data function calls before a job's, the likeliest first.
+    """List which calls of the user's loader may have preceded a sweep job's call in its process.
 
-    Each call is given by its dataset settings; `job_settings` are those of the job in `folder`.
+    Earlier calls can change the random state, and so the job's data split.
+
+    Args:
+        folder: The job's output folder; its sibling folders hold the other jobs.
+        job_settings: The job's dataset settings.
+
+    Returns:
+        The candidate sequences of calls, likeliest first. A call is given by its dataset settings.
     """
     siblings = [path.parent for path in folder.parent.glob(f"*/{ORIGIN}")]
     if folder.name.isdecimal():

@@ -24,12 +24,12 @@ _IMPORT_WARNINGS: dict[str, dict[str, str]] = {}
 
 
 def locate_target(group_key: str, path: str, key: str = "_target_") -> Any:
-    """Return the callable of a dotted path.
+    """Import and return the function or class that a dotted path in the configuration names.
 
     Args:
-        group_key: Group of the configuration, for the message.
+        group_key: The config group that holds the path, such as "model", for error messages.
         path: For example "mine.Net".
-        key: The key of the path in that group.
+        key: The key of the path in that group, for error messages.
 
     Raises:
         ValueError: No such module, nothing of that name in it, or a module that fails on import.
@@ -56,9 +56,10 @@ def locate_target(group_key: str, path: str, key: str = "_target_") -> Any:
 
 @contextmanager
 def search_working_directory() -> Iterator[None]:
-    """Let a block import from the working directory, after all other places, as the command does.
+    """Append the working directory to `sys.path` for a block, unless it is there already.
 
-    These modules are unloaded afterwards, since another directory may have files of their names.
+    Modules imported through that entry are unloaded afterwards, since a later working directory may
+    have other files of the same names.
     """
     folder = Path.cwd()
     if any(Path(entry).resolve() == folder for entry in sys.path):
@@ -118,7 +119,10 @@ def _import_with_warnings(module: str) -> ModuleType:
 
 
 def _explain_missing_name(owner: Any, name: str) -> str:
-    """Return the message for a name that a module or class lacks, with a module's definitions."""
+    """Return the error message for an attribute `name` that the module or class `owner` lacks.
+
+    For a module, the message lists names that it does define, and suggests a similar one.
+    """
     owner_name = getattr(owner, "__name__", repr(owner))
     # The file shows whether a package of the same name hides the user's own.
     file = f" ({owner.__file__})" if hasattr(owner, "__file__") else ""

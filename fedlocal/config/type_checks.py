@@ -77,7 +77,10 @@ def check_settings(cfg: DictConfig) -> None:
 
 
 def _check_group(name: str, group: Any) -> None:
-    """Check a group and its nested groups against the signatures of their targets."""
+    """Raise ValueError if a config node's keys or value types do not fit its `_target_`.
+
+    Nested nodes are checked recursively. `name` is the dotted key of the node `group`.
+    """
     if not isinstance(group, DictConfig):
         return
     hints = _collect_accepted_types(name, group)
@@ -94,9 +97,10 @@ def _check_group(name: str, group: Any) -> None:
 
 
 def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]:
-    """Return the type of every key that a group accepts.
+    """Return the type hint of every key allowed in the config node `group`, named `group_key`.
 
-    This includes the keys that the run applies for a user's `Method`, data function or engine.
+    These are the parameters of its `_target_` and all keys that fedlocal handles itself, including
+    optimizer settings for a user's `Method`, `seed` for a user's loader, and `runtime.arrivals`.
     """
     hints = _collect_setting_types(group_key, group)
     if (
@@ -118,7 +122,11 @@ def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]
 
 
 def has_arrivals_option(runtime: DictConfig) -> bool:
-    """Return whether a runtime is an engine, for which the run applies the key `arrivals`."""
+    """Return whether fedlocal handles the key `runtime.arrivals` for this runtime's config.
+
+    The key chooses simulated or real arrival times of client updates. It is handled for runtimes
+    that run a whole job, such as Flower, unless their constructor takes `arrivals` itself.
+    """
     if "_target_" not in runtime:
         return False
     is_engine = hasattr(locate_target("runtime", runtime._target_), "run_job")
@@ -126,7 +134,10 @@ def has_arrivals_option(runtime: DictConfig) -> bool:
 
 
 def list_accepted_keys(group_key: str, group: DictConfig, given_keys: Sequence[str]) -> list[str]:
-    """Return the keys that a group may have, with the given ones if its target takes any key."""
+    """Return the keys allowed in the config node `group`, whose dotted name is `group_key`.
+
+    If its `_target_` takes `**kwargs`, any key is allowed, so `given_keys` are included too.
+    """
     hints = _collect_accepted_types(group_key, group)
     return [*hints, *given_keys] if Parameter.VAR_KEYWORD in hints.values() else [*hints]
 
@@ -137,7 +148,11 @@ def is_method_class(target: Any) -> bool:
 
 
 def is_accepted_key(group_key: str, group: DictConfig, key: str) -> bool:
-    """Return whether a group may have a key, for its target or for the run."""
+    """Return whether `key` is allowed in the config node `group`, named `group_key`.
+
+    It is if the node's `_target_` accepts it, or if fedlocal offers it for every option of the
+    group, as it does `dataset.limit`.
+    """
     hints = _collect_setting_types(group_key, group)
     return key in hints or Parameter.VAR_KEYWORD in hints.values()
 
@@ -148,7 +163,11 @@ def _list_setting_keys(group: DictConfig) -> list[str]:
 
 
 def _collect_setting_types(group_key: str, group: DictConfig) -> dict[str, Any]:
-    """Return the types of a group's target parameters, and of the keys all its options share."""
+    """Return type hints by key for the config node `group`, whose dotted name is `group_key`.
+
+    They cover the parameters of its `_target_`, and the keys that fedlocal offers for every option
+    of the group, such as `dataset.limit`. Without a `_target_`, each present key maps to `Any`.
+    """
     if "_target_" not in group:
         return dict.fromkeys(_list_setting_keys(group), Any)
     hints = _read_parameter_types(locate_target(group_key, group["_target_"])) | _get_seed_hint(
@@ -182,15 +201,15 @@ def _collect_setting_types(group_key: str, group: DictConfig) -> dict[str, Any]:
 
 
 def _get_seed_hint(group_key: str, keys: list[str]) -> dict[str, Any]:
-    """Return the type hint for the key `seed` of a partition group; {} for other groups.
+    """Return the type hint of `seed`, by key, for a partition config whose `keys` include it.
 
-    A seed of null stands for the seed of the run.
+    Returns {} for any other config node. The hint allows null, which means the seed of the run.
     """
     return {"seed": int | None} if group_key.split(".")[0] == "partition" and "seed" in keys else {}
 
 
 def can_take_parameter(group_key: str, group: DictConfig, key: str) -> bool:
-    """Return whether the target of a group has a parameter `key`, or takes `**kwargs`."""
+    """Return whether the `_target_` of a config node has a parameter `key`, or takes `**kwargs`."""
     hints = _read_parameter_types(locate_target(group_key, group["_target_"]))
     return key in hints or Parameter.VAR_KEYWORD in hints.values()
 
@@ -234,7 +253,11 @@ def _check_type(key: str, value: Any, hint: Any) -> None:
 
 
 def _suggest_list_syntax(key: str, value: Any, hint: Any) -> str:
-    """Return advice on quotes for a key that takes a list of texts; "" for other keys."""
+    """Return an error message suffix that shows how to write `value` as a list of strings.
+
+    An example is "; for example model.frozen=[head]". Returns "" if the type `hint` of the config
+    key allows no such list.
+    """
     if not any(_get_item_type(kind) in (str, Any) for kind in _list_allowed_types(hint)):
         return ""
     items = value if isinstance(value, Sequence) and not isinstance(value, str) else [value]

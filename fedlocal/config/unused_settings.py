@@ -59,9 +59,12 @@ ADAMW_KEYS = ("strategy.betas", "strategy.eps")
 
 
 def find_unread_settings(cfg: DictConfig) -> dict[str, str]:
-    """Return the learning rate, period and step settings that have no effect in a run.
+    """Find the settings of learning rate and local step counts that have no effect in a run.
 
-    Each setting maps to the key that takes effect instead; "" if there is none.
+    For example, `lr` is not read if `strategy.lr` has a value of its own.
+
+    Returns:
+        For each such key, the key that takes effect instead; "" if there is none.
     """
     plain: Any = OmegaConf.to_container(cfg, resolve=False)
     raw = flatten({key: value for key, value in plain.items() if key != "hydra"})
@@ -88,7 +91,11 @@ def find_unread_settings(cfg: DictConfig) -> dict[str, str]:
 
 
 def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
-    """Return the settings of the strategy that a schedule or a number of epochs overrides."""
+    """Return which of the keys "strategy.lr" and "strategy.period" other settings overrule.
+
+    A learning rate schedule overrules the first. The second, the local steps per round, is
+    overruled by a schedule `period=` or by `strategy.epochs`.
+    """
     strategy = config.get("strategy") or {}
     is_builtin = str(strategy.get("_target_")).startswith(BUILTIN_TARGET_PREFIXES)
     epochs = is_builtin and strategy.get("epochs") is not None
@@ -100,7 +107,7 @@ def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
 
 
 def _can_refer_to(name: str, key: str) -> bool:
-    """Return whether a name in an interpolation may be that of a key, or of its group.
+    """Return whether the interpolation `${name}` may read the dotted `key` or a parent of it.
 
     >>> _can_refer_to("strategy.lr", "strategy.lr")
     True
@@ -116,7 +123,10 @@ def _can_refer_to(name: str, key: str) -> bool:
 def warn_of_unread_settings(
     cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str, str]
 ) -> None:
-    """Warn of each given setting that the run does not read, and name the effective key."""
+    """Warn of each command-line override that has no effect, and say what overrules it.
+
+    `choices` has the chosen option of each config group, for the messages.
+    """
     overridden = {one.partition("=")[0].lstrip("+") for one in overrides}
     for key, effective_key in find_unread_settings(cfg).items():
         value = OmegaConf.select(cfg, key) if key in overridden else None
@@ -143,7 +153,10 @@ def warn_of_unread_settings(
 
 
 def _warn_of_inactive_setting(cfg: DictConfig, key: str) -> None:
-    """Warn of a given setting that takes effect only with another setting of its group."""
+    """Warn if the dotted `key` has no effect because of the value of a sibling setting.
+
+    For example, FedOpt's `strategy.beta2` matters only if its optimizer is Adam or Yogi.
+    """
     group, _, name = key.rpartition(".")
     target = OmegaConf.select(cfg, f"{group}._target_") if group else None
     if name not in (rules := CONDITIONAL_SETTINGS.get(str(target), {})):
@@ -158,9 +171,11 @@ def _warn_of_inactive_setting(cfg: DictConfig, key: str) -> None:
 
 
 def find_effective_settings(cfg: DictConfig) -> dict[str, Any]:
-    """Map each ignored setting, such as `lr`, to the value in effect; None if there is none.
+    """Return the values to report in place of settings that do not affect the run.
 
-    The numbers of local steps follow from the strategy; see `fill_step_counts`.
+    An overruled `lr` maps to the learning rate in effect, or to None. Overruled `H` and `steps` map
+    to None, since the real step counts are known only once the simulation is built.
+    `dataset.workers` of streamed data maps to None, since it changes no result.
     """
     effective = {
         key: OmegaConf.select(cfg, other) if key == "lr" and other else None
@@ -177,7 +192,7 @@ def find_effective_settings(cfg: DictConfig) -> dict[str, Any]:
 
 
 def _has_builtin_workers(cfg: DictConfig) -> bool:
-    """Return False if `dataset.workers` is an argument of a user's loader."""
+    """Return whether fedlocal, rather than a user's loader, interprets `dataset.workers`."""
     # Import late: `type_checks` imports torch, which `--help` must not wait for.
     from fedlocal.config.type_checks import can_take_parameter
 
@@ -186,9 +201,10 @@ def _has_builtin_workers(cfg: DictConfig) -> bool:
 
 
 def fill_step_counts(effective: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
-    """Return effective settings with any `steps` and `H` computed from the simulation.
+    """Return a copy of the settings `effective` with the simulation's actual local step counts.
 
-    `H` is None unless all rounds have equally many local steps.
+    Only existing entries are replaced: `steps` by the total number of local steps, and `H` by the
+    number per round, or by None if that varies.
     """
     steps_in = sim.period.steps_in
     rounds = sim.rounds

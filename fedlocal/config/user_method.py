@@ -26,7 +26,10 @@ _DEFAULTS = {"lr": ("lr", 0.1), "period": ("H", 10)}
 
 
 def check_constructor(cfg: DictConfig) -> None:
-    """Raise ValueError for a method whose constructor cannot take `lr` and `H` from the command."""
+    """Raise ValueError if the configured `Method` subclass does not accept `lr` and `period`.
+
+    The command line always passes both: the learning rate, and the local steps per round (`H`).
+    """
     is_given = cfg.get("strategy") is not None and "_target_" in cfg.strategy
     if not is_given or not is_method_class(cls := _locate_strategy(cfg)):
         return
@@ -40,7 +43,11 @@ def check_constructor(cfg: DictConfig) -> None:
 
 
 def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
-    """Return the configuration's method and protocol if its `_target_` is a `Method` class.
+    """Instantiate the user's `fedlocal.Method` subclass that `cfg.strategy._target_` names.
+
+    Returns:
+        The method, and the training settings that the run applies for it, such as the client
+        optimizer and upload compression. None if the `_target_` is not a `Method` class.
 
     Raises:
         ValueError: A setting is invalid.
@@ -84,13 +91,14 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
 
 
 def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[str, Any]]:
-    """Instantiate the user's `Method`, retrying without each protocol setting that it rejects.
+    """Instantiate the user's `Method`, retrying without standard settings that it rejects.
 
-    Only a call shows what a constructor does with its `**settings`.
+    These are `momentum`, `nesterov`, `weight_decay` and `weights`. Retrying is needed because the
+    signature does not show which of them a constructor with `**settings` accepts.
 
     Args:
-        group: The settings of the group `strategy`.
-        length: The keyword argument `period` or `epochs`, if any.
+        group: The node `cfg.strategy`.
+        length: The keyword argument for the length of a round, `period` (steps) or `epochs`; or {}.
 
     Returns:
         The method, and the rejected settings, such as `momentum`, which the run applies instead.
@@ -111,7 +119,14 @@ def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method
 
 
 def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
-    """Return the optimizer of `inner=` with the strategy's settings, as `fedavg` would have it."""
+    """Build the client optimizer of a user's `Method`: the one that `cfg.inner` chooses, or SGD.
+
+    `settings` holds any `momentum`, `nesterov` and `weight_decay` given under `strategy`, which
+    apply as they do for `fedavg`. The learning rate of the result is a placeholder of 1.
+
+    Raises:
+        ValueError: A setting is given in both places, or momentum is given for another optimizer.
+    """
     choice = (
         instantiate_group("inner", cfg.inner, _convert_="all")
         if has_standard_optimizer(cfg)
@@ -131,7 +146,10 @@ def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
 
 
 def _warn_of_defaults(method: Method) -> None:
-    """Warn if the command's default `lr` or `H` has replaced a default of the user's class."""
+    """Warn if a command-line default has overridden a default in the method's constructor.
+
+    This concerns the learning rate `lr` and the local steps per round, `H`.
+    """
     cls = type(method)
     for name, (key, command_default) in _DEFAULTS.items():
         class_default = getattr(signature(cls).parameters.get(name), "default", Parameter.empty)
@@ -150,7 +168,10 @@ def _locate_strategy(cfg: DictConfig) -> Any:
 
 
 def _convert_period(period: Any) -> dict[str, Any]:
-    """Return the method's argument for a fixed number of steps or epochs; {} for a schedule."""
+    """Convert a round length to a `Method` keyword argument, {"period": steps} or {"epochs": n}.
+
+    Returns {} for None, and for any other schedule of local steps.
+    """
     if type(period) is ConstantPeriod:
         return {"period": period.period}
     return {"epochs": period.epochs} if type(period) is Epochs else {}

@@ -16,12 +16,12 @@ _import_states = dict[str, dict[str, Any]]()
 
 @contextmanager
 def track_imports(path: str, is_import: bool = True) -> Iterator[None]:
-    """Remember the user's modules that the block imports.
+    """Record the user's modules that a block imports, so that later jobs can import them anew.
 
     Args:
-        path: Dotted path of the module or function that the block runs.
-        is_import: Whether the block imports that module. An installed package counts as the user's
-            if its import seeds or uses a global generator.
+        path: Dotted path of the module that the block imports, or of the function that it calls.
+        is_import: True if the block imports `path`. Its changes to the global random generators are
+            then recorded too, and an installed package that makes any counts as the user's.
     """
     # Help and completion import this file, and need no torch.
     from fedlocal.vectors.global_rng import get_global_states, select_changed_states
@@ -50,17 +50,27 @@ def track_imports(path: str, is_import: bool = True) -> Iterator[None]:
 
 
 def get_import_states(path: str) -> dict[str, Any]:
-    """Return the states of the global generators that the import of a dotted path has changed."""
+    """Return the global random states that importing the package of a dotted path left behind.
+
+    The result has an entry, by name, only for the random generators that the import changed.
+    """
     return _import_states.get(get_package(path), {})
 
 
 def list_libraries() -> set[str]:
-    """Return the loaded modules that `unload_modules` keeps, without the standard library."""
+    """Return the names of the loaded third-party modules.
+
+    This excludes the standard library, fedlocal, and the user's modules that are reloaded per job.
+    """
     return {name for name in sys.modules.keys() - _tracked if _is_external_module(name)}
 
 
 def unload_modules(target: str) -> dict[str, ModuleType]:
-    """Remove the tracked user modules and that of `target` from `sys.modules`; return them."""
+    """Remove the user's modules from `sys.modules`, so that the next import runs them again.
+
+    These are the modules that configurations have imported so far and, if it can be reloaded, the
+    module that defines the dotted path `target`. Returns the removed modules by name.
+    """
     target_module = target
     while target_module and target_module not in sys.modules:
         target_module = target_module.rpartition(".")[0]
@@ -88,7 +98,7 @@ def restore_modules(modules: Mapping[str, ModuleType]) -> None:
 
 @contextmanager
 def keep_modules() -> Iterator[None]:
-    """Give the calling program its modules back after a block that reloads them."""
+    """Restore the entries of `sys.modules` that a block removes or reloads, when the block ends."""
     modules = dict(sys.modules)
     try:
         yield
@@ -97,7 +107,12 @@ def keep_modules() -> Iterator[None]:
 
 
 def _can_reload(name: str, target: str) -> bool:
-    """Return whether a module defines the target, and is neither a library nor being executed."""
+    """Return whether the loaded module `name`, which holds the path `target`, is safe to reload.
+
+    It must be a Python source file outside fedlocal and the standard library, and neither
+    `__main__` nor in the middle of its import. A package qualifies only if it is the user's and
+    exposes `target`.
+    """
     file = _find_file(name)
     if file is None or file.suffix != ".py" or name == "__main__":
         return False

@@ -27,7 +27,7 @@ _PACKAGE = re.compile(r"(?:---)?\s*#\s*@package\s+(\S+)\s*")
 
 
 class FolderConfigSource(FileConfigSource):
-    """A Hydra config source for a folder, whose files are decoded like all other user files."""
+    """A Hydra config source for a folder, with fedlocal's text decoding and nesting limits."""
 
     def load_config(self, config_path: str) -> Any:
         """Decode and parse a YAML file of the folder."""
@@ -56,13 +56,16 @@ class CachedPackageSource(ImportlibResourcesConfigSource):
 
 
 def replace_source(source: Any) -> Any:
-    """Return fedlocal's equivalent of Hydra's folder or package source; others unchanged."""
+    """Return fedlocal's subclass in place of a Hydra config source for a folder or a package.
+
+    The subclasses add text decoding, nesting limits and caching. Other sources are returned as is.
+    """
     kind = {"file": FolderConfigSource, "pkg": CachedPackageSource}.get(source.scheme())
     return source if kind is None else kind(source.provider, source.full_path())
 
 
 def parse_config(source: Any, text: str, path: Path) -> ConfigResult:
-    """Return the configuration in the text of a file.
+    """Parse the YAML `text` of the file `path` into a result of the Hydra config `source`.
 
     Raises:
         ValueError: The file is nested too deeply.
@@ -86,7 +89,7 @@ def _create_named_stream(text: str, path: Path) -> io.StringIO:
 
 
 def _parse_package_directive(text: str) -> str | None:
-    """Return the package that a comment before the first setting names."""
+    """Return NAME from Hydra's `# @package NAME` header in a YAML text; None if there is none."""
     for line in text.splitlines():
         if found := _PACKAGE.fullmatch(line):
             return found[1]

@@ -64,6 +64,8 @@ def as_targets(values: Any, label: str) -> Tensor:
 def as_tensor(values: Any, label: str) -> Tensor:
     """Return values [n, ...] as a tensor of numbers, without loss; float16 becomes float32.
 
+    `label` names the values in error messages.
+
     Raises:
         ValueError: Not an array of real numbers, or one without a first dimension.
     """
@@ -78,9 +80,10 @@ def as_tensor(values: Any, label: str) -> Tensor:
 
 
 def as_float_tensor(values: NDArray[Any], label: str) -> Tensor:
-    """Convert the inputs of a file to floats; uint8 values are pixels and are divided by 255.
+    """Convert model inputs that were read from a file to a floating-point tensor.
 
-    Other whole numbers become float32, and floats keep their precision.
+    uint8 values are taken as pixels and divided by 255. Other integers and float16 become float32,
+    and wider floats keep their precision. `label` names the values in messages.
 
     Raises:
         ValueError: An integer that float32 cannot represent exactly; non-numeric values.
@@ -108,7 +111,10 @@ def is_channels_last(shape: tuple[int, ...]) -> bool:
 
 
 def to_channels_first(x: NDArray[Any], label: str) -> NDArray[Any]:
-    """Convert channels-last images [n, H, W, C] to [n, C, H, W]; return other inputs as is."""
+    """Convert channels-last images [n, H, W, C] to [n, C, H, W]; return other inputs as is.
+
+    The layout is guessed from the shape, so a conversion logs a warning that names `label`.
+    """
     if not is_channels_last(x.shape):
         return x
     log.warning("%s is %s, so it is treated as channels-last images", label, list(x.shape))
@@ -116,7 +122,7 @@ def to_channels_first(x: NDArray[Any], label: str) -> NDArray[Any]:
 
 
 def check_unmasked(values: Any, label: str) -> None:
-    """Raise ValueError for masked arrays of numpy, also for a list of them."""
+    """Raise ValueError, naming `label`, if `values` is a NumPy masked array or a list with one."""
     rows = values if isinstance(values, list | tuple) else (values,)
     if any(isinstance(each, np.ma.MaskedArray) for each in rows):
         raise ValueError(
@@ -142,12 +148,17 @@ def check_finite(values: Tensor, label: str) -> None:
 
 
 def is_missing_value_error(error: ValueError, allows_nan: bool = False) -> bool:
-    """Return whether an error reports a masked array, or NaN or inf unless `allows_nan`."""
+    """Return whether an error from this module's array checks is about missing values.
+
+    Errors about masked arrays always count. Errors about NaN or inf count unless `allows_nan`.
+    """
     return _MASKED_MESSAGE in str(error) or (_NOT_FINITE_MESSAGE in str(error) and not allows_nan)
 
 
 def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:
-    """Return the values on the device of `like`, and in its dtype where both are floating.
+    """Move `values` to the device of `like`, and cast to its dtype if both are floating-point.
+
+    `label` names the values in error messages.
 
     Raises:
         ValueError: A number that is too large for the dtype.

@@ -34,11 +34,13 @@ from fedlocal.vectors.rng import Purpose, iter_client_generators
 
 
 class PreparedClients(list[Any]):
-    """The examples of each client, with the statistics that their preprocessing used.
+    """A list of each client's preprocessed examples, with metadata for privacy and splitting.
 
     Attributes:
-        learnt: Exact statistics of the examples that preprocessing used; see `Dataset.learnt`.
-        ties: Groups and times of the examples of all clients, client by client; or None.
+        learnt: Phrases naming the exact statistics of the examples that preprocessing used, such as
+            means. Differential privacy does not cover these.
+        ties: The group (such as a patient) and time of each example, in client order, which
+            held-out splits must respect; or None.
     """
 
     def __init__(
@@ -65,7 +67,8 @@ class Clients:
         here: Ids of the clients whose examples are in this process; the examples of other clients
             are placeholders. None means all clients.
         names: Name of each client; None if the clients have no names.
-        learnt: Exact statistics of the examples that preprocessing used; see `Dataset.learnt`.
+        learnt: Phrases naming the exact statistics of the examples that preprocessing used, such as
+            means. Differential privacy does not cover these.
         ties: Group and time of each example, which the clients' held-out splits respect; or None.
     """
 
@@ -209,7 +212,7 @@ class Clients:
     ) -> list[IntArray]:
         """Draw two disjoint mini-batches per step for each client in `members`, [steps, 2 b].
 
-        `least` is the minimum size of a disjoint batch; see `draw_batch_pairs`.
+        A client too small for two batches of `least` examples uses all its examples in both.
         """
         return [
             draw_batch_pairs(
@@ -243,7 +246,10 @@ class Clients:
 def _zip_with_generators(
     members: IntArray, steps: IntArray, seed: int, round_index: int
 ) -> Iterator[tuple[int, int, np.random.Generator]]:
-    """Yield each cohort member with its number of steps and the RNG for its batches."""
+    """Yield (client id, local steps, random generator for mini-batches) for a round's clients.
+
+    `members` has the ids of the participating clients, and `steps` the step count of each.
+    """
     ids = members.tolist()
     return zip(
         ids,
@@ -257,13 +263,14 @@ def are_all_remote(local_clients: Sequence[int] | None) -> bool:
     """Return whether no client's examples are in this process, as on a deployment's server.
 
     Args:
-        local_clients: The field `here` of a `Dataset` or of `Clients`.
+        local_clients: Ids of the clients whose examples are in this process, as in `Dataset.here`;
+            None means all clients.
     """
     return local_clients == ()
 
 
 def compute_assigned_mask(clients: Clients) -> NDArray[np.bool_]:
-    """Return a mask [n] of the pool's examples that are assigned to at least one client."""
+    """Return a mask [n] over `clients.x` of the examples that at least one client holds."""
     # Marking is faster than sorting, and several clients may hold the same examples.
     marked = np.zeros(len(clients.x), dtype=bool)
     for part in iterate_indices(clients.chunks):

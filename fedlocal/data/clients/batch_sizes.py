@@ -10,7 +10,7 @@ BatchSize = int | tuple[int, ...] | None
 
 
 def is_per_client(batch_size: Any) -> bool:
-    """Return whether a `batch_size` is a sequence or an array."""
+    """Return whether `batch_size` lists sizes per client, rather than one size for all."""
     is_sequence = isinstance(batch_size, Sequence) and not isinstance(batch_size, str | bytes)
     return is_sequence or getattr(batch_size, "ndim", 0) > 0
 
@@ -39,7 +39,12 @@ def check_batch_size(batch_size: Any) -> None:
 
 
 def assign_batch_sizes(batch_size: Any, count: int) -> BatchSize:
-    """Resolve `batch_size` for `count` clients; a short list repeats cyclically, as in `Clock`.
+    """Return the batch size of each of `count` clients, repeating a shorter list cyclically.
+
+    If all sizes are equal, the result is that one number, or None for full batches.
+
+    Raises:
+        ValueError: There are more sizes than clients.
 
     >>> assign_batch_sizes([8, 32], 3), assign_batch_sizes([8, 8], 3)
     ((8, 32, 8), 8)
@@ -61,5 +66,8 @@ def get_client_batch_size(batch_size: BatchSize, client: int) -> int | None:
 
 
 def find_smallest_batch_size(batch_size: BatchSize) -> int:
-    """Return the smallest batch size (0 for full), the basis of `Clock.seconds_per_step`."""
+    """Return the smallest batch size of any client; 0 if the clients use full batches.
+
+    The simulated step time `Clock.seconds_per_step` refers to a batch of this size.
+    """
     return min(list_batch_sizes(batch_size))

@@ -10,18 +10,20 @@ import numpy as np
 from fedlocal.data.clients.chunks import Chunks
 from fedlocal.utils.arrays import IntArray
 
-# A pool of at least `LARGE_POOL_SIZE` examples is sampled without a full shuffle if the round uses at
-# most 1 / `MIN_POOL_TO_DRAW_RATIO` of the pool.
+# A pool of at least `LARGE_POOL_SIZE` examples is sampled without a full shuffle if the round uses
+# at most 1 / `MIN_POOL_TO_DRAW_RATIO` of the pool.
 LARGE_POOL_SIZE = 1 << 16
 MIN_POOL_TO_DRAW_RATIO = 32
 
 
 def compute_batch_quotas(chunks: Chunks, batch_size: int | None) -> list[int]:
-    """Return how many examples each pool of chunks contributes to one mini-batch.
+    """Return how many examples each of a client's chunks contributes to one mini-batch.
 
-    The first chunk gives `batch_size`, at most all of its examples; every further one gives in
-    proportion to its size, so that redundancy costs compute as in RI-SGD. A chunk whose quota would
-    be below one is merged with the chunk before. A `batch_size` of None takes all examples.
+    Chunks are index arrays: first the client's own examples, then any copies from other clients.
+    The first gives `batch_size` examples, or all if it has fewer. The others add to that in
+    proportion to their sizes, so that redundancy costs compute as in RI-SGD. A chunk that would
+    give less than one example is merged with the previous one. A `batch_size` of None takes all
+    examples.
     """
     return [quota for _, quota in merge_into_pools(chunks, batch_size)]
 
@@ -31,8 +33,9 @@ def draw_batches(
 ) -> IntArray:
     """Draw the mini-batches of one client's round, [steps, b], as indices of the examples.
 
-    New permutations of each chunk are cut into whole batches, so that a batch never holds an
-    example twice; the rest of a permutation is skipped.
+    `chunks` are the client's arrays of example indices, each of which contributes to every batch in
+    proportion to its size. Each is shuffled and cut into whole batches as often as needed, dropping
+    the remainder, so that a batch never holds an example twice.
     """
     if len(chunks) == 1 and batch_size is not None and batch_size < len(chunks[0]):
         return chunks[0][_draw_shuffled_batches(rng, len(chunks[0]), batch_size, steps)]
@@ -64,10 +67,13 @@ def draw_batch_pairs(
 
 
 def plan_batch_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
-    """Plan two disjoint mini-batches per step for one client.
+    """Decide from which examples a client samples two disjoint mini-batches per step.
+
+    `chunks` are the client's arrays of example indices. If the first is too small for two batches,
+    or `batch_size` is None, each batch gets half of all examples.
 
     Returns:
-        For each pool of examples, its indices and the number that it contributes to each batch.
+        For each separately sampled subset, its example indices and how many go into each batch.
     """
     if batch_size is None or 2 * batch_size > len(chunks[0]):
         all_rows = np.concatenate(chunks)
@@ -77,9 +83,11 @@ def plan_batch_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntAr
 
 
 def interleave_batch_pairs(columns: list[IntArray]) -> IntArray:
-    """Concatenate each pool's draws [steps, 2 quota] into batch pairs [steps, 2 b].
+    """Combine sampled example indices into two interleaved mini-batches per step, [steps, 2 b].
 
-    In each row, the first batch has the even positions and the second batch the odd positions.
+    `columns` has one array [steps, 2 q] per subset of a client's examples, with q indices for the
+    first batch followed by q for the second. In the result, the first batch has the even positions
+    and the second batch the odd positions.
     """
     steps = len(columns[0])
     both = np.concatenate([column.reshape(steps, 2, -1) for column in columns], axis=2)
@@ -87,7 +95,14 @@ def interleave_batch_pairs(columns: list[IntArray]) -> IntArray:
 
 
 def merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
-    """Merge a client's small chunks; return each pool with its number of examples per batch."""
+    """Group a client's index arrays (`chunks`) into pools that are sampled separately.
+
+    Every pool is sampled at the rate `batch_size / len(chunks[0])`, at most 1; None takes all
+    examples. A chunk too small to give one example per batch joins the previous pool.
+
+    Returns:
+        For each pool, its example indices and how many of them go into each mini-batch.
+    """
     primary, *redundant = chunks
     if batch_size is None or batch_size >= len(primary):
         return [(chunk, len(chunk)) for chunk in (primary, *redundant)]
@@ -103,14 +118,20 @@ def merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntAr
 
 
 def _draw_batch_positions(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
-    """Draw batches [steps, quota] of indices in 0..size-1; full batches are not shuffled."""
+    """Draw `steps` mini-batches of `quota` indices in 0..size-1 each, [steps, quota].
+
+    If a batch takes all indices, they stay in order and `rng` is not used.
+    """
     if quota == size:
         return np.broadcast_to(np.arange(size), (steps, size))
     return _draw_shuffled_batches(rng, size, quota, steps)
 
 
 def _draw_shuffled_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
-    """Return whole batches, [steps, quota], out of fresh permutations of 0..size-1."""
+    """Cut random permutations of 0..size-1 into `steps` mini-batches of `quota` indices each.
+
+    The incomplete batch at the end of each permutation is dropped.
+    """
     if size >= LARGE_POOL_SIZE and MIN_POOL_TO_DRAW_RATIO * steps * quota <= size:
         return _draw_permutation_prefix(rng, size, steps * quota).reshape(steps, quota)
     per_pass = size // quota
@@ -122,9 +143,9 @@ def _draw_shuffled_batches(rng: np.random.Generator, size: int, quota: int, step
 
 
 def _draw_permutation_prefix(rng: np.random.Generator, size: int, count: int) -> IntArray:
-    """Return the first numbers of a random order of 0..size-1, for a `count` far below `size`.
+    """Sample `count` distinct integers from 0..size-1, without building a full permutation.
 
-    The numbers are drawn uniformly, and repetitions are dropped.
+    Integers are drawn uniformly and repetitions are dropped, so `count` must be far below `size`.
     """
     # Half of the draws are spare; the probability of more repetitions is below 1e-50.
     drawn = rng.integers(size, size=2 * count + 20)

@@ -38,9 +38,10 @@ def check_chunks(clients: Sequence[Chunks], num_counts: int, pool_size: int) -> 
 
 
 def iterate_indices(clients: Sequence[Chunks]) -> Iterator[IntArray]:
-    """Yield the indices of all chunks: large chunks without a copy, and small ones joined.
+    """Yield the example indices of all clients in a few arrays, for fast vectorized scans.
 
-    An array that several clients share is yielded once.
+    Each client has one or more index arrays. Small arrays are concatenated, and large ones are
+    yielded without a copy. An array that several clients share is included once.
     """
     all_chunks = [chunk for chunks in clients for chunk in chunks]
     distinct = [*dict(zip(map(id, all_chunks), all_chunks, strict=True)).values()]

@@ -101,16 +101,20 @@ class LoaderClients(Clients):
 def apply_loader_options(
     clients: Clients, batch_size: BatchSize, keeps_size: bool
 ) -> tuple[Clients, BatchSize]:
-    """Return clients that use their `DataLoader`s' options, and the run's batch size.
+    """Make clients whose data came from torch `DataLoader`s use those batch sizes and samplers.
 
     Args:
-        clients: The clients, each with examples of one set.
+        clients: The clients. Each follows the loader of its first example.
         batch_size: The batch size that the run was given; None for full batches.
-        keeps_size: Whether that size overrides the loaders' sizes, as a size from the command
+        keeps_size: Whether `batch_size` overrides the loaders' sizes, as a size from the command
             line and a per-client list do.
 
+    Returns:
+        The adapted clients, and the run's batch size. This is the largest loader batch size if all
+        clients use their loader's size, and otherwise `batch_size`.
+
     Raises:
-        ValueError: All examples of a client have the weight 0.
+        ValueError: A weighted sampler gives all examples of a client the weight 0.
     """
     if not isinstance(clients.x, StreamedInputs) or not clients.x.stream.examples.loaders:
         return clients, batch_size
@@ -137,7 +141,10 @@ def apply_loader_options(
 def draw_client_batches(
     clients: Clients, client: int, steps: int, batch_size: BatchSize, rng: np.random.Generator
 ) -> IntArray:
-    """Draw the mini-batches of one client's round, [steps, b]."""
+    """Draw the example indices of one client's mini-batches for a round, [steps, batch size].
+
+    A client whose data came from a `DataLoader` follows that loader's batch size and sampler.
+    """
     if isinstance(clients, LoaderClients):
         return clients.draw_round_batches(client, steps, batch_size, rng)
     return draw_batches(
@@ -146,7 +153,13 @@ def draw_client_batches(
 
 
 def _select_loader_options(clients: Clients, client: int) -> LoaderOptions | None:
-    """Return a client's loader options, with sampler weights for its examples only; or None."""
+    """Return the options of the `DataLoader` that a client's data came from; None without one.
+
+    The weights of a `WeightedRandomSampler` are restricted to the client's examples.
+
+    Raises:
+        ValueError: All of these weights are 0.
+    """
     inputs = cast(StreamedInputs, clients.x)
     examples = inputs.stream.examples
     rows = inputs.rows[clients.examples(client)]

@@ -13,9 +13,11 @@ def draw_poisson(
 ) -> tuple[IntArray, IntArray]:
     """Draw mini-batches by Poisson sampling: each example is included independently.
 
+    `examples` are the client's example indices, and `batch_size` is the expected batch size.
+
     Returns:
-        Indices, [steps, b], where each row starts with its batch; and the actual and the expected
-        batch size of each step, [steps, 2].
+        Example indices [steps, b], where each row has the sampled batch followed by padding; and
+        the actual and the expected batch size of each step, [steps, 2].
     """
     count = len(examples)
     expected = min(batch_size or count, count)
@@ -32,7 +34,9 @@ def draw_poisson(
 
 
 def _pad_batches(step: IntArray, sampled: IntArray, sizes: IntArray, width: int) -> IntArray:
-    """Return each step's examples, padded with the first unsampled examples, [steps, width].
+    """Arrange Poisson-sampled batches of varying sizes as an index array [steps, width].
+
+    Each row has one step's batch, padded with the lowest indices that are not in that batch.
 
     Args:
         step: Step of each sampled example, sorted, [m].

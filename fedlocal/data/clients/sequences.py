@@ -39,14 +39,14 @@ def check_batch_order(batch_order: Any) -> None:
 
 @dataclass(eq=False)
 class _Pool:
-    """A subset of a client's examples that contributes a fixed number to each mini-batch.
+    """A sampler that draws a fixed number of examples per step from a subset of a client's data.
 
-    Draws are generated in blocks of consecutive steps, and the last block is cached.
+    It samples a block of consecutive steps at a time, and caches the last block.
 
     Attributes:
-        rows: Indices of the examples.
+        rows: Indices of the examples in the subset.
         block_steps: Number of steps in a block.
-        draw_block: Returns indices into `rows`, [block_steps, columns].
+        draw_block: Samples one block as indices into `rows`, [block_steps, examples per step].
     """
 
     rows: IntArray
@@ -75,7 +75,9 @@ class _Pool:
 
 @dataclass(frozen=True, eq=False)
 class BatchSequences:
-    """The mini-batch sequence of each client, with the same batch sizes as in `batches.py`.
+    """An endless, reproducible sequence of mini-batches for each client, continued across rounds.
+
+    A batch depends on how many batches the client has taken before, and not on the round.
 
     Attributes:
         clients: Assignment of the examples to clients.
@@ -145,7 +147,7 @@ class BatchSequences:
 
 
 def _create_shuffled_pool(rows: IntArray, width: int) -> _Pool:
-    """Create a pool that samples `width` of the `rows` per step, reshuffling every epoch."""
+    """Create a sampler of `width` of the example indices `rows` per step, in shuffled epochs."""
     passes = ceil(_MIN_BLOCK_DRAWS / len(rows))
     steps = passes * (len(rows) // width)
     return _Pool(rows, steps, partial(_draw_shuffled_epochs, len(rows), passes, width))
@@ -162,7 +164,7 @@ def _draw_shuffled_epochs(size: int, passes: int, width: int, rng: np.random.Gen
 
 
 def _create_replacement_pool(rows: IntArray, width: int) -> _Pool:
-    """Create a pool that samples `width` of the `rows` per step, with replacement."""
+    """Create a sampler of `width` of the example indices `rows` per step, with replacement."""
     steps = ceil(_MIN_BLOCK_DRAWS / width)
     return _Pool(rows, steps, partial(_draw_with_replacement, len(rows), steps, width))
 
@@ -173,7 +175,10 @@ def _draw_with_replacement(size: int, steps: int, width: int, rng: np.random.Gen
 
 
 def _create_weighted_pool(rows: IntArray, epoch: EpochPlan) -> _Pool:
-    """Create a pool that samples the `rows` like the client's `WeightedRandomSampler`."""
+    """Create a sampler of the example indices `rows` that imitates a `WeightedRandomSampler`.
+
+    `epoch` gives the weights, the batch size, and whether to sample with replacement.
+    """
     assert epoch.options is not None
     steps = epoch.length // epoch.batch_size
     if epoch.options.replacement:
@@ -184,5 +189,8 @@ def _create_weighted_pool(rows: IntArray, epoch: EpochPlan) -> _Pool:
 
 
 def _draw_weighted_batches(block: EpochPlan, rng: np.random.Generator) -> IntArray:
-    """Draw one block of mini-batches by the sampler's weights, as indices [steps, b]."""
+    """Sample `block.length` examples by their weights, and cut them into batches [steps, b].
+
+    The result indexes the client's examples. `block` also gives the weights and the batch size b.
+    """
     return block.draw_order(rng).reshape(-1, block.batch_size)
