@@ -131,17 +131,18 @@ def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     return replace(companion, inner=optimizer)
 
 
-def _get_sgd_settings(inner: InnerOptimiser, decay: float) -> dict[str, float]:
+def _get_sgd_settings(optimizer: InnerOptimiser, extra_weight_decay: float) -> dict[str, float]:
     """Return the `momentum`, `nesterov` and total `weight_decay` of the clients' local steps.
 
     Args:
-        inner: The client optimizer.
-        decay: Weight decay that the strategy adds to the gradients outside the optimizer.
+        optimizer: The client optimizer.
+        extra_weight_decay: Weight decay that the strategy adds to the gradients outside the
+            optimizer.
     """
     return {
-        "momentum": getattr(inner, "momentum", 0.0),
-        "nesterov": getattr(inner, "nesterov", False),
-        "weight_decay": view_as_base(inner).decay_of_loss + decay,
+        "momentum": getattr(optimizer, "momentum", 0.0),
+        "nesterov": getattr(optimizer, "nesterov", False),
+        "weight_decay": view_as_base(optimizer).decay_of_loss + extra_weight_decay,
     }
 
 

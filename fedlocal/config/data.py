@@ -108,7 +108,7 @@ def _load_once(cache: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
 
 def load_data_and_fill_settings(
     cfg: DictConfig,
-    open_keys: Collection[str],
+    unset_keys: Collection[str],
     preprocessing_file: Path | None,
     data_function: DataFunction | None,
 ) -> tuple[Dataset, str]:
@@ -118,7 +118,7 @@ def load_data_and_fill_settings(
 
     Args:
         cfg: The configuration of the run; changed in place.
-        open_keys: Those of "K" and "partition" that the user left for the data to decide.
+        unset_keys: Those of "K" and "partition" that the user left for the data to decide.
         preprocessing_file: When a run on tabular data is resumed, its saved preprocessing.
         data_function: The user's own dataset loader, if the job has imported it already.
 
@@ -129,7 +129,7 @@ def load_data_and_fill_settings(
     initial_settings = _format_dataset_settings(cfg)
     with assume_client_count(cfg) if initial_settings is None else nullcontext():
         dataset = build_dataset(cfg, preprocessing_file, data_function)
-    advice = fill_data_derived_settings(cfg, open_keys, dataset)
+    advice = fill_data_derived_settings(cfg, unset_keys, dataset)
     if _format_dataset_settings(cfg) != initial_settings:
         dataset = build_dataset(cfg, preprocessing_file, data_function)
     return dataset, advice

@@ -56,7 +56,7 @@ def drop_experiment_keys(
     ):
         delete_key(cfg, key)
         # Released sweeps run without these keys of recipes, and must not be refused.
-        record_dropped_keys(cfg, [key], is_checked=False)
+        record_dropped_keys(cfg, [key], check_in_sweep=False)
     keys = _list_experiment_only_keys(cfg, files)
     refused = {key: part for key in keys if (part := _find_rejected_prefix(cfg, key))}
     record_dropped_keys(cfg, refused)

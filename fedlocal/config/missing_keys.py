@@ -115,7 +115,7 @@ def restore_overrides(
     return cfg
 
 
-def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], is_checked: bool = True) -> None:
+def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], check_in_sweep: bool = True) -> None:
     """Note in `cfg.hydra.runtime` which of an experiment file's settings the run leaves out.
 
     A setting is left out if the user replaced its component, such as the model, by one without it.
@@ -123,10 +123,10 @@ def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], is_checked: bool =
     Args:
         cfg: The configuration of a run; changed in place.
         keys: The dotted keys of these settings.
-        is_checked: Whether a sweep should fail if the new component has the same setting under
+        check_in_sweep: Whether a sweep should fail if the new component has the same setting under
             another name.
     """
-    if added := dict.fromkeys(keys, is_checked):
+    if added := dict.fromkeys(keys, check_in_sweep):
         with open_dict(cfg.hydra.runtime):
             cfg.hydra.runtime[_DROPPED] = added | get_dropped_keys(cfg.hydra)
 

@@ -329,13 +329,13 @@ def read_model_options(cfg: DictConfig) -> ModelOptions:
     return ModelOptions(**{key: given[key] for key in MODEL_OPTIONS})  # type: ignore[index, call-overload]
 
 
-def _check_per_token_targets(target: str, dataset: Dataset) -> None:
+def _check_per_token_targets(model_path: str, dataset: Dataset) -> None:
     """Raise ValueError if a built-in text model and the dataset disagree on the kind of target.
 
-    Both must have a target at every token position, or both one per example. `target` is the
+    Both must have a target at every token position, or both one per example. `model_path` is the
     model's dotted path, `cfg.model._target_`.
     """
-    name = target.removeprefix("fedlocal.models.")
+    name = model_path.removeprefix("fedlocal.models.")
     if name in ("gpt", "causal_lm") and not dataset.has_token_targets:
         raise ValueError(
             f"model={name} predicts at every position, and dataset {dataset.name} has one target"

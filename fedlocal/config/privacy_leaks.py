@@ -22,7 +22,7 @@ BUILTIN_DATASET_PREFIX = "fedlocal.data."
 SOURCE_KEYS = ("_target_", "path", "root", "repo")
 
 
-def find_held_out_sets(dataset: Dataset, target: str) -> tuple[str, ...] | None:
+def find_held_out_sets(dataset: Dataset, loader_path: str) -> tuple[str, ...] | None:
     """Return which of "test" and "validation" were split off from the clients' private examples.
 
     The privacy accounting needs this. The result is None, for unknown, if a user's loader declares
@@ -30,11 +30,11 @@ def find_held_out_sets(dataset: Dataset, target: str) -> tuple[str, ...] | None:
 
     Args:
         dataset: The loaded dataset.
-        target: The dotted path of its loader, `cfg.dataset._target_`.
+        loader_path: The dotted path of its loader, `cfg.dataset._target_`.
     """
     return (
         dataset.set_aside
-        if target.startswith(BUILTIN_DATASET_PREFIX) or dataset.set_aside
+        if loader_path.startswith(BUILTIN_DATASET_PREFIX) or dataset.set_aside
         else None
     )
 

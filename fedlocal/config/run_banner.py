@@ -67,7 +67,7 @@ def print_sweep_banner(job: Job) -> None:
     The summary covers the preprocessing of tabular data, the device and how outputs are scored.
     """
     lines = (
-        *_describe_table(job, alone=False),
+        *_describe_table(job, is_single_run=False),
         *_advise_on_split(job),
         describe_devices(job.simulation),
         get_decision(job.simulation).describe(),
@@ -105,14 +105,14 @@ def _describe_model(choices: Mapping[str, str], model: Mapping[str, Any]) -> str
     return f"pretrained {name}" if model.get("pretrained") is True else name
 
 
-def _describe_table(job: Job, alone: bool = True) -> tuple[str, ...]:
+def _describe_table(job: Job, is_single_run: bool = True) -> tuple[str, ...]:
     """Return the banner lines on a tabular dataset and its preprocessing; () for other data.
 
-    `alone` is False in a sweep, whose jobs may partition the rows differently. Per-client
+    `is_single_run` is False in a sweep, whose jobs may partition the rows differently. Per-client
     statistics are then shown only if the table itself defines the clients.
     """
     table = job.overview
-    overview = () if table is None else table.format_table(each=alone or table.natural)
+    overview = () if table is None else table.format_table(each=is_single_run or table.natural)
     return () if job.preparation is None else (*job.preparation.lines(), *overview)
 
 

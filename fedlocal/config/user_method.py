@@ -90,7 +90,9 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
     )
 
 
-def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[str, Any]]:
+def _construct_method(
+    group: DictConfig, round_length: dict[str, Any]
+) -> tuple[Method, dict[str, Any]]:
     """Instantiate the user's `Method`, retrying without standard settings that it rejects.
 
     These are `momentum`, `nesterov`, `weight_decay` and `weights`. Retrying is needed because the
@@ -98,7 +100,8 @@ def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method
 
     Args:
         group: The node `cfg.strategy`.
-        length: The keyword argument for the length of a round, `period` (steps) or `epochs`; or {}.
+        round_length: The keyword argument for the length of a round, `period` (steps) or
+            `epochs`; or {}.
 
     Returns:
         The method, and the rejected settings, such as `momentum`, which the run applies instead.
@@ -109,7 +112,7 @@ def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method
     while True:
         create = instantiate_group("strategy", group, _convert_="all", _partial_=True)
         try:
-            return create(**length), rejected
+            return create(**round_length), rejected
         except TypeError as error:
             match = re.search(r"unexpected keyword argument '(\w+)'", str(error))
             if match is None or match[1] not in {*group} & {*SHARED_METHOD_KEYS}:

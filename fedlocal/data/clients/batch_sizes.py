@@ -38,8 +38,8 @@ def check_batch_size(batch_size: Any) -> None:
         check_integer("batch_size", batch_size, 0, "; 0 takes the full batch")
 
 
-def assign_batch_sizes(batch_size: Any, count: int) -> BatchSize:
-    """Return the batch size of each of `count` clients, repeating a shorter list cyclically.
+def assign_batch_sizes(batch_size: Any, num_clients: int) -> BatchSize:
+    """Return the batch sizes of `num_clients` clients, repeating a shorter list cyclically.
 
     If all sizes are equal, the result is that one number, or None for full batches.
 
@@ -50,14 +50,14 @@ def assign_batch_sizes(batch_size: Any, count: int) -> BatchSize:
     ((8, 32, 8), 8)
     """
     sizes = list_batch_sizes(batch_size)
-    if len(sizes) > count:
+    if len(sizes) > num_clients:
         raise ValueError(
-            f"batch_size has {len(sizes)} entries, and the run has K={count}; give at most one"
-            " size for each client"
+            f"batch_size has {len(sizes)} entries, and the run has K={num_clients}; give at most"
+            " one size for each client"
         )
     if len(set(sizes)) == 1:
         return sizes[0] or None
-    return tuple(sizes[client % len(sizes)] for client in range(count))
+    return tuple(sizes[client % len(sizes)] for client in range(num_clients))
 
 
 def get_client_batch_size(batch_size: BatchSize, client: int) -> int | None:

@@ -99,15 +99,15 @@ class LoaderClients(Clients):
 
 
 def apply_loader_options(
-    clients: Clients, batch_size: BatchSize, keeps_size: bool
+    clients: Clients, batch_size: BatchSize, overrides_loaders: bool
 ) -> tuple[Clients, BatchSize]:
     """Make clients whose data came from torch `DataLoader`s use those batch sizes and samplers.
 
     Args:
         clients: The clients. Each follows the loader of its first example.
         batch_size: The batch size that the run was given; None for full batches.
-        keeps_size: Whether `batch_size` overrides the loaders' sizes, as a size from the command
-            line and a per-client list do.
+        overrides_loaders: Whether `batch_size` overrides the loaders' sizes, as a size from the
+            command line and a per-client list do.
 
     Returns:
         The adapted clients, and the run's batch size. This is the largest loader batch size if all
@@ -120,7 +120,7 @@ def apply_loader_options(
         return clients, batch_size
     options = [_select_loader_options(clients, client) for client in range(len(clients))]
     sizes = {client: one.batch_size for client, one in enumerate(options) if one}
-    if keeps_size:
+    if overrides_loaders:
         if any(size != get_client_batch_size(batch_size, k) for k, size in sizes.items()):
             log.warning(
                 "local steps have batch_size=%s, and not the DataLoader's; give batch_size=%d for"
