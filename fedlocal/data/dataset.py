@@ -32,7 +32,7 @@ NO_TOKEN = -100
 
 
 def are_token_targets(x: Tensor, y: Tensor) -> bool:
-    """Return whether inputs are token indices [n, length] with a class at every position."""
+    """Return whether `x` holds token ids [n, length] and `y` one class index for each token."""
     are_indices = not (x.is_floating_point() or y.is_floating_point() or x.dtype == torch.uint8)
     return are_indices and y.dim() == 2 and x.shape == y.shape
 
@@ -59,9 +59,9 @@ class Dataset:
         x_test: Test inputs, [m, ...], or None. An empty set becomes None.
         y_test: Test targets, as `y_train`, or None.
         num_classes: Number of classes; None for regression.
-        client_ids: Natural client of each training example, int64 [n], or None. A tensor or any
-            integer sequence is converted to a numpy array.
-        optimum: Exact minimizer, flat [P], where it is known; else None.
+        client_ids: Natural client (real owner, such as a hospital) of each training example, int64
+            [n], or None. A tensor or any integer sequence becomes a numpy array.
+        optimum: Model parameters that minimize the training loss, flat [P], if known; else None.
         here: Ids of the clients whose training examples are in this process, as in `client_ids`.
             The examples of other clients are placeholders. None if all examples are in this
             process.
@@ -81,8 +81,8 @@ class Dataset:
         set_aside: Which of the sets "test" and "validation" were split off from the clients'
             examples. A set that is not listed holds other people's examples.
         ties: Groups and times of the training examples, which splits respect; or None.
-        overview: Summary statistics ("Table 1") of the rows that a machine holds; or None.
-        terms: Meaning of each input of a table that has no `preparation`; or none.
+        overview: Descriptive statistics of the columns of a deployment site's table; or None.
+        terms: Source column and encoding of each feature of a table that has no `preparation`.
 
     Raises:
         ValueError: NaN or inf, lengths or shapes that do not fit, a label or token out of range,
@@ -217,7 +217,8 @@ class Dataset:
             return
         if (self.num_tokens is None) != x.is_floating_point():
             raise ValueError(
-                f"dataset {self.name}: x_{part} is {format_dtype(x.dtype)}{self._explain_input_dtype(x)}"
+                f"dataset {self.name}: x_{part} is {format_dtype(x.dtype)}"
+                f"{self._explain_input_dtype(x)}"
             )
         check_finite(x, f"dataset {self.name}: x_{part}")
         if self.num_tokens is None:
@@ -354,7 +355,7 @@ class CategorizedDataset(Dataset):
 
 
 def get_categories(dataset: Dataset) -> NDArray[np.int64] | None:
-    """Return the category of each training example; None if the dataset has none."""
+    """Return each training example's non-target label (such as a topic), [n]; None if absent."""
     return dataset.categories if isinstance(dataset, CategorizedDataset) else None
 
 
@@ -389,7 +390,7 @@ def dataset_from_fields(loaded: object, source: str) -> Dataset:
 
 
 def list_client_ids(client_ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return the distinct client ids of some examples, sorted, without copying all ids."""
+    """Return the sorted distinct values of `client_ids[rows]`, read in blocks to save memory."""
     parts = np.array_split(rows, 1 + (len(rows) >> 18))
     return np.unique(np.concatenate([np.unique(client_ids[part]) for part in parts]))
 

@@ -37,7 +37,7 @@ _ACCEPTED_FORMS = "a pair (x, y), a map-style Dataset of (x, y) or a list of (x,
 
 
 class UnequalShapes(ValueError):
-    """Two examples of a set differ in shape."""
+    """Raised when the examples of a dataset cannot be stacked because their shapes differ."""
 
 
 def convert_examples(
@@ -84,10 +84,12 @@ def convert_examples(
 
 
 def list_client_datasets(clients: Any) -> list[Any]:
-    """Validate the `clients` argument, and return it as a list with one dataset per client.
+    """Validate the per-client training data that a user has passed, and return them as a list.
+
+    A warning is logged if the clients' datasets give the same class index to different classes.
 
     Raises:
-        ValueError: A dict, a single pair, a single dataset, or no client.
+        ValueError: `clients` is empty, or is a dict, a single (x, y) pair or a single dataset.
     """
     if _is_dataset_dict(clients):
         raise ValueError(
@@ -106,7 +108,8 @@ def list_client_datasets(clients: Any) -> list[Any]:
     single = isinstance(clients, Dataset | Tensor | np.ndarray) or is_hugging_face(clients)
     if single or not isinstance(clients, Iterable):
         raise ValueError(
-            f"clients is a {_get_type_name(clients)}; pass a list, for each client {_ACCEPTED_FORMS}"
+            f"clients is a {_get_type_name(clients)}; pass a list, for each client"
+            f" {_ACCEPTED_FORMS}"
         )
     listed = list(clients)
     if any(isinstance(each, Tensor | np.ndarray) for each in listed):
@@ -136,7 +139,12 @@ def log_column_choice(dataset: Any, name: str) -> None:
 
 
 def check_compatible_examples(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) -> None:
-    """Raise ValueError if datasets (x, y) differ in example shape, dtype or device."""
+    """Raise ValueError unless all datasets agree in per-example shape, dtype and device.
+
+    Args:
+        pairs: The (inputs, targets) tensors of each dataset.
+        names: The name of each dataset, for the error message.
+    """
     for part, tensors in zip("xy", zip(*pairs, strict=True), strict=True):
         first = _describe_tensor(tensors[0])
         for name, tensor in zip(names, tensors, strict=True):
@@ -151,7 +159,21 @@ def check_compatible_examples(pairs: Sequence[tuple[Tensor, Tensor]], names: Seq
 def place_examples(
     inputs: Tensor, targets: Tensor, train_inputs: Tensor, train_targets: Tensor, name: str
 ) -> tuple[Tensor, Tensor]:
-    """Return `inputs` and `targets` on the device and in the dtypes of the clients' `train_inputs` and `train_targets`."""
+    """Move a further dataset, such as a test set, to the device and dtypes of the training data.
+
+    Args:
+        inputs: The inputs to move, [n, ...].
+        targets: Their targets. Floats [n] become [n, 1] if the training targets are one column.
+        train_inputs: The clients' training inputs, which `inputs` must match.
+        train_targets: The clients' training targets, which `targets` must match.
+        name: The dataset's name, for error messages.
+
+    Returns:
+        The converted inputs and targets.
+
+    Raises:
+        ValueError: The examples still differ from the training examples in shape or dtype.
+    """
     if targets.dim() == 1 and targets.is_floating_point() and train_targets.shape[1:] == (1,):
         targets = targets[:, None]
     inputs = place_like(inputs, train_inputs, f"{name}: x")
@@ -161,10 +183,13 @@ def place_examples(
 
 
 def check_single_test_set(test: Any, inputs: Tensor, name: str = "test") -> None:
-    """Raise ValueError for a list of whole test sets, whose items would be read as examples.
+    """Raise ValueError if the user has passed a list of test sets where one is expected.
+
+    Each (x, y) in a list would be misread as a single example. The mistake is recognized by a first
+    x that has the shape of a whole batch of training inputs.
 
     Args:
-        test: A test set as it was given.
+        test: The test or validation data as the user has passed them.
         inputs: Inputs of the clients, [n, ...].
         name: Name of the set in messages.
     """
@@ -235,7 +260,13 @@ def _stack_dataset(dataset: Any, name: str) -> tuple[Tensor, Tensor]:
 
 
 def read_example(item: Any, name: str, row: int) -> tuple[Tensor, Tensor]:
-    """Return the input and the target of a Dataset's item; raise ValueError unless it is a pair."""
+    """Convert one (x, y) item of a user's dataset to an input tensor and a target tensor.
+
+    The dataset's `name` and the item's index `row` are used only in error messages.
+
+    Raises:
+        ValueError: The item is not a pair of numeric values.
+    """
     if not isinstance(item, tuple | list) or len(item) != 2:
         raise ValueError(
             f"{name}: example {row} is a {_get_type_name(item)}; it must be a pair (x, y)"
@@ -254,7 +285,12 @@ def _value_to_tensor(value: Any, display_name: str) -> Tensor:
 
 
 def _stack_tensors(values: list[Tensor], display_name: str) -> Tensor:
-    """Stack per-example tensors; raise ValueError for the first of another shape or dtype."""
+    """Stack one tensor per example into [n, ...]; `display_name` names them in errors.
+
+    Raises:
+        UnequalShapes: An example's shape differs from that of the first example.
+        ValueError: An example's dtype differs from that of the first example.
+    """
     forms = [(format_dtype(value.dtype), list(value.shape)) for value in values]
     bad = next((row for row, form in enumerate(forms) if form != forms[0]), None)
     if bad is not None:

@@ -30,8 +30,8 @@ def flwr_partition(
     matter.
 
     Args:
-        labels: One label per example, [n]; for the partitioners in `NATURAL_ID_PARTITIONERS`, the id of the
-            example's natural client.
+        labels: One label per example, [n]. `NaturalIdPartitioner` and `GroupedNaturalIdPartitioner`
+            take the id of the example's real owner instead.
         num_clients: Number of clients.
         seed: Seed of the partitioner, or of the shuffle.
         name: Class in `flwr_datasets.partitioner`.
@@ -81,7 +81,7 @@ def flwr_partition(
 
 
 def _read_row_indices(partition: Any) -> NDArray[np.int64]:
-    """Return the indices of a partition's examples."""
+    """Return the indices, in the full dataset, of the examples in one flwr-datasets partition."""
     rows = np.empty(len(partition), np.int64)
     for first in range(0, len(rows), _ROWS_PER_READ):
         rows[first : first + _ROWS_PER_READ] = partition[first : first + _ROWS_PER_READ][

@@ -17,9 +17,10 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class Fold:
-    """One cross-validation fold out of `folds`, numbered from 0.
+    """Selects one fold of a k-fold cross-validation as the test set; folds count from 0.
 
-    The folds are stratified by client and class, and never split a group.
+    The folds are stratified by client and class. A group of related examples, such as the rows of
+    one patient, is never split across folds.
 
     Attributes:
         folds: Number of folds.
@@ -96,7 +97,11 @@ class Fold:
 
 @dataclass(frozen=True)
 class Site:
-    """The natural client to hold out in leave-one-client-out validation, by name or id."""
+    """Selects one client's examples as the test set, for leave-one-client-out validation.
+
+    Attributes:
+        client: The name or id of a client that the dataset itself defines, such as a hospital.
+    """
 
     client: str | int
 
@@ -126,14 +131,16 @@ class Site:
 
 
 def split_off_test_set(dataset: Dataset, test_rows: IntArray, keeps_client_ids: bool) -> Dataset:
-    """Return the dataset with some of its training examples as the test set.
+    """Return a copy of the dataset in which some training examples have become the test set.
 
-    If a group has examples in the test set, its other examples are not used for training.
+    If a group of related examples (such as one patient's rows) is partly in the new test set, the
+    rest of that group is dropped from training.
 
     Args:
-        dataset: The full dataset; its own test set is not used.
+        dataset: The full dataset. Any test set that it already has is discarded with a warning.
         test_rows: Indices of the examples to test on.
-        keeps_client_ids: Whether the rows become local test examples of their clients, which still train.
+        keeps_client_ids: Whether the test examples keep their client ids, and so serve as local
+            test sets of clients that still train.
     """
     ids = dataset.client_ids
     ties = dataset.ties

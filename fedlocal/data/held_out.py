@@ -17,12 +17,12 @@ from fedlocal.vectors.rng import Purpose, create_generator
 
 
 class HeldOut(NamedTuple):
-    """Test examples of each client.
+    """The local test sets of all clients, as per-client indices into shared tensors.
 
     Attributes:
-        x: Test inputs of all clients, [n, ...].
+        x: Inputs that contain all clients' test examples, and possibly training examples, [n, ...].
         y: Their targets, [n, ...].
-        rows: Indices of each client's test examples, [m_k]; empty for a client without any.
+        rows: For each client, the indices of its test examples in `x` and `y`; possibly empty.
     """
 
     x: Tensor
@@ -37,10 +37,12 @@ class HeldOut(NamedTuple):
 
 
 def list_tested_clients(client_test: Sequence[Any], num_clients: int) -> list[int]:
-    """Return the clients whose entry in `client_test` is not None.
+    """Return the indices of the clients that have a local test set.
+
+    `client_test` has one entry per client: the client's test set, or None.
 
     Raises:
-        ValueError: A wrong number of entries, or none with examples.
+        ValueError: There are not `num_clients` entries, or all entries are None.
     """
     if len(client_test) != num_clients:
         raise ValueError(
@@ -88,7 +90,10 @@ def hold_out_client_examples(
 
 
 def _list_unique_rows(chunks: tuple[IntArray, ...]) -> IntArray:
-    """Return a client's sorted, distinct examples; without a copy if they already are."""
+    """Merge a client's arrays of example indices (`chunks`) into one sorted, distinct array.
+
+    A single array that is already sorted and distinct is returned without a copy.
+    """
     rows = chunks[0] if len(chunks) == 1 else np.sort(np.concatenate(chunks))
     return rows if (rows[1:] > rows[:-1]).all() else np.unique(rows)
 
@@ -96,7 +101,17 @@ def _list_unique_rows(chunks: tuple[IntArray, ...]) -> IntArray:
 def _draw_held_out_mask(
     clients: Clients, client_rows: list[IntArray], fraction: float, seed: int
 ) -> NDArray[np.bool_]:
-    """Return whether any client holds out each example of the pool, [n]; see `hold_out_client_examples`."""
+    """Randomly choose each client's local test examples; return a mask over all examples, [n].
+
+    Groups of related examples are held out whole, and timestamped data latest first. Every client
+    keeps at least one training example.
+
+    Args:
+        clients: The pooled examples of all clients, with any groups and timestamps.
+        client_rows: For each client, the indices of its examples in the pooled data.
+        fraction: Share of each client's examples (or groups) to hold out, rounded up.
+        seed: Seed of the random choice.
+    """
     ties = clients.ties
     order = make_row_indices(len(clients.x) if ties is None else ties.count)
     create_generator(seed, Purpose.HELD_OUT).shuffle(order)
@@ -118,6 +133,9 @@ def _draw_held_out_mask(
 def _drop_held_out(
     chunks: tuple[IntArray, ...], is_held_out: NDArray[np.bool_]
 ) -> tuple[IntArray, ...]:
-    """Return a client's chunks without held-out examples, dropping chunks that become empty."""
+    """Remove test examples from a client's arrays of example indices (`chunks`).
+
+    `is_held_out` is a mask over all clients' examples. Arrays that become empty are dropped.
+    """
     kept = (chunk[~is_held_out[chunk]] for chunk in chunks)
     return tuple(chunk for chunk in kept if len(chunk))

@@ -69,11 +69,11 @@ def infer_column_selection(
     advice: str = PYTHON_COLUMN_ADVICE,
     ids: Collection[str] | None = None,
 ) -> ColumnSelection:
-    """Choose the target and the inputs of a `datasets.Dataset`.
+    """Choose the target column and the input columns of a Hugging Face `Dataset`.
 
-    The target is the one column of type ClassLabel, or the one with a usual name. The input is a
-    column of images; or else the only other column, ids left out; or else all others, where each
-    has one number per example.
+    The target is the only column that is a `ClassLabel` or is named label, labels, target or y. The
+    input is the image column if there is one, or else a column of token ids. Otherwise identifier
+    columns are ignored, and the rest must be one text or array column, or scalar numeric columns.
 
     Args:
         dataset: The dataset.
@@ -102,19 +102,26 @@ def infer_column_selection(
 
 
 def find_target_column(dataset: Any) -> str | None:
-    """Return the name of the target column; None if it is ambiguous."""
+    """Return the name of a Hugging Face dataset's target column; None if absent or ambiguous."""
     return _infer_target_column(_classify_columns(dataset))
 
 
 def list_scalar_columns(dataset: Any, target: str | None) -> list[str]:
-    """Return the scalar columns except the target; [] if the input is an image, text or array."""
+    """Return the names of a Hugging Face table's number and string columns, except `target`.
+
+    The list is empty if the data are not tabular, that is, if the model's input is a single column
+    of images, texts or arrays.
+    """
     kinds = {key: kind for key, kind in _classify_columns(dataset).items() if key != target}
     is_table = all(kinds[key] == "number" for key in _choose_input_columns(kinds))
     return [key for key in kinds if is_table and kinds[key] in ("number", "text")]
 
 
 def _classify_columns(dataset: Any) -> dict[str, str]:
-    """Map each visible column's name to its kind, such as "number", "text" or "image"."""
+    """Map the columns of a Hugging Face dataset to their kinds, such as "number" or "image".
+
+    Columns that the dataset's format (`set_format`) hides are left out.
+    """
     shown = dataset.format["columns"]
     return {
         key: _classify_feature(value) for key, value in dataset.features.items() if key in shown
@@ -122,7 +129,11 @@ def _classify_columns(dataset: Any) -> dict[str, str]:
 
 
 def _infer_target_column(kind_by_column: Mapping[str, str]) -> str | None:
-    """Infer the target column from the columns' names and kinds; None if it is ambiguous."""
+    """Return the name of the column to predict; None if it is absent or ambiguous.
+
+    Candidates are the columns of the kind "class" (`ClassLabel`) and those named label, labels,
+    target or y. Among several candidates, the only one that meets both conditions wins.
+    """
     usual = [key for key in kind_by_column if key.lower() in _TARGET_COLUMN_NAMES]
     classes = [key for key, kind in kind_by_column.items() if kind == "class"]
     for candidates in ({*usual, *classes}, {*usual} & {*classes}):
@@ -134,7 +145,15 @@ def _infer_target_column(kind_by_column: Mapping[str, str]) -> str | None:
 def _choose_input_columns(
     kind_by_column: Mapping[str, str], id_columns: Collection[str] | None = None
 ) -> tuple[str, ...]:
-    """Return the names of the input columns; empty if they are ambiguous."""
+    """Return the names of the columns to use as model inputs; () if the choice is ambiguous.
+
+    An image column is preferred, and then a column of token ids. Otherwise the non-identifier
+    columns are used if they are all scalar numbers, or a single text or array column.
+
+    Args:
+        kind_by_column: The kind of each non-target column, such as "number", "text" or "image".
+        id_columns: The identifier columns; None recognizes them by names such as `user_id`.
+    """
     images = [key for key, kind in kind_by_column.items() if kind == "image"]
     if images:
         return tuple(images) if len(images) == 1 else ()
@@ -163,11 +182,13 @@ def _classify_feature(feature: Any) -> str:
 
 
 def read_columns(dataset: Any, columns: ColumnSelection, name: str) -> tuple[Any, Any]:
-    """Return the inputs [n, ...] and targets [n, ...] of a client; see `read_input_columns`.
+    """Read a Hugging Face dataset as an input tensor [n, ...] and a target array [n, ...].
+
+    `columns` says which columns are inputs and target, and `name` names the dataset in errors.
 
     Raises:
-        ValueError: Text, whose indices depend on the examples of all clients; or any cause listed
-            for `read_input_columns` and `read_column_array`.
+        ValueError: The input or target is text, which cannot be encoded without the examples of all
+            clients; or values are missing, differ in shape or are unsupported images.
     """
     if _classify_feature(dataset.features[columns.target]) == "text":
         raise ValueError(
@@ -187,14 +208,14 @@ def read_columns(dataset: Any, columns: ColumnSelection, name: str) -> tuple[Any
 def read_input_columns(
     dataset: Any, columns: ColumnSelection, name: str, size: int | None = None
 ) -> Tensor:
-    """Return inputs that are not text, [n, ...].
+    """Read the image, token or numeric input columns of a Hugging Face dataset as one tensor.
 
     Images become float32 [n, C, H, W] from 0 to 1, as by ToTensor of torchvision; tokens int64;
     numbers keep their floating type, and whole ones become float32.
 
     Args:
         dataset: The dataset.
-        columns: Its columns.
+        columns: The names and the kind of its input columns, which must not be raw text.
         name: The client or set that holds it, for messages.
         size: Height and width that images are stretched to; None keeps their size.
 
@@ -217,7 +238,9 @@ def read_input_columns(
 
 
 def read_column_array(dataset: Any, column: str, name: str) -> NDArray[Any]:
-    """Return a column as an array [n, ...], in its own precision; text as strings.
+    """Read one column of a Hugging Face dataset as a NumPy array, [n, ...].
+
+    Numbers keep their stored dtype, and text becomes strings. `name` names the dataset in errors.
 
     Raises:
         ValueError: Missing values, or lists of several lengths.
@@ -249,7 +272,9 @@ def read_column_array(dataset: Any, column: str, name: str) -> NDArray[Any]:
 def read_transformed_items(
     dataset: Any, columns: ColumnSelection, name: str
 ) -> list[tuple[Any, Any]] | None:
-    """Return the pairs (x, y) that a dataset with a transform gives; None without a transform.
+    """Apply a Hugging Face dataset's `set_transform` function, and return all (x, y) examples.
+
+    The result is None if the dataset has no such transform. `name` names the dataset in errors.
 
     Raises:
         ValueError: The transform leaves out the input or the target.

@@ -26,7 +26,16 @@ _HIGH_BIT_DEPTH_NOTICE = (
 
 
 def read_image_column(dataset: Any, column: str, display_name: str, size: int | None) -> Tensor:
-    """Decode an image column to float32 [n, C, H, W]; see `read_input_columns` in `hf_columns`."""
+    """Decode a Hugging Face image column to float32 [n, C, H, W] with values from 0 to 1.
+
+    A warning is logged for CMYK and 16-bit color images, which lose information.
+
+    Args:
+        dataset: The Hugging Face dataset.
+        column: The name of the image column.
+        display_name: The column's name in messages.
+        size: Height and width that images are stretched to; None keeps their size.
+    """
     rows = dataset.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
     files = (each[column][0].as_py() for each in rows.with_format("arrow"))
@@ -60,7 +69,10 @@ def order_channels(x: Tensor, channels_last: bool | None, display_name: str) -> 
 
 
 def _describe_conversion_loss(file: dict[str, Any] | None, image_name: str) -> str | None:
-    """Return a notice if an image file loses information as 8-bit RGB; otherwise None.
+    """Describe what an image loses when converted to 8-bit RGB (CMYK, 16 bits); None if nothing.
+
+    `file` is an undecoded cell of a Hugging Face image column, with the keys "bytes" and "path". A
+    missing image also gives None.
 
     Raises:
         ValueError: The image has grayscale values above 255, which would be clipped.
@@ -82,6 +94,7 @@ def _describe_conversion_loss(file: dict[str, Any] | None, image_name: str) -> s
 
 
 def _explain_bad_image(image_name: str, problem: str) -> str:
+    """Return the error message for an unusable image; `problem` is a phrase like "missing"."""
     return (
         f"{image_name} is {problem}; grayscale or RGB images of 8 bits per channel and without"
         " transparent pixels are needed: scale other images to 0..255, or load the raw values with"
@@ -111,6 +124,7 @@ def _stack_images(decoded: Iterable[Any], display_name: str, size: int | None) -
 
 
 def _is_transparent(image: Any) -> bool:
+    """Return whether a PIL image has any pixel that is not fully opaque."""
     if not image.has_transparency_data:
         return False
     return image.convert("RGBA").getchannel("A").getextrema() != (255, 255)

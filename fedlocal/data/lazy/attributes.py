@@ -32,8 +32,9 @@ def read_example_attribute(datasets: Mapping[str, Any], x: Tensor, key: str) -> 
     """Read a per-example attribute of datasets, such as `client_ids`, as integers or strings [n].
 
     Args:
-        datasets: The user's sets, by their names in messages.
-        x: Their opened inputs, which know the examples that a loader's sampler has selected.
+        datasets: The user's datasets, keyed by display name. Their values are concatenated.
+        x: The concatenated inputs of these datasets. If they are streamed through a `DataLoader`,
+            only the examples that its sampler selects get a value.
         key: The name of the attribute.
 
     Raises:
@@ -49,7 +50,11 @@ def read_example_attribute(datasets: Mapping[str, Any], x: Tensor, key: str) -> 
 
 
 class _AttributeReader:
-    """Reads a per-example attribute, and caches it per dataset, which many subsets may share."""
+    """Reads a dataset attribute that has one value per example, such as `client_ids`.
+
+    It looks through `Subset`, `ConcatDataset` and `DataLoader` wrappers. The values are cached per
+    dataset, because many clients' subsets may wrap the same one.
+    """
 
     def __init__(self, key: str) -> None:
         self._key = key
@@ -97,7 +102,11 @@ def _list_wrapped_datasets(dataset: Any) -> Sequence[Any]:
 
 
 def _get_attribute(dataset: Any, key: str) -> Any:
-    """Return a dataset's attribute; None if it is missing, or only forwarded by a torch wrapper."""
+    """Return the attribute `key` of a dataset, or None if the dataset has no such attribute.
+
+    A `Subset`, `ConcatDataset` or `DataLoader` must define the attribute itself: per-example values
+    that its `__getattr__` forwards from the wrapped dataset would be in the wrong order.
+    """
     # A wrapper's `__getattr__` would give the values of the wrapped set, in that set's order.
     if _list_wrapped_datasets(dataset) and getattr_static(dataset, key, None) is None:
         return None
@@ -107,12 +116,16 @@ def _get_attribute(dataset: Any, key: str) -> Any:
 
 
 def _to_object_array(attribute: Any, display_name: str) -> NDArray[np.object_]:
-    """Convert a list, array or tensor to an array of Python objects; `display_name` names it in errors."""
+    """Convert a list, array or tensor with one value per example to an array of Python objects.
+
+    Raises:
+        ValueError: `attribute` is not an ordered collection; `display_name` starts the message.
+    """
     values = _to_python(attribute)
     if isinstance(values, str | bytes | Mapping | Set | Iterator) or not np.iterable(values):
         raise ValueError(
-            f"{display_name} has the type {type(values).__name__}; give a list, an array or a tensor with"
-            " one value per example"
+            f"{display_name} has the type {type(values).__name__}; give a list,"
+            " an array or a tensor with one value per example"
         )
     return np.fromiter(map(_to_python, values), object)
 
@@ -123,14 +136,20 @@ def _to_python(value: Any) -> Any:
 
 
 def _to_integers_or_strings(values: NDArray[np.object_], display_name: str) -> NDArray[Any]:
-    """Convert objects to int64 or strings; raise ValueError for mixed, empty or other values."""
+    """Convert per-example ids or labels from Python objects to an int64 array or a string array.
+
+    Integers that are too large for int64 turn the whole array into strings.
+
+    Raises:
+        ValueError: The values are neither all whole numbers nor all non-empty strings.
+    """
     are_texts = isinstance(values[0], str)
     for row, value in enumerate(values):
         is_whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
         if not (isinstance(value, str) and value.strip() if are_texts else is_whole):
             raise ValueError(
-                f"{display_name} must be all integers or all non-empty strings, but example {row} has"
-                f" {value!r:.40}"
+                f"{display_name} must be all integers or all non-empty strings, but example"
+                f" {row} has {value!r:.40}"
             )
     try:
         return values.astype(str if are_texts else np.int64)

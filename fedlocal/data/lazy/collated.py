@@ -40,18 +40,19 @@ LAST_READ_EXAMPLE = ContextVar("last_read", default="an unknown example")
 
 
 class CollatedStream(Stream):
-    """Batches of any structure, read on demand and left as their `collate_fn` returns them.
+    """Reads batches of any structure (dicts, graphs, ...) on demand from a user's datasets.
 
-    If the examples have no labels, `targets` holds zeros.
+    Batches stay as the `collate_fn` returns them. On construction, a few sample batches are read
+    repeatedly to test their reproducibility. If the examples have no labels, `targets` holds zeros.
 
     Attributes:
         input_shape: The shape of an example in the first entry of a batch; () if it has none.
-        is_repeatable: Whether two reads of the hashed batches were equal.
+        is_repeatable: Whether two reads of the sample batches with the same seeds were equal.
         is_random: Whether those batches changed when read with other seeds.
         is_accumulating: Whether the change persisted under the original seeds, as it does when a
             transform modifies stored values in place.
-        stacking_error: Why examples that look like pairs (x, y) cannot be stacked, or None. If the model
-            fails on a batch, this error explains the cause better than the model's error.
+        stacking_error: Why examples that look like pairs (x, y) cannot be stacked, or None. If the
+            model fails on a batch, this error explains the cause better than the model's error.
     """
 
     stacking_error: ValueError | None = None
@@ -193,14 +194,15 @@ class CollatedStream(Stream):
 
 
 class CollatedInputs(StreamedInputs):
-    """A placeholder tensor [n] for examples of a `CollatedStream`, which `collate` reads.
+    """A placeholder for the input tensor when the examples are dicts, graphs or other structures.
 
-    Batches get this tensor's device and dtype.
-
-    An index selects examples without reading them, and no operation reads values.
+    It has the shape [n] and holds only example indices, so code that partitions and splits tensors
+    works unchanged. Indexing selects examples without reading them. The method `collate` reads them
+    as one batch, with this tensor's device and dtype; tensor operations cannot read them.
 
     Attributes:
-        seeds: The seed of each example's transforms, [n]; None for the fixed transforms.
+        seeds: The seed of each example's random transforms, [n]; None selects default seeds that
+            are the same in every run.
     """
 
     stream: CollatedStream  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -223,7 +225,10 @@ class CollatedInputs(StreamedInputs):
     def read_batch(
         self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None
     ) -> Tensor:
-        """Return the examples of a step with their seeds; see `StreamedInputs.read_batch`."""
+        """Select a training step's examples without reading them, or return `targets[rows]`.
+
+        `draws` holds each example's transform seed plus one; None selects the default seeds.
+        """
         if targets is not None:
             return targets[rows]
         batch = cast(CollatedInputs, self[rows])

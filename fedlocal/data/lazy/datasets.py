@@ -23,15 +23,23 @@ log = get_logger(__name__)
 
 
 def can_stream(dataset: Any) -> bool:
-    """Return whether a set is a `Dataset` that may compute its examples when they are read."""
+    """Return whether a dataset can be read on demand instead of being loaded into memory.
+
+    This holds for Hugging Face datasets, and for any torch `Dataset` except a `TensorDataset`.
+    """
     is_dataset = isinstance(dataset, Dataset) and not isinstance(dataset, TensorDataset)
     return is_dataset or is_hugging_face(dataset)
 
 
 def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> StreamedInputs:
-    """Stream datasets of (x, y) pairs, in the forms that `data.examples.examples` accepts.
+    """Return a lazy input tensor that reads datasets of (x, y) pairs on demand.
 
-    With `allows_nan`, inputs that are NaN or inf only warn.
+    The targets are held in memory, in the result's `stream.targets`.
+
+    Args:
+        examples: The concatenated datasets.
+        workers: Number of processes that read ahead; 0 reads in this process.
+        allows_nan: Whether NaN or inf in the inputs causes a warning instead of an error.
 
     Raises:
         ValueError: An example that is read is invalid.
@@ -45,7 +53,10 @@ def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> Stre
 
 
 class _NanTolerantStream(ExampleStream):
-    """A stream that warns once about NaN or inf inputs, since a model may handle them."""
+    """A stream of (x, y) examples that warns once about NaN or inf inputs instead of failing.
+
+    The user's model may be written to handle such values.
+    """
 
     _has_warned = False
 
@@ -60,7 +71,7 @@ class _NanTolerantStream(ExampleStream):
 
 
 class _DatasetItem(NamedTuple):
-    """An item of a user's dataset, with its origin for error messages.
+    """An item of a user's dataset, with the dataset's name and its index for error messages.
 
     Attributes:
         value: The item as the dataset returned it.
@@ -76,7 +87,10 @@ class _DatasetItem(NamedTuple):
 
 
 class _PairDataset(LazyDataset):
-    """A user's dataset of (x, y) pairs, whose items carry their origin for error messages."""
+    """A lazily read dataset of (x, y) pairs that tags each item with its dataset name and index.
+
+    Errors in stacking a batch can then name the faulty example.
+    """
 
     def read_item(self, index: int, seed: int) -> _DatasetItem:
         name = self.describe_item(index)
@@ -88,7 +102,11 @@ class _PairDataset(LazyDataset):
 
 
 def _collate_pairs(items: Sequence[_DatasetItem], allows_nan: bool) -> PairBatch:
-    """Validate items like in-memory examples and stack them; name the first invalid item."""
+    """Validate (x, y) items and stack them into a batch; `allows_nan` permits NaN and inf in x.
+
+    Raises:
+        FileRefused: An item is invalid, or differs in shape or dtype. The message names that item.
+    """
     try:
         examples = [read_example(item.value, item.dataset_name, item.row) for item in items]
         if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:

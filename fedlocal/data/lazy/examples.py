@@ -29,12 +29,12 @@ _COLLATING_NOTE = "while collating"
 
 
 class BatchRequest(NamedTuple):
-    """A request to read one batch.
+    """Specifies one batch to read from lazily loaded datasets: its examples and their seeds.
 
     Attributes:
         rows: Indices of the examples, [b].
-        seeds: Seed of each example's random transforms, [b]. None selects the *fixed transforms*,
-            whose seeds are the same in every run.
+        seeds: Seed of each example's random transforms, [b]. None selects the default seeds, which
+            are the same in every run (the *fixed transforms*).
     """
 
     rows: IntArray
@@ -52,16 +52,24 @@ class BatchRequest(NamedTuple):
 def draw_transform_seeds(
     seed: int, client: int, round_index: int, batches: IntArray, skip: int = 0
 ) -> IntArray:
-    """Draw a data augmentation seed for each example in a client's `batches`, [steps, b].
+    """Draw a seed for the random dataset transforms of each example in a client's round.
 
-    `skip` advances the generator by that many blocks of random numbers.
+    Args:
+        seed: The run's seed.
+        client: The client's index.
+        round_index: The index of the round.
+        batches: The example indices of each local step, [steps, b]. Only the shape is used.
+        skip: Offset into the random stream, in blocks, for further batches of the same round.
+
+    Returns:
+        The seeds, [steps, b].
     """
     rng = create_generator(seed, Purpose.TRANSFORMS, client, round_index, skip)
     return _as_seeds(rng.bit_generator.random_raw(batches.shape))
 
 
 def _as_seeds(keys: Any) -> IntArray:
-    """Convert 64-bit keys to seeds for the global generators."""
+    """Keep the upper 32 bits of random uint64 values, since `np.random.seed` accepts only 32."""
     return (keys >> np.uint64(32)).astype(np.int64)
 
 
@@ -71,10 +79,10 @@ class LazyDataset:
 
     Attributes:
         name: The set's name in messages.
-        items: The examples, by index.
+        items: The underlying map-style dataset.
         collate: Joins a list of examples into a batch.
         options: The options of the set's `DataLoader`; None if it has none.
-        generators: The random generators that the examples hold.
+        generators: The random number generators that the dataset and its transforms hold.
     """
 
     name: str
@@ -250,7 +258,10 @@ def _check_map_style(items: Any, name: str) -> None:
 
 
 class _NestedArrayDataset:
-    """A map-style dataset over nested arrays [n, ...]; item i holds row i of every array."""
+    """A map-style dataset over tuples, lists and dicts of arrays [n, ...].
+
+    Item i has the same nested structure, and holds row i of every array.
+    """
 
     def __init__(self, arrays: Any, name: str) -> None:
         lengths = set[int | None]()

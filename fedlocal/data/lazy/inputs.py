@@ -41,10 +41,13 @@ _LARGE_READ_BYTES = 1 << 28
 
 
 class StreamedInputs(TensorWithoutMemory):
-    """A tensor [n, ...] without storage, which reads its examples from a stream on demand.
+    """A tensor of inputs [n, ...] that stores no values and reads examples when they are needed.
+
+    It stands in for the inputs of datasets that stay on disk. Indexing reads the selected examples
+    into an ordinary tensor.
 
     Attributes:
-        stream: The stream from which the examples are read.
+        stream: The reader of the underlying datasets.
         rows: Index in the stream of each row's example, [n].
     """
 
@@ -204,12 +207,17 @@ class StreamedInputs(TensorWithoutMemory):
 
 
 def load_inputs(value: Any) -> Any:
-    """Return streamed inputs as an ordinary tensor, and any other value as it is."""
+    """Read a lazy `StreamedInputs` tensor fully into memory; return any other value unchanged."""
     return value.read() if isinstance(value, StreamedInputs) else value
 
 
 def _dispatch_lazily(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Return the result of an operation that needs no values; NotImplemented for any other."""
+    """Apply the ATen operator `func` to `StreamedInputs` without reading any example, if possible.
+
+    Concatenating or splitting along the first dimension, detaching, and device or float casts give
+    lazy tensors again; `equal` compares fingerprints. Any other call returns `NotImplemented`, so
+    that `__torch_dispatch__` loads the examples instead.
+    """
     first, *others = args
     if func is aten.cat.default and not any(others):
         kinds = {(id(getattr(one, "stream", None)), one.dtype, one.device) for one in first}
@@ -238,9 +246,18 @@ _INPUTS_BY_HANDLE: WeakValueDictionary[int, StreamedInputs] = WeakValueDictionar
 def _read_examples(
     handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
 ) -> Tensor:
-    """Read a batch's inputs, or its targets if `targets`; this implements `READ_EXAMPLES`.
+    """Read the inputs or targets of a streamed batch, as the operator `fedlocal::read_examples`.
 
-    `handle` identifies the `StreamedInputs`, whose `read_batch` describes `rows` and `draws`.
+    Being a custom torch operator, the read can occur in a vmapped or traced training step.
+
+    Args:
+        handle: The integer under which the `StreamedInputs` tensor is registered.
+        rows: Example indices, [B], or [clients, B] under vmap.
+        draws: Each example's transform seed plus one, shaped like `rows`; 0 marks padding. None
+            reads the inputs with their default seeds.
+        targets: Whether to return the targets instead of the inputs.
+        shape: The shape of one example in the result.
+        dtype: The dtype of the result.
     """
     inputs = _INPUTS_BY_HANDLE[handle]
     ids = rows.numpy(force=True)
@@ -258,7 +275,11 @@ def _read_examples(
 def _read_examples_fake(
     handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
 ) -> Tensor:
-    """Return an empty output; this is the fake kernel of `READ_EXAMPLES`."""
+    """Return an uninitialized tensor [*rows.shape, *shape] in place of a streamed batch.
+
+    This is the fake (shape-only) kernel that torch calls when it traces the custom operator
+    `fedlocal::read_examples`. It reads no data, and ignores `handle`, `draws` and `targets`.
+    """
     return rows.new_empty((*rows.shape, *shape), dtype=dtype)
 
 
@@ -270,7 +291,19 @@ def _read_examples_vmap(
     draws: Tensor | None,
     *output_spec: Any,
 ) -> tuple[Tensor, int]:
-    """Read the batches of all mapped clients; this is the vmap rule of `READ_EXAMPLES`."""
+    """Read several clients' batches at once; the vmap rule of `fedlocal::read_examples`.
+
+    Args:
+        info: vmap's call information, whose `batch_size` is the number of clients.
+        dims: The mapped dimension of each operator argument, or None if it is not mapped.
+        handle: The integer under which the `StreamedInputs` tensor is registered.
+        rows: The example indices of each client's batch.
+        draws: Each example's transform seed plus one, or None for the default seeds.
+        output_spec: The operator's remaining arguments: targets flag, example shape and dtype.
+
+    Returns:
+        The stacked batches, and their client dimension, which is 0.
+    """
 
     def move_batch_dim_first(values: Tensor, dim: int | None) -> Tensor:
         if dim is None:

@@ -44,9 +44,11 @@ class ExampleMetadata(NamedTuple):
         shapes: The shapes of its arrays.
         label: The last entry of a tuple, if that is one number; otherwise None.
         is_pair: Whether the example is a plain pair (x, y).
-        is_converted: Whether stacking such pairs gives other dtypes or shapes than a loader does.
-        is_random: Whether another seed changes it. Only an `ReproducibilityProbe` sets this and `fault`.
-        fault: Message template of a defect: `UNREPEATABLE_MESSAGE`, `OVERWRITTEN_MESSAGE`, `ACCUMULATING_MESSAGE` or "".
+        is_converted: Whether streaming the pair would convert x or y, for example from float16, so
+            that its batches would differ from those of a `DataLoader`.
+        is_random: Whether another seed changes the example. Only a `ReproducibilityProbe` sets this
+            field and `fault`.
+        fault: Template of a message that says why repeated reads of the example differ, or "".
     """
 
     name: str
@@ -59,7 +61,7 @@ class ExampleMetadata(NamedTuple):
 
 
 class MetadataRequest(BatchRequest):
-    """A request that returns each example's metadata instead of a collated batch."""
+    """A data-loading request that returns each example's shapes and label instead of a batch."""
 
     def read_from(self, examples: LazyExamples) -> list[ExampleMetadata]:
         with examples.locate_examples(self) as places:
@@ -70,7 +72,12 @@ class MetadataRequest(BatchRequest):
 
 
 class ReproducibilityProbe(MetadataRequest):
-    """A metadata request that tests reproducibility by reading examples with seeds A, A, B, A."""
+    """A data-loading request that tests whether a dataset's examples can be read reproducibly.
+
+    Each example is read twice with one seed, then with another seed, and then with the first again.
+    The returned metadata tell whether it has random transforms, ignores the seed, or is modified in
+    place by being read.
+    """
 
     def _read_metadata(self, source: LazyDataset, row: int, seed: int) -> ExampleMetadata:
         item = source.read_item(row, seed)
@@ -99,7 +106,10 @@ def stack_labels(labels: Sequence[float | None]) -> Tensor | None:
 
 
 def warn_of_full_pass(name: str, count: int) -> None:
-    """Warn before all examples of a large set are read for their targets."""
+    """Warn that startup is slow because all `count` examples are read to collect their targets.
+
+    `name` is the dataset's name. Nothing is logged for fewer than 10,000 examples.
+    """
     if count >= _LONG_PASS_EXAMPLES:
         log.warning(
             "%s: reading all %d examples once for their targets; a Dataset that lists its class"

@@ -18,7 +18,10 @@ from fedlocal.vectors.global_rng import seed_globals
 
 
 class ItemReader(ABC):
-    """Reads individual examples on the CPU; it can be forked, having no GPU memory or workers."""
+    """Base class for reading a run's examples one by one on the CPU, to feed a `DataLoader`.
+
+    A reader holds no GPU tensors or worker processes, so the loader's workers can safely fork it.
+    """
 
     @abstractmethod
     def read(self, request: BatchRequest) -> list[Any]:
@@ -30,7 +33,14 @@ class ItemReader(ABC):
 
 
 def create_item_reader(x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> ItemReader:
-    """Create a reader for `rows` of loaded or lazy examples; `scale` normalizes uint8 images."""
+    """Create a CPU reader of single examples that suits the way the inputs `x` are stored.
+
+    Args:
+        x: All inputs: an in-memory tensor, or a lazy one that reads examples on demand.
+        y: All targets.
+        scale: Normalization of uint8 images; None for other inputs.
+        rows: Indices of the examples that the reader serves.
+    """
     scale = scale and Scale(scale.mean.cpu(), scale.std.cpu())
     if not isinstance(x, StreamedInputs):
         return _LoadedPairReader(x, y, scale, rows)

@@ -19,7 +19,10 @@ from fedlocal.data.hf_columns import find_target_column, is_hugging_face, read_c
 def concatenate_listed_labels(
     datasets: Sequence[Any], label_cache: dict[int, Tensor | None]
 ) -> Tensor | None:
-    """Concatenate the class labels that datasets list, as in `targets`; None unless all do.
+    """Concatenate the class labels of several datasets without loading their examples.
+
+    The labels come from an attribute `targets` or `labels`, as in torchvision, or from a Hugging
+    Face target column. The result is None if any dataset has no usable labels there.
 
     Args:
         datasets: The datasets.
@@ -33,9 +36,11 @@ def concatenate_listed_labels(
 
 
 def _find_listed_labels(dataset: Any, label_cache: dict[int, Tensor | None]) -> Tensor | None:
-    """Return a dataset's class labels [n] from its `targets`, `labels` or target column; or None.
+    """Return a dataset's class labels [n] without loading its examples, or None if impossible.
 
-    `label_cache` caches the labels of wrapped datasets by `id`.
+    The labels come from the attribute `targets` or `labels`, or from a Hugging Face target column.
+    They must be one integer per example, with no `target_transform`. `label_cache` caches the
+    labels of the datasets inside a `Subset` or `ConcatDataset` by `id`.
     """
     if isinstance(dataset, ConcatDataset):
         return concatenate_listed_labels(dataset.datasets, label_cache)
@@ -60,7 +65,10 @@ def _find_listed_labels(dataset: Any, label_cache: dict[int, Tensor | None]) -> 
 
 
 def find_example_file(dataset: Any, index: int) -> str | None:
-    """Return the path of an example if its set lists `samples`, as an `ImageFolder` does."""
+    """Return the file path of the example at `index`, or None if the dataset does not tell.
+
+    The path comes from the attribute `samples`, which torchvision's `ImageFolder` has.
+    """
     if isinstance(dataset, Subset):
         return find_example_file(dataset.dataset, dataset.indices[index])
     if isinstance(dataset, ConcatDataset):
@@ -76,7 +84,10 @@ def find_example_file(dataset: Any, index: int) -> str | None:
 
 
 def digest_files(files: Iterable[str]) -> bytes:
-    """Hash the files' names and sizes, but not folders and times, which change in a copy."""
+    """Hash the base names and sizes of files, skipping those that cannot be accessed.
+
+    Directories and modification times are left out, so that a copy of the data has the same hash.
+    """
     digest = hashlib.sha256()
     for file in map(Path, files):
         # A set may list names that are no paths.

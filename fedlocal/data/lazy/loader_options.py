@@ -37,14 +37,16 @@ _KNOWN_SAMPLERS = (
 
 @dataclass(frozen=True, eq=False)
 class LoaderOptions:
-    """The options of a `DataLoader` that decide its batches.
+    """The batching and sampling settings of a user's `DataLoader` of n examples.
+
+    fedlocal does not iterate over the loader, but draws its own batches with these settings.
 
     Attributes:
         loader: The loader itself.
         batch_size: Examples in a batch.
         drop_last: Whether an epoch has only whole batches.
         weights: The relative probability of each example, [n]; None for shuffled epochs.
-        epoch_share: Examples that an epoch draws, divided by n.
+        epoch_share: Number of examples drawn per epoch, as a fraction of n.
         replacement: Whether an epoch with `weights` may draw an example twice.
     """
 
@@ -57,10 +59,15 @@ class LoaderOptions:
 
 
 def unpack_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]:
-    """Return the dataset restricted to what a loader's sampler selects, and the loader's options.
+    """Take a user's `DataLoader` apart, so that fedlocal can draw the batches itself.
+
+    Returns:
+        The loader's dataset, restricted to the examples that its sampler selects, and the loader's
+        batching and sampling settings.
 
     Raises:
-        ValueError: A run cannot draw batches as this loader does.
+        ValueError: The loader has no batch size, or has invalid sampling weights. `name` is the
+            loader's name in the message.
     """
     batches = loader.batch_sampler
     items = loader.dataset
@@ -136,7 +143,10 @@ def _describe_unused_options(options: LoaderOptions, for_evaluation: bool) -> It
 
 
 def _create_subset(dataset: Any, rows: list[int], name: str) -> Subset[Any]:
-    """Return the `Subset` that a sampler selects; warn if it repeats examples."""
+    """Return `Subset(dataset, rows)` for the indices that a `DataLoader`'s sampler has yielded.
+
+    If an index is repeated, a warning with the dataset's `name` is logged.
+    """
     if len({*rows}) < len(rows):
         log.warning(
             "%s: the sampler repeats examples. Each copy adds to the client's weight, and held-out"
@@ -162,13 +172,16 @@ def _read_sampler_weights(sampler: WeightedRandomSampler, count: int, name: str)
 def _probe_sampler(
     start_epoch: Callable[[], Iterable[Any]], count: int
 ) -> tuple[list[int], int, float]:
-    """Run a custom sampler; return its example indices, median batch size and `epoch_share`.
-
-    If the epochs differ or never end, the indices are the union over many epochs.
+    """Iterate over a user's custom sampler to find out which examples and batch sizes it yields.
 
     Args:
         start_epoch: Returns the batches of indices of a new epoch.
         count: The number of examples in the loader's dataset.
+
+    Returns:
+        The sorted example indices, the median batch size, and the number of examples drawn per
+        epoch as a fraction of those indices. If epochs differ or never end, the indices are the
+        union over many epochs.
     """
     limit = _ENDLESS_DRAWS_PER_EXAMPLE * count
     sizes = list[int]()

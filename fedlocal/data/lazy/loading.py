@@ -35,8 +35,10 @@ def load_pairs(
     Args:
         datasets_by_name: The datasets, by their names in messages.
         seed: Seed of the random transforms; None leaves the global generators alone.
-        cleanup: Receives callbacks that restore the datasets' generators after the last dataset.
-        on_random_draw: Called if loading draws random numbers that only the seed makes reproducible.
+        cleanup: Receives callbacks that restore the datasets' random generators and check their
+            reproducibility. The caller closes it once all of the run's data are loaded.
+        on_random_draw: Called if loading uses a global or unseeded random generator, so that the
+            loaded values depend on `seed`.
 
     Returns:
         The unvalidated (inputs, targets) of each dataset, and whether any transform is random. The
@@ -95,9 +97,13 @@ def load_pairs(
 
 
 def _probe_randomness(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
-    """Warn of examples that are not reproducible; return whether any has a random transform.
+    """Reread a few examples with different seeds, and return whether any has a random transform.
 
-    More examples are probed if loading drew random numbers (`has_drawn`).
+    A warning is logged if an example differs between reads with the same seed.
+
+    Args:
+        datasets: The user's datasets, keyed by display name.
+        has_drawn: Whether loading them consumed random numbers; more examples are then reread.
     """
     lazy = LazyExamples([open_lazy_dataset(one, name) for name, one in datasets.items()])
     count = lazy.starts[-1]
@@ -111,6 +117,7 @@ def _probe_randomness(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
 
 
 def _is_nonempty_map_style(dataset: Any) -> bool:
+    """Return whether a dataset has a positive length and is not an `IterableDataset`."""
     return (
         hasattr(dataset, "__len__")
         and not isinstance(dataset, IterableDataset)
@@ -119,7 +126,10 @@ def _is_nonempty_map_style(dataset: Any) -> bool:
 
 
 class _PeekedDataset(Dataset[Any]):
-    """A dataset wrapper that caches the first example, since a second read might differ."""
+    """A dataset wrapper that reads example 0 in advance and reuses it when indexed.
+
+    The example's structure can then be inspected without running its random transforms twice.
+    """
 
     def __init__(self, items: Any) -> None:
         self._items = items

@@ -55,11 +55,11 @@ class JoinedDatasets(NamedTuple):
     """The concatenated examples of several datasets.
 
     Attributes:
-        x: The inputs, [n, ...].
-        y: The targets, [n, ...]; see `CollatedStream` for those of collated examples.
+        x: The inputs, [n, ...], in memory or as a lazy tensor that reads them on demand.
+        y: The targets, [n, ...]; zeros for structured examples (such as dicts) without labels.
         sizes: The number of examples in each set.
         is_random: Whether the examples have random transforms.
-        lazy: The user's sets, if they are read lazily or `stream` has asked for that.
+        lazy: The underlying datasets, if they are read on demand or streaming was requested.
     """
 
     x: Tensor
@@ -71,20 +71,24 @@ class JoinedDatasets(NamedTuple):
 
 @dataclass
 class DatasetOpener:
-    """Turns the user's datasets into a run's tensors, by loading, streaming or collating them.
+    """Converts a user's `Dataset`s and `DataLoader`s to the input and target tensors of a run.
+
+    Pairs (x, y) of one shape are loaded into memory, or streamed (read on demand). All other
+    examples are collated: read on demand, and passed on as their `collate_fn` returns them.
 
     Attributes:
-        stream: Whether a `Dataset` of pairs stays lazy.
+        stream: Whether to stream a `Dataset` of pairs instead of loading it.
         workers: Number of processes that read lazy examples.
         seed: Fixes the transforms of loaded examples; None leaves the global generators alone.
         pixels: Normalization of uint8 images; None for other inputs.
-        has_forward: Whether a user's function reads the batches, so every `Dataset` is collated.
+        has_forward: Whether a user's `forward` function gets the batches, so every `Dataset` is
+            collated.
         has_hooks: Whether a user's hooks read the batches, so every lazy set is collated.
-        is_single: Whether batches have one example.
-        is_eager: Whether no step is traced. Loaders are then collated, and lazy examples that are
-            not reproducible or contain NaN cause a warning instead of an error.
+        is_single: Whether the batch size is 1, so that examples may differ in shape.
+        is_eager: Whether training runs eagerly, as for a `fedlocal.Method`. Loaders are then
+            collated, and lazy examples that are not reproducible or contain NaN only warn.
         cleanup: Restores the datasets' random generators; close it after the last dataset.
-        has_drawn: Whether loading drew random numbers that only the seed makes reproducible.
+        has_drawn: Set once loading has used a global or unseeded random generator.
     """
 
     stream: bool = False
@@ -267,7 +271,7 @@ class DatasetOpener:
 
 
 def warn_of_random_evaluation(name: str) -> None:
-    """Warn that scores are measured on randomly transformed examples."""
+    """Warn that the evaluation set `name` has random transforms, which may distort its scores."""
     log.warning(
         "%s: scores are measured on examples with one fixed draw of their random transforms; if"
         " these are an augmentation, evaluate on a set without it",
@@ -278,7 +282,16 @@ def warn_of_random_evaluation(name: str) -> None:
 def _warn_of_loading_differences(
     datasets: Mapping[str, Any], joined: JoinedDatasets, for_evaluation: bool
 ) -> None:
-    """Warn where the run reads the examples differently from a plain `DataLoader` loop."""
+    """Warn where fedlocal reads a user's datasets differently from a plain `DataLoader` loop.
+
+    The warnings cover ignored loader options, random transforms that are applied with only one
+    seed, and the Hugging Face columns that were chosen automatically.
+
+    Args:
+        datasets: The user's datasets, keyed by display name.
+        joined: Their concatenated examples, as the run will read them.
+        for_evaluation: Whether these are test or validation data rather than training data.
+    """
     name, first = next(iter(datasets.items()))
     if joined.lazy is not None:
         loaders = {one.name: one.options for one in joined.lazy.sets if one.options}

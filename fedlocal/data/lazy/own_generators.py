@@ -21,7 +21,11 @@ _LARGEST_SEED = 1 << 64
 
 
 class DatasetGenerators:
-    """A dataset's random generators. Generators with equal initial states get equal seeds."""
+    """Seeds and restores the random number generators that a dataset or its transforms hold.
+
+    Generators that start in the same state always get the same seed, so paired transforms (such as
+    those of an image and its mask) stay synchronized.
+    """
 
     def __init__(self, generators: Sequence[Any]) -> None:
         self.generators = generators
@@ -111,7 +115,11 @@ def _search_generators(root: Any, list_children: Callable[[Any], Sequence[Any]])
 
 
 def _list_child_objects(value: Any) -> Sequence[Any]:
-    """Return a small container's items or an instance's attribute values."""
+    """Return the objects directly inside `value`, for a recursive search for random generators.
+
+    These are the values of a dict, list or tuple, or an instance's attribute values. Modules,
+    classes and containers of more than 100 entries give nothing.
+    """
     if isinstance(value, dict | list | tuple):
         parts = value.values() if isinstance(value, dict) else value
         return [*parts] if len(parts) <= _MAX_CONTAINER_ENTRIES else ()
@@ -119,7 +127,11 @@ def _list_child_objects(value: Any) -> Sequence[Any]:
 
 
 def _list_referenced_objects(value: Any) -> Sequence[Any]:
-    """Return an object's children, including a callable's closure, globals and bound arguments."""
+    """Return the objects that `value` refers to, for a recursive search for random generators.
+
+    A user's function gives its closure variables, globals and defaults; a `partial` its function
+    and arguments; a method its instance. Other objects give their items or attribute values.
+    """
     if isinstance(value, partial):
         return [value.func, value.args, value.keywords]
     if ismethod(value):
@@ -134,6 +146,7 @@ def _list_referenced_objects(value: Any) -> Sequence[Any]:
 
 
 def _get_generator_state(generator: Any) -> Any:
+    """Return the state of a Python, NumPy or torch random number generator."""
     if isinstance(generator, np.random.Generator):
         return generator.bit_generator.state
     if isinstance(generator, torch.Generator):
@@ -142,6 +155,7 @@ def _get_generator_state(generator: Any) -> Any:
 
 
 def _set_generator_state(generator: Any, state: Any) -> None:
+    """Restore a saved state of a Python, NumPy or torch random number generator."""
     if isinstance(generator, np.random.Generator):
         generator.bit_generator.state = state
     elif isinstance(generator, torch.Generator):

@@ -48,7 +48,7 @@ class BatchQueue:
         is_started: Whether the consumer has begun to take batches, which gives the queue priority.
         num_taken: Number of requests whose batches are no longer needed.
         num_submitted: Number of requests that were consumed or sent to the workers.
-        batches: The results that have arrived, by index; a `WorkerFailure` where a worker has failed.
+        batches: The results that have arrived, by index; a `WorkerFailure` for a failed read.
     """
 
     requests: Sequence[BatchRequest]
@@ -59,13 +59,15 @@ class BatchQueue:
 
 
 class Prefetcher:
-    """Reads batches ahead of time for any number of queues, with shared worker processes.
+    """Reads batches of lazy datasets ahead of time, in one pool of `DataLoader` workers.
 
-    With workers, this process reads an example only to report its error. A dataset may therefore
-    open its files on first use, and each worker gets its own handles.
+    Each consumer, such as a client, opens a queue of the batches that it will need. Without
+    workers, a batch is read in the main process when it is taken. With workers, the main process
+    only retries failed reads, so a dataset may open its files on first use in each worker.
 
     Attributes:
-        was_taken: A caller's mask [n], in which the examples of delivered batches are set.
+        was_taken: Optional mask over all examples, [n], that a caller installs to track their use.
+            An entry becomes True when a batch with that example is delivered.
     """
 
     was_taken: NDArray[np.bool_] | None = None
@@ -226,10 +228,13 @@ def _schedule_tasks(queues: WeakValueDictionary[int, BatchQueue], ahead: int) ->
 
 
 def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> ReadTask:
-    """Return the next (queue id, request index, request) to prefetch; None if there is none.
+    """Pick the next batch for a worker to prefetch, and mark it as submitted in its queue.
 
     The started queue with the fewest prefetched batches comes first, then the queue that starts
     next. No queue gets more than `ahead` batches in advance.
+
+    Returns:
+        (queue id, index in the queue, batch request), or None if there is nothing to prefetch.
     """
     unfinished = {n: one for n, one in queues.items() if one.num_submitted < len(one.requests)}
     next_to_start = next((n for n, one in queues.items() if not one.is_started), None)
@@ -247,11 +252,16 @@ def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Re
 
 
 def _choose_start_method() -> str:
-    """Return this process's start method, unless that is joblib's, which loaders cannot use."""
+    """Return the multiprocessing start method ("fork", "spawn", ...) for data-loading workers.
+
+    This is the current process's method. The platform's default is used if none is set, or if it is
+    a nonstandard one that a `DataLoader` cannot use, such as joblib's.
+    """
     known = multiprocessing.get_all_start_methods()
     chosen = multiprocessing.get_start_method(allow_none=True)
     return chosen if chosen in known else known[0]
 
 
 def _count_cores() -> int:
+    """Return the number of CPU cores that this process may run on."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

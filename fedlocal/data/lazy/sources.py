@@ -20,13 +20,15 @@ from fedlocal.utils.arrays import IntArray
 
 @dataclass(frozen=True, eq=False)
 class DataOrigin:
-    """Metadata about the user's original datasets that a run's tensors do not carry.
+    """Records how a run's examples were read from the user's `Dataset`s and `DataLoader`s.
 
     Attributes:
         lazy: The lazily read datasets by role: "clients", "client_test", "validation" or "test".
         is_random: Whether the training examples have random transforms.
-        is_redrawn: Whether loading drew random numbers that versions before 0.7 seeded differently.
-        is_structured: Whether only the sites of a deployment know the form of the examples.
+        is_redrawn: Whether loading consumed random numbers, so the loaded values depend on the
+            seed. Releases before 0.7 seeded such loading differently.
+        is_structured: Whether this is a deployment with `dataset.structured=true`, whose examples
+            may have any structure (dicts, graphs, ...) that the server does not know.
     """
 
     lazy: Mapping[str, LazyExamples] = field(default_factory=dict)
@@ -37,7 +39,9 @@ class DataOrigin:
 
 @dataclass(frozen=True, eq=False)
 class Source:
-    """Loaded or lazy examples on a run's device, from which batches are read.
+    """A dataset's inputs and targets, with methods that read batches on the run's device.
+
+    The methods work alike for inputs that are in memory and for inputs that are read on demand.
 
     Attributes:
         x: Inputs, [n, ...].
@@ -76,7 +80,10 @@ class ExampleSet:
 
 
 class ExampleDataset(Dataset[Any]):
-    """An `ExampleSet` as a map-style `Dataset` on the CPU, with fixed transform seeds."""
+    """Exposes an evaluation set as a map-style torch `Dataset` that returns CPU examples.
+
+    Random transforms get a constant seed per example, so every read gives the same values.
+    """
 
     def __init__(self, examples: ExampleSet) -> None:
         self._examples = examples
@@ -156,7 +163,11 @@ def split_evaluation_rows(
 
 
 def is_batched_per_dataset(x: Tensor) -> bool:
-    """Return whether each underlying dataset is batched separately, by a loader or collation."""
+    """Return whether batches of `x` must not mix examples of the datasets concatenated in it.
+
+    This holds for lazily read inputs that come from `DataLoader`s or go through a `collate_fn`,
+    since each dataset may have its own batch size and collation.
+    """
     if isinstance(x, CollatedInputs):
         return True
     return isinstance(x, StreamedInputs) and bool(x.stream.examples.loaders)

@@ -38,9 +38,12 @@ class PairBatch(NamedTuple):
 class _StepCache(threading.local):
     """A per-thread cache of the batches of the most recent training step.
 
+    A step that computes several gradients on one streamed batch can reuse it from here.
+
     Attributes:
-        batches: The batches by their requests; one whose inputs were taken has only its targets.
-        is_repeat: Whether the last inputs that were taken had been read before.
+        batches: The batches, keyed by their example indices and seeds. An entry keeps only its
+            targets once its inputs have been handed out without a copy.
+        is_repeat: Whether the latest request for inputs was for a batch already in the cache.
     """
 
     def __init__(self) -> None:
@@ -55,11 +58,12 @@ class Stream:
         examples: The concatenated datasets.
         prefetcher: Reads the batches, possibly in worker processes.
         name: Name of the datasets in messages.
-        targets: The target of each example under its fixed transforms, [n, ...].
+        targets: The target of each example, read with its default transform seed, [n, ...].
         has_labels: Whether these targets are labels, which no transform changes.
-        digest: Hash of the targets, the sampled inputs and the listed files.
-        sample_digest: Hash of the sampled inputs.
-        row_digests: A non-negative digest of each example, [n], if `digest` covers them all.
+        digest: Fingerprint of the data: a hash of all targets, a sample of the inputs, and the
+            names and sizes of the examples' files.
+        sample_digest: Hash of that sample of the inputs alone.
+        row_digests: A non-negative hash of each example, [n]; None unless all were hashed.
     """
 
     targets: Tensor
@@ -90,7 +94,7 @@ class Stream:
 
 
 class ExampleStream(Stream):
-    """A stream of (x, y) examples that all have the same shape and dtype.
+    """Reads batches on demand from datasets whose (x, y) examples share one shape and dtype.
 
     Attributes:
         first_example: The first example, as a batch of one.
@@ -219,14 +223,16 @@ def _check_same_shape_and_dtype(one: PairBatch, other: PairBatch) -> None:
     for part, a, b in (("x", one.x, other.x), ("y", one.y, other.y)):
         if (a.dtype, a.shape[1:]) != (b.dtype, b.shape[1:]):
             raise FileRefused(
-                f"{part} of {other.name} is {format_dtype(b.dtype)} {list(b.shape[1:])}, and of {one.name}"
-                f" {format_dtype(a.dtype)} {list(a.shape[1:])}; all examples must have one shape and dtype"
+                f"{part} of {other.name} is {format_dtype(b.dtype)} {list(b.shape[1:])},"
+                f" and of {one.name} {format_dtype(a.dtype)} {list(a.shape[1:])}; all examples"
+                " must have one shape and dtype"
                 + ", so let the transform resize images and convert them to RGB" * (a.dim() == 4)
                 + ", or come from a DataLoader whose collate_fn joins them"
             )
 
 
 def _are_equal(one: Tensor, other: Tensor) -> bool:
+    """Return whether two tensors have the same dtype, shape and values."""
     return one.dtype == other.dtype and one.equal(other)
 
 

@@ -25,7 +25,10 @@ def is_array(value: Any) -> bool:
 
 
 def is_plain_pair(value: Any) -> bool:
-    """Return whether a set or an example is (x, y), where neither holds several arrays."""
+    """Return whether a value is a two-element tuple or list (x, y) without further nesting.
+
+    Neither element may be a mapping, or a list or tuple that contains tensors or NumPy arrays.
+    """
     return (
         isinstance(value, tuple | list)
         and len(value) == 2
@@ -36,9 +39,10 @@ def is_plain_pair(value: Any) -> bool:
 def map_arrays(
     function: Callable[[Any], Any], value: Any, is_leaf: Callable[[Any], bool] = lambda _: False
 ) -> Any:
-    """Apply a function to everything that nested dicts, lists and tuples hold.
+    """Return a copy of nested dicts, lists and tuples with `function` applied to every leaf.
 
-    A list or tuple for which `is_leaf` is true is passed whole.
+    Leaves need not be arrays. A list or tuple counts as a leaf if `is_leaf` is true for it, or if
+    it has a `to` method, as a `PackedSequence` does.
     """
     if isinstance(value, dict | UserDict):
         mapped = copy(value)
@@ -76,6 +80,10 @@ def place_batch(batch: Any, like: Tensor) -> Any:
 
 
 def _move_to_device(value: Any, device: torch.device) -> Any:
+    """Move an object with a `to` method, or the tensors in a dataclass, to `device`.
+
+    Other values are returned unchanged, as is a plain dataclass if `device` is the CPU.
+    """
     # Batches of other libraries, such as graphs, move themselves.
     if hasattr(value, "to"):
         return value.to(device)
@@ -99,7 +107,10 @@ def iterate_values(value: Any, depth: int = _MAX_SEARCH_DEPTH) -> Iterator[Any]:
 
 
 def digest_values(value: Any) -> str:
-    """Hash the arrays, numbers and strings in a value; skip absolute paths, since data may move."""
+    """Return a SHA-256 hex digest of the arrays, numbers and strings nested in a value.
+
+    Strings that are absolute paths are skipped, so that moving a dataset keeps its digest.
+    """
     digest = hashlib.sha256()
     for one in iterate_values(value):
         if isinstance(one, Tensor):

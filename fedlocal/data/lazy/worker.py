@@ -22,7 +22,11 @@ class WorkerFailure(str):
 
 
 class WorkerDataset(Dataset[Any]):
-    """The dataset that a worker reads; each index is a read task."""
+    """Adapts lazy examples to `DataLoader` workers, which read a whole batch per lookup.
+
+    An index is a task (queue id, position in the queue, batch request) rather than an integer, and
+    the item is the pickled result of that task.
+    """
 
     def __init__(self, examples: LazyExamples) -> None:
         self.examples = examples
@@ -49,7 +53,11 @@ def collate_identity(result: Any) -> Any:
 
 
 def set_up_worker(worker: int) -> None:
-    """Leave signals to the parent, and call the `worker_init_fn` of each loader."""
+    """Initialize the data-loading worker process with the id `worker`.
+
+    The worker ignores Ctrl-C and job scheduler signals, so that the main process can finish its
+    round. It also calls the `worker_init_fn` of each of the user's multi-process `DataLoader`s.
+    """
     # The parent's garbage may include loaders, whose finalizers must not run here.
     gc.freeze()
     # The run finishes its round if a terminal or a scheduler signals all of its processes.
@@ -67,7 +75,11 @@ def set_up_worker(worker: int) -> None:
 
 
 def _exit_with_parent() -> None:
-    """Exit on the parent's SIGTERM or death; a worker may have inherited the folder's lock."""
+    """Wait until the parent process dies or sends SIGTERM, and then end this worker process.
+
+    This runs in a background thread of a data-loading worker. An orphaned worker could otherwise
+    keep holding the lock on the run folder that it has inherited.
+    """
     parent = multiprocessing.parent_process()
     while parent is not None and parent.is_alive():
         received = signal.sigtimedwait({signal.SIGTERM}, 0.1)

@@ -23,7 +23,10 @@ SHARED_CLASSES_ADVICE = "give all of them one list of classes"
 
 
 def warn_of_dataset_class_conflicts(sets: Mapping[str, Any]) -> None:
-    """Warn if Hugging Face or torch datasets, keyed by display name, number classes differently."""
+    """Warn if datasets that will be combined map class names to different label indices.
+
+    `sets` holds the Hugging Face or torch datasets, keyed by their names in the warning.
+    """
     _warn_of_numbering_conflict(list_numberings(sets), SHARED_CLASSES_ADVICE)
 
 
@@ -38,9 +41,11 @@ def list_numberings(sets: Mapping[str, Any]) -> list[ClassNumbering]:
 def _collect_numberings(
     sets: Mapping[str, Any], cache: dict[int, ClassNumbering]
 ) -> list[ClassNumbering]:
-    """Return the distinct class numberings of datasets that are keyed by display name.
+    """Return the distinct mappings from class name to label index that some datasets declare.
 
-    `cache` caches each dataset's numbering by `id`, since many subsets may share one dataset.
+    Args:
+        sets: The datasets, keyed by their names in messages.
+        cache: The mappings read so far, by dataset `id`, since many subsets may share one dataset.
     """
     distinct = dict[object, ClassNumbering]()
     for name, dataset in sets.items():
@@ -66,7 +71,10 @@ def warn_of_parquet_class_conflicts(files: Sequence[Path]) -> None:
 
 
 def _warn_of_numbering_conflict(numberings: Iterable[ClassNumbering], advice: str) -> None:
-    """Log the first disagreement between two class numberings, followed by `advice`."""
+    """Warn if two datasets' mappings from class name to label index disagree.
+
+    Only the first disagreement is logged, followed by the remedy `advice`.
+    """
     earlier = list[ClassNumbering]()
     names = set[str]()
     for numbering in numberings:
@@ -83,10 +91,15 @@ def _warn_of_numbering_conflict(numberings: Iterable[ClassNumbering], advice: st
 def _find_numberings(
     name: str, dataset: Any, cache: dict[int, ClassNumbering]
 ) -> list[ClassNumbering]:
-    """Return the class numberings of the datasets that `dataset` wraps, or else its numbering.
+    """Return the mappings from class name to label index that apply to one dataset.
 
-    The result is empty if a `target_transform` may renumber the labels. `name` is the dataset's
-    name in messages, and `cache` caches numberings by `id`.
+    A `Subset`, `DataLoader` or `ConcatDataset` is searched recursively, so there may be several.
+    The result is empty if no classes are declared, or if a `target_transform` may renumber them.
+
+    Args:
+        name: The dataset's name in messages.
+        dataset: A torch or Hugging Face dataset, or a `DataLoader`.
+        cache: The mappings read so far, by dataset `id`; it is updated.
     """
     if _has_target_transform(dataset):
         return []
@@ -106,9 +119,12 @@ def _find_numberings(
 
 
 def _read_numbering(name: str, dataset: Any) -> ClassNumbering:
-    """Read a dataset's class numbering from its `ClassLabel`, `class_to_idx` or `classes`.
+    """Read the mapping from class name to label index that a dataset declares; it may be empty.
 
-    For compatibility, `is_strict` is set only for the forms that fedlocal 0.7 checked.
+    The source is a Hugging Face `ClassLabel`, or the attribute `class_to_idx` or `classes`. The
+    result is strict (other strict mappings must use the same names) only for a `ClassLabel` or an
+    unwrapped dataset's `class_to_idx` of 0, 1, 2, ..., which are the cases that release 0.7
+    checked.
     """
     if is_hugging_face(dataset):
         is_transformed = dataset.format["type"] == "custom"
@@ -140,6 +156,7 @@ def _is_whole_number(number: object) -> bool:
 
 
 def _get_attribute_or_none(dataset: Any, key: str) -> Any:
+    """Return a dataset's attribute `key`; None if it is missing or reading it raises any error."""
     # Training does not need the attribute, so a property that fails must not end the run.
     with suppress(Exception):
         return getattr(dataset, key)

@@ -73,12 +73,14 @@ class _CollatedDataset(OpenedDataset):
 
 
 class UnseededDraw(Exception):
-    """Raised when data loading draws random numbers before the run's seed is set."""
+    """Aborts loading a user's dataset that uses random numbers before the run's seed is set."""
 
 
 @dataclass
 class _CustomSetOpener(DatasetOpener):
-    """Reads the datasets of a user's data function, and leaves (x, y) validation to `Dataset`.
+    """Loads or streams the datasets that a user's data function has returned.
+
+    Unlike its base class, it does not validate loaded tensors, since `Dataset` does so later.
 
     Attributes:
         is_seeded: False raises `UnseededDraw` at the first random transform, which reproduces the
@@ -87,7 +89,7 @@ class _CustomSetOpener(DatasetOpener):
         has_own_loss: True for a custom loss. A built-in loss rejects targets that do not fit.
         has_own_model: True for a custom model. A built-in model infers its outputs from the
             targets.
-        least_classes: Minimum number of classes, for a part of a larger dataset.
+        least_classes: Lower bound on the inferred class count, as one site may lack some classes.
     """
 
     is_seeded: bool = True
@@ -129,15 +131,18 @@ class _CustomSetOpener(DatasetOpener):
 
 
 def get_origin(dataset: Dataset) -> DataOrigin:
-    """Return the `DataOrigin` of a dataset, or an empty one if it has none."""
+    """Return the record of how a dataset's examples are read (lazily, with random transforms).
+
+    A dataset without such a record gets the default: in memory, and without randomness.
+    """
     return dataset.origin if isinstance(dataset, OpenedDataset) else DataOrigin()
 
 
 def has_optional_ids(dataset: Dataset) -> bool:
-    """Return whether the dataset has client ids only under some partitions.
+    """Return whether the dataset has client ids only because this run's settings asked for them.
 
-    Cross-validation folds and size limits then ignore the ids, so that they select the same
-    examples under every partition.
+    A user's attribute `client_ids` is read only for settings such as `partition=natural`. Folds and
+    size limits ignore such ids, so that they select the same examples under every partition.
     """
     return isinstance(dataset, OpenedDataset) and dataset.has_optional_ids
 
@@ -145,19 +150,20 @@ def has_optional_ids(dataset: Dataset) -> bool:
 def as_dataset(
     made: Any, name: str, needs_ids: Callable[[], bool] | None = None, **options: Any
 ) -> Dataset:
-    """Convert what a loader returns to a `Dataset`.
+    """Convert the return value of a data-loading function to a validated fedlocal `Dataset`.
 
     Args:
-        made: A `Dataset`, an object with its fields, or (x_train, y_train) or (x_train, y_train,
-            x_test, y_test) of tensors or arrays; or a Dataset of torch or of Hugging Face or a
-            DataLoader, or one for training and one for tests; a list of them in place of the
-            training set, or of both sets, has one for each client. Inputs are [n, ...];
-            whole numbers [n] as targets are classes, counted from 0; floats, [n] or [n, d], are
-            regression targets. Whole numbers [n, length] as both inputs and targets are tokens of
-            one vocabulary, and targets [n, H, W] of images are segmentation masks.
+        made: The return value: a `Dataset` or an object with its fields; arrays (x_train, y_train)
+            or (x_train, y_train, x_test, y_test); a torch or Hugging Face dataset or a
+            `DataLoader`; or a (train, test) tuple of such datasets. The training set, or both sets,
+            may be a list with one dataset per client. Inputs are [n, ...]. Integer targets [n] are
+            classes from 0, and floats [n] or [n, d] are regression targets. Integer inputs and
+            targets [n, length] are tokens of one vocabulary, and targets [n, H, W] of images are
+            segmentation masks.
         name: The loader's dotted path; its last part names the dataset.
-        needs_ids: See `infer_client_fields`; None for the data of one site, which has no further clients.
-        options: Attributes of `DatasetOpener`.
+        needs_ids: Returns whether the run's settings need the datasets' attribute `client_ids`.
+            None for the data of one deployment site, which is a single client.
+        options: Loading options such as `stream` and `workers`; the fields of `_CustomSetOpener`.
 
     Raises:
         ValueError: Another kind of value, or data that `Dataset` rejects.
@@ -208,7 +214,11 @@ def _check_client_lists(result: Any, name: str, is_site: bool) -> None:
 
 
 def _has_arrays_to_collate(result: Any, opener: _CustomSetOpener) -> bool:
-    """Return whether a data function has returned (x, y) arrays that need collation."""
+    """Return whether a data function returned (x, y) arrays that must bypass `Dataset`'s checks.
+
+    A custom model with an explicit loss may use scalar inputs, or negative or multidimensional
+    integer targets. Such arrays are batched by a collate function and reach the model unchanged.
+    """
     is_pair = (
         opener.takes_any_targets
         and isinstance(result, tuple)
@@ -237,10 +247,10 @@ def _warn_of_unseen_classes(dataset: Dataset) -> None:
 
 
 def _extract_train_test_sets(result: Any, wraps_arrays: bool) -> Sequence[Any]:
-    """Return the training set and the optional test set in a data function's result.
+    """Return the training set and any test set in the `result` of a user's data function.
 
-    Each may be a list with one dataset per client. Any other result gives (). `wraps_arrays` means
-    that the examples will be collated, so (x, y) arrays become `TensorDataset`s.
+    Each may be a list with one dataset per client. With `wraps_arrays`, (x, y) arrays become
+    `TensorDataset`s; without it, a flat tuple of arrays gives (), as does any other kind of result.
     """
     sets = (
         result if isinstance(result, tuple) and not _is_dataset_or_array_pair(result) else (result,)
@@ -310,7 +320,11 @@ def _build_dataset_from_sets(
 def _reopen_as_collated(
     sets_by_name: Mapping[str, Any], opened: JoinedDatasets, opener: _CustomSetOpener
 ) -> JoinedDatasets:
-    """Reopen the datasets with collated inputs, unless `opened` is already collated."""
+    """Open datasets again so that their batches reach the model as a `collate_fn` returns them.
+
+    Training and test data must both be read that way if either needs it. `opened` is the result of
+    opening `sets_by_name` the first time, and is returned if it is already read that way.
+    """
     if isinstance(opened.x, CollatedInputs):
         return opened
     wrapped = {key: _wrap_arrays(one) for key, one in sets_by_name.items()}
@@ -318,11 +332,11 @@ def _reopen_as_collated(
 
 
 def _find_categories(sets_by_name: Mapping[str, Any], dataset: Dataset) -> IntArray | None:
-    """Return partition categories from the attribute `targets` of Hugging Face datasets, [n].
+    """Return labels [n] that serve only to partition unlabeled Hugging Face data among clients.
 
-    The result is None if there is no such attribute, or if there is a label column. Only partitions
-    use the categories. As targets, they would change the model, the validation set and the digest
-    of commands that ran in earlier releases.
+    They come from an attribute `targets` that the user has set on the training sets `sets_by_name`.
+    The result is None if it is missing or invalid, or if `dataset` has class labels. As training
+    targets, they would change the model, validation set and digest of earlier releases' runs.
     """
     sets = sets_by_name.values()
     if not any(map(is_hugging_face, walk_datasets(sets))) or not has_dataset_attribute(
@@ -348,9 +362,10 @@ def _find_categories(sets_by_name: Mapping[str, Any], dataset: Dataset) -> IntAr
 def _build_collated_dataset(
     opened: Sequence[JoinedDatasets], name: str, origin: DataOrigin
 ) -> Dataset:
-    """Build a dataset from a collated training set and an optional collated test set.
+    """Build a `Dataset` of examples of any structure, which a `collate_fn` batches on demand.
 
-    The labels count as classes if the training labels are indices of at least two classes.
+    `opened` holds the training examples, then any test examples; `origin` records how they are
+    read. The labels count as classes if the training labels are indices of at least two classes.
     """
     labels = opened[0].y
     limit = max(1000, len(labels))

@@ -20,7 +20,10 @@ ARRAY_FIELDS = ("x_train", "y_train", "x_test", "y_test")
 def build_dataset_from_arrays(
     arrays: Sequence[Any], name: str, min_classes: int, expects_floats: Callable[[Tensor], bool]
 ) -> Dataset:
-    """Build a `Dataset` from arrays, inferring the task as `as_dataset` describes.
+    """Build a `Dataset` from a user's arrays, inferring the task from the targets.
+
+    Float targets mean regression. Integer targets are class labels if they are [n], per-token
+    targets if they match integer inputs [n, length], and segmentation masks if they are [n, H, W].
 
     Args:
         arrays: (x_train, y_train), or (x_train, y_train, x_test, y_test).
@@ -76,7 +79,11 @@ def _infer_vocabulary_size(*parts: Tensor) -> int:
 
 
 def _convert_targets(name: str, y: Tensor, expects_floats: Callable[[Tensor], bool]) -> Tensor:
-    """Return class indices as int64, and regression targets [n] as a column [n, 1]."""
+    """Return class indices as int64, and regression targets [n] as a column [n, 1].
+
+    Float targets that are all whole numbers may be mistyped labels. They cause a warning about the
+    dataset `name`, unless `expects_floats(y)` says that the loss needs floats.
+    """
     if y.is_floating_point():
         # A stated loss, such as BCELoss, may need its labels as floats.
         if len(y) and y.dim() < 3 and bool((y == y.round()).all()) and not expects_floats(y):
@@ -89,8 +96,8 @@ def _convert_targets(name: str, y: Tensor, expects_floats: Callable[[Tensor], bo
         return y.unsqueeze(1) if y.dim() == 1 else y
     if y.dim() != 1:
         raise ValueError(
-            f"dataset {name}: y is {format_dtype(y.dtype)} {list(y.shape)}; classes are indices [n] (for"
-            " one-hot rows use y.argmax(1)), and regression targets are floats"
+            f"dataset {name}: y is {format_dtype(y.dtype)} {list(y.shape)}; classes are"
+            " indices [n] (for one-hot rows use y.argmax(1)), and regression targets are floats"
         )
     return y.to(torch.int64)
 

@@ -50,7 +50,10 @@ def is_dataset(value: Any) -> bool:
 
 
 def has_client_list(result: Any) -> bool:
-    """Return whether the result of a data function is or contains a list of datasets."""
+    """Return whether a user's data function has returned a list with one dataset per client.
+
+    The list may be the whole `result`, or an element of a (train, test) tuple.
+    """
     parts = result if isinstance(result, tuple) else (result,)
     return any(isinstance(part, list) and any(map(is_dataset, part[:1])) for part in parts)
 
@@ -82,13 +85,19 @@ def assign_display_names(sets: Any, role: str, name: str) -> dict[str, Any]:
 def infer_client_fields(
     splits: Sequence[CustomSplit], name: str, needs_ids: Callable[[], bool]
 ) -> dict[str, Any]:
-    """Return the fields of an `OpenedDataset` that describe its clients.
+    """Work out which client owns each example that a user's data function has returned.
+
+    Clients are defined by a list with one dataset per client, or by an attribute `client_ids`.
 
     Args:
         splits: The training examples, and the test examples if there are any.
         name: The name of the dataset.
         needs_ids: Returns whether the run's settings ask for client ids. Only then is the
             attribute `client_ids` read, because earlier releases ignored it under other settings.
+
+    Returns:
+        Keyword arguments for the dataset's constructor, such as `client_ids` and `client_names`;
+        empty if the data define no clients or the run ignores them.
 
     Raises:
         ValueError: The run reads ids that are invalid.
@@ -119,7 +128,16 @@ def infer_client_fields(
 def _factorize_client_ids(
     splits: Sequence[CustomSplit], name: str
 ) -> tuple[list[str], list[IntArray]]:
-    """Return the sorted client names, and the examples' client indices for each split with ids."""
+    """Read the `client_ids` attribute of a user's datasets, and number the clients from 0.
+
+    Args:
+        splits: The training split, then any test split. Splits without the attribute are skipped.
+        name: The dataset's name, for messages.
+
+    Returns:
+        The sorted distinct ids as strings, and for each split an array with every example's index
+        into that list.
+    """
     ids = [
         read_example_attribute(split.sets_by_name, split.examples.x, _CLIENT_IDS_ATTRIBUTE)
         for split in splits
@@ -137,7 +155,7 @@ def _factorize_client_ids(
 
 
 def _build_client_fields_from_list(splits: Sequence[CustomSplit], name: str) -> dict[str, Any]:
-    """Return the client fields of `Dataset` for a list with one dataset per client.
+    """Return `Dataset`'s client id and name arguments for data given as one dataset per client.
 
     Clients are numbered by list position. If each training set has a single, distinct value of
     `client_ids`, these values become the client names.
@@ -163,9 +181,14 @@ def _build_client_fields_from_list(splits: Sequence[CustomSplit], name: str) -> 
 def _build_client_fields(
     names: Sequence[str] | None, ids: Sequence[IntArray], name: str
 ) -> dict[str, Any]:
-    """Return the `Dataset` fields `client_names`, `client_ids` and perhaps `test_client_ids`.
+    """Return the `Dataset` arguments `client_names`, `client_ids` and any `test_client_ids`.
 
-    `ids` holds the client indices of the training examples, and optionally of the test examples.
+    A warning is logged if test examples belong to clients that have no training examples.
+
+    Args:
+        names: The name of each client, or None.
+        ids: The client index of each training example, then optionally that of each test example.
+        name: The dataset's name, for the warning.
     """
     fields = {"client_names": names, "client_ids": ids[0]}
     if len(ids) == 1:

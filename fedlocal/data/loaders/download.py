@@ -28,7 +28,7 @@ def require_file(path: str | Path, name: str, content: str) -> Path:
 
     Raises:
         FileNotFoundError: No file is there.
-        FileRefused: As `reject_unsupported_compression`.
+        FileRefused: The file is compressed with bzip2, xz or zstd, which the loaders cannot read.
     """
     path = Path(path).expanduser()
     if not path.is_file():

@@ -90,7 +90,11 @@ def _preprocess_hospital(folder: Path, hospital: str) -> tuple[_Patients, _Patie
 
 
 def _encode_complete_rows(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
-    """Return the 13 inputs and the labels of the patients who have a value in each kept column."""
+    """Drop patients with missing values, and encode the others as FLamby's 13 features.
+
+    `table` has one hospital's raw columns, and `y` its labels. The columns slope, ca and thal are
+    ignored; cp and restecg are one-hot encoded without their first categories.
+    """
     columns = dict(zip(COLUMNS, table.T, strict=True))
     is_complete = ~np.isnan([columns[name] for name in (*_NUMERIC_COLUMNS, *_ONE_HOT_COLUMNS)]).any(
         0

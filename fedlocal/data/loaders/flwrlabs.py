@@ -45,11 +45,19 @@ def load_single_split(
     revision: str | None,
     download: bool,
 ) -> SingleSplit:
-    """Return some columns of the repository flwrlabs/NAME, or of its local copy at `path`.
+    """Load a Flower Labs dataset that has only one split, from the Hugging Face Hub or from disk.
+
+    Args:
+        name: The dataset's name; its repository is flwrlabs/NAME.
+        columns: The columns to return.
+        path: A local copy to read instead of the repository, or None.
+        revision: A branch, tag or commit of the repository; None for the latest version.
+        download: Whether the repository may be downloaded. False reads only the cache.
 
     Raises:
-        OSError: The data are not there.
-        ValueError: Several splits, missing columns or values, or a revision of a local copy.
+        OSError: The data are neither on disk nor downloadable.
+        ValueError: There are several splits, columns or values are missing, or both `path` and
+            `revision` are given.
     """
     require_datasets_package(name)
     if path is None:
@@ -75,12 +83,18 @@ def load_single_split(
 
 
 def _read_snapshot_splits(name: str, columns: Sequence[str], folder: Path) -> dict[str, Any]:
-    """Read a cached Hub snapshot as a single train split."""
+    """Read the copy of flwrlabs/NAME in a Hugging Face cache `folder` as {"train": dataset}.
+
+    If the copy is a CSV file, the `columns` are read as strings.
+    """
     return {"train": to_huggingface_dataset(_read_local_table(name, folder, columns))}
 
 
 def _read_local_table(name: str, path: Path, columns: Sequence[str]) -> Any:
-    """Read a local copy of flwrlabs/NAME, a dataset folder or a CSV file, as a `pyarrow.Table`."""
+    """Read a local copy of flwrlabs/NAME, a dataset folder or a CSV file, as a `pyarrow.Table`.
+
+    In a CSV file, the `columns` are read as strings. No column is dropped.
+    """
     from pyarrow import csv
 
     file = path if path.is_file() else path / f"{name}.csv"

@@ -148,7 +148,16 @@ def heart_disease(
 
 
 def _load_public_preprocessing(path: Path, preparation: str, per_hospital: bool) -> Preparation:
-    """Load the preprocessing from the file `preparation`, of public ranges and categories."""
+    """Build the feature preprocessing from publicly known value ranges and categories.
+
+    Nothing is fitted on patient data, so the preprocessing reveals nothing about the patients.
+
+    Args:
+        path: The dataset's folder.
+        preparation: The file that declares each column's range or categories.
+        per_hospital: Whether the user also asked for statistics fitted per hospital, which
+            conflicts with the file and raises ValueError.
+    """
     if per_hospital:
         raise ValueError(
             "dataset heart_disease: per_hospital fits the statistics that preparation already"
@@ -181,7 +190,7 @@ def _encode_with_public_preprocessing(
 
 
 def _build_client_ids(tables: list[FloatArray]) -> NDArray[np.int64]:
-    """Return the hospital of each row."""
+    """Return the hospital index of each patient, [n], given one table of patients per hospital."""
     return np.repeat(np.arange(len(tables)), [len(table) for table in tables])
 
 
@@ -252,6 +261,7 @@ def _parse_row(cells: list[str]) -> list[float]:
 
 
 def _fit_statistics(table: FloatArray) -> _ColumnStatistics:
+    """Compute each column's imputation value, mean and std from training rows, [n, 13]."""
     pairs = zip(COLUMNS, table.T, strict=True)
     fill = np.array([_choose_fill_value(name, column[~np.isnan(column)]) for name, column in pairs])
     filled = np.where(np.isnan(table), fill, table)
@@ -260,7 +270,10 @@ def _fit_statistics(table: FloatArray) -> _ColumnStatistics:
 
 
 def _choose_fill_value(name: str, measured: FloatArray) -> float:
-    """Return a column's imputation value: the most frequent category, or the median of numbers."""
+    """Return a column's imputation value: the most frequent category, or the median of numbers.
+
+    `name` is the column's name, and `measured` holds its non-missing training values.
+    """
     if name in CATEGORY_LEVELS:
         # The lowest level wins a tie, and is also used if none was measured.
         return max(CATEGORY_LEVELS[name], key=lambda level: np.count_nonzero(measured == level))
@@ -268,7 +281,11 @@ def _choose_fill_value(name: str, measured: FloatArray) -> float:
 
 
 def _describe_features(statistics: _ColumnStatistics, missing_counts: list[int]) -> list[Term]:
-    """Describe each feature of `_encode_table`; `missing_counts` has each column's missing-value count."""
+    """Return the source column, and the category or scaling, of each of the 22 encoded features.
+
+    Reports use this to show model coefficients in the original units. `missing_counts` has the
+    number of imputed training values in each of the 13 raw columns.
+    """
     terms = list[Term]()
     for name, mean, std in zip(
         COLUMNS, statistics.mean.tolist(), statistics.std.tolist(), strict=True

@@ -225,7 +225,16 @@ def _load_splits(
     download: bool,
     client: str | None,
 ) -> tuple[Path, dict[str, Any]]:
-    """Load a dataset from a local folder or the Hub; the arguments are those of `huggingface`.
+    """Load all splits of a Hugging Face dataset from either a local folder or the Hub.
+
+    Args:
+        path: The local folder; None if `repo` is given.
+        reading: Loader version; older versions reproduce how earlier releases read the files.
+        repo: ORG/NAME on the Hub; None if `path` is given.
+        subset: A configuration of `repo`; None for the default one.
+        revision: A branch, tag or commit of `repo`; None for the latest version.
+        download: Whether `repo` may be downloaded. False reads only the cache.
+        client: The column with each example's client name, or None.
 
     Returns:
         The folder or the repository's name, for messages, and the splits by name.
@@ -252,7 +261,11 @@ def _load_splits(
 
 
 def _drop_columns(path: Path, split: Any, drop: Sequence[Any], required: Sequence[Any]) -> Any:
-    """Remove the columns `drop` from a split, after checking that they and `required` exist."""
+    """Return a Hugging Face split without the columns in `drop`; None entries are ignored.
+
+    Raises:
+        ValueError: A column in `drop` or `required` does not exist. The message starts with `path`.
+    """
     for column in (*drop, *required):
         if column is not None and column not in split.column_names:
             hint = did_you_mean(column, split.column_names)
@@ -269,8 +282,12 @@ def _select_splits(
 ) -> list[Any]:
     """Return the training split, then any test and validation splits, and log the choice.
 
-    `requested` maps "train", "test" or "validation" to the split name that the user has set, and
-    `reading` is the loader version.
+    Args:
+        path: The dataset's folder or repository, for messages.
+        splits: All splits of the Hugging Face dataset, by name.
+        columns: The input and target columns. Splits without target values are passed over.
+        requested: The split names that the user has set, by "train", "test" or "validation".
+        reading: Loader version; versions below 3 recognize fewer split names.
     """
     labeled = [name for name, part in splits.items() if _has_targets(part, columns.target)]
     names = choose_splits(path, splits, labeled, requested, reading)
@@ -288,14 +305,20 @@ def _select_splits(
 
 
 def _has_targets(split: Any, target: str) -> bool:
-    """Return whether a split has targets; in a competition's test set they are missing or -1."""
+    """Return whether a split has the column `target`, with any value other than None and -1.
+
+    Benchmarks hide the labels of their test sets behind these two values.
+    """
     if target not in split.column_names or len(split) == 0:
         return False
     return any(value not in (None, -1) for value in split.with_format(None)[target])
 
 
 def _concat_splits(path: Path, splits: Sequence[Any], columns: set[Any]) -> Any:
-    """Concatenate some columns of the splits, after unifying their types and class lists."""
+    """Stack the rows of several Hugging Face splits into one dataset with only the `columns`.
+
+    Column types and class indices are made consistent first. `path` names the dataset in messages.
+    """
     from datasets import concatenate_datasets
 
     with explain_parse_errors(path, "splits with the same columns"):
@@ -346,7 +369,9 @@ def _read_client_ids(
 def _merge_label_spellings(
     dataset: Any, column: str, values: NDArray[Any], name: str
 ) -> tuple[list[str], NDArray[np.int64]] | None:
-    """Merge the names of a `ClassLabel` column that are spelling variants of one another.
+    """Merge the class names of a `ClassLabel` column that differ only in spaces or Unicode form.
+
+    `values` holds the column's label indices, and `name` names the dataset in warnings.
 
     Returns:
         The merged names and the renumbered `values`; None if no names merge or a value is negative.

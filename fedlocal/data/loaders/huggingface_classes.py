@@ -29,10 +29,13 @@ def find_class_conflicts(features: Sequence[Any]) -> list[str]:
 
 
 def unify_class_lists(datasets: Sequence[Any], source: str) -> list[Any]:
-    """Give the datasets identical class lists, in order of first appearance.
+    """Renumber the `ClassLabel` columns of datasets so that a class has one index in all of them.
+
+    The shared class list has the names in order of first appearance. `source` describes the
+    datasets in messages.
 
     Raises:
-        ValueError: A dataset has class numbers without names, and the other datasets disagree.
+        ValueError: A column that must be renumbered has a label without a class name.
     """
     datasets = [*datasets]
     for column in find_class_conflicts([dataset.features for dataset in datasets]):
@@ -52,7 +55,11 @@ def unify_class_lists(datasets: Sequence[Any], source: str) -> list[Any]:
 
 
 def unify_column_types(datasets: Sequence[Any], source: str) -> list[Any]:
-    """Cast each column to one type in all datasets: a `ClassLabel` if any, else the widest type."""
+    """Cast Hugging Face datasets to common column types, so that they can be concatenated.
+
+    A column that is a `ClassLabel` in any dataset becomes one in all. Other scalar columns are
+    promoted to their widest type. `source` describes the datasets in warnings.
+    """
     import pyarrow as pa
     from datasets import Features
 
@@ -103,7 +110,11 @@ def _renumber_classes(dataset: Any, column: str, names: list[str], source: str) 
 
 
 def _cast_column(dataset: Any, column: str, feature: Any, values: Any = None) -> Any:
-    """Cast a column, or its new `values`, without the cache file that `Dataset.cast` writes."""
+    """Return a copy of a Hugging Face dataset with `column` cast to the type `feature`.
+
+    If `values` is given, it replaces the column's contents. Unlike `Dataset.cast`, this works in
+    memory and writes no cache file.
+    """
     from datasets import Dataset, DatasetInfo, Features
     from datasets.table import InMemoryTable, cast_array_to_feature
 

@@ -53,7 +53,10 @@ def require_datasets_package(name: str) -> None:
 
 
 def check_datasets_version(setting: str) -> None:
-    """Raise ValueError if the installed `datasets` cannot create a dataset on this Python."""
+    """Raise ValueError if Hugging Face `datasets` is too old (below 4.4) for Python 3.14 or later.
+
+    `setting` is the option that needs the package, such as "partition=flwr", for the message.
+    """
     version = import_module("datasets").__version__
     if sys.version_info >= (3, 14) and [*map(int, version.split(".")[:2])] < [4, 4]:
         raise ValueError(
@@ -64,14 +67,18 @@ def check_datasets_version(setting: str) -> None:
 def load_folder_splits(
     name: str, path: Path, reading: int = 3, subset: str | None = None, client: str | None = None
 ) -> dict[str, Any]:
-    """Load a folder's splits by name, each a `datasets.Dataset`; an unnamed split is `all`.
+    """Load a local folder of Parquet, JSON, CSV or `save_to_disk` files as Hugging Face splits.
 
     Args:
         name: The loader, for messages.
         path: The folder.
-        reading: Loader version; see `fedlocal.data.huggingface`.
+        reading: Loader version; older versions reproduce earlier releases. From version 5, JSON and
+            CSV files are read, and the classes of shards are matched by name.
         subset: A configuration that README.md declares; None for the default one.
         client: Column that names clients.
+
+    Returns:
+        A `datasets.Dataset` for each split name. A dataset saved without splits is named "all".
 
     Raises:
         FileNotFoundError: No folder at `path`.
@@ -108,7 +115,10 @@ def list_parquet_files(folder: Path) -> list[Path]:
 
 
 def list_text_files(folder: Path) -> list[list[Path]]:
-    """List the JSON files and the CSV files below a folder, with one list per format found."""
+    """Find the data files below a folder, as a list of JSON files and a list of CSV or TSV files.
+
+    An empty list is left out. Hidden files and metadata such as dataset_info.json are skipped.
+    """
     files = [
         file
         for file in sorted(folder.rglob("*"))
@@ -123,7 +133,11 @@ def list_text_files(folder: Path) -> list[list[Path]]:
 
 
 def _read_parquet_shards(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
-    """Join the shards of a split; `by_name` matches their classes by name instead of by number."""
+    """Read the Parquet files of one split, and concatenate them into a `datasets.Dataset`.
+
+    If the files have different `ClassLabel` names, `by_name` renumbers the labels to match.
+    Otherwise the label indices are kept, with a warning. `folder` is used in messages.
+    """
     from datasets import concatenate_datasets
     from pyarrow.parquet import read_table
 
@@ -153,7 +167,14 @@ def _read_parquet_shards(folder: Path, files: Sequence[Path], by_name: bool) -> 
 def _read_text_files(
     folder: Path, splits: Mapping[str, list[Path]], client_column: str | None
 ) -> dict[str, Any]:
-    """Read each split's JSON or CSV files as a `datasets.Dataset`; `client_column` is a column name."""
+    """Read the JSON or CSV files of each split, and return a `datasets.Dataset` per split name.
+
+    Args:
+        folder: The dataset's folder, for messages.
+        splits: The files of each split. Names that start with "./" hold files of no recognized
+            split, which are skipped with a warning if they cannot be read.
+        client_column: The column of client names, in which 007 and 7 stay distinct; or None.
+    """
     from pyarrow import concat_tables
 
     def read_splits(names: Sequence[str]) -> dict[str, Any]:

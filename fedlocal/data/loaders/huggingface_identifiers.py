@@ -57,9 +57,11 @@ def choose_identifier_columns(
 
 
 def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> None:
-    """Warn if a user's tables have identifiers as inputs, or lose features named like an index.
+    """Warn about columns of a user's Hugging Face tables that are probably in the wrong role.
 
-    The columns stay as they are, because the user's model and checkpoints depend on their number.
+    One warning is for a row identifier that is used as a model input. The other is for a feature
+    that is left out because it is named like an index, such as body_mass_index. The columns are not
+    changed, because the user's model and checkpoints depend on their number.
 
     Args:
         clients: The training sets of a run; all but Hugging Face tables are ignored.
@@ -85,10 +87,18 @@ def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> N
 def _find_ambiguous_id_columns(
     clients: Sequence[Any], others: Sequence[Any], target: str | None
 ) -> tuple[dict[str, str], dict[str, bool]]:
-    """Find the columns on which the name pattern `ID_COLUMN_PATTERN` and `dataset=csv`'s ID rule disagree.
+    """Find the columns whose names mislead about whether they are row identifiers.
+
+    By default, only columns with names like `id`, `user_id` or `row_index` count as identifiers.
+    This function checks that guess with the CSV loader's detection, which also looks at the values.
+
+    Args:
+        clients: The Hugging Face training sets.
+        others: The test and validation sets.
+        target: The target column, which is not examined.
 
     Returns:
-        Two dicts keyed by column. The first has the identifiers that `ID_COLUMN_PATTERN` misses, each with
+        Two dicts keyed by column. The first has the identifiers that lack such a name, each with
         the reason. The second has the numeric columns that are only named like an index, each with
         whether it is certainly a usable measurement: fractional, and never missing.
     """

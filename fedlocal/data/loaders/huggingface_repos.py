@@ -30,7 +30,7 @@ def load_hub_splits(
     read_folder: Callable[[Path], dict[str, Any]],
     by_name: bool = False,
 ) -> dict[str, Any]:
-    """Return the splits by name, each a `datasets.Dataset`, and log which version they are.
+    """Load a dataset from the Hugging Face Hub or its cache, and log which commit was loaded.
 
     Args:
         repo: ORG/NAME.
@@ -39,8 +39,11 @@ def load_hub_splits(
         download: False reads only the caches, and opens no connection.
         read_folder: Reads the repository's files where `hf download` has put them, if `datasets`
             has no copy of its own.
-        by_name: Whether `read_folder` also reads shards with different class lists, which
-            `datasets` joins by class number.
+        by_name: Whether to reread the files with `read_folder` if shards have different class
+            lists, so that classes are matched by name. False keeps the indices and warns.
+
+    Returns:
+        A `datasets.Dataset` for each split name.
 
     Raises:
         OSError: The data are not cached, and they may not or cannot be downloaded.
@@ -66,7 +69,13 @@ def load_hub_splits(
 
 
 def find_snapshot(root: Path, revision: str | None = None) -> Path | None:
-    """Return the folder of a revision within a repository's folder in the Hub's cache, if any."""
+    """Return the folder with one revision's files in the Hugging Face cache; None if not found.
+
+    Args:
+        root: The repository's cache folder, `datasets--ORG--NAME`.
+        revision: A branch, a tag, or at least 7 characters of a commit hash. None means `main`, or
+            the only cached revision if `main` is unknown.
+    """
     ref = root / "refs" / (revision or "main")
     commit = ref.read_text(encoding="utf-8").strip() if ref.is_file() else revision or ""
     snapshots = [one for one in root.glob("snapshots/*") if one.name.startswith(commit)]
@@ -75,7 +84,10 @@ def find_snapshot(root: Path, revision: str | None = None) -> Path | None:
 
 
 def _find_cached_snapshot(repo: str, revision: str | None) -> Path | None:
-    """Return the cached snapshot of a revision, unless it has no data files."""
+    """Return the folder in the local Hugging Face cache that holds a revision of `repo`.
+
+    The result is None if the revision is not cached, or has no Parquet, JSON or CSV data files.
+    """
     from huggingface_hub import constants
 
     root = Path(constants.HF_HUB_CACHE, f"datasets--{repo.replace('/', '--')}")
@@ -151,7 +163,10 @@ def _check_revision(repo: str, revision: str, commit: str, download: bool) -> No
 
 
 def _explain_load_error(error: Exception, repo: str, download: bool) -> Exception:
-    """Return a one-line error for whatever `load_dataset` raised."""
+    """Translate an error of `datasets.load_dataset` into an exception that suggests a remedy.
+
+    The exception is returned, not raised. `download` tells whether downloading `repo` was allowed.
+    """
     from datasets.exceptions import DatasetNotFoundError
 
     reason = " ".join(str(error).split())[:300] or type(error).__name__
@@ -168,7 +183,8 @@ def _explain_load_error(error: Exception, repo: str, download: bool) -> Exceptio
                 f" check the network and HF_HUB_OFFLINE, or {_LOCAL_COPY_ADVICE}"
             )
         return FileNotFoundError(
-            f"{repo} is not in the Hugging Face cache; add dataset.download=true, or {_LOCAL_COPY_ADVICE}"
+            f"{repo} is not in the Hugging Face cache; add dataset.download=true,"
+            f" or {_LOCAL_COPY_ADVICE}"
         )
     fixes = list[str]()
     if "config" in reason.lower():

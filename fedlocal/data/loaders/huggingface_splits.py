@@ -30,7 +30,16 @@ _SHARD_NAME_PATTERN = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*")
 def assign_files_to_splits(
     path: Path, files: Sequence[Path], loader_version: int, subset: str | None = None
 ) -> dict[str, list[Path]]:
-    """Return the files of each split of a folder, or of its configuration `subset`.
+    """Group the data files of a local Hugging Face dataset by split name.
+
+    The splits come from the dataset card (README.md), or else from file and folder names.
+
+    Args:
+        path: The dataset's folder.
+        files: The data files below that folder.
+        loader_version: Versions below 3 reproduce earlier releases, which read the dataset card
+            only for a `subset`, and recognize fewer names.
+        subset: A configuration that the card declares; None for the default one.
 
     Raises:
         ValueError: A split in several folders, a file in two splits, several configurations, or no
@@ -50,6 +59,10 @@ def assign_files_to_splits(
 
 
 def _warn_of_missing_shards(path: Path, names: Sequence[Path]) -> None:
+    """Warn if files named like `train-00000-of-00004` are fewer than their names announce.
+
+    `names` are the files of one split, relative to the dataset's folder `path`.
+    """
     matches = (re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\D.*", name.as_posix()) for name in names)
     for (stem, total), count in Counter(each.groups() for each in matches if each).items():
         if count < int(total):
@@ -57,7 +70,17 @@ def _warn_of_missing_shards(path: Path, names: Sequence[Path]) -> None:
 
 
 def _infer_splits(path: Path, names: Sequence[Path], loader_version: int) -> dict[str, list[Path]]:
-    """Group a folder's files into splits by their names; `loader_version` is the loader version."""
+    """Group data files into splits by words such as "train" or "test" in their paths.
+
+    Args:
+        path: The dataset's folder.
+        names: The data files, relative to that folder.
+        loader_version: Below 3, files of no recognized split form the split "all". Later versions
+            follow the rules of `datasets`, and name the split of a leftover file "./STEM".
+
+    Raises:
+        ValueError: A split is spread over several folders, or a file matches two splits.
+    """
     if loader_version < 3:
         splits = _group_by_split(
             {
@@ -86,6 +109,7 @@ def _infer_splits(path: Path, names: Sequence[Path], loader_version: int) -> dic
 
 
 def _group_by_split(split_by_file: Mapping[Path, str]) -> dict[str, list[Path]]:
+    """Invert a mapping from file to split name into the list of files of each split."""
     splits = defaultdict[str, list[Path]](list)
     for name, split in split_by_file.items():
         splits[split].append(name)
@@ -93,7 +117,7 @@ def _group_by_split(split_by_file: Mapping[Path, str]) -> dict[str, list[Path]]:
 
 
 def _strip_shard_number(name: Path) -> str:
-    """Return the name of a file without the number of its shard."""
+    """Return a file's path without its extension and shard number, such as `-00000-of-00004`."""
     return re.sub(r"(-\d{5}-of-\d{5}.*|\b\d+)$", "", name.with_suffix("").as_posix())
 
 
@@ -113,7 +137,16 @@ def _find_split_word(name: str, names_by_role: Mapping[str, Sequence[str]]) -> s
 def _read_declared_splits(
     path: Path, names: Sequence[Path], subset: str | None
 ) -> dict[str, list[Path]]:
-    """Return the splits that the YAML header of README.md declares, if their files exist."""
+    """Return the files of each split that the dataset card (README.md) declares; {} if none.
+
+    Args:
+        path: The dataset's folder.
+        names: The data files that exist, relative to that folder. Only these are returned.
+        subset: The card's configuration to read; None takes the default or the only one with files.
+
+    Raises:
+        ValueError: The card is malformed, or several configurations could be meant.
+    """
     import yaml
 
     card = path / "README.md"
@@ -154,7 +187,11 @@ def _list_split_files(
 ) -> dict[str, list[Path]]:
     """Return the files of each split that one configuration of a dataset card declares.
 
-    The configuration's `data_files` are glob patterns, or named splits with patterns.
+    Args:
+        path: The dataset's folder.
+        config: An entry of `configs` in the YAML header of README.md. Its `data_files` are glob
+            patterns of the split "train", or named splits with patterns.
+        names: The data files to match, relative to the folder.
     """
     data_files = config.get("data_files", [])
     splits = defaultdict[str, list[Path]](list)
@@ -173,10 +210,10 @@ def _list_split_files(
 
 
 def _group_by_shard_name(names: Sequence[Path]) -> dict[str, list[Path]]:
-    """Group files that are named like `data/SPLIT-00000-of-00002.parquet` by split.
+    """Group files that are named like `data/SPLIT-00000-of-00002.parquet` by their SPLIT.
 
-    The folder of a single Hub configuration is treated like `data`, since the dataset card that
-    declares its splits is one level up.
+    Files outside `data/` are left out, unless all files are such shards in one folder. That is the
+    layout of a single Hub configuration, whose dataset card is one level up.
     """
     shards = {
         name: found[1] for name in names if (found := _SHARD_NAME_PATTERN.fullmatch(name.name))
@@ -189,7 +226,15 @@ def _group_by_shard_name(names: Sequence[Path]) -> dict[str, list[Path]]:
 
 
 def _group_by_split_word(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
-    """Infer the splits from words in folder names, or in file names if these are more specific."""
+    """Group files into "train", "test" and "validation" by words such as "dev" in their paths.
+
+    `names` are relative to the dataset's folder `path`. Folder names decide, unless the file names
+    distinguish more splits. Files without such a word are left out; if none has one, all are
+    "train".
+
+    Raises:
+        ValueError: A name matches two splits.
+    """
     by_folder = {name: _find_split_roles(name.parent.as_posix()) for name in names}
     by_file = {name: _find_split_roles(name.name) for name in names}
     roles_by_file = max(by_folder, by_file, key=lambda each: len({*each.values()} - {()}))
@@ -243,7 +288,8 @@ def choose_splits(
         splits: Names of all splits.
         labeled: Names of the splits with targets.
         requested: The splits that the user has chosen, keyed by "train", "test" or "validation".
-        reading: Loader version; see `fedlocal.data.huggingface`.
+        reading: Loader version. Versions below 3 recognize only exact names such as "test", and
+            later ones also names such as "test_a".
 
     Raises:
         ValueError: The splits are ambiguous, or the user's choice cannot be used.

@@ -18,7 +18,7 @@ _ValuesByColumn = dict[str, list[Any]]
 
 
 def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
-    """Return a `pyarrow.Table` for each file; a column's type follows from all files.
+    """Read each JSON or CSV file as a `pyarrow.Table`, inferring column types across all files.
 
     Args:
         files: JSON files or CSV files.
@@ -51,6 +51,7 @@ def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
 
 
 def _read_json_columns(file: Path) -> _ValuesByColumn:
+    """Read a JSON or JSON Lines file of records as one list per column; absent keys give None."""
     records = list[dict[str, Any]]()
     for location, record in read_records(file):
         if not isinstance(record, dict):
@@ -63,7 +64,11 @@ def _read_json_columns(file: Path) -> _ValuesByColumn:
 
 
 def _read_csv_columns(files: Sequence[Path], client: str | None) -> list[_ValuesByColumn]:
-    """Read each CSV file's values by column; `client` is the column that names clients."""
+    """Read CSV files, and return for each a dict from column name to values (None if missing).
+
+    A column that is text in any file is read as text in all. `client` is the column of client
+    names, if any, in which 007 and 7 stay distinct.
+    """
 
     def read_sheets(texts: set[str]) -> list[Any]:
         return [read_sheet(file, header=True, texts=texts, client=client) for file in files]

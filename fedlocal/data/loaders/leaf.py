@@ -158,7 +158,10 @@ def leaf(
 
 
 def _warn_of_unread_validation(path: Path) -> None:
-    """Warn about a validation set, which LEAF's Reddit and some copies of its datasets have."""
+    """Warn if a LEAF dataset has a folder of validation data, since the loader ignores it.
+
+    LEAF's Reddit and some copies of its other datasets have such a folder.
+    """
     for name in ("val", "valid", "validation"):
         if any((path / name).glob("*.json")):
             log.warning(
@@ -192,7 +195,11 @@ def _read_users(folder: Path) -> Iterator[_User]:
 
 
 def _convert_user_examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Convert one user's JSON inputs and targets to arrays; see `_User`."""
+    """Convert one LEAF user's inputs and targets from JSON lists to NumPy arrays.
+
+    Text windows and their next characters become Unicode code points. Image file names and the
+    texts of tweets stay strings. Numeric inputs become float32, with 784 values as [1, 28, 28].
+    """
     if isinstance(x[0], str) and isinstance(y[0], str):
         return _to_code_points(x), _to_code_points(y)[:, 0]
     if isinstance(x[0], str):
@@ -224,8 +231,14 @@ def _to_code_points(texts: list[str]) -> NDArray[np.uint32]:
 def _choose_alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
     """Return the character vocabulary for next-character prediction.
 
-    The public text `preparation` defines it if given. Otherwise it is LEAF's alphabet if that
-    covers the examples, or else the characters of the examples.
+    Args:
+        path: The dataset's folder, for messages.
+        users: The training and test examples of all LEAF users.
+        preparation: A non-private text file whose characters are the vocabulary. None takes LEAF's
+            Shakespeare alphabet if it covers the examples, and else the examples' own characters.
+
+    Raises:
+        ValueError: The examples have a character that the file lacks.
     """
     code_points = set[int]().union(
         *(np.unique(part).tolist() for user in users for part in user[1:])
@@ -245,9 +258,13 @@ def _choose_alphabet(path: Path, users: list[_User], preparation: str | None) ->
 
 
 def _list_fitted_statistics(kind: str, alphabet: str | None) -> tuple[str, ...]:
-    """Name the statistics that were fitted on the examples, for `Dataset.learnt`.
+    """Describe, in short phrases, any vocabulary that was derived from the private examples.
 
-    `kind` is the `dtype.kind` of the inputs, which is "O" for tweets.
+    The dataset records these phrases because differential privacy does not cover such statistics.
+
+    Args:
+        kind: The NumPy `dtype.kind` of the raw inputs. "O" means tweets, whose words are collected.
+        alphabet: The character vocabulary, or None. LEAF's standard alphabet is not reported.
     """
     if alphabet not in (None, SHAKESPEARE_ALPHABET):
         return ("the characters of the texts",)
@@ -257,7 +274,11 @@ def _list_fitted_statistics(kind: str, alphabet: str | None) -> tuple[str, ...]:
 def _concat_users(
     users: list[_User], index_by_name: Mapping[str, int], alphabet: str | None
 ) -> tuple[NDArray[Any], Tensor, NDArray[np.int64]]:
-    """Return inputs and targets of all users, and the user id of each example."""
+    """Concatenate all users' examples; return the inputs, targets and client index of each.
+
+    `index_by_name` maps user names to client indices. If `alphabet` is given, inputs and targets
+    are converted from Unicode code points to positions in that alphabet.
+    """
     x = np.concatenate([user.x for user in users])
     y = np.concatenate([user.y for user in users])
     client_ids = np.repeat(
@@ -277,11 +298,12 @@ def _encode_inputs(
     Args:
         path: The dataset's folder.
         inputs_by_split: The training inputs, then any test inputs.
-        preparation: A public text that defines the vocabulary, if any.
+        preparation: A non-private text file that defines the vocabulary of tweets; None builds the
+            vocabulary from the training tweets.
         splits_scripts: Whether scripts without spaces, like Chinese, may be split into characters.
 
     Returns:
-        A tensor for each part, and the vocabulary's words ([] unless the inputs are tweets).
+        A tensor for each split, and the vocabulary's words ([] unless the inputs are tweets).
     """
     kind = inputs_by_split[0].dtype.kind
     if kind == "U":

@@ -138,7 +138,12 @@ def _resolve_data_files(path: str | Path, test: str | Path | None) -> list[Path]
 
 
 def _parse_file(path: Path, num_features: int | None, is_regression: bool) -> _SparseExamples:
-    """Parse a file into its labels and sparse entries; `is_regression` allows non-integer labels."""
+    """Parse a LIBSVM text file into its labels and sparse feature values.
+
+    Raises:
+        ValueError: A line is malformed, a feature index exceeds `num_features`, a label is not an
+            integer although `is_regression` is False, or the file has no features.
+    """
     labels: list[float] = []
     rows: list[int] = []
     columns: list[int] = []
@@ -194,6 +199,7 @@ def _build_dense_matrix(
 
 
 def _allocate_matrix(path: Path, rows: int, columns: int) -> np.ndarray:
+    """Return a float32 zero matrix; raise a ValueError that names `path` if memory is too small."""
     try:
         return np.zeros((rows, columns), dtype=np.float32)
     except (MemoryError, ValueError) as error:
@@ -231,7 +237,7 @@ def _parse_line(fields: list[str], is_regression: bool) -> tuple[float, list[int
 
 
 def _find_malformed_field(fields: list[str]) -> str:
-    """Return the start of the first field that is not `index:value`, for an error message."""
+    """Return the first token of a LIBSVM line that is not `index:value`, cut to 80 characters."""
     for field in fields:
         try:
             index, value = field.split(":")

@@ -17,7 +17,10 @@ _WHITE_PIXEL = 255
 
 
 def squeeze_mask_channel(x: NDArray[Any], y: NDArray[Any]) -> NDArray[Any]:
-    """Return masks [n, 1, H, W] or [n, H, W, 1] as [n, H, W]; other targets stay as they are."""
+    """Remove the channel axis from segmentation masks `y`, [n, 1, H, W] or [n, H, W, 1].
+
+    H and W are taken from the images `x`. Targets of any other shape are returned unchanged.
+    """
     size = x.shape[-2:]
     fits = x.ndim > 2 and y.shape[1:] in ((1, *size), (*size, 1))
     return y.reshape(len(y), *size) if fits else y
@@ -26,12 +29,18 @@ def squeeze_mask_channel(x: NDArray[Any], y: NDArray[Any]) -> NDArray[Any]:
 def encode_masks(
     masks: Mapping[str, NDArray[Any]], num_classes: int | None, where: str
 ) -> tuple[dict[str, NDArray[np.int64]], int]:
-    """Return masks with classes from 0 and `NO_TOKEN` at unlabeled pixels, and the class count.
+    """Convert the pixel values of segmentation masks to class indices that count from 0.
+
+    Unlabeled pixels (-1, or 255 unless there are that many classes) become -100, which the loss
+    ignores. In binary masks of 0 and 255, the value 255 becomes class 1.
 
     Args:
         masks: Whole numbers [n, H, W] of each split.
         num_classes: None takes the largest class plus one.
         where: The file, for messages.
+
+    Returns:
+        The converted masks of each split, and the number of classes.
     """
     raw_values = np.unique(np.concatenate([np.unique(y) for y in masks.values()])).astype(np.int64)
     labels = np.where(raw_values == -1, NO_TOKEN, raw_values)

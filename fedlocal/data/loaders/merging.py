@@ -12,10 +12,10 @@ log = get_logger(__name__)
 
 
 def merge_test_set(data: Dataset) -> Dataset:
-    """Return the dataset with its test examples after its training examples, and no test set.
+    """Return a copy of the dataset whose test examples are moved to the end of the training set.
 
     Raises:
-        ValueError: The training examples have natural clients, and the test examples have none.
+        ValueError: The training examples have client ids, and the test examples have none.
     """
     if data.x_test is None or data.y_test is None:
         log.warning("dataset.merge_test has no effect: %s has no test set", data.name)

@@ -15,14 +15,14 @@ log = get_logger(__name__)
 
 
 def unify_names(spellings: Iterable[str], where: str) -> dict[str, str]:
-    """Map each spelling to its canonical name.
+    """Map each spelling of a client or class name to one canonical spelling.
 
-    Unicode forms, outer spaces, kinds of spaces and full-width letters do not distinguish names.
-    Letter case does, with a warning.
+    Spellings are merged if they differ only in Unicode form, surrounding spaces, kinds of spaces or
+    full-width letters. Names that differ in letter case stay distinct, with a warning.
 
     Args:
         spellings: Names as the data have them.
-        where: Their file and role, for warnings.
+        where: The file and column that the names come from, for warnings.
 
     >>> unify_names(["Bern", "Bern "], "sites.npz: client_ids")
     {'Bern': 'Bern', 'Bern ': 'Bern'}
@@ -48,12 +48,13 @@ def unify_names(spellings: Iterable[str], where: str) -> dict[str, str]:
 def factorize_names(
     values: NDArray[Any], where: str, unify: bool = True
 ) -> tuple[list[str], NDArray[np.int64]]:
-    """Return the sorted names among values [n], and the index of each value's name, [n].
+    """Encode client or class names as integers; return the sorted distinct names and the codes.
 
     Args:
-        values: Texts or numbers.
-        where: Their file and role, for warnings.
-        unify: False keeps all spellings apart, as fedlocal 0.4 did.
+        values: One name per example, as strings or numbers, [n].
+        where: The file and column that the names come from, for warnings.
+        unify: Whether to merge names that differ only in spaces or Unicode form. False keeps them
+            apart, as fedlocal 0.4 did.
     """
     distinct, indices = np.unique(values, return_inverse=True)
     if unify and distinct.dtype.kind == "U":

@@ -49,7 +49,9 @@ def npz(
     normalize: Normalize = None,
     merge_test: bool = False,
 ) -> Dataset:
-    """Read `x_train`, `y_train` and, where present, `x_test`, `y_test`, `x_val`, `y_val`.
+    """Load a dataset from a NumPy .npz file, or from a folder of .npy files.
+
+    The arrays are `x_train`, `y_train` and, where present, `x_test`, `y_test`, `x_val`, `y_val`.
 
     Other usual names are read as well: `X` and `y`, `train_images` and `train_labels`. The optional
     arrays `client_ids` and `test_client_ids` give the natural client of each example. Classes and
@@ -144,7 +146,7 @@ def npz(
 def _read_numeric_arrays(
     path: Path, unify: bool
 ) -> tuple[dict[str, np.ndarray], list[str] | None, list[str] | None]:
-    """Read and validate the arrays, and replace string labels and client names by indices.
+    """Read and validate an .npz dataset, replacing string labels and client names by indices.
 
     `unify` merges spelling variants of a name.
 
@@ -182,7 +184,17 @@ def _read_numeric_arrays(
 def _encode_names(
     path: Path, arrays: dict[str, np.ndarray], unify: bool
 ) -> tuple[list[str] | None, dict[str, np.ndarray]]:
-    """Return the sorted class or client names, if any, and the arrays as indices into them."""
+    """Replace the class or client names in several arrays by indices into one shared name list.
+
+    Args:
+        path: The data file, for messages.
+        arrays: The label arrays, or the client id arrays, of all splits by key.
+        unify: Whether to merge names that differ only in spaces or Unicode form.
+
+    Returns:
+        The sorted names and the index arrays; or None and the unchanged arrays, unless all arrays
+        hold strings.
+    """
     if not arrays or any(names.dtype.kind != "U" for names in arrays.values()):
         return None, arrays
     where = f"{path}: {' and '.join(arrays)}"
@@ -197,7 +209,11 @@ def _encode_names(
 
 
 def _check_matching_dtypes(path: Path, arrays: dict[str, np.ndarray]) -> None:
-    """Reject training and test arrays whose dtypes would be interpreted differently."""
+    """Raise ValueError if test or validation arrays would be read unlike the training arrays.
+
+    Inputs must be uint8 (pixels, divided by 255) in all splits or in none. Likewise, targets must
+    be floats in all splits or in none.
+    """
     pairs = [(names[0], other) for names in (_INPUT_KEYS, _TARGET_KEYS) for other in names[1:]]
     for train, test in pairs:
         if test not in arrays:
@@ -210,7 +226,10 @@ def _check_matching_dtypes(path: Path, arrays: dict[str, np.ndarray]) -> None:
 
 
 def _interpret_dtype(key: str, array: np.ndarray) -> str:
-    """Return how the array `key` is read: as "pixels", "fractions" (float targets) or "numbers"."""
+    """Classify an array as "pixels" (uint8 inputs), "fractions" (float targets) or "numbers".
+
+    `key` is the array's name, such as "x_train", which tells inputs from targets.
+    """
     if key in _INPUT_KEYS and array.dtype == np.uint8:
         return "pixels"
     return "fractions" if key in _TARGET_KEYS and array.dtype.kind == "f" else "numbers"
@@ -219,7 +238,14 @@ def _interpret_dtype(key: str, array: np.ndarray) -> str:
 def _is_classification(
     path: Path, targets: list[np.ndarray], num_classes: int | None, task: str | None
 ) -> bool:
-    """Return whether the targets are classes; raise ValueError if ambiguous or contradictory."""
+    """Return whether the `targets` of all splits are class labels rather than regression targets.
+
+    The user's `task` decides if it is set. Otherwise integers are classes, and floats are not.
+
+    Raises:
+        ValueError: `task` is unset and the targets are whole-number floats, `task` is unknown, or
+            `task`, `num_classes` and the targets contradict each other.
+    """
     if task not in (None, "classification", "regression"):
         raise ValueError(
             f"dataset.task must be classification, regression or null (None), got {task!r}"
@@ -264,6 +290,8 @@ def _convert_targets(path: Path, key: str, y: np.ndarray, num_classes: int | Non
 def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
     """Read a .npz file, or a folder with a .npy file for each array.
 
+    The arrays are returned under their canonical names, so `train_images` becomes `x_train`.
+
     Raises:
         ValueError: A file that cannot be read, or two arrays whose names are aliases of the same
             array.
@@ -284,7 +312,7 @@ def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
 
 
 def normalize_array_name(name: str) -> str:
-    """Return the canonical `dataset=npz` name of an input or target array; others unchanged.
+    """Map an alias such as `train_images` to the standard array name; keep unknown names.
 
     >>> [normalize_array_name(name) for name in ("X", "train_images", "y-valid", "client_ids")]
     ['x_train', 'x_train', 'y_val', 'client_ids']

@@ -12,10 +12,10 @@ from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_npz, 
 
 
 def read_npy_array(path: Path) -> NDArray[Any]:
-    """Read a .npy file.
+    """Read a .npy file without unpickling anything, and decode byte strings as UTF-8.
 
     Raises:
-        ValueError: No such file, or one of Python objects.
+        ValueError: The file is not a valid .npy file, or holds Python objects.
     """
     with (
         _explain_pickle_error(path),
@@ -31,8 +31,11 @@ def read_npy_array(path: Path) -> NDArray[Any]:
 def read_npz_arrays(path: Path, *names: str) -> dict[str, NDArray[Any]]:
     """Read the named arrays of a .npz file; all arrays if no names are given.
 
+    Byte strings are decoded as UTF-8.
+
     Raises:
-        ValueError: As `fedlocal.utils.reading.read_npz`.
+        ValueError: The file is invalid, holds Python objects, lacks a named array, or would unpack
+            to an excessive size.
     """
     with _explain_pickle_error(path):
         arrays = read_npz(path, *names)

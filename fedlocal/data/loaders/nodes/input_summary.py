@@ -64,7 +64,11 @@ class _TensorSummary:
 
 
 def summarize_inputs(x: Tensor) -> str:
-    """Describe the range and mean of inputs [n, ...], or of each tensor of structured batches."""
+    """Return one line with the minimum, maximum and mean of a site's inputs, for its operator.
+
+    Large or lazily read inputs are sampled. If an example has several tensors, as in a dict, each
+    tensor is described separately.
+    """
     summaries = defaultdict[int, _TensorSummary](_TensorSummary)
     count = 0
     for size, batch in _iterate_sample_batches(x):
@@ -79,7 +83,11 @@ def summarize_inputs(x: Tensor) -> str:
 
 
 def _iterate_sample_batches(x: Tensor) -> Iterator[tuple[int, Any]]:
-    """Yield (batch size, batch) for all of a small loaded tensor, or else for a random sample."""
+    """Yield (number of examples, batch) for the inputs from which summary statistics are computed.
+
+    A small in-memory tensor is yielded whole. Otherwise up to 256 random examples are yielded one
+    at a time, for about five seconds at most.
+    """
     if not isinstance(x, StreamedInputs) and x.numel() <= _MAX_EXACT_VALUES:
         yield len(x), x
         return

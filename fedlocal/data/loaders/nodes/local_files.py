@@ -52,7 +52,17 @@ def load_local_tensors(
     num_classes: int | None = None,
     columns: str | Path | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Return the inputs and targets of one machine's local data; see `read_local_dataset`."""
+    """Load one deployment machine's local data, and return its inputs and targets as tensors.
+
+    Args:
+        path: A table, an .npz file with the arrays x and y, or a folder with one subfolder of
+            images per class.
+        classes: All class names in index order, or a text file with one name per line. None takes
+            `classes.txt` in the data's folder, or else the sorted names found in the data.
+        num_classes: Number of classes over all machines, if known.
+        columns: File with the table preprocessing that all machines share. None looks for
+            `columns.json` next to the table.
+    """
     data = read_local_dataset(path, classes, num_classes, columns)
     return data.x_train, data.y_train
 
@@ -68,7 +78,7 @@ def read_local_dataset(
     size: int | None = None,
     may_split: bool = False,
 ) -> Dataset:
-    """Read a machine's local data, so that inputs and classes are the same on every machine.
+    """Read a deployment machine's local data, encoded in the same way as on every other machine.
 
     Args:
         path: One of
@@ -199,7 +209,15 @@ def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDA
 def _open_images(
     files: list[Path], labels: NDArray[np.str_], size: int | None, stream: bool, workers: int
 ) -> Tensor:
-    """Return ImageNet-standardized images, [n, 3, H, W], in memory or streamed from disk."""
+    """Return image files as a tensor [n, 3, H, W], normalized with ImageNet's mean and std.
+
+    Args:
+        files: The image files.
+        labels: The class name of each file; used only when streaming.
+        size: Height and width that images are stretched to; None keeps their size.
+        stream: Whether to return a lazy tensor that decodes images on demand.
+        workers: Number of processes that decode streamed images.
+    """
     if stream:
         # The stream compares these numbers only with one another.
         numbers = np.unique(labels, return_inverse=True)[1]

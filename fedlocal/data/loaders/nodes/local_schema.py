@@ -33,7 +33,10 @@ _SPLIT_DISPLAY_NAMES = ("the training set", "the test set")
 
 
 def infer_schema(data: Dataset) -> Schema:
-    """Return a dataset's schema: class names, column digests and scaling, which sites compare."""
+    """Return a dataset's schema: its class indices, hashed column names and image normalization.
+
+    A deployment compares schemas to check that all sites encode their data in the same way.
+    """
     return get_schema(data) or Schema(
         classes=index_class_names(_list_stored_classes(data)),
         input_columns=digest_columns(list_stored_columns(data)),
@@ -47,12 +50,14 @@ def build_function_schema(
     columns: tuple[Sequence[str], Sequence[str]],
     num_classes: int | None,
 ) -> Schema:
-    """Build the schema of the data that a site's data function has returned.
+    """Describe the classes and columns of the data from a site's custom loading function.
+
+    A deployment compares these schemas to check that all sites encode their data in the same way.
 
     Args:
         data: The function's result as a `Dataset`.
-        numberings: Its class numberings; see `find_class_numberings`.
-        columns: Its input column names and target column names; see `find_column_names`.
+        numberings: The mappings from class name to label index that the returned datasets declare.
+        columns: The input column names and the target column names; only their hashes are stored.
         num_classes: The run's number of classes, if it is known.
     """
     classes = {name: number for one in numberings for name, number in one.numbers.items()}
@@ -68,13 +73,13 @@ def build_function_schema(
 
 
 def _list_stored_classes(data: Dataset) -> Sequence[str]:
-    """Return the class names that a loader of fedlocal has found."""
+    """Return the class names recorded in a dataset's preprocessing or vocabulary; () if none."""
     holder = data.preparation.target if data.preparation else get_vocabulary(data)
     return getattr(holder, "classes", None) or ()
 
 
 def list_stored_columns(data: Dataset) -> list[str]:
-    """Return the names of the input columns that a loader of fedlocal has found."""
+    """Return the input column names recorded in a dataset's table preprocessing; [] if none."""
     return [column.name for column in data.preparation.columns] if data.preparation else []
 
 
@@ -113,7 +118,11 @@ def find_class_numberings(
 def _is_consistent_with_labels(
     numberings: Sequence[ClassNumbering], y: Tensor | None, num_classes: int | None
 ) -> bool:
-    """Return whether the class numberings cover the labels `y` and fit within `num_classes`."""
+    """Return whether a dataset's declared mappings from class name to index fit its labels `y`.
+
+    Every non-negative class label must occur in some mapping, and no mapping may have an index
+    beyond the run's `num_classes`.
+    """
     numbers = {number for one in numberings for number in one.numbers.values()}
     labels = [] if y is None or y.dim() > 1 or y.is_floating_point() else y.unique().tolist()
     # A model with one logit has two classes.
@@ -122,7 +131,10 @@ def _is_consistent_with_labels(
 
 
 def find_column_names(result: Any, data: Dataset) -> tuple[list[str], list[str]]:
-    """Return the input and the target column names in a data function's result; [] if unnamed.
+    """Return the input column names and target column names of a site's custom data.
+
+    `result` is what the site's data function has returned, such as DataFrames, and `data` is that
+    value as a `Dataset`. A list is empty if the columns have no names.
 
     Raises:
         ValueError: The test set has the columns of the training set in another order.
@@ -138,9 +150,13 @@ def find_column_names(result: Any, data: Dataset) -> tuple[list[str], list[str]]
 
 
 def _list_column_names(element: Any, data: Dataset) -> list[list[str]]:
-    """Return a list of column names for each array in one element of a data function's result.
+    """Return the column names of each table in one value that a site's data function returned.
 
-    A dataset or an (x, y) pair gives two lists, for the inputs and for the targets.
+    Args:
+        element: A DataFrame or array, which gives one list; a dataset or an (x, y) pair, which
+            gives two (inputs, targets); or an object with `x_train` to `y_test`, which gives four.
+            A list is empty if the columns have no names or their order does not matter.
+        data: The function's whole result as a `Dataset`.
     """
     if is_hugging_face(element):
         is_by_name = isinstance(data.x_train, CollatedInputs) or element.format["type"] == "custom"
@@ -163,7 +179,11 @@ def _list_column_names(element: Any, data: Dataset) -> list[list[str]]:
 
 
 def _to_column_names(columns: Sequence[Any]) -> list[str]:
-    """Return column names as strings; [] for a single column or for positional labels."""
+    """Convert a table's column labels to strings, so that column orders can be compared.
+
+    The result is [] if there is nothing to compare: a single column, or only numeric labels such as
+    pandas' default 0, 1, 2, ...
+    """
     are_named = len(columns) > 1 and any(isinstance(name, str | tuple) for name in columns)
     return [*map(str, columns)] if are_named else []
 
@@ -172,7 +192,10 @@ def _check_matching_columns(train: Sequence[str], test: Sequence[str]) -> None:
     """Raise ValueError if the test columns are in another order; warn of other differences."""
     train_digest = digest_columns(train)
     test_digest = digest_columns(test)
-    difference = f"{_SPLIT_DISPLAY_NAMES[0]} has the columns {format_name_list(train)}, and {_SPLIT_DISPLAY_NAMES[1]} has {format_name_list(test)}"
+    difference = (
+        f"{_SPLIT_DISPLAY_NAMES[0]} has the columns {format_name_list(train)}, and"
+        f" {_SPLIT_DISPLAY_NAMES[1]} has {format_name_list(test)}"
+    )
     if are_permuted(train_digest, test_digest):
         raise ValueError(f"{difference}; give both the same order, as in test[train.columns]")
     if train and test and train_digest != test_digest:

@@ -47,9 +47,12 @@ _SHARED_PREPROCESSING_ADVICE = (
 def read_shared_preprocessing(
     data: str | Path | None, columns: str | Path | Preparation | PublicKnowledge | None = None
 ) -> Preparation | PublicKnowledge | None:
-    """Read the table preprocessing that all machines share; None if there is none.
+    """Read the table preprocessing that all machines of a deployment share; None if there is none.
 
-    `columns` is the preprocessing or its file. None looks for columns.json next to `data`.
+    Args:
+        data: The path of this machine's table, or None.
+        columns: The preprocessing file, or an already loaded preprocessing, which is returned
+            unchanged. None looks for columns.json next to `data`.
     """
     if isinstance(columns, Preparation | PublicKnowledge):
         return columns
@@ -75,7 +78,8 @@ def apply_table_settings(
         notation: Missing-value codes and unit conversions.
         positive: The positive class in binary classification.
         indicators: Whether to add missing-value indicators for numeric columns.
-        reading: Loader version; see `on_nodes`.
+        reading: Loader version. Version 1 only warns of settings that invalidate fitted statistics,
+            and also adds indicators for columns that have no missing values.
     """
     if shared is None:
         raise ValueError(
@@ -106,10 +110,16 @@ def apply_table_settings(
 def _check_settings_match_statistics(
     preprocessing: Preparation, notation: Notation, group: str | None, loader_version: int
 ) -> None:
-    """Reject settings that may invalidate the statistics from `fedlocal-deploy describe`.
+    """Raise `SetupError` if a run's table settings may invalidate the shared column statistics.
 
-    Loader version 1 (`loader_version`) only warns. The data are not consulted: checking whether a setting
-    changes a cell would let the server query the site's rows.
+    `fedlocal-deploy describe` computes these statistics before the run. The data are not consulted
+    here: checking whether a setting changes a cell would let the server query the site's rows.
+
+    Args:
+        preprocessing: The statistics, with the settings under which they were computed.
+        notation: The run's missing-value codes and unit conversions; new ones are rejected.
+        group: The run's grouping column, such as a patient id; rejected if it is an input column.
+        loader_version: Version 1 only warns, as earlier releases did.
     """
     inputs = {column.name.casefold() for column in preprocessing.columns}
     is_new = {
@@ -119,8 +129,8 @@ def _check_settings_match_statistics(
     }
     for key in filter(is_new.get, is_new):
         reason = (
-            f"the statistics in {COLUMNS_FILE} were computed without this dataset.{key}; describe the"
-            f" tables again with `fedlocal-deploy describe --{key}`, and merge the descriptions"
+            f"the statistics in {COLUMNS_FILE} were computed without this dataset.{key}; describe"
+            f" the tables again with `fedlocal-deploy describe --{key}`, and merge the descriptions"
         )
         if loader_version > 1:
             raise SetupError(reason)
@@ -130,10 +140,11 @@ def _check_settings_match_statistics(
 def build_raw_table_preprocessing(
     test_preprocessing: Preparation | None, num_classes: int | None
 ) -> Preparation | None:
-    """Return the preprocessing to store for a run whose tables are read without a shared one.
+    """Return the column and class description to save for a deployment that reads unscaled tables.
 
-    The result is `test_preprocessing`, the preprocessing of the server's test table, with unnamed classes named
-    by index. It is None if the test data are not a table.
+    If the machines share no preprocessing file, the server knows the columns only from its test
+    table. The result is that table's `test_preprocessing`, with the class names "0", "1", ... if it
+    has none and `num_classes` is set. It is None if the server's test data are not a table.
     """
     if test_preprocessing is None or not test_preprocessing.columns:
         return None
@@ -146,7 +157,11 @@ def build_raw_table_preprocessing(
 
 
 def read_preprocessed_table(path: Path, shared: Preparation | PublicKnowledge) -> Dataset:
-    """Read a table with the preprocessing that all machines share."""
+    """Read a site's table file, and encode it with the preprocessing that all sites share.
+
+    `shared` holds either fitted column statistics or publicly known ranges and categories. Rows
+    without a target are dropped with a warning. All other rows become training examples.
+    """
     preprocessing = shared.to_preparation() if isinstance(shared, PublicKnowledge) else shared
     target = preprocessing.target.name
     group = preprocessing.group
@@ -207,13 +222,18 @@ def read_preprocessed_table(path: Path, shared: Preparation | PublicKnowledge) -
 
 
 def _read_groups(column: Column) -> NamedTies:
-    """Encode a group column, such as patient ids, as split constraints with the groups' names."""
+    """Turn a column such as patient ids into groups of rows that a train/test split keeps whole.
+
+    The result has each row's group index and its upper-cased group name ("" for an empty cell).
+    """
     names = [name.upper() if isinstance(name, str) else "" for name in column_to_strings(column)]
     return NamedTies(encode_group_column(column), names=names)
 
 
 def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
-    """Read a numeric table for which the machines share no preprocessing.
+    """Read a site's all-numeric feature table as it is, for runs without shared preprocessing.
+
+    The target is the column named y or label, or else the last column.
 
     Returns:
         The unscaled inputs, the raw targets, and a `Preparation` with the column names.
@@ -250,7 +270,8 @@ def _choose_target_column(path: Path, names: list[str]) -> str:
     """Choose the target column: the one named y or label, or else the last one."""
     if len(names) < 2:
         raise ValueError(
-            f"{path}: a target and an input are needed, but the columns are only: {format_name_list(names)}"
+            f"{path}: a target and an input are needed, but the columns are only:"
+            f" {format_name_list(names)}"
         )
     named = [name for name in names if name.lower() in _TARGET_COLUMN_NAMES]
     if len(named) > 1:

@@ -24,9 +24,12 @@ _CLASSES_FILE = "classes.txt"
 
 
 def read_class_names(path: Path, classes: str | Path | Sequence[str] | None) -> list[str] | None:
-    """Return the class names in `classes`, a list or a file with one name per line.
+    """Return the class names that the user has declared for a site's data, in label order.
 
-    The default is `classes.txt` in the folder of the data `path`; None if that file is missing.
+    Args:
+        path: The site's data file or folder.
+        classes: The names, or a text file with one name per line. None reads `classes.txt` in the
+            data's folder, and returns None if that file does not exist.
     """
     if classes is None:
         default_file = (path if path.is_dir() else path.parent) / _CLASSES_FILE
@@ -105,7 +108,12 @@ def _encode_regression_targets(path: Path, y: NDArray[Any], names: list[str] | N
 def _check_class_names(
     path: Path, y: NDArray[Any], names: list[str], num_classes: int | None
 ) -> None:
-    """Reject inferred class names that mean "missing", differ only in case, or are miscounted."""
+    """Validate the class `names` found in the raw targets `y` of the site's data at `path`.
+
+    Raises:
+        ValueError: A name stands for a missing value (such as "n/a"), two names differ only in
+            letter case, or the number of names differs from a given `num_classes`.
+    """
     missing = [name for name in names if name.strip().lower() in _MISSING_SPELLINGS]
     if missing:
         row = int((np.char.strip(y.astype(str)) == missing[0].strip()).argmax())
@@ -122,10 +130,17 @@ def _check_class_names(
 def encode_folder_labels(
     folder: Path, labels: NDArray[np.str_], names: list[str] | None, num_classes: int | None
 ) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
-    """Return the class indices, the number of classes and the class names of an image folder.
+    """Convert the subfolder names of a site's images to class indices that all sites agree on.
 
-    If the subfolders do not determine the classes, `classes.txt` next to the folder is used. The
-    arguments are those of `encode_targets`.
+    Args:
+        folder: The image folder, with one subfolder per class.
+        labels: The subfolder name of each image.
+        names: All class names in index order. None uses the sorted subfolder names, or, if these
+            are invalid or incomplete, the sorted names in `classes.txt` next to the folder.
+        num_classes: The number of classes over all sites, if it is known.
+
+    Returns:
+        The class index of each image, the number of classes, and the class names.
     """
     try:
         return encode_targets(folder, labels, names, num_classes)

@@ -23,9 +23,10 @@ class NodeDataset(ScaledImages, OpenedDataset):
     """The dataset as one machine of a deployment sees it; remote examples are placeholders.
 
     Attributes:
-        stated_shape: The model's `input_shape` for examples of any structure, which only a trial
-            run of the model can validate; None for plain (x, y) tensors.
-        schema: The meaning of the inputs and labels; None if the machine has no examples.
+        stated_shape: The `input_shape` with which to build the model if the examples may have any
+            structure. Setting it turns off validation. None for plain (x, y) tensors.
+        schema: The class indices and hashed column names, which are compared across machines; None
+            if this machine has no examples.
     """
 
     stated_shape: tuple[int, ...] | None = None
@@ -74,7 +75,9 @@ class FolderDataset(ScaledImages):
 
 @dataclass(frozen=True, eq=False)
 class NamedTies(Ties):
-    """The groups of a site's rows that must stay in one split, with the groups' names.
+    """Named groups of table rows, such as one patient's, that a train/test split keeps whole.
+
+    The names let a deployment site recognize a group after its table has been edited.
 
     Attributes:
         names: The name of each row's group, or "" for a row without a group.
@@ -84,7 +87,10 @@ class NamedTies(Ties):
 
 
 def get_schema(data: Dataset) -> Schema | None:
-    """Return the schema of a machine's local examples; None for any other dataset."""
+    """Return the class and column description that a deployment compares across its machines.
+
+    The result is None if `data` is not a deployment's dataset, or the machine has no examples.
+    """
     return data.schema if isinstance(data, NodeDataset) else None
 
 
@@ -98,14 +104,30 @@ def has_plain_examples(data: Dataset) -> bool:
 def create_placeholders(
     count: int, shape: tuple[int, ...], num_classes: int | None
 ) -> tuple[Tensor, Tensor]:
-    """Return inputs and targets of zeros, which take no memory."""
+    """Return all-zero inputs and targets that stand in for `count` examples on other machines.
+
+    Both are expanded views of one row, so they take almost no memory. Inputs are [count, *shape].
+    Targets are class indices [count], or floats [count, 1] if `num_classes` is None.
+    """
     x = torch.zeros(1, *shape).expand(count, *shape)
     target = torch.zeros(1, 1) if num_classes is None else torch.zeros(1, dtype=torch.int64)
     return x, target.expand(count, *target.shape[1:])
 
 
 def pad_with_placeholders(local_data: Dataset, rows: IntArray, count: int) -> tuple[Tensor, Tensor]:
-    """Return `count` inputs and targets: local training examples at `rows`, else placeholders."""
+    """Embed a site's training examples in tensors that have a row for every site's examples.
+
+    The rows of other sites are zeros. For streamed or structured examples, they repeat the nearest
+    local example instead.
+
+    Args:
+        local_data: This site's dataset.
+        rows: The consecutive positions of this site's examples in the result.
+        count: The total number of rows.
+
+    Returns:
+        The inputs and the targets, each [count, ...].
+    """
     x = local_data.x_train
     y = local_data.y_train
     if isinstance(x, CollatedInputs) and not x.stream.targets.is_floating_point():

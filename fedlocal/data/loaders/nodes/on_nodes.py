@@ -47,7 +47,9 @@ _local_dataset_cache = ContextVar[list[Dataset]]("own_examples")
 
 @contextmanager
 def cache_local_examples() -> Iterator[list[Dataset]]:
-    """Make `on_nodes` load the site's dataset only once within the block.
+    """Cache a deployment site's local dataset within the `with` block.
+
+    Repeated calls of the loader `on_nodes` then read the site's data only once.
 
     Yields:
         The cache: a list that is empty at first, and then holds the dataset.
@@ -101,13 +103,15 @@ def on_nodes(
             known.
         own: On a machine, the path of its local data, or its function as `FILE.py:NAME`.
         own_client: On a machine, its partition id.
-        own_classes: On a machine, a file with the names of all classes; see `read_local_dataset`.
-        columns: File with the preprocessing of the tables of all machines; see `read_local_dataset`.
-        learnt: On the server, the statistics that the machines have computed from their examples;
-            see `Dataset`.
+        own_classes: On a machine, a text file with all class names in index order, one per line.
+        columns: File with the table preprocessing that all machines share; None looks for
+            `columns.json` next to the data.
+        learnt: On the server, descriptions of the preprocessing statistics that the machines have
+            computed from their examples, which differential privacy does not cover.
         preparation: File with public knowledge about the tables of all machines, or its content; it
             takes precedence over `columns`. See `fedlocal.data.tables.public_file`.
-        group: See `fedlocal.data.csv`, as for the next four; they add to what `columns` says.
+        group: Column, such as a patient id, whose equal values keep rows in the same split. This
+            and the next four table settings add to those in the file `columns`.
         missing: Codes that mean a missing value.
         units: Unit conversions.
         positive: The positive class (index 1) in binary classification.
@@ -278,8 +282,10 @@ def _build_split_constraints(
 ) -> Ties | None:
     """Return the groups of rows that a train/test split must keep together; None if there are none.
 
-    A machine keeps its local groups, and each placeholder row is a separate group. The server gets
-    a training group and a test group for each machine.
+    The rows are the examples of all machines of a deployment, with placeholders for remote ones. On
+    a machine, local rows keep their groups (such as patients), and each placeholder is its own
+    group. On the server, each machine's placeholders form a training group and a test group, so
+    that the server's split has the sizes that the machine has reported.
 
     Args:
         counts: The number of examples of each machine.

@@ -25,10 +25,10 @@ from fedlocal.utils.arrays import IntArray
 
 
 def apply_split_assignment(data: Dataset, assignment: IntArray) -> Dataset:
-    """Return the dataset with each row moved to its assigned training or test set.
+    """Return a site's dataset with each row moved to its assigned training or test set.
 
-    `assignment` holds `TRAIN`, `TEST` or `UNUSED` for each current training row, and then for each
-    current test row; see `assign_row_splits`.
+    This restores a run's earlier split after the site's data have changed. `assignment` holds
+    `TRAIN`, `TEST` or `UNUSED` (dropped) for each current training row, then for each test row.
 
     Raises:
         UnknownSides: A row would have to move between sets that are read in different ways.
@@ -50,7 +50,10 @@ def apply_split_assignment(data: Dataset, assignment: IntArray) -> Dataset:
 
 
 def _select_split(data: Dataset, assignment: IntArray, split: int) -> tuple[Tensor, Tensor]:
-    """Return the inputs and targets of the rows whose entry in `assignment` equals `split`."""
+    """Return the inputs and targets of all rows that are assigned to `split`, `TRAIN` or `TEST`.
+
+    `assignment` has the new split of each current training row of `data`, then of each test row.
+    """
     masks = np.split(assignment == split, [len(data.x_train)])
     sets = [(data.x_train, data.y_train)]
     if data.x_test is not None and data.y_test is not None:
@@ -68,9 +71,15 @@ def _select_split(data: Dataset, assignment: IntArray, split: int) -> tuple[Tens
 
 
 def _check_same_transforms(data: Dataset) -> None:
-    """Raise `UnknownSides` if files would move between datasets whose transforms may differ.
+    """Check that example files can move between a site's training set and test set.
 
-    Rows without files need no check, since they are identified after their transforms.
+    A moved file would keep the transforms of its old dataset, such as training augmentation.
+    Examples that are not files need no check, since they are identified by their transformed
+    values.
+
+    Raises:
+        UnknownSides: A site's data function has returned file-based training and test sets that are
+            not subsets of one dataset, so their transforms may differ.
     """
     if isinstance(data, FunctionDataset) and list_example_files(data):
         if _unwrap_subsets(data.sets[0]) is not _unwrap_subsets(data.sets[1]):
@@ -83,7 +92,13 @@ def _unwrap_subsets(dataset: Any) -> Any:
 
 
 def _concat_inputs(x: Tensor, other: Tensor) -> Tensor:
-    """Concatenate loaded or streamed inputs; raise `UnknownSides` if they are incompatible."""
+    """Concatenate a site's training and test inputs, so that rows can move between the two sets.
+
+    Inputs that are read on demand stay lazy.
+
+    Raises:
+        UnknownSides: The two tensors differ in example shape, or are read in incompatible ways.
+    """
     if type(x) is not type(other) or x.shape[1:] != other.shape[1:]:
         raise UnknownSides(IMMOVABLE)
     if not (isinstance(x, StreamedInputs) and isinstance(other, StreamedInputs)):
@@ -93,7 +108,11 @@ def _concat_inputs(x: Tensor, other: Tensor) -> Tensor:
 
 
 def _concat_streams(stream: Stream, other: Stream) -> Stream:
-    """Concatenate two example streams, keeping the first one's collation and loader settings."""
+    """Concatenate two lazily read datasets, keeping the first one's collation and loader settings.
+
+    Raises:
+        UnknownSides: The first uses weighted sampling, or either is a Hugging Face dataset.
+    """
     sets = [*stream.examples.sets, *other.examples.sets]
     has_weights = sets[0].options is not None and sets[0].options.weights is not None
     if has_weights or any(is_hugging_face(one.items) for one in sets):

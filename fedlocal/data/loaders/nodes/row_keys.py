@@ -31,9 +31,11 @@ ROW_KEY_FIELDS = [
 
 
 def compute_row_keys(data: Dataset) -> NDArray[Any]:
-    """Return the digests that identify each of a site's training rows, and then each test row.
+    """Hash each of a site's examples, so that it can be recognized after the data are edited.
 
-    The result is a structured array with the fields `ROW_KEY_FIELDS`.
+    Returns:
+        A structured array with one entry per training example, then per test example. It has hashes
+        of the "inputs", "target", "group" name and "file" path (0 if absent), and a flag "in_test".
     """
     sets = [(data.x_train, data.y_train)]
     if data.x_test is not None and data.y_test is not None:
@@ -58,7 +60,10 @@ def compute_row_keys(data: Dataset) -> NDArray[Any]:
 
 
 def list_example_files(data: Dataset) -> Sequence[str]:
-    """Return the file of each example; () unless every example has a distinct file."""
+    """Return the file path of each of a site's training examples, then of each test example.
+
+    The result is empty unless every example is stored in a file of its own, as in an image folder.
+    """
     if isinstance(data, FolderDataset):
         return data.files
     if not isinstance(data, FunctionDataset):
@@ -68,9 +73,14 @@ def list_example_files(data: Dataset) -> Sequence[str]:
 
 
 def _find_randomized_dataset(data: Dataset, index: int) -> Any:
-    """Return the user's training (`index` 0) or test (1) dataset if loading it is random.
+    """Return the user's original dataset if random transforms were applied in loading `data`.
 
-    The loaded examples then depend on the order of reading. Otherwise the result is None.
+    The loaded tensors then depend on the order of reading, so examples must be reread from the
+    original to get stable hashes. The result is None without randomness or without an original.
+
+    Args:
+        data: A site's loaded data.
+        index: 0 for the training set, or 1 for the test set.
     """
     if isinstance(data, FunctionDataset) and data.sets:
         if data.origin.is_random or data.origin.is_redrawn:
@@ -79,9 +89,10 @@ def _find_randomized_dataset(data: Dataset, index: int) -> Any:
 
 
 def _digest_inputs(x: Tensor, random_set: Any) -> Iterable[int]:
-    """Return a digest of each input. Random transforms get the same seed for every example.
+    """Return an integer hash of each example in the inputs `x`, independent of its position.
 
-    `random_set` is the dataset with random transforms that `x` was loaded from, or None.
+    Examples with random transforms are therefore reread with one constant seed. `random_set` is the
+    dataset to reread if an in-memory `x` was loaded with such transforms, and None otherwise.
     """
     if isinstance(x, StreamedInputs):
         requests = [*map(_InputDigestRequest, split_into_blocks(x.rows))]
@@ -95,7 +106,10 @@ def _digest_inputs(x: Tensor, random_set: Any) -> Iterable[int]:
 
 
 class _InputDigestRequest(BatchRequest):
-    """A data-loading request that returns a digest of each row's inputs instead of a batch."""
+    """A task for data-loading workers that returns a hash of each example's input, not a batch.
+
+    Random transforms get the seed 0, so an example keeps its hash if the dataset is reordered.
+    """
 
     def read_from(self, examples: LazyExamples) -> list[int]:
         return [_digest_example(read_single_example(examples, row, seed=0)) for row in self.rows]

@@ -35,14 +35,24 @@ _MATCH_FIELDS = (
 
 
 class UnknownSides(Exception):
-    """Raised when a site's changed rows cannot keep their train/test assignment.
+    """Raised when a run's train/test split cannot be carried over to a site's edited data.
 
-    The message is a constant cause, such as `UNRECOGNIZED`, and quotes no data.
+    The message is a fixed cause that quotes no private data, such as "unrecognized" (too few rows
+    match earlier ones) or "mixed group" (related rows are in both sets).
     """
 
 
 def create_split_record(keys: NDArray[Any], assignments: IntArray) -> NDArray[Any]:
-    """Build a structured array with each row's digests (`keys`) and train/test assignment."""
+    """Build the record from which a site restores its train/test split after its data change.
+
+    Args:
+        keys: A structured array with the hashes that identify each row.
+        assignments: `TRAIN`, `TEST` or `UNUSED` for each row.
+
+    Returns:
+        A structured array with the fields of `keys`, the assignment ("side"), and a flag
+        "is_present" that is True for every row.
+    """
     record = np.ones(len(keys), RECORD_DTYPE)
     for name, _ in ROW_KEY_FIELDS:
         record[name] = keys[name]
@@ -55,11 +65,17 @@ def assign_row_splits(
 ) -> tuple[IntArray, NDArray[Any]]:
     """Assign each row to `TRAIN`, `TEST` or `UNUSED`, consistently with the run's earlier split.
 
+    This keeps training and test rows apart when a deployment site edits its data during a run.
+    Recognized rows keep their assignment. New rows are trained on by default, but are tested on if
+    their group is held out, and left unused if they might leak between the two sets.
+
     Args:
         record: The digests and assignments of all rows that the run has seen.
-        keys: The digests of the present rows; see `compute_row_keys`.
-        ties: The groups of the rows outside the site's explicit test set, if they have any.
-        is_function: Whether a site's data function has preprocessed the rows, and drawn any split.
+        keys: The hashes of each current row's inputs, target, group name and file path.
+        ties: The groups of related rows (such as one patient's) outside the site's explicit test
+            set, or None.
+        is_function: Whether the rows come from a site's custom data function, which may preprocess
+            and split them differently after any edit.
 
     Returns:
         The assignment of each present row, and the updated record.
@@ -97,9 +113,17 @@ def assign_row_splits(
 
 
 def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
-    """Look up each row's digests (`keys`) in the split record, and return its index there or -1.
+    """Match a site's current rows to the rows that the run has seen before, by their hashes.
 
-    Duplicate rows are matched one to one, in order.
+    Exact matches come first, then matches on fewer fields, such as only the inputs or the file
+    path. Duplicate rows are matched one to one, in order.
+
+    Args:
+        record: The hashes of the earlier rows, as a structured array.
+        keys: The hashes of the current rows.
+
+    Returns:
+        For each current row, its index in `record`, or -1 if the row is new.
     """
     entries = np.full(len(keys), -1)
     for names in _MATCH_FIELDS:
@@ -119,10 +143,15 @@ def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
 def _find_held_out_group_rows(
     record: NDArray[Any], keys: NDArray[Any], ties: Ties, entries: IntArray
 ) -> IntArray:
-    """Return the indices of the rows whose group was held out according to the split record.
+    """Return the indices of a site's current rows whose group was earlier kept out of training.
 
-    A group is recognized by its name or by any of its rows. `entries` has each row's index in
-    `record`, or -1.
+    A group, such as one patient's rows, is recognized by its name or by any of its rows.
+
+    Args:
+        record: The hashes and train/test assignments of the rows that the run has seen before.
+        keys: The hashes of the current rows, including those of their group names.
+        ties: The group index of each current row.
+        entries: Each current row's index in `record`, or -1 for a new row.
 
     Raises:
         UnknownSides: A group has both training and held-out rows.

@@ -12,7 +12,10 @@ LOADING_ERROR_NOTE = "while loading this site's data"
 
 
 class SetupError(ValueError):
-    """A machine's data or setup conflicts with the run. The message reveals no single example."""
+    """Raised when a deployment machine's data or setup conflicts with the run's settings.
+
+    The message reveals no individual example, so it is safe to send to the server.
+    """
 
 
 class OwnTableError(ValueError):

@@ -56,7 +56,7 @@ def load_from_function(
     Args:
         data: The function, as `FILE.py:NAME`.
         num_classes: The run's number of classes, if it is known.
-        options: Passed to `as_dataset`.
+        options: Loading options for the returned datasets, such as `stream` and `workers`.
     """
     file, name = parse_function_path(data)
     # With the run's seed, the coordinator could vary a split that the function draws.
@@ -89,9 +89,11 @@ def load_from_function(
 
 
 def _list_source_datasets(result: Any, dataset: Dataset) -> list[Any]:
-    """Return the indexable datasets in a data function's result; [] if it has other parts.
+    """Return the torch or Hugging Face datasets (train, then any test) behind a site's data.
 
-    A `DataLoader` is represented by the examples that it selects.
+    `result` is what the site's data function has returned, and `dataset` is its converted form. A
+    `DataLoader` is replaced by the examples that it selects. The list is empty if either set is of
+    another kind, such as plain arrays or a `TensorDataset`.
     """
     lazy = get_origin(dataset).lazy
     elements = result if isinstance(result, tuple) else (result,)
@@ -119,16 +121,22 @@ def _import_function(file: Path, name: str) -> Callable[[], Any]:
 
 
 def _list_class_names(numberings: list[ClassNumbering], dataset: Dataset) -> tuple[str, ...] | None:
-    """Return the class names of the longest numbering that has `is_strict` set.
+    """Return the class names, in label order, of the data that a site's function has returned.
 
-    Without such a numbering the result is () for classification, and None for regression.
+    `numberings` are the name-to-index mappings that the returned datasets declare. The longest one
+    whose names must match across sites (`is_strict`) is used. Without one, the result is () if
+    `dataset` is for classification, and None for regression.
     """
     names = max(((*one.numbers,) for one in numberings if one.is_strict), key=len, default=())
     return names if names or dataset.num_classes else None
 
 
 def _digest_all_examples(stream: Stream) -> None:
-    """Extend the digest of a stream, which covers only a sample, to every example."""
+    """Read and hash every example of a streamed dataset, so that any later change is detected.
+
+    The hashes are stored in `stream.row_digests` and folded into `stream.digest`, which otherwise
+    covers only a sample of the inputs.
+    """
     blocks = split_into_blocks(np.arange(len(stream.targets)))
     stream.row_digests = np.concatenate(
         [*stream.prefetcher.iterate([*map(_RowDigestRequest, blocks)])]
@@ -142,7 +150,7 @@ def split_into_blocks(rows: IntArray) -> list[IntArray]:
 
 
 class _RowDigestRequest(BatchRequest):
-    """A data-loading request that returns a digest of each collated row instead of a batch."""
+    """A task for data-loading workers that returns a hash of each whole example, not a batch."""
 
     def read_from(self, examples: LazyExamples) -> list[int]:
         batches = [read_single_example(examples, row) for row in self.rows]
@@ -153,9 +161,10 @@ class _RowDigestRequest(BatchRequest):
 
 
 def read_single_example(examples: LazyExamples, row: int, seed: int | None = None) -> Any:
-    """Read one example as a batch, or as two copies if the collate function needs two.
+    """Read the example at `row` as a batch of one, or as a batch of two copies if that fails.
 
-    `seed` seeds the random transforms; None uses the example's fixed transforms.
+    Some collate functions mix examples and need two. `seed` seeds the random transforms; None uses
+    the example's default seed, which is the same in every run.
     """
 
     def read_copies(copies: int) -> Any:
