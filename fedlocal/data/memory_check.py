@@ -15,7 +15,11 @@ class DataTooLarge(ValueError):
 
 
 def check_data_fit(name: str, count: int, bytes_each: int) -> None:
-    """Raise DataTooLarge unless `count` examples of `bytes_each` bytes fit into free memory."""
+    """Raise DataTooLarge unless `count` examples of `bytes_each` bytes fit into free memory.
+
+    Swap counts as free memory, and sizes up to 64 MiB are not checked. `name` is the dataset's
+    name, for error messages.
+    """
     if (needed := count * bytes_each) <= _MIN_CHECKED_BYTES:
         return
     if needed > (available := read_available_memory_with_swap()):
@@ -27,7 +31,10 @@ def check_data_fit(name: str, count: int, bytes_each: int) -> None:
 
 @contextmanager
 def suggest_streaming_on_oom(nbytes: int) -> Iterator[None]:
-    """Add a note that suggests streaming to an out-of-memory error; `nbytes` is the data's size."""
+    """Re-raise an out-of-memory error from the block with advice to stream the data from disk.
+
+    `nbytes` is the dataset's size, which the advice quotes.
+    """
     try:
         yield
     except (MemoryError, RuntimeError) as error:

@@ -36,7 +36,12 @@ def standardize_in_place(x: Tensor, mean: Sequence[float], std: Sequence[float])
 
 
 class Scale(NamedTuple):
-    """Per-channel mean and std on the 0..1 scale, [C, 1, 1], in a run's dtype and device."""
+    """The mean and std tensors with which uint8 images are normalized on the training device.
+
+    Attributes:
+        mean: Mean of each channel for pixel values from 0 to 1, [C, 1, 1], in the run's dtype.
+        std: Standard deviation of each channel, in the same form.
+    """
 
     mean: Tensor
     std: Tensor

@@ -10,13 +10,13 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 
 @dataclass(frozen=True, eq=False)
 class Ties:
-    """Constraints on data splits: the group and, optionally, the time of each example.
+    """Constraints on a train/test split: which examples stay together, and their order in time.
 
     Attributes:
-        groups: Examples of one group, such as the visits of a patient, stay on one side of every
-            split; numbers from 0 without gaps, [n].
-        times: Time of each example, [n]. A split holds out the groups that begin last; with None it
-            draws the groups at random.
+        groups: Group id of each example, [n], from 0 without gaps. The examples of one group, such
+            as the visits of a patient, stay on the same side of every split.
+        times: Time of each example, [n]. The groups whose first example is latest are held out. If
+            this is None, the held-out groups are drawn at random.
     """
 
     groups: IntArray

@@ -48,7 +48,7 @@ def stratified_split(
 def _draw_test_mask(
     labels: NDArray[np.integer], test_fraction: float, seed: int
 ) -> NDArray[np.bool_]:
-    """Return the test set of `stratified_split` as a mask, [n]."""
+    """Draw a random test set that is stratified by class, and return it as a Boolean mask, [n]."""
     check_test_fraction(test_fraction)
     codes, counts = encode_groups(np.asarray(labels))
     share = counts * (math.ceil(test_fraction * len(labels)) / max(len(labels), 1))
@@ -68,9 +68,11 @@ def _draw_test_mask(
 def split_by_position(
     client_ids: IntArray | None, count: int, test_fraction: float, seed: int
 ) -> tuple[IntArray, IntArray]:
-    """Split each client's examples by position, independently of contents and other clients.
+    """Split each client's examples at random into training and test sets, ignoring labels.
 
-    Otherwise one person could change who else is trained on, which privacy accounting omits.
+    A client's split depends only on the seed, its id and its number of examples. Differential
+    privacy needs this: in a stratified split, one person's label could change who else is trained
+    on, which the privacy accounting does not cover.
 
     Args:
         client_ids: Client of each example, [n]; None for a single client.
@@ -93,17 +95,23 @@ def split_by_position(
     unique_ids, starts = np.unique(ids[order], return_index=True)
     for client, rows in zip(unique_ids.tolist(), np.split(order, starts[1:]), strict=True):
         rng = np.random.default_rng([seed, client])
-        # Rounded up or down at random, as owners may have few examples.
+        # Rounded up or down at random, as clients may have few examples.
         num_test = min(int(test_fraction * len(rows) + rng.random()), len(rows) - 1)
         is_test[rows[np.argsort(rng.random(len(rows)))[:num_test]]] = True
     return np.flatnonzero(~is_test), np.flatnonzero(is_test)
 
 
 def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) -> Dataset:
-    """Return the dataset with a share of its training examples as the validation set.
+    """Return the dataset with some of its training examples moved to a new validation set.
 
-    The split is the same for all seeds of the run, and stratified by class unless `by_place` is
-    set, see `split_by_position`. It takes whole groups, and the latest ones if there are times.
+    The split does not depend on the run's seed. Examples of one group, such as a patient's visits,
+    stay together. If the examples have timestamps, the latest groups are held out.
+
+    Args:
+        dataset: A dataset without a validation set.
+        fraction: Fraction of the training examples, or of their groups, to hold out.
+        by_place: True splits each client's examples at random without using labels, as differential
+            privacy requires. False stratifies by class.
 
     Raises:
         ValueError: A share outside (0, 1), or data that have a validation set or are on other
@@ -159,7 +167,11 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
 
 
 def select_training_rows(dataset: Dataset, rows: Rows) -> dict[str, Any]:
-    """Return a dataset's per-example training fields at `rows`, for `dataclasses.replace`."""
+    """Return the `Dataset` fields that restrict the training set to the examples at `rows`.
+
+    The dict holds the inputs, the targets, and any client ids, categories and example groups, as
+    keyword arguments for `dataclasses.replace`.
+    """
     columns = {"client_ids": dataset.client_ids, "categories": get_categories(dataset)}
     return {
         "x_train": select_subset(dataset.x_train, rows),
@@ -184,10 +196,10 @@ def subsample_dataset(
 ) -> Dataset:
     """Subsample the dataset to `limit` examples, the same in every run.
 
-    The train set, the test set and the validation set share them in proportion, and within each set
-    the natural clients, or else the classes; all of these keep an example where the number
-    suffices. Where natural clients would have fewer than ten examples on average, only some of the
-    clients are kept.
+    The training, test and validation sets shrink in proportion. Each set is stratified by client if
+    its examples have client ids, and otherwise by class. Every client or class keeps at least one
+    example if the limit allows. If clients would have fewer than ten examples on average, only a
+    random subset of the clients is kept.
 
     Args:
         dataset: The full dataset.
@@ -195,7 +207,7 @@ def subsample_dataset(
         by_place: Whether to ignore classes, so that no label affects which other examples are kept.
         train_only: Whether the limit applies to the train set only; the other sets and all clients
             are then kept.
-        by_client: False chooses the examples as if they had no natural clients.
+        by_client: Whether to use the examples' client ids; False ignores them.
 
     Raises:
         ValueError: Fewer than 2 examples, or data that are on other machines.
@@ -273,9 +285,13 @@ def _sample_stratified(
 def _mark_first_in_groups(
     sizes: IntArray, count: int, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
-    """Return a mask of the `count` examples that come earliest in their groups, ties at random.
+    """Select `count` examples by taking about the same leading fraction of every group.
 
-    The examples are sorted by group, and the groups have these sizes, [G].
+    The examples are sorted by group, and `sizes` gives each group's size. Those with the smallest
+    relative position in their group are selected, with ties broken at random.
+
+    Returns:
+        A Boolean mask over all examples, [sum(sizes)].
     """
     ends = np.cumsum(sizes)
     # Place of each example among those of its group, from 0 to 1.

@@ -99,7 +99,10 @@ def quadratic(
 def _draw_design_matrix(
     rng: np.random.Generator, num_rows: int, eigenvalues: FloatArray
 ) -> FloatArray:
-    """Return A [num_rows, dim] whose A'A / num_rows has exactly these eigenvalues."""
+    """Draw a random least-squares matrix A, [num_rows, dim], with a given Hessian spectrum.
+
+    The Hessian A.T @ A / num_rows has exactly the `eigenvalues`, [dim].
+    """
     dim = len(eigenvalues)
     rows, _ = np.linalg.qr(rng.standard_normal((num_rows, dim)))
     directions, _ = np.linalg.qr(rng.standard_normal((dim, dim)))
@@ -107,7 +110,11 @@ def _draw_design_matrix(
 
 
 def _draw_row_pairs(rng: np.random.Generator, design: FloatArray) -> FloatArray:
-    """Return a matrix with the shape and the A'A of `design`, in which each row occurs twice."""
+    """Draw a least-squares matrix whose rows come in identical, adjacent pairs.
+
+    The result has the same shape and the same Gram matrix A.T @ A as `design`. Giving the two rows
+    of a pair opposite target offsets adds gradient noise without changing the full gradient.
+    """
     num_rows, dim = design.shape
     rows, _ = np.linalg.qr(rng.standard_normal((num_rows // 2, dim)))
     _, root = np.linalg.qr(design)

@@ -32,12 +32,16 @@ _SEED_FUNCTIONS = (
 def call_data_function_once(
     call: Callable[[], Any], read: Callable[..., Dataset], seed: int
 ) -> Dataset:
-    """Call a data function once under the current global RNG states, and read its examples.
+    """Call the user's function that loads the data, and convert its result to a `Dataset`.
+
+    The function runs under the current global RNG states. The conversion then reads the examples,
+    which may apply random transforms such as crops, with the global RNGs seeded from `seed`.
 
     Args:
         call: The user's data function, with its arguments bound.
         read: Converts the function's result to a `Dataset`: `as_dataset` with bound options.
-        seed: Seed of the random transforms, except for generators that the function seeds itself.
+        seed: Seed of the random transforms. An RNG that the user's function has seeded keeps the
+            state in which the function left it.
     """
     states_before = get_global_states()
     with record_seeding() as seeded:
@@ -67,12 +71,21 @@ def call_data_function_once(
 
 
 def _call_as_in_0_6(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) -> Dataset:
-    """Call a data function and read its result as fedlocal 0.6 did, ignoring `seed`."""
+    """Load a user's data with the seeding of fedlocal 0.6, to reproduce runs of that release.
+
+    `call` is the user's data function, and `read` converts its result to a `Dataset`. No RNG is
+    reseeded, so `seed` is ignored.
+    """
     return read(call())
 
 
 def _call_as_in_0_7(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) -> Dataset:
-    """Call a data function as fedlocal 0.7 did: again under `seed` if a transform is random."""
+    """Load a user's data with the seeding of fedlocal 0.7, to reproduce runs of that release.
+
+    `call` is the user's data function, and `read` converts its result to a `Dataset`. If the
+    conversion turns out to draw random numbers, both steps are repeated with the global RNGs seeded
+    by `seed`.
+    """
     with suppress(UnseededDraw):
         return read(call(), is_seeded=False)
     with seed_globals(seed):

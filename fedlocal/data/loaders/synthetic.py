@@ -38,7 +38,11 @@ def synthetic(
     iid: bool = False,
     test_fraction: float = 0.2,
 ) -> Dataset:
-    """Synthetic(alpha, beta): 60 features, 10 classes, lognormal(4, 2) + 50 examples per client.
+    """Generate Synthetic(alpha, beta), the federated classification dataset of FedProx.
+
+    Each client labels its Gaussian inputs with its own softmax model. `alpha` sets how much the
+    clients' models differ, and `beta` how much their inputs differ. There are 60 features, 10
+    classes, and lognormal(4, 2) + 50 examples per client.
 
     Args:
         num_clients: Number of clients; the paper has 30.
@@ -97,7 +101,15 @@ def _generate_client_data(
     beta: float,
     shared: tuple[FloatArray, FloatArray] | None,
 ) -> tuple[FloatArray, NDArray[np.int64]]:
-    """Generate one client's inputs and labels; `shared` is the common model of IID data."""
+    """Draw one client's Gaussian inputs, [n, 60], and their labels from a softmax model, [n].
+
+    Args:
+        rng: The client's random generator, which also draws n.
+        alpha: Standard deviation, across clients, of the mean of the model's parameters.
+        beta: Standard deviation, across clients, of the center of the input means.
+        shared: For IID data, the (weight, bias) that all clients use; `alpha` and `beta` are then
+            ignored. None draws a model for this client.
+    """
     size = int(rng.lognormal(4.0, 2.0)) + 50
     if shared is None:
         weight, bias = _draw_softmax_model(rng, mean=rng.normal(0.0, alpha))

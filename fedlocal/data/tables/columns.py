@@ -23,7 +23,9 @@ BLOCK_CELLS = 1 << 17
 
 
 class BadCell(ValueError):
-    """Error for a cell that is invalid for its column; it reports the first of `cells`.
+    """Raised when a table cell is invalid for its column, such as text among numbers.
+
+    It is built from a pandas Series of the invalid cells, and its message quotes the first one.
 
     Attributes:
         row: The cell's index label in the data frame.
@@ -66,7 +68,11 @@ def find_column(columns: Sequence[str], column: str | int, setting: str) -> str:
 def find_columns(
     columns: Sequence[str], selectors: Sequence[str | int] | str | int, setting: str
 ) -> list[str]:
-    """Resolve column names, 1-based numbers or glob patterns to names; see `find_column`.
+    """Resolve column names, 1-based numbers or glob patterns to a list of distinct column names.
+
+    Raises:
+        ValueError: A selector matches no column. The message names `setting`, the option from which
+            the selectors come.
 
     >>> find_columns(["label", "pixel0", "pixel1"], ["pixel*"], "keep")
     ['pixel0', 'pixel1']
@@ -78,14 +84,19 @@ def find_columns(
 
 
 def match_columns(columns: Collection[str], pattern: str) -> list[str]:
-    """Return the columns that match exactly, else as a glob pattern, else ignoring case; or []."""
+    """Return the column names that match `pattern`; [] if none does.
+
+    An exact match is tried first, then a glob match, and then a case-insensitive match.
+    """
     if pattern in columns:
         return [pattern]
     return matching(columns, pattern) or [*match_ignoring_case(columns, [pattern])]
 
 
 def match_ignoring_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
-    """Map each column that differs from a wanted name only in letter case to that name.
+    """Map column names to the `wanted` names from which they differ only in letter case.
+
+    A wanted name is omitted if a column matches it exactly, or if several columns match it.
 
     >>> match_ignoring_case(["Age", "sex", "ID", "Id"], ["age", "sex", "id"])
     {'Age': 'age'}
@@ -101,7 +112,10 @@ def match_ignoring_case(columns: Collection[str], wanted: Collection[str]) -> di
 
 
 def with_columns(frame: Frame, changed: Mapping[str, Any]) -> Frame:
-    """Return a frame with these columns replaced; `assign` would take quadratic time."""
+    """Return a data frame in which the columns named in `changed` have the given new values.
+
+    `frame` is not modified. `DataFrame.assign` would take time quadratic in the number of columns.
+    """
     import pandas as pd
 
     if not changed:
@@ -110,7 +124,10 @@ def with_columns(frame: Frame, changed: Mapping[str, Any]) -> Frame:
 
 
 def filter_by_dtype(frame: Frame, names: Collection[str], kinds: str) -> list[str]:
-    """Return the `names` whose NumPy dtype kind is in `kinds`; "if" selects integers and floats."""
+    """Return those of the columns `names` whose dtype is of one of the given kinds.
+
+    `kinds` is a string of NumPy kind codes: "b" for Boolean, "i" for integer and "f" for float.
+    """
     found = {name for name, kind in frame.dtypes.items() if kind.kind in kinds}
     return [name for name in names if name in found]
 

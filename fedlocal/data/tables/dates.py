@@ -20,10 +20,13 @@ PLAUSIBLE_YEARS = 1700, 2200
 
 
 def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
-    """Return each row's time over all files, [n], and whether the column holds dates.
+    """Convert the time column `name` of several tables to numbers in chronological order.
 
-    Dates become seconds since 1970, and each file may have its own date format. Numbers that are
-    not of the form 20240131, such as years, stay as they are.
+    Dates, including integers such as 20240131, become seconds since 1970, and each table may have
+    its own date format. Other numbers, such as years, stay as they are.
+
+    Returns:
+        The time of each row of the concatenated tables, [n], and whether the column holds dates.
 
     Raises:
         ValueError: A cell that is not a date, an ambiguous order of day and month, or dates mixed
@@ -51,7 +54,14 @@ def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, b
 
 
 def _as_date_strings(cells: Column) -> Column | None:
-    """Return date cells as text; None for numbers that are already in chronological order."""
+    """Return a time column's cells as strings if they need to be parsed as dates.
+
+    This applies to text, and to integers such as 20240131. The result is None for other numbers,
+    such as years, which can be compared as they are.
+
+    Raises:
+        BadCell: The numbers look like dates that end in the year, such as 31012024.
+    """
     if cells.dtype.kind not in "bif":
         return cells
     texts = column_to_strings(cells.drop_duplicates())
@@ -93,7 +103,7 @@ def _parse_timestamps(cells: Column) -> FloatArray:
 
 
 def _guess_date_formats(cells: list[str]) -> list[str]:
-    """Return the date formats that these cells may have."""
+    """Return candidate `format` arguments of `pandas.to_datetime` for a sample of date strings."""
     from pandas.tseries.api import guess_datetime_format
 
     if re.match(r"\d{4}(-|\d{4}$)", cells[0]):
@@ -110,7 +120,10 @@ def _guess_date_formats(cells: list[str]) -> list[str]:
 
 
 def parse_split_time(test_from: str | float, are_dates: bool) -> float:
-    """Parse the `test_from` setting into a time on the scale of `parse_time_column`.
+    """Convert `test_from`, the time at which a table's test set begins, to a number.
+
+    `are_dates` says whether the table's time column holds dates. If so, `test_from` is an ISO date,
+    and becomes seconds since 1970. Otherwise it is a plain number.
 
     Raises:
         ValueError: A date for a column of numbers, or another value for a column of dates.

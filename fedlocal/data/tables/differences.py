@@ -65,7 +65,10 @@ def compute_typical_range(values: FloatArray) -> ValueRange | None:
 
 
 def describe_range_gap(ranges: Mapping[str, ValueRange | None]) -> str:
-    """Describe two ranges that do not overlap, with their names; "" if there are none.
+    """Describe a gap between named (low, high) ranges for a warning; "" if there is no gap.
+
+    The text names the two ranges on either side of the first gap. Such a gap between clients'
+    values suggests that they use different units.
 
     >>> describe_range_gap({"a": (36, 39), "b": (97, 102), "c": (35, 38), "d": None})
     '36 to 39 in a, 97 to 102 in b'
@@ -116,9 +119,12 @@ def describe_client_differences(
 
 
 def _has_different_shapes(client_values: Sequence[FloatArray]) -> bool:
-    """Return whether the clients' distributions overlap, and differ by more than a change of unit.
+    """Return whether a column's distribution differs between clients in shape, not just in unit.
 
-    Scaling by a factor preserves signs, and an offset, as between temperatures, preserves skewness.
+    This suppresses false warnings about mismatched units. A conversion factor preserves signs, and
+    an offset, as between temperature scales, preserves skewness. So the result is True if the
+    clients' values overlap but differ in both sign and skewness. It is False if a client has fewer
+    than 1,000 values.
     """
     known = [values[np.isfinite(values)] for values in client_values]
     if min(map(len, known)) < _MIN_SKEWNESS_SAMPLES:
@@ -133,11 +139,12 @@ def _has_different_shapes(client_values: Sequence[FloatArray]) -> bool:
 def describe_mismatches(
     ranges: Mapping[str, str], unshared: Mapping[str, Collection[str]]
 ) -> list[str]:
-    """Return warnings about disjoint ranges, and about categories that only some clients have.
+    """Format warnings about table columns whose units or spellings may differ between clients.
 
     Args:
-        ranges: For each column, a description of its disjoint ranges, or "".
-        unshared: For each unshared category, as "COLUMN = VALUE", the clients that have it.
+        ranges: For each column, a text on the clients' value ranges that do not overlap, or "".
+        unshared: Maps each category that some clients lack, as "COLUMN = VALUE", to the names of
+            the clients that have it.
     """
     cases_by_heading = {
         "ranges that do not overlap; are the units the same?": [
@@ -157,10 +164,13 @@ def describe_mismatches(
 def _find_unshared_categories(
     column: Column, client_ids: IntArray, client_names: Sequence[str]
 ) -> dict[str, list[str]]:
-    """Map each suspicious category, as "COLUMN = VALUE", to the clients that have it.
+    """Find the values of a categorical column that clients may be spelling differently.
 
-    A category is suspicious if only one client has it, or if its absence from a client is unlikely
-    to be chance.
+    A value is suspicious if only one client has it, or if its absence from a client is unlikely to
+    be chance. `client_ids` gives each row's index into `client_names`.
+
+    Returns:
+        A dict from "COLUMN = VALUE" to the names of the clients that have the value.
     """
     import pandas as pd
 

@@ -33,12 +33,16 @@ RuleOrReason = Number | Category | str
 def fit_column_rules(
     frame: Frame, columns: Sequence[str], kept: Collection[str] = ()
 ) -> dict[str, RuleOrReason]:
-    """Fit each column's preprocessing rule; an unusable column maps to the reason, a string.
+    """Fit the preprocessing of each column: standardization for numbers, one-hot for categories.
 
     Args:
         frame: The training examples of all clients.
         columns: Candidate input columns.
         kept: Columns that stay inputs even if they are constant or have many different texts.
+
+    Returns:
+        A dict from column name to the fitted `Number` or `Category`. An unusable column maps to a
+        string with the reason instead, such as "empty".
 
     Raises:
         BadCell: An infinite number.
@@ -68,7 +72,15 @@ def fit_column_rules(
 def select_fitted_inputs(
     fitted: dict[str, RuleOrReason], target: str, left_out: dict[str, str]
 ) -> tuple[tuple[Number | Category, ...], dict[str, str]]:
-    """Return the input columns, and the excluded columns with their reasons.
+    """Separate the table columns that become model inputs from those that are excluded.
+
+    Args:
+        fitted: Maps each column to its fitted preprocessing, or to the reason why it is unusable.
+        target: Name of the target column, for the error message.
+        left_out: Maps the columns that were excluded earlier to the reasons.
+
+    Returns:
+        The preprocessing of each input column, and `left_out` extended by the unusable columns.
 
     Raises:
         ValueError: There is no input.
@@ -88,7 +100,10 @@ def _fit_numeric_columns(
     integer_columns: Collection[str],
     keep: Collection[str],
 ) -> Iterator[tuple[str, RuleOrReason]]:
-    """Yield each numeric column's name with its fitted rule, or with the reason to exclude it.
+    """Fit median imputation and standardization to numeric columns.
+
+    Each yielded pair has a column's name and its statistics as a `Number`. An empty or constant
+    column comes with the reason to exclude it, a string, instead.
 
     Args:
         names: Names of the columns.
@@ -129,7 +144,10 @@ def _count_distinct(sorted_values: NDArray[np.floating]) -> FloatArray:
 
 
 def _compute_medians(values: FloatArray, sorted_sample: FloatArray) -> FloatArray:
-    """Return the median of each row of values, using its sorted sample to narrow the search.
+    """Return the exact median of each row of `values`, [k, n].
+
+    `sorted_sample`, [k, m], holds a sorted subsample of each row. It speeds up the search by
+    bracketing the median.
 
     >>> _compute_medians(np.array([[9.0, 1, 3, 2]]), np.array([[1.0, 3]]))
     array([2.5])
@@ -153,9 +171,13 @@ def _compute_medians(values: FloatArray, sorted_sample: FloatArray) -> FloatArra
 
 
 def _fit_text_column(column: Column, keep: bool) -> RuleOrReason:
-    """Fit the rule of a text or Boolean column, or return the reason to exclude the column.
+    """Fit the encoding of a text or Boolean column as model inputs.
 
-    With `keep`, the column stays an input even if it is constant or has many values.
+    With `keep`, the column stays an input even if it is constant or has many distinct values.
+
+    Returns:
+        A one-hot `Category` for text, a 0/1 `Number` for Booleans, or a string with the reason to
+        exclude the column.
     """
     name = str(column.name)
     missing = int(column.isna().sum())

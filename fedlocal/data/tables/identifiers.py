@@ -32,11 +32,14 @@ MAX_SITES = 20
 
 
 def find_identifier_columns(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, str]:
-    """Return the columns that are record identifiers, each with the reason.
+    """Find ID columns, such as patient or row numbers, which a model would only memorize.
 
     Args:
         frames: One frame per file.
         columns: Candidate input columns.
+
+    Returns:
+        A dict from column name to the reason why the column counts as an identifier.
     """
     reasons = _find_unnamed_columns([*frames[0].columns])
     reasons = {name: reasons[name] for name in columns if name in reasons}
@@ -60,7 +63,14 @@ def find_identifier_columns(frames: Sequence[Frame], columns: Sequence[str]) -> 
 def suggest_group_column(
     frame: Frame, columns: Collection[str], client_ids: IntArray | None
 ) -> list[str]:
-    """Return a warning about a column that seems to identify persons with several rows, if any."""
+    """Suggest `dataset.group` if one of `columns` seems to identify persons with several rows.
+
+    Without that setting, one person's rows could be in both the training and the test set.
+    `client_ids` gives each row's client; equal IDs at different clients are different persons.
+
+    Returns:
+        A list with one warning message, or an empty list.
+    """
     import pandas as pd
 
     candidates = [
@@ -82,11 +92,17 @@ def suggest_group_column(
 
 
 def _is_identifier_name(name: str) -> bool:
+    """Return whether a column name suggests IDs of records or persons, as "patient_id" does."""
     return any(pattern.fullmatch(name) for pattern in (RECORD_ID_NAME, PERSON_ID_NAME, PERSON_NOUN))
 
 
 def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
-    """Return the columns that a header leaves without a name, with the likely reason."""
+    """Find the columns with placeholder names such as "Unnamed: 0", which are likely row indices.
+
+    Returns:
+        A dict from each such name to a message on why the column is excluded. It is empty if all
+        columns are unnamed, since the file then simply has no header.
+    """
     unnamed = [
         name
         for place, name in enumerate(names, start=1)
@@ -97,7 +113,10 @@ def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
 
 
 def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
-    """Return the columns of consecutive integers; in a short table they must be in order."""
+    """Return those of `columns` that merely number the rows with consecutive integers.
+
+    The numbers may be shuffled if the table has at least 10 rows; otherwise they must ascend.
+    """
     integers = frame[filter_by_dtype(frame, columns, "i")]
     spans = integers.max() - integers.min()
     return [
@@ -109,7 +128,12 @@ def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
 
 
 def _count_identifiers(column: Column) -> int:
-    """Return the number of distinct identifiers; 0 for fractions, or for too few values."""
+    """Count the distinct values of a suspected ID column; return 0 if they do not look like IDs.
+
+    Non-integer numbers are not IDs, nor are the values of a column with only one or two. Up to 20
+    distinct values may name sites, so they count only if the column's name refers to persons or
+    their cases.
+    """
     values = column.dropna().drop_duplicates()
     name = str(column.name)
     if column.dtype.kind == "f" and (values % 1).any():

@@ -31,10 +31,11 @@ class Number:
         mean: Mean, which is subtracted.
         scale: Standard deviation; 1 for Booleans, which stay 0 and 1.
         missing: Number of training examples without a value.
-        merged: Whether float32 cannot tell some of its values apart.
+        merged: Whether distinct values of the column become equal when standardized to float32.
         unique: Whether each training example has a different integer, as in a column of
             identifiers.
-        usual: 10th and 90th percentiles of the training values, to check other rows; or None.
+        usual: 10th and 90th percentiles of the training values, against which the range of new data
+            is checked; None if unknown.
     """
 
     name: str
@@ -144,7 +145,7 @@ ColumnRule = Number | Range | Category
 
 
 def parse_column_rule(stored: Mapping[str, Any]) -> ColumnRule:
-    """Build a column's preprocessing rule from its JSON fields."""
+    """Restore a table column's preprocessing, a `Number`, `Range` or `Category`, from JSON."""
     if "values" in stored:
         return Category(stored["name"], tuple(stored["values"]))
     return Range(**stored) if "low" in stored else Number(**stored)
@@ -175,9 +176,13 @@ def encode_columns(
 
 
 def _write_numbers(x: NDArray[np.float32], frame: Frame, rules: Mapping[int, Number]) -> None:
-    """Impute and standardize numeric columns, and write them into `x` in blocks of rows.
+    """Impute and standardize numeric columns, and write them into the feature matrix `x`.
 
-    `rules` maps a feature's index in `x` to its rule, in the order of the frame's columns.
+    Args:
+        x: The output, [rows, features], which is filled in blocks of rows.
+        frame: The numeric columns.
+        rules: Maps each column's index in `x` to its fill value, mean and scale, in the order of
+            the frame's columns.
     """
     texts = {*frame.columns} - {*filter_by_dtype(frame, [*frame.columns], "bif")}
     frame = with_columns(frame, {name: column_to_floats(frame[name]) for name in sorted(texts)})

@@ -27,15 +27,17 @@ _THINK_END_TAG = "</think>"
 def find_answer_spans(
     render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
 ) -> list[Span] | None:
-    """Return the (start, end) character offsets of each answer, with its reasoning, in `text`.
-
-    The result is None if the template does not render every answer contiguously.
+    """Locate the assistant's answers in a conversation that a chat template has rendered.
 
     Args:
-        render: Applies the template.
+        render: Formats a list of messages as text with the chat template.
         messages: The conversation.
         answers: Indices of the messages to find.
         text: The result of `render(messages)`.
+
+    Returns:
+        The (start, end) character offsets of each answer in `text`, including any chain of thought.
+        None if the template does not render every answer contiguously.
     """
     spans = None if _PLACEHOLDER_START in text else _find_all_spans(render, messages, answers, text)
     if spans is not None:
@@ -46,12 +48,18 @@ def find_answer_spans(
 
 
 def extract_reasoning(message: dict[str, str]) -> str:
-    """Return the reasoning of a message, under its own key or in a <think> block; "" for none."""
+    """Return the chain of thought that precedes an assistant's answer; "" if there is none.
+
+    It is taken from the message's `reasoning_content`, or else from a <think> block in `content`.
+    """
     return (message.get(REASONING_KEYS[0]) or _split_think_block(message["content"])[1]).strip()
 
 
 def _split_think_block(content: str) -> tuple[str, str, str, str]:
-    """Split a text into the opening tag, the reasoning, the closing tag and the final answer."""
+    """Split "<think>reasoning</think>answer" into (opening tag, reasoning, closing tag, answer).
+
+    Without a closing tag, the whole `content` is the answer, and the other three strings are empty.
+    """
     first = content.find(_THINK_END_TAG)
     last = content.rfind(_THINK_END_TAG) + len(_THINK_END_TAG)
     if first < 0:
@@ -67,10 +75,17 @@ def _split_think_block(content: str) -> tuple[str, str, str, str]:
 def _find_all_spans(
     render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
 ) -> list[Span] | None:
-    """Return the character spans of all answers, by replacing them with placeholders at once.
+    """Locate all assistant answers in a rendered chat, by re-rendering it with placeholders.
 
-    The result is None unless the template copies the answers verbatim, apart from trimming. The
-    arguments are those of `find_answer_spans`.
+    Args:
+        render: Formats a list of messages as text with the chat template.
+        messages: The conversation.
+        answers: Indices of the messages to locate.
+        text: The result of `render(messages)`.
+
+    Returns:
+        The (start, end) character offsets of each answer in `text`. None unless the template copies
+        the answers verbatim, apart from trimming whitespace.
     """
     replaced_texts = list[str]()
     message_indices = list[int]()
@@ -80,7 +95,8 @@ def _find_all_spans(
         end = len(part.rstrip())
         replaced_texts.append(part.strip())
         message_indices.append(index)
-        return f"{part[:start]}{_PLACEHOLDER_START}{len(replaced_texts) - 1}{_PLACEHOLDER_END}{part[max(start, end) :]}"
+        placeholder = f"{_PLACEHOLDER_START}{len(replaced_texts) - 1}{_PLACEHOLDER_END}"
+        return f"{part[:start]}{placeholder}{part[max(start, end) :]}"
 
     # `shaped` keeps the spaces and the reasoning of each answer, and `bare` has neither.
     shaped = [*messages]
@@ -126,7 +142,11 @@ def _find_all_spans(
 
 
 def _measure_answer_prefix(before: str, before_bare: str) -> int:
-    """Return how many characters before an answer's first placeholder belong to the answer.
+    """Return the length of the whitespace and <think> tag with which a rendered answer begins.
+
+    An assistant's answer is located in a chat template's output by substituting a placeholder for
+    its text. This prefix comes before the placeholder, yet belongs to the answer. Comparing two
+    renderings separates the prefix from the template's own text.
 
     Args:
         before: The rendered text before the placeholder, which may end in a <think> tag.
@@ -143,7 +163,12 @@ def _measure_answer_prefix(before: str, before_bare: str) -> int:
 def _find_single_span(
     render: Callable[[Messages], str], messages: Messages, answer_index: int, text: str
 ) -> Span | None:
-    """Locate one answer by rendering the conversation with a placeholder in its place."""
+    """Return the (start, end) character offsets of `messages[answer_index]` in a rendered chat.
+
+    `render` applies the chat template, and `text` is `render(messages)`. The chat is rendered again
+    with a placeholder instead of the answer. The result is None unless the placeholder appears
+    exactly once and the text around it is unchanged.
+    """
     marked = [*messages]
     marked[answer_index] = {"role": "assistant", "content": _PLACEHOLDER_START + _PLACEHOLDER_END}
     before, *after = render(marked).split(_PLACEHOLDER_START + _PLACEHOLDER_END)

@@ -33,7 +33,7 @@ _SAME_DISTRIBUTION_THRESHOLD = 0.2
 
 
 class BinaryFormat(NamedTuple):
-    """Options for reading .bin files.
+    """Options for reading .bin files that hold token ids.
 
     Attributes:
         token_dtype: dtype of the files without a header; None assumes uint16.
@@ -45,7 +45,7 @@ class BinaryFormat(NamedTuple):
 
 
 def check_token_dtype(token_dtype: str | None) -> None:
-    """Raise ValueError unless the setting is None or names an integer dtype."""
+    """Raise ValueError unless `token_dtype` is None or an integer dtype such as "uint16"."""
     if token_dtype is not None and token_dtype not in _DTYPES:
         raise ValueError(
             f"dataset.token_dtype must be one of {', '.join(_DTYPES)}, got {token_dtype!r}"
@@ -83,7 +83,11 @@ def memmap_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat)
 
 
 def warn_of_assumed_dtype(paths: Sequence[Path], file_format: BinaryFormat) -> None:
-    """Log that headerless .bin files are read as uint16, and warn if their content disagrees."""
+    """Warn that .bin token files without a header are assumed to hold uint16 values.
+
+    A further warning names the files whose content does not look like uint16. If `file_format`
+    specifies a dtype, a warning is logged only if there is no headerless file to apply it to.
+    """
     headerless = list[str]()
     files_by_reason = defaultdict[str, list[str]](list)
     for path in paths:
@@ -107,11 +111,13 @@ def warn_of_assumed_dtype(paths: Sequence[Path], file_format: BinaryFormat) -> N
 
 
 def _read_first_bytes(path: Path) -> bytes:
+    """Read the first 64 KiB of a token file, from which its format and dtype are detected."""
     with require_regular_file(path).open("rb") as file:
         return file.read(_SAMPLE_BYTES)
 
 
 def _is_npy(path: Path, first_bytes: bytes, file_format: BinaryFormat) -> bool:
+    """Return whether a file is in .npy format, by its suffix or, if enabled, its magic bytes."""
     return path.suffix == ".npy" or (file_format.detects_npy and first_bytes.startswith(_NPY_MAGIC))
 
 
@@ -160,6 +166,7 @@ def _explain_not_uint16(first_bytes: bytes) -> str:
 
 
 def _memmap_npy(path: Path) -> np.memmap[Any, Any]:
+    """Memory-map a .npy of token ids; raise FileRefused unless it is a 1-D integer array."""
     with explain_parse_errors(path, "a .npy of tokens", "write it with numpy.save"):
         stream = np.lib.format.open_memmap(path, mode="r")
     if stream.ndim != 1 or stream.dtype.kind not in "iu":
@@ -170,7 +177,10 @@ def _memmap_npy(path: Path) -> np.memmap[Any, Any]:
 
 
 def _warn_of_length_mismatch(path: Path, dtype: np.dtype[Any], announced: int) -> None:
-    """Warn if an llm.c file's token count differs from the count in its header."""
+    """Warn if a token file in llm.c format has more or fewer tokens than its header states.
+
+    `announced` is the count in the header; 0 skips the check.
+    """
     count = (path.stat().st_size - _LLMC_HEADER_BYTES) // dtype.itemsize
     if announced and count != announced:
         log.warning(
@@ -185,7 +195,11 @@ def _warn_of_length_mismatch(path: Path, dtype: np.dtype[Any], announced: int) -
 def _memmap_raw_tokens(
     path: Path, dtype: np.dtype[Any], offset: int, max_tokens: int | None
 ) -> np.memmap[Any, Any]:
-    """Memory-map only the first `max_tokens` tokens, since `ulimit -v` counts all mapped bytes."""
+    """Memory-map the token ids that start at byte `offset` of a binary file.
+
+    Only the first `max_tokens` tokens are mapped, since all mapped bytes count against an address
+    space limit (`ulimit -v`). None maps all tokens.
+    """
     count, rest = divmod(path.stat().st_size - offset, dtype.itemsize)
     if rest:
         raise ValueError(f"its size is no multiple of {dtype.itemsize} bytes")

@@ -54,7 +54,7 @@ def text(
     reading: int = 3,
     preparation: str | None = None,
 ) -> Dataset:
-    """Read a text file, plain or gzipped, as windows of characters.
+    """Load a text file, plain or gzipped, as windows for next-character prediction.
 
     The first part of each speaker's text is for training and the last part for testing. Each window
     lies within one part, so no character of a test window is in a training window. A speaker whose
@@ -67,8 +67,8 @@ def text(
             speakers, n characters take 8 n sequence_length / stride bytes of memory. A single
             stream takes 8 n bytes, because its windows share memory.
         test_fraction: Fraction of each speaker's characters, rounded up, for testing; 0 for none.
-        speakers: True reads speeches, see this module's docstring, and gives every speaker a
-            client id, in the order in which they first speak. False reads one stream.
+        speakers: True reads a play in which each speech begins with a line `NAME:`. Every speaker
+            becomes a client, in the order in which they first speak. False reads one stream.
         vocabulary: All characters in the order of their indices; None uses the characters of the
             text in the order of their code points.
         reading: Loader version, for resuming older runs: 2 is fedlocal 0.4 and 1 is 0.2; see
@@ -104,7 +104,8 @@ def tiny_shakespeare(
     """Load Tiny Shakespeare: 1,115,394 characters of plays, 65 distinct ones, 299 speakers.
 
     Names of speakers are read but not predicted. At `sequence_length` 80 and `test_fraction` 0.2,
-    247 speakers say enough for a training window. Otherwise as `text`.
+    247 speakers say enough for a training window. Each speaker is a client, and the task is to
+    predict the character that follows a window.
 
     Args:
         path: `input.txt`, plain or gzipped.
@@ -140,8 +141,8 @@ def group_text_by_speaker(text: str, path: Path, reading: int = 3) -> dict[str, 
     Args:
         text: The whole file, lines ended by one newline character.
         path: Path of the file, for the error message.
-        reading: Up to 2, spellings of one name are different speakers; 1 also takes lines of spaces
-            as words. See `fedlocal.data.text`.
+        reading: Loader version. From version 2 on, a line of spaces counts as empty. From version 3
+            on, names that differ only in whitespace or Unicode form are one speaker.
 
     Returns:
         A speaker's speeches one after another, each with a newline at its end; a speaker who has
@@ -187,7 +188,20 @@ def _load_character_dataset(
     vocabulary: str | None,
     reading: int = 2,
 ) -> Dataset:
-    """Validate the arguments of `text`, and load the dataset with advice on memory errors."""
+    """Validate the settings, and load a text file as a next-character prediction dataset.
+
+    Running out of memory is reported with advice on how to need less.
+
+    Args:
+        name: Name of the dataset, for messages.
+        path: The text file, plain or gzipped.
+        sequence_length: Number of input characters per example.
+        stride: Distance in characters between the starts of consecutive examples.
+        test_fraction: Fraction at the end of each speaker's text to test on.
+        speakers: Whether the text is a play whose speakers become the clients.
+        vocabulary: All characters in index order; None uses those of the text.
+        reading: Loader version; lower numbers reproduce earlier releases.
+    """
     path = require_file(path, name, "a text file, plain or .gz,")
     warn_of_unused_splits(path, "dataset=tokens reads validation and test files")
     check_test_fraction(test_fraction)
@@ -213,7 +227,19 @@ def _build_character_dataset(
     vocabulary: str | None,
     reading: int,
 ) -> Dataset:
-    """Read a text file, and cut it into training and test windows; see `text` for the arguments."""
+    """Read a text file, and cut it into training and test windows for next-character prediction.
+
+    Args:
+        name: Name of the dataset.
+        path: The text file, plain or gzipped.
+        sequence_length: Number of input characters per window.
+        stride: Distance in characters between the starts of consecutive windows.
+        test_fraction: Fraction at the end of each speaker's text to test on.
+        speakers: Whether the text is a play whose speakers become the clients. A speaker with too
+            little text for a training window is dropped.
+        vocabulary: All characters in index order; None uses those of the text.
+        reading: Loader version; lower numbers reproduce earlier releases.
+    """
     content = read_text(path, zeros_are_text=True)
     if not content or content.isspace():
         raise ValueError(f"{path}: the text is empty")
@@ -252,7 +278,11 @@ def _build_character_dataset(
 
 
 def _encode_characters(streams: list[str], alphabet: str, path: Path) -> Iterator[Tensor]:
-    """Yield each text as a tensor of its characters' indices in `alphabet`."""
+    """Yield each text as a tensor of its characters' indices in `alphabet`.
+
+    Raises:
+        ValueError: `alphabet` repeats a character, or lacks one that the file `path` contains.
+    """
     if len(set(alphabet)) < len(alphabet):
         raise ValueError(f"vocabulary must list every character once, got {alphabet!r}")
     unknown = sorted(set().union(*streams) - set(alphabet))
@@ -274,12 +304,19 @@ def _encode_characters(streams: list[str], alphabet: str, path: Path) -> Iterato
 
 
 def _make_sliding_windows(codes: Tensor, sequence_length: int, stride: int) -> Tensor:
-    """Return every `stride`-th window and its target, [n, sequence_length + 1], without a copy."""
+    """Return sliding windows over character ids, as a view [n, sequence_length + 1].
+
+    A window starts every `stride` characters, and its last character is the prediction target.
+    """
     width = sequence_length + 1
     return codes.unfold(0, width, stride) if len(codes) >= width else codes.new_empty((0, width))
 
 
 def _split_contexts_and_targets(parts: list[Tensor]) -> tuple[Tensor, Tensor]:
-    """Concatenate windows, and split them into contexts and next-character targets."""
+    """Concatenate batches of character windows, and split off each window's last character.
+
+    Returns:
+        The inputs, [n, sequence_length], and the next-character targets, [n].
+    """
     windows = torch.cat(parts) if len(parts) > 1 else parts[0]
     return windows[:, :-1], windows[:, -1].contiguous()

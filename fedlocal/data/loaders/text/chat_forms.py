@@ -57,15 +57,15 @@ class ChatRecordParser:
         Args:
             fields: Custom keys by field, such as {"instruction": "question"}.
             client: The key that names a record's client, if any.
-            reading: Loader version; see `fedlocal.data.instructions`.
+            reading: Loader version. Version 1 ignores alternative keys, such as "prompt".
 
         Raises:
             ValueError: `fields` has an unknown field.
         """
         for field in fields.keys() - _KEYS_BY_FIELD.keys():
             raise ValueError(
-                f"dataset.fields has no field {field}{did_you_mean(str(field), _KEYS_BY_FIELD)}; it maps"
-                f" {', '.join(_KEYS_BY_FIELD)} to the keys of the file"
+                f"dataset.fields has no field {field}{did_you_mean(str(field), _KEYS_BY_FIELD)};"
+                f" it maps {', '.join(_KEYS_BY_FIELD)} to the keys of the file"
             )
         custom_keys = {field: (str(key),) for field, key in fields.items() if key is not None}
         taken = {key for (key,) in custom_keys.values()}
@@ -188,14 +188,19 @@ class ChatRecordParser:
 
 
 def _can_hold_field(field: str, key: str, record: Mapping[str, Any]) -> bool:
-    """Return whether an alternative key of a field holds that field rather than metadata."""
+    """Return whether `record[key]` plausibly holds the given field of a chat example.
+
+    `key` is an alias of `field`, such as "context" for "input", which some files use for unrelated
+    metadata. "input" must be a string or null. "messages" must be a list, in a record that is not
+    an instruction/output pair. Other fields accept any value.
+    """
     if field == "messages":
         return isinstance(record[key], list) and not {"instruction", "output"} <= record.keys()
     return field != "input" or isinstance(record[key], str | None)
 
 
 def _make_text_turn(role: str, text: str) -> Turn:
-    """Build a turn, which is a training target if it is a non-blank assistant message."""
+    """Build a chat turn from plain text; only a non-blank assistant turn is trained on."""
     return Turn({"role": role, "content": text}, role == "assistant" and bool(text.strip()))
 
 
@@ -206,7 +211,10 @@ def _is_message_list(value: Any) -> bool:
 
 
 def _normalize_role(location: str, raw_role: Any) -> str:
-    """Map a role or its alias to one of `ROLES`; raise FileRefused for an unknown role."""
+    """Map a chat role or an alias, such as "human", to "system", "user" or "assistant".
+
+    An unknown role raises FileRefused, citing `location`, the record's file and line.
+    """
     name = str(raw_role).lower()
     role = _ROLE_ALIASES.get(name, name)
     if role not in ROLES:
@@ -217,9 +225,11 @@ def _normalize_role(location: str, raw_role: Any) -> str:
 
 
 def _pop_training_flags(message: dict[str, Any], role: str) -> bool:
-    """Remove a message's flags such as `weight`, and return whether all of them allow training.
+    """Remove a chat message's loss-masking flags, and return whether all of them allow training.
 
-    A flag stays if its value is not Boolean, or if it asks to train on a non-assistant message.
+    Examples of such flags are `"weight": 0` and `"masked": true`. A flag that cannot be honored is
+    left in `message`, to be reported as ignored: its value is not Boolean, or it asks to train on a
+    `role` other than the assistant.
     """
     flags = {
         key: truth == _TRAINING_FLAGS[key]
@@ -233,13 +243,17 @@ def _pop_training_flags(message: dict[str, Any], role: str) -> bool:
 
 
 def _parse_bool(value: Any) -> bool | None:
-    """Return the meaning of true, false, 1 or 0; None for other values."""
+    """Parse true or 1 as True, and false or 0 as False, also as strings; else return None."""
     match = re.fullmatch(r"(true|1(?:\.0*)?)|false|0(?:\.0*)?", str(value).strip().lower())
     return None if match is None else bool(match[1])
 
 
 def _pop_reasoning(message: dict[str, Any]) -> dict[str, str]:
-    """Remove a message's reasoning, and return it under every key that templates read; or {}."""
+    """Remove the chain-of-thought field from an assistant's message, and return it as a dict.
+
+    Chat templates expect this text under different keys, so the dict repeats it under
+    "reasoning_content", "reasoning" and "thinking". The dict is empty if there is no such text.
+    """
     for key in REASONING_KEYS:
         if isinstance(message.get(key), str) and (text := message.pop(key)).strip():
             return dict.fromkeys(REASONING_KEYS, text)
@@ -247,7 +261,12 @@ def _pop_reasoning(message: dict[str, Any]) -> dict[str, str]:
 
 
 def require_string(location: str, key: str, value: Any) -> str:
-    """Return a JSON string, or "" for null; otherwise raise FileRefused, naming `key`."""
+    """Return a JSON field's `value` if it is a string, or "" if it is null.
+
+    Raises:
+        FileRefused: The value has another type. The message cites the field's `key`, and
+            `location`, the record's file and line.
+    """
     if value is not None and not isinstance(value, str):
         raise FileRefused(f"{location}: {key} must be a text in quotes, got {value!r:.60}")
     return value or ""

@@ -143,11 +143,17 @@ class ChatTokenizer:
 
 
 def load_chat_tokenizer(name: str, template: str | None) -> ChatTokenizer:
-    """Load a tokenizer and its template; see `fedlocal.data.instructions`.
+    """Load a Hugging Face tokenizer, and choose the chat template that formats conversations.
+
+    Args:
+        name: The tokenizer's name on the Hub, or its local folder.
+        template: Path of a Jinja file, or "plain" for the built-in template. None uses the
+            tokenizer's template, or the built-in one if the tokenizer has none.
 
     Raises:
         ImportError: transformers is missing.
-        ValueError: The tokenizer cannot be loaded, or the template has no roles.
+        ValueError: The tokenizer cannot be loaded, or the template does not distinguish user
+            messages from assistant messages.
     """
     tokenizer = _load_tokenizer(name)
     end_token_ids = frozenset({*tokenizer.all_special_ids, *tokenizer.added_tokens_decoder})
@@ -186,7 +192,10 @@ def _load_tokenizer(name: str) -> Any:
 
 @contextmanager
 def _silence_hub_retries() -> Iterator[None]:
-    """Silence the twenty retry log lines that precede the error of an unreachable Hub."""
+    """Suppress Hugging Face Hub warnings in the block, such as those about connection retries.
+
+    An unreachable Hub would otherwise log twenty lines before the actual error.
+    """
     hub = logging.getLogger("huggingface_hub")
     before = hub.level
     hub.setLevel(logging.ERROR)
@@ -197,7 +206,14 @@ def _silence_hub_retries() -> Iterator[None]:
 
 
 def _build_plain_template(name: str, tokenizer: Any) -> str:
-    """Return the plain template, with a BOS token if the tokenizer adds one to every text."""
+    """Return the Jinja source of the built-in "### User: ... ### Assistant: ..." chat template.
+
+    The template starts with a BOS token if the tokenizer adds one to every text. A warning shows
+    the format if the tokenizer, called `name` in messages, has no template of its own.
+
+    Raises:
+        ValueError: The tokenizer has no end-of-sequence token.
+    """
     if tokenizer.eos_token is None:
         raise ValueError(
             f"dataset.tokenizer={name} has no end-of-sequence token; use the tokenizer of a causal"
@@ -226,6 +242,6 @@ def _check_roles(chat: ChatTokenizer) -> None:
         swapped = render_with_roles("assistant", "user")
     if usual == swapped:
         raise ValueError(
-            f"{chat.template_name} has no roles: it renders user and assistant messages in the same way,"
-            f" {usual!r:.80}; {_TEMPLATE_ADVICE}"
+            f"{chat.template_name} has no roles: it renders user and assistant messages in the"
+            f" same way, {usual!r:.80}; {_TEMPLATE_ADVICE}"
         )

@@ -45,15 +45,15 @@ def read_conversations(
     reading: int = 2,
     label: str | None = None,
 ) -> list[Conversation]:
-    """Return the examples of a file, and log the keys that are not read.
+    """Read the conversations of a chat or instruction file, and warn about ignored JSON keys.
 
     Args:
         path: JSON lines, or an array.
         client: Key that names the client of an example; None for none.
-        required: Whether every example must have this key.
-        fields: See `fedlocal.data.instructions`.
-        reading: Loader version; see `fedlocal.data.instructions`.
-        label: Key that `read_labels` reads.
+        required: Whether every example must name its client.
+        fields: Custom JSON keys for the standard fields, such as {"instruction": "question"}.
+        reading: Loader version; lower numbers reproduce earlier releases.
+        label: Key of each example's category. It is read elsewhere, so is not reported as ignored.
 
     Raises:
         ValueError: No example, or a malformed one, named by its line.
@@ -82,7 +82,11 @@ def read_conversations(
 
 
 def read_labels(path: Path, key: str) -> list[str]:
-    """Return each example's value of a key; raise ValueError for an example without one."""
+    """Read the category label that each record of a JSON chat file stores under `key`.
+
+    Raises:
+        ValueError: A record has no such label.
+    """
     records = read_records(path, _DECODER)
     return [_read_name(location, record, key, True, "label") for location, record in records]
 
@@ -90,9 +94,14 @@ def read_labels(path: Path, key: str) -> list[str]:
 def _read_name(
     location: str, record: dict[str, Any], key: str, required: bool, setting: str = "client"
 ) -> str:
-    """Return the client or label name under a record's `key`; "" if an optional name is missing.
+    """Return the client name or category label that a JSON record stores under `key`.
 
-    `setting` is the dataset option that has selected the key, for the error message.
+    Args:
+        location: The record's file and line, for error messages.
+        record: One example of a chat file.
+        key: The JSON key to read.
+        required: Whether a missing name raises FileRefused, instead of giving "".
+        setting: The dataset option that specified `key`, for error messages.
     """
     name = require_string(location, key, record.get(key)).strip()
     if required and not name:

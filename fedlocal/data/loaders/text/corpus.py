@@ -18,10 +18,12 @@ _SAMPLE_LENGTH = 1024
 
 
 def read_json_texts(path: Path) -> str | None:
-    """Return the texts of a JSON file's records, with a blank line between them, and log the key.
+    """Join the text field of a JSON or JSON Lines file's records, separated by blank lines.
+
+    The field is "text" or "content", or the records' only key. The choice is logged.
 
     Returns:
-        None if the file's name does not mark JSON, or if the file has no such records.
+        The corpus. None if the file has no JSON suffix, cannot be parsed, or has no text field.
     """
     if not path.name.lower().endswith(JSON_SUFFIXES):
         return None

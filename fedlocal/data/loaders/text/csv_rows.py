@@ -48,7 +48,7 @@ class _CsvLayout(NamedTuple):
         separator: The column separator.
         num_title_rows: The number of rows above the table.
         target_index: The index of the class column.
-        non_text_indices: The indices of the columns that are not read as text, including the class column.
+        non_text_indices: The columns that are not read as text, including the class column.
         target_name: The name of the class column; empty if it has none.
     """
 
@@ -62,9 +62,17 @@ class _CsvLayout(NamedTuple):
 def read_rows(
     path: Path, target: str | None, first_class: int, reading: int, encoding: str | None
 ) -> tuple[list[LabeledText], str]:
-    """Return a file's rows, and the name or number of its class column.
+    """Read the labeled texts of a CSV or Excel file for text classification.
 
-    The arguments are those of `text_csv`.
+    Args:
+        path: The file.
+        target: Name of the class column; None detects the column.
+        first_class: Lowest valid class number, if no header names the class column.
+        reading: Loader version; lower numbers reproduce earlier releases.
+        encoding: Text encoding; None detects it.
+
+    Returns:
+        The examples, and the class column's name for messages, which is "1" if it is unnamed.
 
     Raises:
         ValueError: Another kind of file, an unknown encoding, or a malformed row.
@@ -110,7 +118,9 @@ def _read_csv_text(path: Path, encoding: str | None) -> str:
 def _iterate_csv_rows(
     content: str, separator: str, reading: int, strict: bool = False
 ) -> Iterator[tuple[int, list[str]]]:
-    """Yield the starting line number and the cells of each row that is not blank.
+    """Yield the starting line number and the cells of each non-blank row of a CSV text.
+
+    `reading` is the loader version. From version 3 on, rows of empty cells are skipped too.
 
     Raises:
         csv.Error: With `strict`, a quote without its partner; the message begins with the line.
@@ -129,13 +139,16 @@ def _iterate_csv_rows(
 
 
 def _count_filled_cells(row: list[str]) -> int:
+    """Count the cells of a CSV row that are neither empty nor only whitespace."""
     return sum(bool(cell.strip()) for cell in row)
 
 
 def _detect_layout(path: Path, content: str, target: str | None, reading: int) -> _CsvLayout:
     """Detect the separator, the title rows and the class column of a CSV text.
 
-    The class column is found by its name, or else is the first. `reading` is the loader version.
+    The class column is the one named `target`. If `target` is None, it is a column with a name such
+    as "label", or else the first column. `reading` is the loader version; lower numbers reproduce
+    earlier releases.
     """
     for separator in ",;\t|":
         with suppress(csv.Error):
@@ -169,7 +182,11 @@ def _detect_layout(path: Path, content: str, target: str | None, reading: int) -
 
 
 def _count_title_rows(rows: list[list[str]], reading: int) -> int:
-    """Return the number of rows above a table: comments, and single cells without a number."""
+    """Count the title and comment rows that precede the table in a CSV file.
+
+    Such a row starts with "# ", or has a single filled cell that is not a class number. `reading`
+    is the loader version; versions below 3 recognize no titles.
+    """
     for index, row in enumerate(rows[: _MAX_TITLE_ROWS + 1] if reading > 2 else ()):
         if normalize_integer(row[0]) or (
             _count_filled_cells(row) > 1 and not row[0].startswith("# ")
@@ -186,7 +203,20 @@ def _is_class_column(name: str, target: str | None) -> bool:
 def _find_numeric_columns(
     path: Path, names: list[str], target: int, sample: list[list[str]], reading: int
 ) -> set[int]:
-    """Return the indices of the numeric columns, and log which columns are read as text."""
+    """Return the indices of the numeric columns, which are excluded from the text to classify.
+
+    The log says which columns are read as text, and which are ignored.
+
+    Args:
+        path: The file, for messages.
+        names: The column names.
+        target: Index of the class column.
+        sample: The first data rows, from which the column types are inferred.
+        reading: Loader version. From version 3 on, missing values and repeated headers are ignored.
+
+    Raises:
+        ValueError: No text column remains.
+    """
     numeric_columns = set[int]()
     for index in range(len(names)):
         cells = [row[index] for row in sample if index < len(row)]
@@ -225,7 +255,17 @@ def _find_numeric_columns(
 def _parse_rows(
     path: Path, content: str, layout: _CsvLayout, first_class: int, reading: int
 ) -> Iterator[LabeledText]:
-    """Yield the rows below the header, and log the rows that are skipped."""
+    """Yield the class label and the joined text columns of each data row of a CSV text.
+
+    Title rows and repeated headers are skipped with a warning.
+
+    Args:
+        path: The file, for messages.
+        content: The file's text.
+        layout: The detected separator, title rows and class column.
+        first_class: Lowest valid class number, if no header names the class column.
+        reading: Loader version; lower numbers reproduce earlier releases.
+    """
     # Strict: an open quote would swallow the rest of the file.
     rows = _iterate_csv_rows(content, layout.separator, reading, strict=True)
     first_row = list[str]()
@@ -269,7 +309,10 @@ def _parse_rows(
 
 
 def _parse_class_number(cell: str, reading: int) -> str:
-    """Return the digits of the class number in a cell; "" if the cell has no such number."""
+    """Return a cell's integer class label as a string of digits; "" if it is no such integer.
+
+    `reading` is the loader version. From version 3 on, forms such as "2.0" are accepted too.
+    """
     if reading > 2:
         return normalize_integer(cell)
     return cell.strip() if is_digits(cell) else ""
@@ -283,7 +326,19 @@ def _parse_row_class(
     first_class: int,
     reading: int,
 ) -> str:
-    """Validate a row against the table's first row, and return its class; "" if it is missing."""
+    """Return the class label of a CSV row; "" if the label is missing.
+
+    Args:
+        where: The row's file and line, for error messages.
+        row: The row's cells.
+        first_row: The table's first row, which sets the expected number of columns.
+        layout: The detected position and name of the class column.
+        first_class: Lowest valid class number, if no header names the class column.
+        reading: Loader version; lower numbers reproduce earlier releases.
+
+    Raises:
+        ValueError: The row has the wrong number of columns, or an invalid class number.
+    """
     if len(row) != len(first_row) or len(first_row) < 2:
         raise ValueError(
             f"{where}: {len(row)} columns, and {len(first_row)} in the first row; a class and at"

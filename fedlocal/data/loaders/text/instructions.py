@@ -31,7 +31,11 @@ _EXPECTED_CONTENT = "JSON lines with messages, or with instruction and output,"
 
 @dataclass(frozen=True, eq=False, repr=False)
 class _InstructionDataset(DatasetWithVocabulary, CategorizedDataset):
-    """Tokenized conversations, with their vocabulary and optional categories for partitioning."""
+    """A dataset of tokenized conversations for instruction tuning.
+
+    It records its tokenizer, and optionally a category for each conversation. The categories take
+    the place of class labels when the examples are partitioned among clients.
+    """
 
 
 def instructions(
@@ -145,7 +149,16 @@ def _read_train_and_test(
     reading: int,
     label: str | None,
 ) -> tuple[list[Conversation], list[Conversation]]:
-    """Read the training conversations, and the test conversations if a test file is given."""
+    """Return the training conversations and the test conversations from their JSON files.
+
+    Args:
+        path: The training file.
+        test: The test file; None gives an empty test list.
+        client: JSON key that names each example's client, if any.
+        fields: Custom JSON keys for the standard fields, such as {"instruction": "question"}.
+        reading: Loader version; lower numbers reproduce earlier releases.
+        label: Key of each example's category. It is read elsewhere, so is not reported as ignored.
+    """
     file = require_file(path, "instructions", _EXPECTED_CONTENT)
     if test is None:
         warn_of_unused_splits(file, "dataset.test=FILE selects a test file")
@@ -160,13 +173,20 @@ def _read_train_and_test(
 
 
 def _read_categories(path: str | Path, label: str) -> IntArray:
-    """Return the index of each example's category, which is stored under the key `label`, [n]."""
+    """Read each conversation's category from the JSON key `label`, as an integer id, [n].
+
+    The ids follow the sorted category names, and serve to partition the examples by label.
+    """
     labels = read_labels(require_file(path, "instructions", _EXPECTED_CONTENT), label)
     return factorize_names(np.array(labels), f"{path}: {label}")[1]
 
 
 def _unify_client_names(where: str, *sets: Sequence[Conversation]) -> list[list[Conversation]]:
-    """Return the lists of conversations with spelling variants of client names merged."""
+    """Return each list of conversations with one consistent spelling per client name.
+
+    Names that differ only in whitespace or Unicode form are merged across all lists. `where` names
+    the file in warnings.
+    """
     names = unify_names((one.client for examples in sets for one in examples), where)
     return [[one._replace(client=names[one.client]) for one in examples] for examples in sets]
 
@@ -185,7 +205,15 @@ def _build_client_ids(examples: Sequence[Conversation], names: Sequence[str]) ->
 def _tokenize_conversations(
     path: str | Path, examples: Sequence[Conversation], chat: ChatTokenizer, context: int
 ) -> tuple[Tensor, Tensor]:
-    """Return inputs and targets [n, context], and log how many are truncated or dropped."""
+    """Tokenize conversations into inputs and next-token targets, both [n, context].
+
+    Each row is padded or truncated to `context` tokens. Targets outside the assistant's answers are
+    -100, which the loss ignores. A warning that cites `path` counts the conversations that are
+    truncated or left without a target.
+
+    Raises:
+        ValueError: The tensors would not fit into memory.
+    """
     # Two tensors of int64, and their copies when they are split.
     needed = 32 * len(examples) * context
     free = read_available_memory()
@@ -221,9 +249,13 @@ def _tokenize_conversations(
 def _warn_of_truncation(
     path: str | Path, lengths: IntArray, has_target: np.ndarray, context: int
 ) -> None:
-    """Log how many conversations are truncated to `context` tokens, or dropped.
+    """Warn how many conversations are truncated, or dropped because no answer token remains.
 
-    `lengths` has each conversation's full input length, and `has_target` whether a target remains.
+    Args:
+        path: The file, for the message.
+        lengths: Number of input tokens of each conversation before truncation, [n].
+        has_target: Whether each conversation still has an answer token to train on, [n].
+        context: Maximum sequence length in tokens.
     """
     is_too_long = lengths > context
     num_empty = int((lengths == 0).sum())
@@ -243,9 +275,11 @@ def _warn_of_truncation(
 def _check_examples_remain(
     path: str | Path, client_ids: IntArray, names: Sequence[str], context: int
 ) -> None:
-    """Raise ValueError if truncation leaves a file, or one of its clients, without examples.
+    """Raise ValueError if a client has no conversation left after truncation.
 
-    `client_ids` has the index into `names` of each remaining example.
+    A conversation is dropped if its first `context` tokens contain no answer. `client_ids` gives
+    the client of each remaining conversation as an index into `names`. A file without clients
+    counts as a single client.
     """
     for client in np.setdiff1d(np.arange(len(names)), client_ids):
         client_note = f" of client {names[client]}" if len(client_ids) else ""

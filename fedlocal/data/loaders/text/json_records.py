@@ -20,7 +20,7 @@ def read_records(
     """Yield ("FILE, line N", value) for each record of a JSON Lines file or a JSON array.
 
     Raises:
-        ValueError: As `read_text`, or invalid JSON, named by its line.
+        ValueError: The file is not readable text, or has invalid JSON, whose line is reported.
     """
     text = read_text(path).rstrip()
     if text.lstrip().startswith("[") and text.endswith("]"):

@@ -43,8 +43,8 @@ def is_digits(cell: str) -> bool:
 def normalize_integer(cell: str) -> str:
     """Return the digits of a non-negative integer in any notation; "" for other cells.
 
-    >>> normalize_integer(" 2 "), normalize_integer("2.0"), normalize_integer("2.000e+00"), normalize_integer("2.5"), normalize_integer("two")
-    ('2', '2', '2', '', '')
+    >>> [normalize_integer(cell) for cell in (" 2 ", "2.0", "2.000e+00", "2.5", "two")]
+    ['2', '2', '2', '', '']
     """
     if is_digits(cell):
         return cell.strip()
@@ -66,9 +66,11 @@ def warn_of_lines(path: Path, lines: Sequence[int], problem: str, column: str = 
 
 
 def drop_unlabeled_rows(path: Path, rows: list[LabeledText], column: str) -> list[LabeledText]:
-    """Return the rows that have a class, and warn about rows without a class or a text.
+    """Drop the rows without a class label, with a warning.
 
-    NA and null are missing values if the other labels are numbers, and class names otherwise.
+    NA and null are missing values if the other labels are numbers, and class names otherwise. Rows
+    with an empty text are kept, also with a warning. `column` is the label column's name, for the
+    warnings.
     """
     cells = {row.label for row in rows}
     missing = {*filter(is_missing, cells)}
@@ -86,7 +88,12 @@ def drop_unlabeled_rows(path: Path, rows: list[LabeledText], column: str) -> lis
 
 
 def warn_of_label_typos(path: Path, rows: list[LabeledText], column: str) -> None:
-    """Warn about likely typos: variant spellings, names among numbers, single-example classes."""
+    """Warn about class labels that are probably mistyped.
+
+    A label is suspicious if it differs from another only in case or a final period, is a word among
+    mostly numeric labels, or occurs only once. `column` is the label column's name, for the
+    warnings.
+    """
     spelling = _unify_spellings([row.label for row in rows])
     lines = defaultdict[str, list[int]](list)
     for row in rows:
@@ -119,7 +126,10 @@ def warn_of_label_typos(path: Path, rows: list[LabeledText], column: str) -> Non
 
 
 def check_labels_repeat(path: Path, rows: list[LabeledText]) -> None:
-    """Raise ValueError if three or more rows all have distinct labels, as row numbers do."""
+    """Raise ValueError if every row has a different label, in a file of three or more rows.
+
+    The label column then probably holds row numbers instead of classes.
+    """
     if 2 < len(rows) == len({row.label for row in rows}):
         raise ValueError(
             f"{path}: each of the {len(rows)} texts has a different class; the first column must"
@@ -133,7 +143,9 @@ def encode_labels(
 ) -> tuple[IntArray, list[str]]:
     """Return the class index of each label cell, and the class names.
 
-    `first_class` is the numeric label that becomes index 0, and `reading` is the loader version.
+    If all labels are integers, index 0 is the number `first_class`, or the smallest label if that
+    is lower. Other labels are indexed in sorted order. `reading` is the loader version; from
+    version 3 on, equivalent spellings such as 1 and 1.0 are one class.
     """
     if reading > 2:
         names = _unify_spellings(cells)
@@ -155,9 +167,11 @@ def encode_labels(
 
 
 def _unify_spellings(cells: list[str]) -> dict[str, str]:
-    """Map each label to one spelling: the normalized form if it occurs, else the most frequent.
+    """Map each class label to a canonical spelling, so that its variants form one class.
 
-    Spaces and the width of letters do not distinguish classes, and 1.0 is 1 among whole numbers.
+    Variants differ only in whitespace or Unicode form, or, if all labels are integers, in notation
+    such as 1.0 and 1. The canonical spelling is the normalized one if the file uses it, and
+    otherwise the most frequent variant.
     """
     normalized = {
         cell: " ".join(normalize("NFKC", cell).split()) for cell, _ in Counter(cells).most_common()

@@ -13,13 +13,15 @@ from fedlocal.utils.reading import read_text
 def read_public_words(
     path: str | Path, name: str, max_words: int, reading: int, splits_scripts: bool
 ) -> list[str]:
-    """Return a text's words by descending frequency, or a word list in alphabetical order.
+    """Build a word vocabulary from a public text, so that it reveals nothing about client data.
+
+    Words are ordered by descending frequency, with ties in alphabetical order.
 
     Args:
         path: The text, plain or gzipped.
         name: Name of the dataset, for messages.
         max_words: Maximum number of words.
-        reading: Loader version; see `fedlocal.data.loaders.text.vocabulary.split_words`.
+        reading: Loader version; lower numbers reproduce earlier releases.
         splits_scripts: Whether a text without spaces between its words is split into characters.
 
     Raises:
@@ -33,7 +35,11 @@ def read_public_words(
 
 
 def read_public_characters(path: str | Path, name: str) -> str:
-    """Return the distinct characters of a text, sorted by code point; see `read_public_words`."""
+    """Return the distinct characters of a public text file, sorted by code point.
+
+    They serve as a vocabulary that reveals nothing about the clients' private texts. `name` is the
+    dataset's name, for error messages.
+    """
     path = _require_public_text(path, name)
     characters = "".join(sorted({*read_text(path, zeros_are_text=True)}))
     if not characters:
@@ -42,7 +48,10 @@ def read_public_characters(path: str | Path, name: str) -> str:
 
 
 def _require_public_text(path: str | Path, name: str) -> Path:
-    """Return the expanded path of the public text, which must exist."""
+    """Return the expanded path of the non-private text from which a vocabulary is built.
+
+    A missing file raises FileNotFoundError. `name` is the dataset's name, for error messages.
+    """
     return require_file(
         path, name, "a public text with the words and characters of the vocabulary,"
     )

@@ -18,19 +18,26 @@ _MIN_UNSPACED_FRACTION = 0.01
 
 @cache
 def list_combining_marks() -> str:
-    """Return all combining marks, such as the vowels of Hindi and Thai."""
+    """Return a string of the Unicode combining marks, such as the vowels of Hindi and Thai."""
     characters = map(chr, range(0x300, 0x1F000))
     return "".join(mark for mark in characters if unicodedata.category(mark)[0] == "M")
 
 
 @cache
 def _compile_character_regex() -> re.Pattern[str]:
-    """Return a regex for one character of a script without spaces, with its combining marks."""
+    """Compile a regex for one character, with its combining marks, of the unspaced scripts.
+
+    These are the writing systems that put no spaces between words, such as Chinese, Japanese and
+    Thai.
+    """
     return re.compile(f"([{_UNSPACED_SCRIPT_RANGES}][\u200c\u200d{list_combining_marks()}]*)")
 
 
 def split_characters(word: str) -> list[str]:
-    """Split off each character of a script without spaces, together with its combining marks.
+    """Split a word so that each Chinese, Japanese, Thai or similar character is its own token.
+
+    These writing systems put no spaces between words. A character keeps its combining marks, and
+    runs of other letters stay whole.
 
     >>> split_characters("iphone手机"), split_characters("café")
     (['iphone', '手', '机'], ['café'])
@@ -41,7 +48,7 @@ def split_characters(word: str) -> list[str]:
 
 
 def is_unsegmented(texts: Collection[str]) -> bool:
-    """Return whether texts use a script without spaces, and nobody has segmented them into words.
+    """Return whether the texts contain Chinese, Thai or the like without spaces between words.
 
     >>> is_unsegmented(["今天的米饭很好吃"]), is_unsegmented(["今天 的 米饭 很 好吃"])
     (True, False)
@@ -73,10 +80,11 @@ def count_unspaced_entries(vocabulary: Collection[str]) -> tuple[int, int]:
 
 
 def needs_character_splitting(texts: Collection[str], vocabulary: Collection[str] | None) -> bool:
-    """Return whether scripts without spaces, such as Chinese, must be split into characters.
+    """Return whether Chinese, Thai and similar text should be tokenized character by character.
 
-    If `vocabulary` is given, `texts` is ignored. The texts are then split like the vocabulary's
-    source, and private texts do not influence how other texts are read.
+    Without a fixed `vocabulary`, this is so if the `texts` have no spaces between such words. With
+    one, it is so if the vocabulary has single characters but no longer words of these writing
+    systems. `texts` is then ignored, so that private texts cannot influence the tokenization.
     """
     if vocabulary is None:
         return is_unsegmented(texts)

@@ -38,9 +38,10 @@ def shakespeare(
 ) -> Dataset:
     """Load flwrlabs/shakespeare: 4.2 million windows of text, each with the next character.
 
-    The end of each role is held out. Its first 80 windows are dropped, so that no character of a
-    test window or its target is part of a training example. A role that is too short to leave a
-    test window is used for training only.
+    Each speaking role of a play is a client, and the end of its text is held out for testing. The
+    first 80 held-out windows are dropped, so that no character of a test window or its target is
+    part of a training example. A role that is too short to leave a test window is used for training
+    only.
 
     Args:
         path: A local copy: shakespeare.csv or its folder, Parquet files, or the output of
@@ -93,9 +94,12 @@ def shakespeare(
 def _read_ascii_column(
     split: SingleSplit, column: str, length: int, spare: int = 0
 ) -> NDArray[np.uint8]:
-    """Return the concatenated ASCII codes of a column whose texts have `length` characters.
+    """Concatenate a table column of fixed-length strings into one flat array of ASCII codes.
 
-    `spare` zeros are appended.
+    The array ends with `spare` extra zeros.
+
+    Raises:
+        ValueError: A string is not ASCII, or does not have exactly `length` characters.
     """
     texts = split.table[column]
     joined = np.zeros(len(texts) * length + spare, np.uint8)
@@ -119,9 +123,17 @@ def _read_ascii_column(
 def _check_windows_are_consecutive(
     source: str, x: NDArray[np.uint8], y: NDArray[np.uint8], role_ids: IntArray, order: IntArray
 ) -> None:
-    """Raise ValueError if the windows are shuffled, so that a role's end cannot be held out.
+    """Raise ValueError if the sliding windows over each speaker's text are not in text order.
 
-    `role_ids` has the role of each window, and `order` sorts the windows by role, stably.
+    Holding out the end of a speaker's text requires each window to start one character after the
+    previous one. Up to 10% of the windows may break this rule.
+
+    Args:
+        source: Name of the data, for the error message.
+        x: The characters of each window, [n, 80].
+        y: The character that follows each window, [n].
+        role_ids: The speaker of each window, [n].
+        order: The stable argsort of `role_ids`.
     """
     is_same_role = role_ids[order[:-1]] == role_ids[order[1:]]
     before = order[:-1][is_same_role]
@@ -144,9 +156,10 @@ def _check_windows_are_consecutive(
 def _split_train_test(
     role_ids: IntArray, order: IntArray, test_fraction: float
 ) -> tuple[IntArray, IntArray]:
-    """Return the training rows and the test rows, holding out the end of each speaking role.
+    """Return training and test window indices, holding out the end of each speaker's text.
 
-    `role_ids` has the role of each row, and `order` sorts the rows by role, stably.
+    Held-out windows that overlap a training window are dropped. `role_ids` gives the speaker of
+    each window, and `order` is the stable argsort of `role_ids`.
     """
     sizes = np.bincount(role_ids)
     cuts = np.maximum(sizes - np.ceil(test_fraction * sizes).astype(np.int64), 1)
@@ -159,7 +172,8 @@ def _split_train_test(
 def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:
     """Replace ASCII codes by token ids in place, and return the alphabet.
 
-    The alphabet is LEAF's if that covers the texts, or else the characters of the texts.
+    A token id is an index into the alphabet. The alphabet is that of the LEAF benchmark if it
+    covers the texts, and otherwise consists of the characters that occur.
     """
     step = _WINDOWS_PER_BLOCK * _WINDOW_LENGTH
     blocks = [text[first : first + step] for text in texts for first in range(0, len(text), step)]

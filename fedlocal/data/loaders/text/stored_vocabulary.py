@@ -14,7 +14,9 @@ from fedlocal.utils.run_layout import VOCABULARY
 
 @dataclass(frozen=True)
 class Vocabulary:
-    """The meaning of token and class indices. Unknown or inapplicable fields are empty.
+    """The characters, words or class names that a dataset's integer ids stand for.
+
+    Fields that are unknown or do not apply are empty.
 
     Attributes:
         characters: The character of each token.
@@ -57,20 +59,20 @@ def get_vocabulary(dataset: Dataset) -> Vocabulary | None:
 
 
 def is_vocabulary_file(path: str | Path | None) -> bool:
-    """Return whether a setting names the vocabulary file of a run."""
+    """Return whether `path` is named vocabulary.json, the file in which a run saves its tokens."""
     return path is not None and Path(path).name == VOCABULARY
 
 
 def read_vocabulary(path: str | Path, required_field: str = "") -> Vocabulary:
-    """Read the vocabulary file of a run.
+    """Read the vocabulary.json in which an earlier run saved its tokens and class names.
 
     Args:
         path: The file.
-        required_field: A field that must not be empty, if any.
+        required_field: A `Vocabulary` field, such as "words", that must not be empty; "" for none.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
-        ValueError: Another kind of file, a later format, or an empty `required_field` field.
+        ValueError: Another kind of file, a later format, or an empty `required_field`.
     """
     path = Path(path).expanduser()
     content = read_json(path)

@@ -178,9 +178,14 @@ def text_csv(
 def _renumber_labels(
     y: IntArray, classes: Sequence[str], stored_classes: Sequence[str]
 ) -> tuple[IntArray, Sequence[str]]:
-    """Return the labels and the class names in the order of an earlier run's `stored_classes`.
+    """Renumber the labels `y` so that each class keeps the index that it had in an earlier run.
 
-    Both are returned unchanged if `y` has a class that the earlier run lacked.
+    `classes` lists the current class names in index order, and `stored_classes` those of the
+    earlier run.
+
+    Returns:
+        The new labels and `stored_classes`; or `y` and `classes` unchanged, if `y` has a class that
+        the earlier run lacked.
     """
     index = {name: at for at, name in enumerate(stored_classes)}
     labels = np.array([index.get(name, -1) for name in classes])[y]
@@ -190,7 +195,18 @@ def _renumber_labels(
 def _clean_rows(
     path: Path, rows: list[LabeledText], column: str, reading: int, first: bool
 ) -> list[LabeledText]:
-    """Drop unlabeled rows and check the labels; `first` marks the training file."""
+    """Drop a text classification file's unlabeled rows, and warn about likely label typos.
+
+    Args:
+        path: The file, for messages.
+        rows: The file's examples.
+        column: Name of the label column, for messages.
+        reading: Loader version. Versions below 3 neither drop rows nor warn.
+        first: Whether this is the training file.
+
+    Raises:
+        ValueError: No row remains, or every training row has a different label.
+    """
     if reading > 2:
         rows = drop_unlabeled_rows(path, rows, column)
     if not rows:

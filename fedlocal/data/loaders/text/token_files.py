@@ -40,10 +40,12 @@ def read_token_streams(
 
     Args:
         paths: The files.
-        tokenizer: See `fedlocal.data.tokens`.
+        tokenizer: How text files are tokenized: "characters" (also for None), "bytes", a Hugging
+            Face tokenizer's name or path, or the vocabulary.json of an earlier run.
         most: Number of tokens that are taken from the start of each file; None for all.
         form: Options for reading .bin files.
-        reads_json: Whether a JSON file stands for the texts of its records.
+        reads_json: Whether to extract the text field of each record from a JSON file, instead of
+            reading the raw file.
 
     Raises:
         ImportError: The tokenizer needs a package that is missing.
@@ -85,7 +87,11 @@ def read_token_streams(
 
 
 def _read_corpus_bytes(path: Path, reads_json: bool) -> bytes:
-    """Read a file's bytes, or with `reads_json` the texts of its JSON records as UTF-8."""
+    """Read a corpus file as bytes, for byte-level tokenization.
+
+    If `reads_json` is true and the file holds JSON records, only their text fields are returned,
+    joined and encoded as UTF-8.
+    """
     if reads_json and (text := read_json_texts(path)) is not None:
         return text.encode()
     content = read_bytes(path)
@@ -100,7 +106,8 @@ def _read_corpus_text(
 
     Args:
         path: The file.
-        reads_json: Whether a JSON file stands for the texts of its records.
+        reads_json: Whether to extract the text field of each record from a JSON file, instead of
+            reading the raw file.
         bytes_per_character: Memory that tokenization needs per character.
         max_characters: Number of characters that will be tokenized; None for all.
     """
@@ -121,10 +128,15 @@ def _read_corpus_text(
 def _encode_characters(
     paths: Sequence[Path], max_tokens: int | None, reads_json: bool, stored: Path | None = None
 ) -> tuple[list[Tokens], int, Vocabulary]:
-    """Encode the first `max_tokens` characters of each text file as token ids.
+    """Tokenize text files with one token per character.
 
-    The ids come from an earlier run's vocabulary file `stored`, or else follow the code points of
-    all characters in the whole texts.
+    Args:
+        paths: The files.
+        max_tokens: Number of characters to encode from the start of each file; None for all.
+        reads_json: Whether to extract the text field of each record from a JSON file, instead of
+            reading the raw file.
+        stored: An earlier run's vocabulary.json, which fixes the token ids. None numbers all
+            characters of the whole files in code point order.
 
     Returns:
         The tokens of each file, the vocabulary size, and the vocabulary.
@@ -152,7 +164,13 @@ def _encode_characters(
 def _encode_with_tokenizer(
     paths: Sequence[Path], name: str, reads_json: bool
 ) -> tuple[list[Tokens], int, Vocabulary]:
-    """Tokenize text files; return each file's tokens, the vocabulary size and the vocabulary."""
+    """Tokenize text files with the Hugging Face tokenizer whose name or path is `name`.
+
+    If `reads_json` is true, only the text fields of a JSON file's records are tokenized.
+
+    Returns:
+        The tokens of each file, the vocabulary size, and a record of the tokenizer.
+    """
     tokenizer = _load_tokenizer(name)
     texts = (_read_corpus_text(path, reads_json, _TOKENIZER_BYTES_PER_CHARACTER) for path in paths)
     encodings = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
@@ -165,9 +183,10 @@ def _encode_with_tokenizer(
 
 
 def _find_unknown_token(tokenizer: Any, indices: Mapping[str, int]) -> int | None:
-    """Return the id of the unknown token, or None.
+    """Return the id of a tokenizer's out-of-vocabulary token; None if it has none.
 
-    Common names are tried too, since a Unigram model does not expose its unknown token.
+    `indices` maps each token to its id. "<unk>" and "[UNK]" are looked up too, since a Unigram
+    model does not expose its unknown token.
     """
     stated = getattr(getattr(tokenizer, "model", None), "unk_token", None) or "<unk>"
     return next((indices[name] for name in (stated, "<unk>", "[UNK]") if name in indices), None)

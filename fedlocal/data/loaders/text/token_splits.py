@@ -29,7 +29,7 @@ _LEGACY_HELD_OUT_STEMS = ("val", "valid", "validation", "test")
 
 
 class SplitFiles(NamedTuple):
-    """The files of each split."""
+    """The paths of a text corpus's training, validation and test files."""
 
     train: list[Path]
     validation: list[Path]
@@ -73,7 +73,13 @@ class _ParsedFileName(NamedTuple):
 
 
 def find_split_files(path: Path, test: str | Path | None, reading: int) -> SplitFiles:
-    """Return the files of each split; see `fedlocal.data.tokens`.
+    """Find a corpus's training, validation and test files by their file and folder names.
+
+    Args:
+        path: A folder of text or token files, or a training file. For a file such as ptb.train.txt,
+            siblings such as ptb.valid.txt are found too.
+        test: A test file that replaces the detected ones; None keeps those.
+        reading: Loader version; lower numbers reproduce earlier releases.
 
     Raises:
         FileNotFoundError: No file to train on, or none at `test`.
@@ -100,7 +106,12 @@ def find_split_files(path: Path, test: str | Path | None, reading: int) -> Split
 
 
 def match_test_files(files: SplitFiles) -> list[int] | None:
-    """Return the index of each test file's training file; None unless all names pair up."""
+    """Pair each test file with a training file by name, as bob.test.txt with bob.train.txt.
+
+    Returns:
+        For each test file, an index into `files.train`. None if a training or test file has no
+        partner, or if the pairing is ambiguous.
+    """
     train, test = (
         [_ParsedFileName.from_path(file).source_words for file in each]
         for each in (files.train, files.test)
@@ -111,7 +122,13 @@ def match_test_files(files: SplitFiles) -> list[int] | None:
 
 
 def warn_of_unused_splits(path: Path, advice: str, used: Sequence[Path] = ()) -> None:
-    """Warn that validation and test files next to a training file are ignored, except `used`."""
+    """Warn about validation and test files that lie next to a training file but are not loaded.
+
+    Args:
+        path: The training file.
+        advice: The remedy, which is appended to the warning.
+        used: Files that are loaded, and so are not reported.
+    """
     _, validation, test = _match_sibling_splits(path)
     _warn_of_unused_files(
         path.parent, [file for file in (*validation, *test) if file not in used], advice
@@ -119,7 +136,10 @@ def warn_of_unused_splits(path: Path, advice: str, used: Sequence[Path] = ()) ->
 
 
 def format_file_names(files: Sequence[Path]) -> str:
-    """Return the names of the first few files for a message, with the folder of their split."""
+    """List up to four file names for a message, followed by "and N more" if needed.
+
+    A file in a folder such as train/ or test/ is shown with that folder.
+    """
     more = f" and {len(files) - 4} more" * (len(files) > 4)
     shown = (
         Path(*file.parts[-1 - (file.parent.name.lower() in _SPLIT_BY_WORD) :]) for file in files[:4]
@@ -128,11 +148,13 @@ def format_file_names(files: Sequence[Path]) -> str:
 
 
 def _warn_of_unused_files(folder: Path, files: Sequence[Path], advice: str) -> None:
+    """Warn that `files` in `folder` are not loaded, if there are any, and append `advice`."""
     if files:
         log.warning("%s: not used: %s; %s", folder, format_file_names(files), advice)
 
 
 def _require_token_file(path: str | Path) -> Path:
+    """Return the expanded path of a token or text file; raise FileNotFoundError if it is absent."""
     return require_file(path, "tokens", _EXPECTED_CONTENT)
 
 
@@ -162,7 +184,11 @@ def _list_files(folder: Path, endings: tuple[str, ...]) -> list[Path]:
 
 
 def _group_by_split(files: Sequence[Path]) -> SplitFiles:
-    """Assign files to splits by the words in their names; unmarked files are for training."""
+    """Sort files into training, validation and test files by words such as "val" in their names.
+
+    Files without such a word are training files. "dev" and "eval" may also be client names, so they
+    mean validation only if another file is named as a training file.
+    """
     names = {file: _ParsedFileName.from_path(file) for file in files}
     has_train = any(name.split_word and name.split == "train" for name in names.values())
     split_files = SplitFiles([], [], [])
@@ -173,18 +199,26 @@ def _group_by_split(files: Sequence[Path]) -> SplitFiles:
 
 
 def _list_subfolders(folder: Path) -> list[Path]:
+    """List the direct, non-hidden subfolders of a folder, sorted."""
     return [one for one in sorted(folder.glob("[!.]*")) if one.is_dir()]
 
 
 def _list_split_folders(folder: Path, *splits: str) -> list[Path]:
-    """Return the subfolders whose whole name marks one of these splits."""
+    """List the subfolders that are named after one of `splits`: "train", "validation" or "test".
+
+    Synonyms such as "val" and "dev" match too, in any letter case.
+    """
     return [
         one for one in _list_subfolders(folder) if _SPLIT_BY_WORD.get(one.name.lower()) in splits
     ]
 
 
 def _collect_split_files(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
-    """Return the files of a folder and of its subfolders train, val and test, by split."""
+    """Collect a folder's training, validation and test files that have a suffix in `endings`.
+
+    A file's split follows from its name, or from its subfolder: train/, val/ or test/. If train/
+    has training files, those directly in `folder` are ignored.
+    """
     train, validation, test = (
         [file for one in _list_split_folders(folder, split) for file in _list_files(one, endings)]
         for split in SplitFiles._fields
@@ -196,9 +230,13 @@ def _collect_split_files(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
 
 
 def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
-    """Return a folder's files by split, preferring token files, then texts, then JSON Lines.
+    """Find the training, validation and test files in a corpus folder.
 
-    `reading` is the loader version. A folder without training files raises FileNotFoundError.
+    Only one file type is used, the first that has training files: .bin and .npy, then .txt, then
+    .jsonl. `reading` is the loader version; lower numbers reproduce earlier releases.
+
+    Raises:
+        FileNotFoundError: The folder has no training file.
     """
     for endings in (TOKEN_FILE_SUFFIXES, _TEXT_SUFFIXES, _JSON_LINES_SUFFIXES):
         if reading > 1 and (split_files := _collect_split_files(folder, endings)).train:
@@ -221,14 +259,21 @@ def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
 
 
 def _list_unread_folders(folder: Path) -> list[Path]:
-    """List the ignored subfolders with data: those not named as a split, or nested in a split."""
+    """List the subfolders that contain text or token files but that the loader does not search.
+
+    The loader searches only split folders such as train/ and test/. The result has the other
+    subfolders of `folder`, and the folders directly inside a split folder.
+    """
     splits = _list_split_folders(folder, *SplitFiles._fields)
     below = (one for parent in (folder, *splits) for one in _list_subfolders(parent))
     return [one for one in below if one not in splits and _list_files(one, _SUPPORTED_SUFFIXES)]
 
 
 def _warn_of_other_files(folder: Path, split_files: SplitFiles) -> None:
-    """Warn about token and text files in and around a folder that belong to no split."""
+    """Warn about text and token files in a folder or its subfolders that will not be loaded.
+
+    `split_files` holds the files that will be loaded.
+    """
     used = {*chain(*split_files)}
     folders = (folder, *_list_split_folders(folder, *SplitFiles._fields))
     unused = [
@@ -260,11 +305,19 @@ def _warn_of_split_folders(path: Path) -> None:
 
 
 def _is_train_folder(path: Path) -> bool:
+    """Return whether `path` is a folder named "train" or "training", in any letter case."""
     return _SPLIT_BY_WORD.get(path.name.lower()) == "train" and path.is_dir()
 
 
 def _find_file_splits(path: Path, reading: int, needs_test: bool) -> SplitFiles:
-    """Return a single training file with the validation and test files next to it."""
+    """Find the validation and test files that lie next to a single training file.
+
+    Args:
+        path: The training file, such as ptb.train.txt, which goes with ptb.valid.txt or val.txt.
+        reading: Loader version. Version 1 finds only a file named `val`, as the test set.
+        needs_test: Whether the user gave no test file. If none is found either, a warning lists the
+            validation and test files whose names do not match `path`.
+    """
     val = _find_val_file(_require_token_file(path))
     if reading == 1:
         return SplitFiles([path], [], val)
@@ -281,13 +334,21 @@ def _find_file_splits(path: Path, reading: int, needs_test: bool) -> SplitFiles:
 
 
 def _find_val_file(path: Path) -> list[Path]:
-    """Return a list with the sibling file `val` of the same extension, as in nanoGPT; or []."""
+    """Find the validation file next to `path` by nanoGPT's convention: val.bin for train.bin.
+
+    Returns:
+        A list with that one file, or an empty list if it does not exist.
+    """
     val = path.with_name(f"val{_get_extension(path)}")
     return [val] if val.exists() and val != path else []
 
 
 def _match_sibling_splits(path: Path) -> SplitFiles:
-    """Return a training file with the files whose names differ only in the split word."""
+    """Return the training file `path` with the matching validation and test files in its folder.
+
+    For example, ptb.train.txt matches ptb.valid.txt and ptb.test.txt. Shard numbers are ignored if
+    no name matches exactly.
+    """
     train_name = _ParsedFileName.from_path(path)
     files = _list_same_type_files(path) if train_name.split == "train" else []
     names = {file: _ParsedFileName.from_path(file) for file in files}

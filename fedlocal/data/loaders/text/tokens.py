@@ -189,7 +189,13 @@ def tokens(
 def _drop_unreadable_files(
     files: SplitFiles, needed: SplitFiles, read: Callable[[list[Path]], object]
 ) -> SplitFiles:
-    """Drop unreadable validation and test files with a warning, except those in `needed`."""
+    """Return `files` without the optional validation and test files that cannot be read.
+
+    Args:
+        files: The detected training, validation and test files.
+        needed: Files that are kept without being tried.
+        read: Loads a list of files. If it raises ValueError, the file is dropped with a warning.
+    """
 
     def is_kept(file: Path) -> bool:
         try:
@@ -204,9 +210,16 @@ def _drop_unreadable_files(
 def _select_eval_files(
     files: SplitFiles, spans: Mapping[Path, TokenSpan], context: int, is_test_given: bool
 ) -> SplitFiles:
-    """Drop auto-detected validation and test files that are too short, and log the rest.
+    """Choose the validation and test files to evaluate on, and log the choice.
 
-    If no test file remains, the validation files become the test set.
+    Automatically detected files that are too short for one example are dropped. If no test file
+    remains, the validation files become the test set.
+
+    Args:
+        files: The training, validation and test files.
+        spans: The tokens of each file.
+        context: Sequence length in tokens.
+        is_test_given: Whether the user specified the test file, which is then never dropped.
     """
     detected = [*files.validation, *([] if is_test_given else files.test)]
     if short := [file for file in detected if len(spans[file].tokens) <= context]:
@@ -223,7 +236,11 @@ def _select_eval_files(
 
 
 def _assign_files_to_clients(files: Sequence[Path], reading: int) -> tuple[list[str], IntArray]:
-    """Return the client names, which are the file names, and the client index of each file."""
+    """Make each file a client, and return the client names and each file's client index.
+
+    A client is named after its file. `reading` is the loader version; from version 2 on, file names
+    that differ only in whitespace or Unicode form are one client.
+    """
     names = [file.name for file in files]
     if reading > 1:
         names = [*unify_names(names, str(files[0].parent)).values()]
@@ -234,7 +251,19 @@ def _assign_files_to_clients(files: Sequence[Path], reading: int) -> tuple[list[
 def _find_test_client_ids(
     files: SplitFiles, client_of_file: IntArray, tests: WindowSource, max_windows: int | None
 ) -> IntArray | None:
-    """Return the client of each test window; None unless each client has its own test tokens."""
+    """Return the client index of each test sequence, for a corpus with one file per client.
+
+    Args:
+        files: The training and test files. Without test files, the test sequences come from the
+            ends of the training files.
+        client_of_file: The client index of each training file.
+        tests: All test sequences.
+        max_windows: Maximum number of evenly spaced test sequences that are used; None for all.
+
+    Returns:
+        The indices. None if there is no test set, or if the test files cannot be paired with the
+        training files by name.
+    """
     train_file_indices = match_test_files(files) if files.test else slice(None)
     if train_file_indices is None or not tests:
         return None
@@ -244,12 +273,17 @@ def _find_test_client_ids(
 
 
 def _check_memory(path: str | Path, spans: Sequence[TokenSpan], context: int) -> None:
-    """Raise ValueError if the index arrays of the training windows exceed the free memory."""
+    """Raise ValueError if a corpus has too many training sequences to index in free memory.
+
+    `spans` are cut into sequences of `context` tokens. Even if the tokens stay on disk, each
+    sequence takes 32 bytes for its client id and its position in the partition.
+    """
     count = sum(len(span.tokens) // context for span in spans)
     if count * _INDEX_BYTES_PER_WINDOW > (free := read_available_memory()):
         fitting = free // 2 // _INDEX_BYTES_PER_WINDOW * context // len(spans)
         raise ValueError(
-            f"{path}: the indices of {count:,} windows take {count * _INDEX_BYTES_PER_WINDOW / 1e9:.3g} GB,"
+            f"{path}: the indices of {count:,} windows take"
+            f" {count * _INDEX_BYTES_PER_WINDOW / 1e9:.3g} GB,"
             f" and {free / 1e9:.3g} GB are free; give a larger dataset.context, or read only the"
             f" start of each file: dataset.max_tokens={fitting}"
         )
@@ -258,7 +292,7 @@ def _check_memory(path: str | Path, spans: Sequence[TokenSpan], context: int) ->
 def _split_off_test_spans(
     spans: Sequence[TokenSpan], fraction: float
 ) -> tuple[list[TokenSpan], list[TokenSpan]]:
-    """Split each stream into its start, for training, and its end, for testing."""
+    """Hold out the last `fraction` of each file's tokens; return the training and test ranges."""
     train_spans = []
     test_spans = []
     for name, stream, _, stop in spans:
@@ -272,21 +306,29 @@ def _split_off_test_spans(
 def _build_window_source(
     spans: Sequence[TokenSpan], context: int, vocabulary_size: int | None
 ) -> WindowSource:
-    """Validate ranges of token streams, and return their windows of `context` tokens."""
+    """Return a reader that cuts the token ranges `spans` into sequences of `context` tokens.
+
+    Raises:
+        ValueError: A range is too short for one sequence, or has a token outside the vocabulary.
+    """
     for span in spans:
         _validate_span(span, context, vocabulary_size)
     return WindowSource(tuple(spans), context)
 
 
 def _select_eval_rows(source: WindowSource, max_windows: int | None) -> IntArray:
-    """Return the indices of up to `max_windows` evenly spaced windows; None selects all."""
+    """Return the indices of up to `max_windows` evenly spaced token sequences to evaluate on.
+
+    If `max_windows` is None, all sequences of `source` are selected.
+    """
     return np.arange(len(source))[select_evenly_spaced(len(source), max_windows)]
 
 
 def _build_eval_set(source: WindowSource, max_windows: int | None) -> tuple[Tensor, Tensor]:
-    """Return the inputs and targets of up to `max_windows` evenly spaced windows.
+    """Return inputs and next-token targets for evaluation, both [n, context].
 
-    None returns all windows, as lazy tensors.
+    Up to `max_windows` evenly spaced token sequences are loaded from `source`. If `max_windows` is
+    None, all sequences are returned as tensors that read their tokens on demand.
     """
     if source and max_windows is None:
         return create_lazy_examples(source)
@@ -296,14 +338,20 @@ def _build_eval_set(source: WindowSource, max_windows: int | None) -> tuple[Tens
 
 
 def select_evenly_spaced(count: int, limit: int | None) -> slice | list[int]:
-    """Return the indices of a limited number of evenly spaced windows, the same in every run."""
+    """Select at most `limit` evenly spaced indices from `range(count)`, deterministically.
+
+    The result is `slice(None)`, which selects everything, if `limit` is None or at least `count`.
+    """
     if limit is None or count <= limit:
         return slice(None)
     return [i * count // limit for i in range(limit)]
 
 
 def _validate_span(span: TokenSpan, context: int, vocabulary_size: int | None) -> None:
-    """Raise ValueError if a span is too short for a window, or has a token out of range."""
+    """Raise ValueError unless a token range has at least `context` + 1 tokens, all valid ids.
+
+    Valid ids run from 0 to below `vocabulary_size`, or to below 2**21 if that is None.
+    """
     name = span.name
     stream = span.tokens
     if len(stream) <= context:
@@ -325,7 +373,14 @@ def _validate_span(span: TokenSpan, context: int, vocabulary_size: int | None) -
 def _assign_windows_to_clients(
     num_windows: int, num_clients: int | None, path: str | Path
 ) -> IntArray:
-    """Return the client of each window: consecutive parts whose sizes differ by at most one."""
+    """Divide one file's token sequences among clients; return each sequence's client index.
+
+    Clients get contiguous blocks whose sizes differ by at most one. If `num_clients` is None, there
+    are up to 8 clients.
+
+    Raises:
+        ValueError: The file `path` has fewer sequences than there are clients.
+    """
     parts = min(8, num_windows) if num_clients is None else num_clients
     check_integer("K", parts, 1)
     if parts > num_windows:
@@ -333,6 +388,6 @@ def _assign_windows_to_clients(
             f"{path} has {num_windows} windows to train on, too few for K={parts} clients; give a"
             " smaller K or dataset.context"
         )
-    # Window i belongs to part i * parts // count.
+    # Window i belongs to part i * parts // num_windows.
     starts = -(-np.arange(parts + 1) * num_windows // parts)
     return np.repeat(np.arange(parts), np.diff(starts))

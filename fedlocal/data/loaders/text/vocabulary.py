@@ -40,7 +40,10 @@ _CONTRACTION_PATTERN = re.compile(r"(?:n't|'(?:s|re|ve|ll|d|m)|(?<=^can)not)$")
 
 
 class TokenizedTexts:
-    """A corpus that is split into words, each stored compactly as a four-byte index."""
+    """Texts that are split into words, ready to build a vocabulary and to be encoded with it.
+
+    Each occurrence of a word is stored as a four-byte index, to save memory.
+    """
 
     def __init__(
         self, texts: Collection[str], reading: int, known: Collection[str] = (), split: bool = False
@@ -49,8 +52,9 @@ class TokenizedTexts:
 
         Args:
             texts: The texts.
-            reading: Loader version; see `split_words`.
-            known: Words that have vectors, and stay whole; see `split_contractions`.
+            reading: Loader version; lower numbers reproduce earlier releases.
+            known: Words that have pretrained vectors. They stay whole, and suffixes among them,
+                such as n't, are split off other words.
             split: Whether scripts without spaces are split into characters.
         """
         self._reading = reading if reading < 3 or _has_escapes(texts) else 2
@@ -130,7 +134,10 @@ class TokenizedTexts:
 
 
 def warn_of_unknown_words(path: Path, train: Tensor, test: Tensor | None, advice: str = "") -> None:
-    """Warn if a large share of the tokens from `TokenizedTexts.encode` is unknown."""
+    """Warn if 20% or more of the words in the training or test set are out of vocabulary.
+
+    `train` and `test` hold padded token ids. `advice` replaces the default remedy in the warning.
+    """
     sets = {"the training texts": train, "the test texts": test}
     parts = {name: x[x != PADDING_TOKEN].numpy() for name, x in sets.items() if x is not None}
     advice = advice or "lower dataset.min_count or raise dataset.max_words"
@@ -138,10 +145,11 @@ def warn_of_unknown_words(path: Path, train: Tensor, test: Tensor | None, advice
 
 
 def _has_escapes(texts: Collection[str]) -> bool:
-    r"""Return whether most backslashes before letters begin an escape, and log the decision.
+    r"""Return whether the backslashes in a corpus are mostly escapes such as \n; log the result.
 
     Yelp's reviews escape a line break, as in "good\nfood". AG News separates words with a lone
-    backslash, as in "dwindling\band", so its "a\new" means "a new". Paths and LaTeX do likewise.
+    backslash, as in "dwindling\band", so its "a\new" means "a new". Backslashes in file paths
+    and LaTeX are not escapes either.
     """
     escapes = lone = 0
     for text in texts:
@@ -164,7 +172,10 @@ def _has_escapes(texts: Collection[str]) -> bool:
 
 
 def _decode_escape(match: re.Match[str]) -> str:
-    """Decode a Unicode or apostrophe escape; any other escape becomes a space."""
+    """Return the replacement for a backslash escape that a regex has matched in a text.
+
+    A Unicode escape or an escaped apostrophe becomes its character. Other escapes become a space.
+    """
     code = match[1]
     if len(code) > 1:
         return chr(int(code[1:], 16))
@@ -172,10 +183,10 @@ def _decode_escape(match: re.Match[str]) -> str:
 
 
 def split_words(text: str, reading: int = 3) -> list[str]:
-    r"""Split a text of any script into lowercase words with normalized Unicode.
+    r"""Split a text of any language into lowercase words with normalized Unicode.
 
-    With reading=2 a backslash begins no escape. With reading=1 accents in code points of their own
-    and typographic apostrophes also end a word.
+    `reading` is the loader version. From version 3 on, backslash escapes are decoded first. In
+    version 1, combining accents and typographic apostrophes end a word.
 
     >>> split_words("Wall St. doesn\u2019t <b>sleep</b>")
     ['wall', 'st', "doesn't", 'b', 'sleep', 'b']
@@ -193,9 +204,12 @@ def split_words(text: str, reading: int = 3) -> list[str]:
 
 
 def split_contractions(word: str, known: Collection[str]) -> list[str]:
-    """Split known suffixes, such as n't, off a word that is not in `known`.
+    """Split suffixes such as n't and 's off a word, to match a pretrained vocabulary.
 
-    >>> [split_contractions(word, {"n't", "'s", "it's"}) for word in ("doesn't", "ann's", "it's", "we'll")]
+    A suffix is split off only if `known` contains the suffix but not the whole word.
+
+    >>> known = {"n't", "'s", "it's"}
+    >>> [split_contractions(word, known) for word in ("doesn't", "ann's", "it's", "we'll")]
     [['does', "n't"], ['ann', "'s"], ["it's"], ["we'll"]]
     """
     endings: list[str] = []
@@ -209,6 +223,7 @@ def split_contractions(word: str, known: Collection[str]) -> list[str]:
 
 @cache
 def _compile_word_regex() -> re.Pattern[str]:
+    """Compile a regex for one word in any writing system, including inner apostrophes."""
     # The vowels of Hindi and Thai are marks, which \w does not have. Persian and Indian words may
     # also hold the two joiners.
     run = rf"\w[\w\u200c\u200d{list_combining_marks()}]*"
@@ -218,7 +233,7 @@ def _compile_word_regex() -> re.Pattern[str]:
 def read_word_vectors(
     path: str | Path, limit: int = 20_000
 ) -> tuple[list[str], NDArray[np.float32]]:
-    """Read word vectors.
+    """Read pretrained word embeddings from a GloVe or word2vec text file, or from a .npz.
 
     Args:
         path: Text, plain or gzipped, with a word and its numbers in each line; or a file that
@@ -260,7 +275,10 @@ def read_word_vectors(
 
 @contextmanager
 def _open_nonblank_lines(path: Path, is_gzipped: bool) -> Iterator[Iterator[str]]:
-    """Stream the lines that are not blank; only the start of several gigabytes may be needed."""
+    """Open a text file, and provide a lazy iterator over its non-blank lines.
+
+    Word vector files can take several gigabytes, of which only the start may be needed.
+    """
     with gzip.GzipFile(path) if is_gzipped else path.open("rb") as file:
         bom_length, encoding = find_encoding(file.read(SAMPLE_BYTES))
         # Older loader versions of `text_csv` have the mark of UTF-8 in their first word.

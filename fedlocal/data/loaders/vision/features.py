@@ -62,7 +62,11 @@ def extract_features(
 def _compute_features(
     backbone: nn.Module, x: Tensor, batch_size: int, pixels: Pixels | None
 ) -> NDArray[np.floating]:
-    """Return the backbone's flattened outputs in eval mode; `pixels` normalizes uint8 images."""
+    """Run `backbone` over `x` in eval mode, and return its flattened outputs, [n, d].
+
+    `pixels` holds the mean and std with which uint8 images are normalized first. If it is None, the
+    inputs are passed unchanged.
+    """
     reference = next(backbone.parameters(), x if x.is_floating_point() else torch.zeros(1))
     scale = None if pixels is None else pixels.scale(reference)
     was_training = backbone.training

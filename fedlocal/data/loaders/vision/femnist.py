@@ -94,7 +94,7 @@ def femnist(
 
 
 def _decode_images(split: SingleSplit) -> NDArray[np.uint8]:
-    """Decode the image files of the table into one array, [n, 1, 28, 28]."""
+    """Decode the `image` column of the FEMNIST table into one array, [n, 1, 28, 28]."""
     files = split.table.select(["image"]).flatten()["image.bytes"]
     images = np.empty((len(files), 1, _IMAGE_SIZE, _IMAGE_SIZE), np.uint8)
     for first in range(0, len(files), _IMAGES_PER_BLOCK):

@@ -82,7 +82,14 @@ def _check_lossless(file: Path, image: "Image") -> None:
 
 
 def _remove_transparency(file: Path, image: "Image", background: Color | None) -> "Image":
-    """Composite transparent pixels over `background`; None rejects them, and () ignores them."""
+    """Blend an image's transparent pixels with a background color.
+
+    Args:
+        file: Path of the image, for the error message.
+        image: The opened image.
+        background: An RGB color. With None, transparent pixels raise FileRefused. With an empty
+            tuple, the image is returned unchanged.
+    """
     from PIL import Image
 
     if background == () or not image.has_transparency_data:
@@ -124,15 +131,16 @@ def read_images(
         name: The dataset's name, for messages.
         files: Paths of the images, in output order.
         size: Height and width in pixels; None keeps the size of the files, which must be equal.
-        fit: `stretch` or `crop`.
+        fit: The function that resizes an image to a square: `stretch` or `crop`.
         cache: Folder that caches the decoded images for the next run, in an .npy file keyed by the
             files' paths, sizes and modification times, `size` and `fit`. The cache is
             memory-mapped, so that data larger than memory still run on the CPU. None disables the
             cache.
-        background: See `read_rgb`; not together with `cache`.
+        background: RGB color behind transparent pixels; None rejects images that have any. It is
+            not supported together with `cache`.
 
     Raises:
-        ValueError: An image that `read_rgb` refuses, or more of them than fit into memory.
+        ValueError: An image cannot be read as 8-bit RGB, or the images do not fit into memory.
     """
     width, height = read_rgb(files[0], background)[0].size if size is None else (size, size)
     shape = (len(files), 3, height, width)
@@ -165,7 +173,16 @@ def _decode_images_into(
     images: NDArray[np.uint8],
     background: Color | None = None,
 ) -> None:
-    """Decode and resize files in parallel into the preallocated `images`; see `read_images`."""
+    """Decode and resize image files in parallel threads, writing them into `images`.
+
+    Args:
+        name: Name of the dataset, for messages.
+        files: Paths of the images.
+        size: Height and width in pixels; None keeps the size of the files, which must be equal.
+        fit: The function that resizes an image to a square.
+        images: The preallocated output, [n, 3, height, width].
+        background: RGB color behind transparent pixels; None rejects images that have any.
+    """
 
     def decode_file(row: int) -> str:
         """Decode one file into `images`, and return its Pillow mode."""

@@ -23,15 +23,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, eq=False)
 class ImageFiles:
-    """A map-style dataset of labeled image files, decoded on access exactly as by `read_images`.
+    """A map-style dataset of labeled image files, which are decoded and resized on each access.
+
+    The pixels are identical to those that `read_images` loads into memory.
 
     Attributes:
         files: Paths of the images, as strings, which take a quarter of the memory of `Path`s.
         labels: Their classes, [n].
         size: Height and width in pixels; None keeps the size of the files.
         fit: The resize function, `stretch` or `crop`.
-        background: See `read_rgb`.
-        scaling: Converts the images to floats; None keeps their bytes.
+        background: RGB color behind transparent pixels; None rejects images that have any.
+        scaling: Mean and std with which batches are normalized to floats; None keeps them uint8.
     """
 
     files: Sequence[str]

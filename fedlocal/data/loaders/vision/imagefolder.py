@@ -46,7 +46,7 @@ def imagefolder(
     stream: bool = False,
     workers: int = 0,
 ) -> Dataset:
-    """Read images as RGB, resized to size x size, by default standardized like ImageNet.
+    """Load a folder with one subfolder per class as resized, normalized RGB images.
 
     Args:
         path: Either `path/CLASS/image.png`, or `path/train/CLASS/...` with `path/test/CLASS/...`;
@@ -158,7 +158,11 @@ class _ImageListing(NamedTuple):
 
 
 def resolve_split_folders(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
-    """Return the training and test folders; None if neither exists, ValueError if only one does."""
+    """Return the training and test subfolders of an image folder; None if it has neither.
+
+    Having only one of the two raises ValueError, and further subfolders are reported as ignored.
+    `reading` is the loader version; lower numbers reproduce earlier releases.
+    """
     train, test = find_train_test_folders(path, reading)
     if train and test:
         others = [name for name, part in list_subfolders(path) if part not in (train, test)]
@@ -174,7 +178,11 @@ def resolve_split_folders(path: Path, reading: int = 2) -> tuple[Path, Path] | N
 
 
 def _list_images(folder: Path, clients: bool | None, reading: int) -> _ImageListing:
-    """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `clients` is set."""
+    """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `clients` is set.
+
+    If `clients` is None, a warning is logged when the class folders look like client folders.
+    `reading` is the loader version; lower numbers reproduce earlier releases.
+    """
     client_folders = list_subfolders(folder) if clients else [("", folder)]
     class_folders = {
         name
@@ -221,7 +229,11 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _ImageList
 
 
 def _unify_folder_names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
-    """Map each folder name to its canonical spelling."""
+    """Map class or client folder names to canonical names, merging whitespace/Unicode variants.
+
+    `where` names the parent folder in warnings. `reading` is the loader version; versions below 3
+    map each name to itself.
+    """
     if reading < 3:
         return {name: name for name in spellings}
     return unify_names(sorted(spellings), where)
@@ -247,9 +259,9 @@ def _parse_background(background: Sequence[int] | None) -> Color | None:
 
 
 def list_subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
-    """Return (NFC-normalized name, path) for each subfolder that is not hidden, sorted.
+    """Return (name, path) for each subfolder that is not hidden, sorted by name.
 
-    With reading=1 names stay as they are, see `fedlocal.data.imagefolder`.
+    Names are normalized to Unicode NFC, unless the loader version `reading` is 1.
     """
     subfolders = (path for path in folder.iterdir() if path.is_dir() and not is_hidden(path))
     if reading == 1:
@@ -258,7 +270,11 @@ def list_subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
 
 
 def find_train_test_folders(folder: Path, reading: int = 2) -> tuple[Path | None, Path | None]:
-    """Return the subfolders for training and for testing, None for one that is not there."""
+    """Return an image folder's training and test subfolders, with None for a missing one.
+
+    Synonyms such as "training" and "val" match in any letter case. If the loader version `reading`
+    is 1, only the exact names "train" and "test" match.
+    """
     if reading == 1:
         exact = dict(list_subfolders(folder, reading))
         return exact.get("train"), exact.get("test")
@@ -273,8 +289,9 @@ def find_train_test_folders(folder: Path, reading: int = 2) -> tuple[Path | None
 def list_class_names(folder: Path, reading: int = 2) -> list[str]:
     """Return the sorted names of a folder's class subfolders.
 
-    Hidden folders (`.ipynb_checkpoints`, `__MACOSX`) are not classes. Macs and other systems write
-    accents in different code points, which do not distinguish classes.
+    Hidden folders (`.ipynb_checkpoints`, `__MACOSX`) are not classes. Since macOS encodes accents
+    differently from other systems, names are normalized to Unicode NFC, unless the loader version
+    `reading` is 1.
 
     Raises:
         ValueError: Names that differ in case only, train and test folders in place of classes, or
@@ -300,9 +317,10 @@ def list_class_names(folder: Path, reading: int = 2) -> list[str]:
 
 
 def list_class_images(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
-    """List each image in the class folders, at any depth, with its class; skip hidden files.
+    """Return (file, class name) for each image at any depth in a folder's class subfolders.
 
-    A warning counts the files that are not images, or in formats that are not read.
+    Hidden files are skipped silently, and files in unsupported formats with a warning. `reading` is
+    the loader version; lower numbers reproduce earlier releases.
     """
     files = [
         (file, name)
@@ -323,10 +341,11 @@ def list_class_images(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
 
 
 def find_shared_subfolders(folder: Path, images: Iterable[tuple[Path, str]]) -> list[str]:
-    """Return the subfolder names of class folders if they repeat, which suggests CLIENT/CLASS.
+    """Return the class folders' subfolder names if they repeat, as in a CLIENT/CLASS/ layout.
 
-    `images` holds (file, class name) pairs. The result is empty if a class folder holds images
-    directly, or if all have the same single subfolder, such as `images`.
+    Such repeats suggest that the supposed classes are really clients. `images` holds (file, class
+    name) pairs. The result is empty if no name repeats, if a class folder holds images directly, or
+    if there is only one subfolder name, such as `images`.
     """
     depth = len(folder.parts) + 1
     class_subfolder_pairs = {(name, file.parts[depth:-1][:1]) for file, name in images}
@@ -336,7 +355,7 @@ def find_shared_subfolders(folder: Path, images: Iterable[tuple[Path, str]]) -> 
 
 
 def check_case_collisions(names: list[str], where: str) -> None:
-    """Raise ValueError where two classes differ in upper and lower case only."""
+    """Raise ValueError, citing the location `where`, if two class names differ only in case."""
     lowered = Counter(name.lower() for name in names)
     collisions = [name for name in names if lowered[name.lower()] > 1]
     if collisions:
@@ -352,6 +371,7 @@ def is_hidden(path: Path) -> bool:
 
 
 def _walk_visible_files(folder: Path) -> Iterator[Path]:
+    """Yield the files at any depth in a folder, sorted, skipping hidden files and folders."""
     for root, names in sorted(_walk_folders(folder)):
         parts = Path(root).relative_to(folder).parts
         if not any(is_hidden(Path(part)) for part in parts):
@@ -359,7 +379,7 @@ def _walk_visible_files(folder: Path) -> Iterator[Path]:
 
 
 def _walk_folders(folder: Path) -> Iterator[tuple[str, list[str]]]:
-    """Yield (folder, file names) recursively, following links; a revisit raises ValueError."""
+    """Yield (folder, file names) recursively; raise ValueError if a symlink repeats a folder."""
     seen = set[str]()
     for root, _, names in os.walk(folder, followlinks=True):
         real = os.path.realpath(root)
@@ -372,6 +392,7 @@ def _walk_folders(folder: Path) -> Iterator[tuple[str, list[str]]]:
 
 
 def _is_image(path: Path) -> bool:
+    """Return whether a path has an image extension that torchvision knows, and is not hidden."""
     from torchvision.datasets.folder import IMG_EXTENSIONS
 
     return path.suffix.lower() in IMG_EXTENSIONS and not is_hidden(path)

@@ -38,10 +38,11 @@ def tiny_imagenet(
         root: Folder `tiny-imagenet-200` as published: `train/WNID/images/*.JPEG`, and `val/images/`
             with `val/val_annotations.txt`; or `val/WNID/...` sorted as `train` is.
         size: Height and width in pixels; the images have 64.
-        cache: See `imagenet`.
-        normalize: See `imagenet`.
-        stream: See `imagenet`.
-        workers: See `imagenet`.
+        cache: Folder that caches the decoded images for later runs; None decodes in every run.
+        normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "imagenet" (also for
+            "standard" and None), or `{"mean": [...], "std": [...]}`.
+        stream: Whether the images stay on disk, and are decoded whenever a batch needs them.
+        workers: Number of processes that decode streamed images.
 
     Returns:
         uint8 images, with the validation set as the test set. The published test set has no labels.
@@ -61,7 +62,7 @@ def imagenet(
     stream: bool = False,
     workers: int = 0,
 ) -> Dataset:
-    """ImageNet (ILSVRC 2012): 1,281,167 + 50,000 photographs, 1000 classes, or a part of it.
+    """Load ImageNet (ILSVRC 2012) or a subset: 1,281,167 + 50,000 photographs, 1000 classes.
 
     Classes are numbered in the order of their WordNet ids. Unless they are streamed, all images are
     held in memory, on the device: 16 GB at 64 x 64 pixels, 193 GB at 224 x 224.
@@ -99,7 +100,17 @@ def _load_imagenet_folder(
     stream: bool,
     workers: int,
 ) -> Dataset:
-    """Load `root/train` and `root/val` as the dataset `name`; see `imagenet` for the arguments."""
+    """Load an ImageNet-style folder as uint8 images, with its validation set as the test set.
+
+    Args:
+        name: Name of the dataset.
+        root: The folder that contains train/ and val/.
+        size: Height and width to which the images are resized and center-cropped.
+        cache: Folder that caches the decoded images for later runs; None for no cache.
+        normalize: A preset name, or a mean and std; None uses those of ImageNet.
+        stream: Whether the images stay on disk, and are decoded whenever a batch needs them.
+        workers: Number of processes that decode streamed images.
+    """
     root = Path(root).expanduser()
     if size < 1:
         raise ValueError(f"dataset {name}: size must be >= 1, got {size}")
@@ -131,7 +142,11 @@ def _load_imagenet_folder(
 
 
 def _list_class_images(name: str, folder: Path) -> list[tuple[Path, str]]:
-    """Return (file, WordNet id) for every image at any depth in a folder's class subfolders."""
+    """Return (file, WordNet id) for every image at any depth in a folder's class subfolders.
+
+    A missing folder, or one without images, raises FileNotFoundError. `name` is the dataset's name,
+    for error messages.
+    """
     if not folder.is_dir():
         raise FileNotFoundError(
             f"dataset {name}: no folder {folder}; it should hold one subfolder of images per"
@@ -161,6 +176,8 @@ def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
     """Return (file, WordNet id) for each line of Tiny ImageNet's val_annotations.txt.
 
     A line has the name of a file in val/images, its WordNet id and a bounding box.
+
+    `name` is the dataset's name, for error messages.
     """
     lines = read_text(folder / _ANNOTATIONS_FILE).splitlines()
     fields = [line.split("\t") for line in lines if line.strip()]
@@ -176,7 +193,11 @@ def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
 
 
 def _encode_labels(name: str, classes: list[str], images: list[tuple[Path, str]]) -> Tensor:
-    """Return each image's class index; raise ValueError for a class that train/ lacks."""
+    """Return the index in `classes` of each (file, WordNet id) pair in `images`.
+
+    `classes` lists the WordNet ids of the training set, and any other id raises ValueError. `name`
+    is the dataset's name, for error messages.
+    """
     index = {wnid: i for i, wnid in enumerate(classes)}
     unknown = next((pair for pair in images if pair[1] not in index), None)
     if unknown is not None:

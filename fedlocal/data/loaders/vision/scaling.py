@@ -49,15 +49,19 @@ def get_image_scaling(dataset: Dataset) -> Pixels | None:
 
 
 def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
-    """Return a loader's dataset with its images scaled; floats are changed in place.
+    """Return a dataset with its images normalized by a per-channel mean and std.
+
+    Float images are changed in place. For uint8 images, the mean and std are only recorded in
+    `Dataset.pixels`, to be applied to each batch.
 
     Args:
         data: Images are [n, C, H, W] or [n, H, W]: floats from 0 to 1, or bytes with `pixels`.
-        normalize: See `resolve_mean_std`. "standard" takes the statistics of the training images,
-            and None keeps the inputs as they are, whether they are images or not.
+        normalize: "unit" (0 to 1), "symmetric" (-1 to 1), "imagenet", "standard" (the statistics of
+            the training images), or a mean and std. None keeps the inputs as they are, whether they
+            are images or not.
 
     Raises:
-        ValueError: The inputs are not such images, or as `resolve_mean_std`.
+        ValueError: The inputs are not such images, or `normalize` is invalid.
     """
     parts = [x for x in (data.x_train, data.x_test, data.x_val) if x is not None and x.numel()]
     if normalize is None and data.pixels is not None:
@@ -81,11 +85,12 @@ def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
 
 
 def normalize_streamed(open_scaled: Callable[[Pixels], Dataset], normalize: Normalize) -> Dataset:
-    """Return a dataset of streamed RGB images, scaled like those of `normalize_images`.
+    """Open a dataset of RGB images that are read from disk and normalized batch by batch.
 
     Args:
-        open_scaled: Returns the dataset whose images are scaled by these constants.
-        normalize: See `resolve_mean_std`; "standard" reads the training images twice.
+        open_scaled: Opens the dataset, given the per-channel mean and std to apply.
+        normalize: A preset name, or a mean and std. "standard" measures these on the training
+            images, which takes two passes over them.
     """
     fixed = resolve_mean_std(normalize, channels=3)
     pixels = fixed or _measure_mean_std(open_scaled(UNIT_SCALING).x_train)
@@ -101,9 +106,15 @@ def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
 
 
 def _standardize_images(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
-    """Standardize images of an unknown scale; leave other inputs unchanged, with a warning.
+    """Standardize images in place with the training set's per-channel mean and std.
 
-    Two released recipes set "standard", and they must accept any inputs.
+    This handles `normalize="standard"` for inputs that are not images in the range 0 to 1, because
+    two released experiment recipes apply that setting to any data. Inputs that are not shaped like
+    images stay unchanged, with a warning.
+
+    Args:
+        data: The dataset.
+        parts: The input tensors of the dataset's splits, with the training inputs first.
     """
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
         log.warning("dataset.normalize has no effect: the inputs of %s are not images", data.name)
@@ -116,7 +127,9 @@ def _standardize_images(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
 
 
 def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
-    """Return the per-channel mean and std of a `normalize` setting; None for None or "standard".
+    """Return the per-channel mean and std that a `dataset.normalize` setting specifies.
+
+    The result is None if the setting is None or "standard", whose values depend on the dataset.
 
     Args:
         normalize: None, a name, or `{"mean": ..., "std": ...}` on the 0..1 scale, each with one
@@ -142,14 +155,18 @@ def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
 
 
 def _parse_normalize(normalize: object) -> Pixels | None:
-    """Parse `dataset.normalize`, a preset name or a mean and std; None for "standard"."""
+    """Convert the setting `dataset.normalize` to a validated mean and std.
+
+    The setting is a preset name such as "imagenet", or a mapping with "mean" and "std". The preset
+    "standard" gives None, because its values depend on the dataset.
+    """
     if isinstance(normalize, str) and normalize in _SCALING_PRESETS:
         return _SCALING_PRESETS[normalize]
     if not isinstance(normalize, Mapping) or {*normalize} != {"mean", "std"}:
         hint = did_you_mean(normalize, _SCALING_PRESETS) if isinstance(normalize, str) else ""
         raise ValueError(
-            f"dataset.normalize must be {', '.join(_SCALING_PRESETS)}, null or a mean and a std as in"
-            f" {_EXAMPLE_SETTING}, got {normalize!r}{hint}"
+            f"dataset.normalize must be {', '.join(_SCALING_PRESETS)}, null or a mean and a"
+            f" std as in {_EXAMPLE_SETTING}, got {normalize!r}{hint}"
         )
     mean = _parse_channel_values("mean", normalize["mean"])
     std = _parse_channel_values("std", normalize["std"])
@@ -164,7 +181,11 @@ def _parse_normalize(normalize: object) -> Pixels | None:
 
 
 def _parse_channel_values(key: str, setting: object) -> tuple[float, ...]:
-    """Parse a mean or std setting into a non-empty tuple of finite floats."""
+    """Convert a number, or a list with one number per image channel, to a tuple of floats.
+
+    An empty list, or a value that is not a finite number, raises ValueError. `key` is "mean" or
+    "std", for that message.
+    """
     values = [*setting] if isinstance(setting, Sequence) else [setting]
     numbers = [float(v) for v in values if isinstance(v, Real) and not isinstance(v, bool)]
     if not values or len(numbers) < len(values) or not all(map(isfinite, numbers)):
@@ -175,7 +196,11 @@ def _parse_channel_values(key: str, setting: object) -> tuple[float, ...]:
 
 
 def _explain_not_images(data: Dataset, parts: Sequence[Tensor]) -> str:
-    """Return the reason why the inputs are not images on a known scale; "" if they are."""
+    """Explain why a dataset's inputs cannot be normalized as images; return "" if they can.
+
+    They must be shaped like images, and be uint8 pixels or lie between 0 and 1. `parts` holds the
+    input tensors of the training, test and validation sets.
+    """
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
         return (
             f"{data.name} are {list(data.x_train.shape)}; images are [n, C, H, W] or [n, H, W]."
@@ -194,7 +219,10 @@ def _explain_not_images(data: Dataset, parts: Sequence[Tensor]) -> str:
 
 
 def _measure_mean_std(images: Tensor) -> Pixels:
-    """Return the mean and std of each channel; a constant channel gets the std 1."""
+    """Compute the per-channel mean and std of images [n, C, H, W].
+
+    uint8 values count as fractions of 255. A constant channel gets the std 1.
+    """
     max_value = 1 if images.is_floating_point() else 255
     # A float64 copy of all images may not fit into memory.
     blocks = images.split(max(1, 2**20 // images.shape[1:].numel()))

@@ -51,7 +51,7 @@ def mnist(
     merge_test: bool = False,
     size: int | None = None,
 ) -> Dataset:
-    """MNIST: 60,000 + 10,000 handwritten digits, [1, 28, 28], 10 classes.
+    """Load MNIST: 60,000 + 10,000 handwritten digits, [1, 28, 28], 10 classes.
 
     Args:
         root: Folder that holds `MNIST/raw/` with the four idx files, gzipped or not.
@@ -96,7 +96,7 @@ def _resize_images(images: NDArray[np.uint8], size: int) -> NDArray[np.uint8]:
 def fashion_mnist(
     root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
 ) -> Dataset:
-    """Fashion-MNIST: 60,000 + 10,000 images of clothes; otherwise as `mnist`.
+    """Load Fashion-MNIST: 60,000 + 10,000 images of clothes, [1, 28, 28], 10 classes.
 
     The files are in `root/FashionMNIST/raw/`.
     Source: Xiao, Rasul, Vollgraf. 2017. https://arxiv.org/abs/1708.07747
@@ -104,7 +104,8 @@ def fashion_mnist(
     Args:
         root: Folder that contains `FashionMNIST/raw/`.
         download: Whether to download the files with torchvision if they are missing.
-        normalize: Scaling of the images; see `mnist`.
+        normalize: "unit" (0 to 1), "symmetric" (-1 to 1), "imagenet", or a mean and std. None and
+            "standard" use the dataset's published mean and std.
         merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
     parts = _load_idx_arrays("fashion_mnist", "FashionMNIST", root, download)
@@ -114,7 +115,7 @@ def fashion_mnist(
 def kmnist(
     root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
 ) -> Dataset:
-    """Kuzushiji-MNIST: 60,000 + 10,000 cursive Japanese characters; otherwise as `mnist`.
+    """Load Kuzushiji-MNIST: 60,000 + 10,000 cursive Japanese characters, [1, 28, 28], 10 classes.
 
     The files are in `root/KMNIST/raw/`.
     Source: Clanuwat et al. 2018. https://arxiv.org/abs/1812.01718
@@ -122,7 +123,8 @@ def kmnist(
     Args:
         root: Folder that contains `KMNIST/raw/`.
         download: Whether to download the files with torchvision if they are missing.
-        normalize: Scaling of the images; see `mnist`.
+        normalize: "unit" (0 to 1), "symmetric" (-1 to 1), "imagenet", or a mean and std. None and
+            "standard" use the dataset's published mean and std.
         merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
     parts = _load_idx_arrays("kmnist", "KMNIST", root, download)
@@ -136,7 +138,7 @@ def emnist(
     normalize: Normalize = None,
     merge_test: bool = False,
 ) -> Dataset:
-    """EMNIST: handwritten letters and digits; otherwise as `mnist`.
+    """Load EMNIST: handwritten letters and digits, [1, 28, 28].
 
     The files are in `root/EMNIST/raw/`, named `emnist-SPLIT-train-images-idx3-ubyte` and so on.
     They hold the images transposed; this loader returns them upright. The labels 1..26 of the split
@@ -146,7 +148,8 @@ def emnist(
         root: Folder that holds `EMNIST/raw/`.
         split: byclass (62 classes), bymerge (47), balanced (47), letters (26), digits or mnist.
         download: Fetch the files with torchvision if they are not there.
-        normalize: Scaling of the images; see `mnist`.
+        normalize: "unit" (0 to 1), "symmetric" (-1 to 1), "imagenet", or a mean and std. None and
+            "standard" use the dataset's published mean and std.
         merge_test: Whether to append the test set to the training set, which leaves no test set.
 
     Raises:
@@ -174,7 +177,11 @@ def emnist(
 def _build_dataset(
     name: str, splits: _TrainTestArrays, num_classes: int, normalize: Normalize, merge_test: bool
 ) -> Dataset:
-    """Build a normalized dataset from the (uint8 images, labels) of the training and test sets."""
+    """Build a normalized dataset from the (uint8 images, labels) of the training and test sets.
+
+    By default, the images are normalized with the published mean and std of the dataset `name`.
+    `merge_test` appends the test set to the training set.
+    """
     standard = _PUBLISHED_MEAN_STD[name]
     pixels = resolve_mean_std(normalize, len(standard.mean)) or standard
     train, test = (
@@ -231,6 +238,10 @@ def _find_idx_file(folder: Path, file: str) -> Path | None:
 
 
 def _require_idx_file(folder: Path, file: str, name: str) -> Path:
+    """Return the path of an MNIST-style IDX file, plain or gzipped, or raise FileNotFoundError.
+
+    `name` is the dataset's name, for error messages.
+    """
     path = _find_idx_file(folder, file)
     if path is None:
         raise FileNotFoundError(
@@ -243,12 +254,13 @@ def _require_idx_file(folder: Path, file: str, name: str) -> Path:
 def cifar10(
     root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
 ) -> Dataset:
-    """CIFAR-10: 50,000 + 10,000 photographs, [3, 32, 32], 10 classes.
+    """Load CIFAR-10: 50,000 + 10,000 photographs, [3, 32, 32], 10 classes.
 
     Args:
         root: Folder that holds `cifar-10-batches-py/`, the unpacked cifar-10-python.tar.gz.
         download: Fetch it with torchvision if it is not there.
-        normalize: Scaling of the images; see `mnist`.
+        normalize: "unit" (0 to 1), "symmetric" (-1 to 1), "imagenet", or a mean and std. None and
+            "standard" use the dataset's published mean and std.
         merge_test: Whether to append the test set to the training set, which leaves no test set.
 
     Returns:
@@ -266,14 +278,15 @@ def cifar10(
 def cifar100(
     root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
 ) -> Dataset:
-    """CIFAR-100 with its 100 fine labels; otherwise as `cifar10`.
+    """Load CIFAR-100: 50,000 + 10,000 photographs, [3, 32, 32], with the 100 fine labels.
 
     `root` holds `cifar-100-python/`, the unpacked cifar-100-python.tar.gz.
 
     Args:
         root: Folder that contains `cifar-100-python/`.
         download: Whether to download the files with torchvision if they are missing.
-        normalize: Scaling of the images; see `mnist`.
+        normalize: "unit" (0 to 1), "symmetric" (-1 to 1), "imagenet", or a mean and std. None and
+            "standard" use the dataset's published mean and std.
         merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
     parts = _load_cifar("cifar100", "CIFAR100", "cifar-100-python", root, download)
@@ -283,12 +296,13 @@ def cifar100(
 def svhn(
     root: str | Path, download: bool = False, normalize: Normalize = None, merge_test: bool = False
 ) -> Dataset:
-    """SVHN, cropped: 73,257 + 26,032 house number digits, [3, 32, 32], 10 classes.
+    """Load cropped SVHN: 73,257 + 26,032 house number digits, [3, 32, 32], 10 classes.
 
     Args:
         root: Folder that holds `train_32x32.mat` and `test_32x32.mat`.
         download: Fetch them with torchvision if they are not there.
-        normalize: Scaling of the images; see `mnist`.
+        normalize: "unit" (0 to 1), "symmetric" (-1 to 1), "imagenet", or a mean and std. None and
+            "standard" use the dataset's published mean and std.
         merge_test: Whether to append the test set to the training set, which leaves no test set.
 
     Returns:
@@ -312,7 +326,11 @@ def svhn(
 def _load_cifar(
     name: str, class_name: str, folder: str, root: str | Path, download: bool
 ) -> _TrainTestArrays:
-    """Return (images [n, 3, 32, 32], labels) of CIFAR's training set and test set."""
+    """Return (images [n, 3, 32, 32], labels) of CIFAR's training set and test set.
+
+    `class_name` is the torchvision class, "CIFAR10" or "CIFAR100". The dataset's `name` and the
+    `folder` that is expected in `root` appear only in messages.
+    """
     content = f"the folder {folder}"
     sets = (
         _open_torchvision_dataset(name, class_name, root, content, download, train=t)

@@ -42,7 +42,11 @@ def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
 
 
 def _read_lines(file: BinaryIO, size: int = -1) -> list[str]:
-    """Read the lines in the first `size` bytes as Latin-1, transcoding wide encodings to UTF-8."""
+    """Return the lines in a file's first `size` bytes; -1 reads the whole file.
+
+    UTF-16 and UTF-32 are first converted to UTF-8. The lines are then decoded as Latin-1, which
+    preserves every byte, so that the real encoding can be detected later.
+    """
     file.seek(0)
     content = file.read(size)
     bom_length, encoding = find_encoding(content)

@@ -99,12 +99,12 @@ def is_number(cell: str, decimal: str) -> bool:
 
 
 def is_numeric(cell: str) -> bool:
-    """Return whether a cell is a number with either decimal sign."""
+    """Return whether a table cell is a number, with either a decimal point or a decimal comma."""
     return is_number(cell, ".") or is_number(cell, ",")
 
 
 def is_missing(cell: str) -> bool:
-    """Return whether a cell is a missing value in a column of numbers."""
+    """Return whether a cell is empty, or marks a missing number, as "?", "-" and "n/a" do."""
     return not cell or cell == "?" or cell.lower() in MISSING_NUMBER_WORDS
 
 
@@ -155,7 +155,10 @@ def parse_text_column(column: Any, decimal: str | None) -> tuple[Any, str]:
 
 
 def as_text(column: Any) -> Any:
-    """Convert a column of any type to stripped text in NFC."""
+    """Convert a pandas Series of any dtype to stripped strings in Unicode NFC form.
+
+    Missing values stay missing, and a whole float such as 1.0 becomes "1".
+    """
     import pandas as pd
 
     codes, values = pd.factorize(column)
@@ -167,7 +170,15 @@ def as_text(column: Any) -> Any:
 
 
 def _build_text_column(cells: list[str], codes: Any, column: Any) -> Any:
-    """Build the text column `cells[codes]` with the index of `column`; code -1 is missing."""
+    """Rebuild a pandas Series of strings from the result of `pandas.factorize`.
+
+    Full-width spellings are merged with their ASCII equivalents where both occur.
+
+    Args:
+        cells: The distinct strings. An empty string becomes a missing value.
+        codes: Each row's index into `cells`, or -1 for a missing value.
+        column: The original Series, whose index the result gets.
+    """
     import pandas as pd
 
     merged = merge_width_variants(cells)
@@ -177,7 +188,10 @@ def _build_text_column(cells: list[str], codes: Any, column: Any) -> Any:
 
 
 def merge_width_variants(cells: list[str]) -> list[str]:
-    """Replace each full-width cell by its normal-width form, if that form is among the cells."""
+    """Merge strings that differ only in using full-width (East Asian) or ASCII characters.
+
+    A cell is replaced by its ASCII spelling only if that spelling also occurs in `cells`.
+    """
     known = {*cells}
     return [twin if (twin := cell.translate(_TO_ASCII)) in known else cell for cell in cells]
 
@@ -219,9 +233,16 @@ def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
 
 
 def _parse_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
-    """Parse cells as all numbers or all Booleans, with None for each missing cell.
+    """Parse a column's strings as numbers or as Booleans, with None for each missing cell.
 
-    Returns None instead of a list if the column must stay text.
+    `decimal` is the file's decimal separator, or None if it is unknown.
+
+    Returns:
+        The values. None if the cells are neither all numbers nor all Booleans, or if an integer is
+        too large for float64 to hold exactly.
+
+    Raises:
+        ValueError: The values depend on the decimal separator, which is unknown.
     """
     plain = [cell.translate(_TO_ASCII) for cell in cells]
     present = [*filterfalse(is_missing, plain)]

@@ -52,10 +52,10 @@ def match_columns_to_header(
 
 
 def _is_index_column(first: Any) -> bool:
-    """Return whether the first column names or counts the rows.
+    """Return whether a table's first column looks like a row index: 1, 2, ..., or unique names.
 
-    Otherwise, rows with one more cell than the header may be due to a decimal comma in a
-    comma-separated file.
+    R writes such a column without a name, so that the rows have one more cell than the header. This
+    check tells that case from an error, such as a decimal comma in a comma-separated file.
     """
     if first.dtype == "int64":
         return first.tolist() == list(range(1, len(first) + 1))
@@ -63,7 +63,10 @@ def _is_index_column(first: Any) -> bool:
 
 
 def make_unique_names(raw_names: Iterable[str]) -> list[str]:
-    """Normalize column names to single-line NFC, and number empty and duplicate names."""
+    """Return unique column names, with whitespace and Unicode form normalized.
+
+    An empty name becomes "column N", and repeats of a name "x" become "x.1", "x.2" and so on.
+    """
     normalized = (" ".join(unicodedata.normalize("NFC", name).split()) for name in raw_names)
     names = [name or f"column {position}" for position, name in enumerate(normalized, start=1)]
     taken = set(names)

@@ -61,7 +61,10 @@ def infer_column_types(
 
 
 def iterate_float_blocks(frame: Any) -> Iterator[tuple[Any, Any]]:
-    """Yield the float columns' names, [k], and values, [n, k], a million cells at a time."""
+    """Iterate over a data frame's float64 columns, in groups of about a million cells.
+
+    Each item has the names of k columns, and their values as an array [rows, k].
+    """
     floats = frame.select_dtypes("float64")
     step = 1 + (1 << 20) // (len(frame) + 1)
     for start in range(0, floats.shape[1] if len(frame) else 0, step):
@@ -90,7 +93,10 @@ def cast_integral_floats(frame: Any) -> Any:
 
 
 def _replace_columns(frame: Any, parts: list[Any]) -> Any:
-    """Replace columns by those of `parts` at once; setting each one takes quadratic time."""
+    """Return `frame` with its columns replaced by the same-named ones of the frames in `parts`.
+
+    A single concatenation avoids the quadratic time of assigning the columns one by one.
+    """
     import pandas as pd
 
     if not parts:
@@ -102,9 +108,15 @@ def _replace_columns(frame: Any, parts: list[Any]) -> Any:
 def describe_non_numeric(
     frame: Any, decimal: str, find_lines: Callable[[list[int]], list[int]]
 ) -> dict[str, str]:
-    """Map each almost numeric text column to a message about its non-numeric cells.
+    """Explain, for each text column that is mostly numbers, which cells keep it from being numeric.
 
-    `find_lines` converts row indices to line numbers in the file.
+    Args:
+        frame: The table's text columns.
+        decimal: The decimal separator, "." or ",".
+        find_lines: Converts row indices to line numbers in the file.
+
+    Returns:
+        A dict from column name to a message with the first such cell, its line and a remedy.
     """
     cells_by_column = {
         name: cells
@@ -119,10 +131,11 @@ def describe_non_numeric(
 
 
 def _find_non_numeric(column: Any, decimal: str) -> Any:
-    """Return the non-numeric cells of an almost numeric column; no cells for other columns.
+    """Return the cells that keep an almost numeric text column from being read as numbers.
 
-    A column is almost numeric if at least half of its cells are numbers, or if all of its other
-    cells are number-like, such as `<5`.
+    A column is almost numeric if at least half of its cells are numbers with the separator
+    `decimal`, or if all non-numbers resemble numbers, as `<5` does. For any other column, the
+    returned Series is empty.
     """
     # Check the first rows first, to skip text columns quickly.
     for sample in ((present := column.dropna()).head(1000), present):
@@ -134,14 +147,17 @@ def _find_non_numeric(column: Any, decimal: str) -> Any:
 
 
 def _suggest_number_fix(cell: str) -> str:
-    """Return the fix for a number-like cell, such as `<5`; "" for other cells."""
+    """Return advice on rewriting a cell such as `<5` or `120/80` as numbers; "" for other text."""
     return next(
         (advice for form, advice in _NUMBER_LIKE_ADVICE.items() if re.fullmatch(form, cell)), ""
     )
 
 
 def _describe_cells(cells: Any, line: int) -> str:
-    """Describe a column's first non-numeric cell, found in `line`, and suggest a fix."""
+    """Format a message about a column's non-numeric `cells`, with a suggested fix.
+
+    The message quotes the first cell, whose line number in the file is `line`, and counts the rest.
+    """
     cell = cells.iloc[0]
     advice = "correct it or leave it empty"
     if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):

@@ -39,7 +39,12 @@ _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x19\x1b-\x1f]")
 
 
 def read_text_sample(path: Path, file: BinaryIO, user_encoding: str | None) -> tuple[int, str, str]:
-    """Return the length of the byte order mark, the encoding, and the start of the text.
+    """Read the start of a table file, detect its encoding, and check that it is text.
+
+    `user_encoding` is the encoding that the user specified, if any.
+
+    Returns:
+        The length in bytes of the byte order mark, the encoding, and the sampled text.
 
     Raises:
         ValueError: The file is not a text table, but binary data, HTML or JSON, for example.

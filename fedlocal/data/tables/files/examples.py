@@ -32,7 +32,7 @@ TOTAL_LABELS = {
 
 
 def is_total_label(cell: str) -> bool:
-    """Return whether a cell may name a row of totals."""
+    """Return whether a cell is a word such as "Total" or "Average" that labels a summary row."""
     return cell.rstrip(" :").lower() in TOTAL_LABELS
 
 
@@ -56,7 +56,10 @@ def drop_empty_rows(frame: Any) -> Any:
 
 
 def _drop_repeated_headers(frame: Any, names: Mapping[int, str]) -> Any:
-    """Return the rows that do not repeat the header in the columns at these positions."""
+    """Drop the rows that repeat the table's header, as happens when files are concatenated.
+
+    `names` maps each column position to its name in the header.
+    """
     rows = frame.index if names and all(kind.kind == "O" for kind in frame.dtypes[[*names]]) else []
     for place, name in names.items():
         if len(rows):
@@ -72,11 +75,12 @@ def drop_non_data_rows(
     Args:
         frame: The parsed rows, with columns labeled by position.
         names: The header's column names by position.
-        options: Has `decimal`. The numbers of footnotes, `below`, and of rows of totals, `totals`,
-            are guessed if they are absent.
+        options: "decimal" is the decimal separator. "below" and "totals" are the numbers of
+            footnote rows and of summary rows to drop; each is detected if it is absent.
 
     Returns:
-        The remaining rows, the counts `below` and `totals`, and log notes on the dropped rows.
+        The remaining rows, a dict with the counts "below" and "totals" that were used, and log
+        notes on the dropped rows.
     """
     body = _drop_repeated_headers(frame, names)
     rows = drop_empty_rows(body)
@@ -109,9 +113,11 @@ def _is_last_row_footnote(frame: Any, decimal: str) -> bool:
 
 
 def _is_last_row_totals(frame: Any, decimal: str) -> bool:
-    """Return whether the last row is certainly a row of totals.
+    """Return whether a table's last row is clearly a summary row rather than an example.
 
-    That is so if its label is in a numeric column, or if a column is empty in this row only.
+    The row must start with a word such as "Total". In addition, that word must be in an otherwise
+    numeric column, or the row must lack a value that all data rows have. `decimal` is the decimal
+    separator.
     """
     last = frame.iloc[-1]
     others = frame.iloc[:-1]

@@ -49,21 +49,32 @@ def convert_sheet_to_csv(path: Path, name: str | None) -> tuple[bytes, list[int]
 
 
 def _disambiguate_decimals(cell: Any) -> Any:
-    """Append a zero to a float with three decimals, so that 1.234 is not mistaken for 1234."""
+    """Rewrite a float with exactly three decimals, such as 1.234, as the string "1.2340".
+
+    The CSV parser could otherwise take the point for a thousands separator. Other cells are
+    returned unchanged.
+    """
     if isinstance(cell, float) and re.fullmatch(r"-?\d+\.\d{3}", str(cell)):
         return f"{cell}0"
     return cell
 
 
 def _has_merged_cells(path: Path) -> bool:
-    """Return whether a sheet has merged cells, which the read-only reader does not report."""
+    """Return whether any worksheet of an .xlsx file has merged cells.
+
+    The raw XML is searched, because openpyxl's fast read-only mode does not report them.
+    """
     with ZipFile(path) as book:
         parts = (name for name in book.namelist() if "worksheets/" in name)
         return any(b"mergeCell " in book.read(part) for part in parts)
 
 
 def _fill_merged_cells(path: Path, sheets: dict[str, Any]) -> None:
-    """Copy the value of merged cells into each of their rows, e.g. a client's name."""
+    """Copy the value of each merged Excel cell down into all rows that the cell spans.
+
+    An example is a client's name that covers all of its rows. `sheets` maps the worksheet names of
+    the workbook `path` to their data frames, which are changed in place.
+    """
     from openpyxl import load_workbook
 
     for sheet in load_workbook(path).worksheets:
@@ -76,6 +87,6 @@ def _fill_merged_cells(path: Path, sheets: dict[str, Any]) -> None:
 
 
 def _is_table(sheet: Any) -> bool:
-    """Return whether at least two rows have several filled cells, unlike in a sheet of notes."""
+    """Return whether a worksheet looks like a table: two or more rows have several filled cells."""
     cells = (sheet.notna() & (sheet != "")).sum(axis=1)
     return (cells > 1).sum() > 1

@@ -56,10 +56,11 @@ class Sheet(NamedTuple):
         units: Unit of each column of numbers whose cells, or a line below the names, state one.
         non_numeric: For each almost numeric text column, a message that names its first
             non-numeric cell, the line and the remedy.
-        layout: JSON-compatible options with which the file was read. Parquet has `decimal`;
-            others also `encoding`, `separator`, lines `above` the table, whether it has a `header`
-            and `units`, its rows of `totals` and of notes `below`; a workbook its `sheet`.
-            Files of a folder that are one client have its name as `owner`.
+        layout: JSON-compatible options with which the file was read: `decimal` (the only one for
+            Parquet), `encoding`, `separator`, `above` (number of lines above the table), `header`
+            and `units` (whether these rows exist), `totals` and `below` (numbers of trailing
+            summary and footnote rows), and `sheet` (the Excel worksheet). If several files form one
+            client, `owner` is the client's name.
         find_line: Maps a row of the frame to its first line in the file, or its worksheet row.
             A call may reread the file.
         row_positions: Position of each row below the header, counting empty rows; or None.
@@ -96,10 +97,11 @@ def read_sheet(
         decimal: The decimal sign, "." or ",". By default inferred from the numbers.
         texts: Names or patterns of columns that stay text, whatever their cells mean. Here and
             below, a name without an exact match is matched ignoring case.
-        target: Column of classes, by name or number. The log says how many words for missing values
-            it has, such as None and NA.
-        client: Column that names clients; as `target`, and 01234 and 1234 are different clients.
-        keep: The target or client columns in which such words are names, not missing values.
+        target: The class column, by name or number. Words such as None and NA in it count as
+            missing values, with a warning.
+        client: The column that names each row's client, by name or number. None and NA count as
+            missing here too, and 01234 and 1234 are different clients.
+        keep: The target or client columns in which None, NA and the like are real names.
         layout: `Sheet.layout` of an earlier read of this file, which replaces guessing. `header`,
             `encoding` and `decimal` take precedence.
 
@@ -141,6 +143,7 @@ def warn_of_non_numeric(path: Path, non_numeric: Mapping[str, str]) -> None:
 
 
 def _read_parquet_sheet(path: Path, options: ReadOptions) -> Sheet:
+    """Read a Parquet file as a table with unique column names and inferred column types."""
     frame = read_parquet(path)
     frame.columns = names = make_unique_names(map(str, frame.columns))
     clients = [names[place] for place in find_column_positions(names, options["client"])]
@@ -152,7 +155,10 @@ def _read_parquet_sheet(path: Path, options: ReadOptions) -> Sheet:
 
 
 def _read_text_sheet(source: Source, options: ReadOptions) -> Sheet:
-    """Read a text table, falling back to cp1252 if decoding fails."""
+    """Detect the format of a delimited text file, such as a CSV, and parse it into a table.
+
+    If the file is not valid UTF-8 but plausibly cp1252, it is read again in that encoding.
+    """
     bom_length, encoding, text = read_text_sample(source.path, source.file, options.get("encoding"))
     try:
         try:
@@ -212,7 +218,10 @@ def _build_sheet(source: Source, layout: Layout, options: ReadOptions) -> Sheet:
 
 
 def _parse_rows(source: Source, layout: Layout, options: ReadOptions) -> tuple[Any, list[int]]:
-    """Parse all rows, treating the cells of the class and client columns as names.
+    """Parse a delimited file's rows into a data frame, keeping class and client names intact.
+
+    `options` identifies the class and client columns. Words such as NA in these columns become
+    missing values with a warning, unless `options["keep"]` lists the column.
 
     Returns:
         The frame, and the positions of the class or client columns that must stay text, because
@@ -240,7 +249,10 @@ def _parse_rows(source: Source, layout: Layout, options: ReadOptions) -> tuple[A
 def _infer_sheet_types(
     sheet: Sheet, options: ReadOptions, text_columns: set[str], find_lines: Any
 ) -> Sheet:
-    """Return the sheet with inferred column types, units and messages on non-numeric cells.
+    """Return a table with each column converted to numbers, Booleans or text.
+
+    The result also records units that were stripped from numbers, such as "%", and the cells that
+    keep a mostly numeric column from being converted.
 
     Args:
         sheet: The parsed table.
@@ -264,6 +276,14 @@ def _infer_sheet_types(
 
 
 def _find_row_line(path: Path, sheet: str | None, layout: Layout, rows: Any, row: int) -> int:
-    """Reopen the file, and return the first line of the data row `rows[row]`."""
+    """Reopen a table file to find the line number of a data frame row, for an error message.
+
+    Args:
+        path: The file.
+        sheet: Name of the Excel worksheet; None detects it.
+        layout: The file's detected format.
+        rows: For each row of the frame, its position in the file's body before rows were dropped.
+        row: Index of the row in the frame.
+    """
     with open_table_file(path, sheet) as source:
         return find_line_numbers(source, layout, [rows[row]])[0]

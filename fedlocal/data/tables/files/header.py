@@ -52,7 +52,11 @@ def find_header(
 
 
 def _count_titles(rows: list[Row]) -> int:
-    """Count the title rows above the table; they fill at most half of its columns."""
+    """Count the rows of titles or comments that precede the table in a file's first `rows`.
+
+    Such a row contains text and fills at most half of the table's columns, or ends in an empty cell
+    directly above a complete header.
+    """
     width = find_typical_width(rows)
     for index, row in enumerate(rows):
         if not row.cells[-1] and _has_full_header(rows[index + 1 :], width):
@@ -71,7 +75,11 @@ def _count_titles(rows: list[Row]) -> int:
 
 
 def _has_full_header(rows: list[Row], width: int) -> bool:
-    """Return whether the first row names each column, and the second is an example."""
+    """Return whether `rows` begin with a complete header that is followed by data.
+
+    The first row must have `width` cells, none of them missing or numeric. The second row must
+    contain a number.
+    """
     if len(rows) < 2 or len(rows[0].cells) != width or any(map(is_missing, rows[0].cells)):
         return False
     return not any(map(is_numeric, rows[0].sampled_cells)) and any(
@@ -80,7 +88,10 @@ def _has_full_header(rows: list[Row], width: int) -> bool:
 
 
 def _select_example_rows(first: Row, rows: list[Row]) -> list[Row]:
-    """Return the rows below `first`, without repeated headers, trailing totals or footnotes."""
+    """Return the data rows among `rows`, without repeated headers, trailing totals or footnotes.
+
+    `first` is the table's first row, which may be its header, and `rows` are the rows below it.
+    """
     if not any(map(is_numeric, first.sampled_cells)):
         rows = rows[:1] + [row for row in rows[1:] if row.cells != first.cells]
     while len(rows) > 1:
@@ -132,10 +143,11 @@ def _is_header_row(row: Row, rows: list[Row]) -> bool | None:
 
 
 def _has_units(rows: list[Row]) -> bool:
-    """Return whether the first of the rows below the header is a row of units.
+    """Return whether the first of the `rows` below a header gives measurement units, such as kg.
 
-    Such a row has no numbers, and its cells are bracketed or stand above two numeric columns. A row
-    with a date, a time of day, `<5` or a value that recurs in its column is an example instead.
+    A row of units has no numbers. Its cells are typically in brackets, or lie above at least two
+    numeric columns. A row with a date, a time of day, a value such as `<5`, or a value that recurs
+    in its column is data instead.
     """
     if len(rows) < 2 or any(map(is_numeric, first := rows[0].sampled_cells)):
         return False
@@ -156,7 +168,10 @@ def _has_units(rows: list[Row]) -> bool:
 
 
 def parse_unit(cell: str) -> str:
-    """Return the unit that a cell of the line of units states: kg for `[kg]`, none for `-`."""
+    """Extract the measurement unit from a cell below a column name: "[kg]" gives "kg".
+
+    A placeholder for no unit, such as "-", gives "".
+    """
     bare = cell[1:-1].strip() if BRACKETS.fullmatch(cell) else cell
     return "" if is_missing(bare) else bare
 
@@ -171,7 +186,11 @@ def _list_present_cells(rows: list[list[str]], position: int) -> list[str]:
 
 
 def _count_numbered_names(cells: list[str]) -> int:
-    """Count the header numbers that are pandas' default column names (0, 1, ...) or years."""
+    """Count the integers in a possible header row if they look like column names; else return 0.
+
+    They look like names if they are consecutive and start at 0, as pandas' default names do, or at
+    a year from 1900 to 2100.
+    """
     numbers = [int(cell) for cell in cells if cell.isdecimal() and len(cell) < 5]
     rising = bool(numbers) and numbers == list(range(numbers[0], numbers[0] + len(numbers)))
     return len(numbers) if rising and (numbers[0] == 0 or 1900 <= numbers[0] <= 2100) else 0

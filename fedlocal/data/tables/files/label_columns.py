@@ -10,10 +10,15 @@ log = get_logger(__name__)
 
 
 def mask_missing_names(path: Path, name: str, column: Any, keep_words: bool) -> Any:
-    """Return a column with words such as NA as missing values, and warn about these words.
+    """Replace words such as "NA" and "None" in a class or client column by missing values.
 
-    R writes NA for a missing label, and others write None for a class: only a user knows.
-    If `keep_words` is true, the column is returned unchanged.
+    A warning is logged, because only the user knows whether such a word is a real class or client.
+
+    Args:
+        path: The file, for the warning.
+        name: Name of the column, for the warning.
+        column: A pandas Series of strings.
+        keep_words: Whether these words are real names, so that the column is returned unchanged.
     """
     is_missing_word = column.isin(MISSING_WORDS)
     if keep_words or not is_missing_word.any():

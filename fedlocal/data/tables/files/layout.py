@@ -63,9 +63,10 @@ class Layout(NamedTuple):
 
 
 def find_layout(source: Source, bom_length: int, encoding: str, options: ReadOptions) -> Layout:
-    """Infer a text table's layout from its first lines; entries of `options` take precedence.
+    """Infer a text table's separator, header and decimal sign from its first lines.
 
-    `bom_length` is the length of the file's byte order mark.
+    Entries of `options` override what would be inferred. `bom_length` is the length in bytes of the
+    file's byte order mark.
 
     Raises:
         ValueError: An empty file, or an ambiguity that the user must resolve.
@@ -133,7 +134,10 @@ def _read_first_lines(file: BinaryIO, bom_length: int, encoding: str) -> tuple[l
 
 
 def _check_width(source: Source, lines: list[str]) -> None:
-    """Refuse a line with more than `MAX_COLUMNS` cells, before any of them becomes a column."""
+    """Raise FileRefused if one of a table's `lines` has more than `MAX_COLUMNS` cells.
+
+    The check runs before parsing, which would take too much time and memory for such a line.
+    """
     for number, line in enumerate(lines, start=1):
         unquoted = re.sub(r'"[^"]*"', "", line) if len(line) >= MAX_COLUMNS else ""
         separators = max(map(unquoted.count, ",;\t|"))
@@ -147,7 +151,11 @@ def _check_width(source: Source, lines: list[str]) -> None:
 
 
 def _detect_decimal_sign(rows: list[Row], separator: str) -> str | None:
-    """Infer the decimal separator; if no cell shows it, "." for comma-separated rows, else None."""
+    """Infer whether the numbers in a table's `rows` use "." or "," as the decimal sign.
+
+    If no number settles this, the result is "." when the column `separator` is a comma, and None
+    otherwise.
+    """
     sign = infer_decimal_sign(cell for row in rows for cell in row.sampled_cells)
     sign = sign or infer_decimal_sign(cell for row in rows for cell in row.cells)
     return sign or ("." if separator == "," else None)

@@ -21,7 +21,7 @@ _TRUNCATION_ADVICE = "if the file is cut off here, copy it again, else "
 
 @contextmanager
 def open_table_body(source: Source, layout: Layout) -> Iterator[TextIO]:
-    """Open the table as a text stream that starts at the first example."""
+    """Open a table file as a text stream that starts at the first data row, below any header."""
     source.file.seek(layout.body_offset)
     text = io.TextIOWrapper(source.file, layout.encoding, newline="")
     try:
@@ -31,13 +31,16 @@ def open_table_body(source: Source, layout: Layout) -> Iterator[TextIO]:
 
 
 def iterate_byte_blocks(source: Source, layout: Layout) -> Iterator[bytes]:
-    """Iterate over the table's bytes in 1 MiB blocks, starting at the first example."""
+    """Iterate over a table file's bytes in 1 MiB blocks, starting at the first data row."""
     source.file.seek(layout.body_offset)
     return iter(partial(source.file.read, 1 << 20), b"")
 
 
 def find_line_numbers(source: Source, layout: Layout, rows: Collection[int]) -> list[int]:
-    """Return each row's first line number in the file; `rows` count non-blank rows from 0."""
+    """Return the line number at which each of the given data rows starts in the original file.
+
+    `rows` holds 0-based indices among the non-blank rows below the header.
+    """
     with open_table_body(source, layout) as text:
         starts = (row.line for row in split_rows(text, layout.separator) if row.cells)
         first_lines = [*islice(starts, max(rows, default=-1) + 1)]
@@ -45,9 +48,11 @@ def find_line_numbers(source: Source, layout: Layout, rows: Collection[int]) -> 
 
 
 def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
-    """Quickly check that all rows are equally wide, by counting separators outside quotes.
+    """Return True if a fast count of separators proves that all rows have equally many cells.
 
-    False may also mean that this check does not apply; `check_row_widths` is the exact check.
+    The expected number is `width`, or the layout's typical width if that is larger. False is
+    inconclusive: it is also returned for whitespace-separated, UTF-16 and UTF-32 files, which need
+    a row-by-row check.
     """
     import numpy as np
 
@@ -103,9 +108,11 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
 
 
 def check_not_truncated(source: Source, layout: Layout, column: Any) -> None:
-    """Reject a file that is truncated in its last cell, which could create a spurious class.
+    """Raise FileRefused if a table file seems to be cut off in the middle of its last cell.
 
-    Such a file has no final line break, and its last cell is a prefix of other cells of the column.
+    `column` is the table's last column. A file counts as cut off if it lacks a final line break,
+    and its last cell occurs nowhere else in the column but is a prefix of another cell. Such a
+    fragment could become a spurious class.
     """
     last = column.iloc[-1]
     others = column.iloc[:-1]
@@ -120,7 +127,7 @@ def check_not_truncated(source: Source, layout: Layout, column: Any) -> None:
 
 
 def check_quotes(source: Source, layout: Layout) -> None:
-    """Reject an unmatched quote, which would merge several lines into one cell."""
+    """Raise FileRefused if a table has an unmatched quote, which would merge lines into a cell."""
     last = 0
     with open_table_body(source, layout) as text:
         try:

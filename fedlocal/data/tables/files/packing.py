@@ -22,13 +22,13 @@ from fedlocal.utils.reading import (
 
 
 class Source(NamedTuple):
-    """An open, unpacked table file, with the mapping to its original line numbers.
+    """An open table file, decompressed or converted to delimited text and ready for parsing.
 
     Attributes:
         path: The original file.
         file: The table as a stream of delimited text.
         note: Log note on the original format, such as "ARFF".
-        fixed_options: Layout options that the original format determines; see `Sheet.layout`.
+        fixed_options: Parsing options that the original format dictates, such as the separator.
         to_original_line: Maps a line of `file` to the original file's line or worksheet row.
     """
 
@@ -44,7 +44,11 @@ class Source(NamedTuple):
 
 
 class _SizeLimitedGzipFile(gzip.GzipFile):
-    """A gzip reader that rejects a file whose unpacked content is far too large."""
+    """A gzip reader that guards against decompression bombs.
+
+    `read` raises FileRefused once the decompressed content is both large and more than
+    `MAX_EXPANSION_RATIO` times the file's size.
+    """
 
     def read(self, size: int | None = -1) -> bytes:
         data = super().read(size)
@@ -53,7 +57,11 @@ class _SizeLimitedGzipFile(gzip.GzipFile):
 
 
 def read_magic_bytes(path: Path) -> bytes:
-    """Return the first bytes, which identify the file type; reject a file larger than free RAM."""
+    """Check that a table file fits into memory, and return the 4 bytes that identify its format.
+
+    Raises:
+        FileRefused: The file is larger than the free memory.
+    """
     size = require_regular_file(path).stat().st_size / 1e9
     free = read_available_memory() / 1e9
     if size > free:
@@ -97,7 +105,10 @@ def _make_text_source(path: Path, file: Any) -> Source:
 
 
 def read_parquet(path: Path) -> Any:
-    """Return the frame of a .parquet file, whose index is a column unless it counts the rows."""
+    """Read a Parquet file into a pandas data frame.
+
+    A stored index becomes an ordinary column, unless it is a plain `RangeIndex`.
+    """
     import pandas as pd
 
     require_reader_package(path, "pyarrow")

@@ -29,10 +29,11 @@ MAX_UNCHUNKED_BYTES = 1 << 28
 
 
 def parse_table_body(source: Source, layout: Layout, verbatim_positions: Collection[int]) -> Any:
-    """Parse the examples, with one more column than the sample has, to detect longer rows.
+    """Parse the data rows of a delimited text file into a pandas data frame.
 
-    Columns are labeled by position. The cells of the columns at `verbatim_positions` stay as
-    they are written, even `NA`.
+    Columns are labeled by position. The frame has one spare column beyond `layout.width`, so that
+    rows with too many cells can be detected. The cells of the columns at `verbatim_positions` stay
+    as they are written, even `NA`.
     """
     import pandas as pd
 
@@ -88,13 +89,21 @@ def _compute_max_abs(values: Any) -> Any:
 
 
 def _has_rounded_integers(column: Any) -> bool:
-    """Return whether missing cells or chunked parsing have turned long integers into floats."""
+    """Return whether a float column may hold integers that lost digits when they were parsed.
+
+    pandas turns integers into float64 if cells are missing or the file is parsed in chunks. This
+    rounds values beyond 2**53, such as long identifiers.
+    """
     long = column.abs().between(MAX_EXACT_INTEGER, float("inf"), "left").any()
     return long and (column.hasnans or (column % 1 == 0).all())
 
 
 def _read_csv(source: Source, layout: Layout, texts: Collection[int], **options: Any) -> Any:
-    """Run `pandas.read_csv` on the table body; columns at `texts` are read as text."""
+    """Run `pandas.read_csv` on a table file's data rows, labeling the columns by position.
+
+    The columns at the positions `texts` are read as strings, and `options` are passed on to pandas.
+    A malformed row raises FileRefused.
+    """
     import pandas as pd
 
     source.file.seek(layout.body_offset)

@@ -62,7 +62,7 @@ def split_rows(lines: Iterable[str], separator: str, strict: bool = False) -> It
 
 
 def split_stripped_rows(lines: list[str], separator: str) -> list[Row]:
-    """Return the rows of a sample, without spaces around their cells."""
+    """Split lines of delimited text into rows, and strip the whitespace around each cell."""
     return [
         row._replace(cells=[*map(str.strip, row.cells)]) for row in split_rows(lines, separator)
     ]
@@ -74,7 +74,11 @@ def find_typical_width(rows: list[Row]) -> int:
 
 
 def find_separator(lines: list[str]) -> str:
-    """Return the separator that splits the first lines most regularly; a comma for one column."""
+    """Detect a table's column separator: a tab, semicolon, comma, vertical bar or whitespace.
+
+    The candidate that gives the most consistent number of cells per line is preferred. Whitespace
+    is returned as " ", and a table with a single column gives ",".
+    """
     lines = lines[:SAMPLE_LINES]
     text = "".join(lines)
     present = [each for each in SEPARATORS if each in text or (each == " " and "\t" in text)]
@@ -97,7 +101,11 @@ def find_separator(lines: list[str]) -> str:
 
 
 def is_prose(text: str) -> bool:
-    """Return whether a text has sentences, which no separator splits into rows of one length."""
+    """Return whether a text looks like running prose rather than a table.
+
+    Prose has several words per line and few digits, and no separator splits most of its lines into
+    the same number of cells.
+    """
     # Lines of a letter often end in a comma.
     lines = [*filter(None, (line.strip(" ,") for line in re.split(r"[\r\n]+", text)))][
         :SAMPLE_LINES
@@ -113,12 +121,17 @@ def is_prose(text: str) -> bool:
 
 
 def _count_leading_numbers(rows: list[Row]) -> int:
-    """Return how many cells begin with a number, which a unit may follow."""
+    """Count the cells whose first word is a number, such as "20" or "20 mg"."""
     return sum(is_numeric(cell.split(" ")[0]) for row in rows for cell in row.sampled_cells)
 
 
 def _score_regularity(rows: list[Row]) -> tuple[float, float]:
-    """Return the share of rows with the most common width, and the share of numeric cells."""
+    """Score how much `rows` look like a table, to compare candidate column separators.
+
+    Returns:
+        The fraction of rows that have the most common number of cells, and, to break ties, the
+        fraction of cells that are numbers. Both are 0 if rows typically have a single cell.
+    """
     filled = [row for row in rows if any(row.cells)]
     if not filled or (width := find_typical_width(filled)) == 1:
         return 0, 0

@@ -27,11 +27,15 @@ _DOCTOR_HINT = "`fedlocal-deploy doctor` prints"
 def build_data_outline(
     preparation: Preparation | None, tested: int | None = None, **facts: object
 ) -> str:
-    """Return a machine's data outline: JSON of the columns, classes and scaling, without rows.
+    """Summarize a machine's columns, classes and preprocessing as JSON, without any data rows.
 
-    All machines of a deployment must agree on these. The result is "" without a `preparation`.
-    `tested` is how many examples the machine holds out, if its data determine that number.
-    Further `facts` are included unless they are empty or false.
+    The server compares these summaries, called outlines, to check that all machines of a deployment
+    encode their examples in the same way.
+
+    Args:
+        preparation: The machine's preprocessing. If it is None, the result is "".
+        tested: Number of examples that the machine holds out, if its data determine that number.
+        **facts: Further entries, which are included unless they are empty or false.
     """
     if preparation is None:
         return ""
@@ -55,17 +59,23 @@ def build_data_outline(
 
 
 def _get_scaling_parameters(column: ColumnRule) -> tuple[Any, ...]:
-    """Return the parameters of a column's rule that must be equal on all machines."""
+    """Return the preprocessing parameters of a column that must be equal on all machines.
+
+    These are the mean and scale of a standardized column, the values of a categorical column, or
+    the bounds and fill value of a bounded column.
+    """
     if isinstance(column, Number):
         return column.mean, column.scale
     return column.values if isinstance(column, Category) else (column.low, column.high, column.fill)
 
 
 def read_outline(text: str) -> dict[str, Any]:
-    """Parse and validate the JSON of `build_data_outline`; return {} for "".
+    """Parse and validate a machine's JSON summary of its columns, classes and preprocessing.
+
+    An empty `text` gives an empty dict.
 
     Raises:
-        ValueError: The text is not an outline.
+        ValueError: The text is not valid JSON, or an entry has the wrong type.
     """
     facts = json.loads(text or "{}")
     list_keys = ("classes", "columns", "learnt") if isinstance(facts, dict) else ()
@@ -80,13 +90,13 @@ def read_outline(text: str) -> dict[str, Any]:
 
 
 class _MachineOutline(NamedTuple):
-    """A machine's parsed data outline, for comparison with other machines.
+    """One machine's summary of its data format, which the server compares between machines.
 
     Attributes:
         name: The machine's name, for messages.
-        facts: The result of `read_outline`.
-        schema: The schema that the machine sent, or one derived from its classes and columns.
-        has_schema: Whether the machine sent a schema.
+        facts: The parsed JSON summary, with entries such as "columns", "classes" and "scaling".
+        schema: The label index of each class, and hashes of the column names.
+        has_schema: Whether the machine sent `schema`; otherwise it was derived from `facts`.
     """
 
     name: str
@@ -102,7 +112,11 @@ class _MachineOutline(NamedTuple):
 
 
 def _read_machine(name: str, text: str) -> _MachineOutline:
-    """Parse the JSON data outline of the machine `name`, deriving a schema if it has none."""
+    """Parse the JSON summary of columns, classes and preprocessing that machine `name` has sent.
+
+    If the summary lacks a schema, which holds the class indices and hashes of the column names, one
+    is derived from the listed classes and columns.
+    """
     facts = read_outline(text)
     stated = read_schema(text)
     schema = stated or Schema(
@@ -113,13 +127,16 @@ def _read_machine(name: str, text: str) -> _MachineOutline:
 
 
 def check_machines_agree(outlines: Mapping[str, str]) -> None:
-    """Reject the last machine if it would encode an example differently from an earlier one.
+    """Check that a machine that joins a deployment encodes its data like the earlier machines.
+
+    Units, preprocessing statistics, class indices and the order of columns are compared.
 
     Args:
-        outlines: Each machine's result of `build_data_outline`, keyed by its name for messages.
+        outlines: Maps each machine's name to its JSON summary of columns, classes and
+            preprocessing. The joining machine comes last.
 
     Raises:
-        ValueError: One line that names two machines and the remedy.
+        ValueError: Two machines disagree. The one-line message names them and the remedy.
     """
     machines = [_read_machine(*named) for named in outlines.items()]
     units = {one.name: one.facts.get("units", {}) for one in machines}
@@ -152,8 +169,8 @@ def _check_classes(one: _MachineOutline, other: _MachineOutline) -> None:
         )
     raise ValueError(
         f"{one.name} has the classes {format_name_list(one.schema.classes)}, and {other.name} has"
-        f" {format_name_list(other.schema.classes)}; list all of them in classes.txt, next to a file or"
-        " inside a folder of images, the same on every machine"
+        f" {format_name_list(other.schema.classes)}; list all of them in classes.txt, next to a"
+        " file or inside a folder of images, the same on every machine"
     )
 
 
@@ -166,21 +183,25 @@ def _check_columns(one: _MachineOutline, other: _MachineOutline) -> None:
             raise ValueError(f"{names}; `fedlocal-deploy describe` puts them in the same order")
         raise ValueError(
             f"{one.name} and {other.name} have the same {kind} columns in different orders; let"
-            f" each site's function select them in one order, as in table[COLUMNS]. {_DOCTOR_HINT} a"
-            " site's columns"
+            f" each site's function select them in one order, as in table[COLUMNS]. {_DOCTOR_HINT}"
+            " a site's columns"
         )
 
 
 def _pair_column_digests(
     one: _MachineOutline, other: _MachineOutline
 ) -> Iterator[tuple[str, str, str]]:
-    """Yield ("input" or "target", the column digest of `one`, the column digest of `other`)."""
+    """Yield two machines' hashes of their column names side by side, for comparison.
+
+    The first item is ("input", hash of `one`, hash of `other`) for the input columns. The second is
+    the same for the "target" columns.
+    """
     yield "input", one.schema.input_columns, other.schema.input_columns
     yield "target", one.schema.target_columns, other.schema.target_columns
 
 
 def _format_column_lists(one: _MachineOutline, other: _MachineOutline) -> str:
-    """List both machines' column names for a message; "" if a machine has sent only digests."""
+    """List two machines' column names for a message; "" unless both have disclosed the names."""
     first, second = (format_name_list(each.facts.get("columns", ())) for each in (one, other))
     return first and second and f"{one.name} has the columns {first}, and {other.name} has {second}"
 
@@ -191,7 +212,11 @@ def _are_different(one: object, other: object) -> bool:
 
 
 def warn_of_differences(outlines: Mapping[str, str]) -> None:
-    """Warn of possibly harmless differences that `check_machines_agree` accepts."""
+    """Warn if the machines of a deployment differ in class names, column names or image scaling.
+
+    These differences may be harmless, so they do not stop the run. `outlines` maps each machine's
+    name to its JSON summary of columns, classes and preprocessing.
+    """
     machines = [_read_machine(name, text) for name, text in outlines.items() if text]
     for describe in (_describe_class_difference, _describe_column_difference):
         for one, other in combinations(machines, 2):
@@ -225,7 +250,12 @@ def _describe_column_difference(one: _MachineOutline, other: _MachineOutline) ->
 
 
 def _warn_of_partial_class_lists(machines: Sequence[_MachineOutline]) -> None:
-    """Warn of a site that may have numbered only its own classes, unless others confirm them."""
+    """Warn about machines whose label indices may be wrong because they lack some classes.
+
+    A machine that numbers only its local classes 0, 1, ... may give an index another meaning than
+    the rest do. There is no warning if all machines use the same numbering, or if machines without
+    this problem also list all of its classes.
+    """
     for one in (one for one in machines if one.schema.is_short):
         confirmed = {
             fold_name(name)
