@@ -14,7 +14,11 @@ _EAGER = "eager"
 
 
 def mark_eager(content: RecordDict, status: TraceStatus) -> None:
-    """Flag a request or reply if its sender has fallen back from traced to eager steps."""
+    """Add a flag to a message if its sender has fallen back from traced to eager training steps.
+
+    Traced steps replay a recorded graph of the training step; eager steps run the Python code. The
+    flag holds the first round that a faulty trace may have affected, or 0.
+    """
     if status.reason:
         content[_EAGER] = ConfigRecord(
             {"affected": status.affected_rounds[0] if status.affected_rounds else 0}
@@ -22,20 +26,31 @@ def mark_eager(content: RecordDict, status: TraceStatus) -> None:
 
 
 def report_trace_status(node: Node, request: RecordDict, reply: RecordDict) -> None:
-    """Flag a fallback to eager steps in a reply, unless the server knows or must not know of it."""
+    """Flag in a node's reply that the node has fallen back from traced to eager training steps.
+
+    The flag is omitted if the `request` already has it. It is also omitted with differential
+    privacy or secure aggregation, where it could reveal something about the site's data.
+    """
     is_private = node.sim.account is not None or node.sim.objective.private is not None
     if not (_EAGER in request or node.is_masked or is_private):
         mark_eager(reply, node.sim.tracing)
 
 
 def adopt_server_trace_status(node: Node, request: RecordDict, round_number: int) -> None:
-    """Begin a round on a node, with eager steps if the request says that tracing has stopped."""
+    """Update a node's tracing status at the start of a round, from the server's request.
+
+    Traced steps replay a recorded graph of the training step; eager steps run the Python code. If
+    the request says that tracing has stopped in the run, this node switches to eager steps too.
+    """
     server_reason = "a node has stopped tracing" if _EAGER in request else ""
     node.sim.tracing.begin_round(round_number, round_number == node.sim.rounds, server_reason)
 
 
 def adopt_node_trace_status(status: TraceStatus, reply: RecordDict, site: str) -> None:
-    """Switch the server's run to eager steps if a site's reply says that its tracing failed."""
+    """Turn tracing off in the server's `status` if a site's reply says that tracing failed there.
+
+    Traced steps replay a recorded graph of the training step; eager steps run the Python code.
+    """
     if (record := reply.config_records.get(_EAGER)) is not None:
         first = record.get("affected")
         number = status.round_number

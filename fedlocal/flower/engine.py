@@ -44,11 +44,14 @@ class EngineError(RuntimeError):
 
 
 class TooBusy(EngineError):
-    """Ray did not start in time, probably on a busy machine; the message is one line."""
+    """Raised if Ray does not start in time, probably because the machine is overloaded.
+
+    Unlike other engine errors, it has a one-line message without the log.
+    """
 
 
 class _PortTaken(EngineError):
-    """Raised if another program took the free port first."""
+    """Raised if another program took the port chosen for the SuperLink before that could start."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +88,7 @@ class Engine:
 
 @dataclass(frozen=True)
 class PlacedEngine(Engine):
-    """Engine whose actors are assigned to this machine's GPUs; see `gpu_shares.assign_gpus`.
+    """Settings of Flower's simulation engine after its Ray actors were assigned to the GPUs.
 
     Attributes:
         actors: Number of actors.
@@ -104,11 +107,12 @@ class PlacedEngine(Engine):
 
 
 def count_actors(engine: Engine) -> int:
-    """Return the number of actors that the cores allow: one at least, and one per node at most."""
+    """Return how many Ray actors fit on the usable CPU cores, from 1 to the number of nodes."""
     return max(1, min(engine.supernodes, _count_usable_cores() // int(engine.cpus)))
 
 
 def _format_federation_config(engine: Engine, actors: int) -> str:
+    """Return the `flwr run --federation-config` value for these nodes and this many Ray actors."""
     # Ray fills all cores with actors, so it is given only those that the actors need.
     cpus = int(engine.cpus)
     return (
@@ -127,9 +131,10 @@ def check_operating_system() -> None:
 
 
 def run_app(app: Path, engine: Engine = Engine(), on_line: Callable[[str], None] = print) -> None:
-    """Run an app to its end; its processes are gone afterwards, even after an exception or a kill.
+    """Run a Flower app to completion on Flower's local simulation engine.
 
-    The app's processes have this one's working directory, environment and `sys.path`.
+    The app's processes inherit the caller's working directory, environment and `sys.path`. None of
+    them is left afterwards, even if the caller raises an exception or is killed.
 
     Args:
         app: Folder written by `write_app`.
@@ -150,7 +155,10 @@ def run_app(app: Path, engine: Engine = Engine(), on_line: Callable[[str], None]
 
 
 def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
-    """Run the app, and retry on another port if some other program takes the chosen port."""
+    """Run a Flower app on a local SuperLink; retry if another program takes the chosen port.
+
+    `on_line` receives each line of the run's output.
+    """
     for _ in range(PORT_ATTEMPTS):
         try:
             return _run_app_once(app, engine, on_line)
@@ -162,7 +170,10 @@ def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None])
 
 
 def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
-    """Start a SuperLink and a SuperExec in a temporary home, and run the app on them once."""
+    """Start Flower's local services in a temporary folder, and run the app without retries.
+
+    `on_line` receives each line of the run's output. All processes are killed at the end.
+    """
     home = create_flower_home()
     port = find_free_port()
     mark = secrets.token_hex(8)
@@ -183,28 +194,36 @@ def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> 
 
 
 def _build_superlink_command(port: int) -> list[str]:
+    """Return the command for a SuperLink in simulation mode on this loopback port, without TLS."""
     address_options = ["--host", "127.0.0.1", "--port", str(port), "--insecure"]
     # The SuperLink's own SuperExec would leave the process group.
     return ["flower-superlink", "--simulation", *address_options, "--isolation", "process"]
 
 
 def _build_superexec_command(port: int) -> list[str]:
+    """Return the command for Flower's app launcher (SuperExec), given the SuperLink's port."""
     return ["flower-superexec", "--insecure", "--runtime-api-address", f"127.0.0.1:{port}"]
 
 
 def _build_flwr_run_command(app: Path, engine: Engine) -> list[str]:
+    """Return the `flwr run` command that submits the app for simulation and streams its log."""
     nodes = ["--federation-config", engine.federation_config()]
     return ["flwr", "run", str(app.resolve()), "own", "--stream", *nodes]
 
 
 def _count_usable_cores() -> int:
-    """Return the number of cores that this process may use, where the system reports it."""
+    """Return the number of cores in this process's CPU affinity, or all cores if it is unknown."""
     usable = getattr(os, "sched_getaffinity", None)
     return len(usable(0)) if usable else os.cpu_count() or 1
 
 
 def _await_superlink(link: Popen[str], port: int, log: Path) -> None:
-    """Wait until the SuperLink of this run, and no other program, listens on the port."""
+    """Wait until the SuperLink process `link` listens on the port.
+
+    Raises:
+        _PortTaken: Another program has taken the port.
+        EngineError: The process exited or timed out; the message quotes the end of the `log` file.
+    """
     deadline = time.monotonic() + START_TIMEOUT_SECONDS
     while not _is_listening(link, port):
         if link.poll() is not None or time.monotonic() > deadline:
@@ -219,6 +238,7 @@ def _await_superlink(link: Popen[str], port: int, log: Path) -> None:
 
 
 def _is_listening(program: Popen[str], port: int) -> bool:
+    """Return whether this particular process listens on the TCP port; False if it has exited."""
     try:
         connections = psutil.Process(program.pid).net_connections("tcp")
     except psutil.Error:
@@ -228,7 +248,14 @@ def _is_listening(program: Popen[str], port: int) -> bool:
 
 
 def _follow_run_output(lines: Iterable[str], mark: str, on_line: Callable[[str], None]) -> None:
-    """Forward printed lines until the marker; raise unless "completed" follows it."""
+    """Pass each output line of `flwr run` to `on_line`, until the ServerApp reports its end.
+
+    The ServerApp does so by printing the unique string `mark`, followed by its outcome.
+
+    Raises:
+        TooBusy: The output says that Ray did not start in time.
+        EngineError: The outcome is missing, or is not "completed".
+    """
     tail: deque[str] = deque(maxlen=LOG_TAIL_LINES)
     outcome = "failed: its processes have ended before the ServerApp did"
     for line in lines:

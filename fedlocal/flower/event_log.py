@@ -25,7 +25,10 @@ def add_timestamp(text: str) -> str:
 
 
 def append_event(folder: Path | str | None, text: str) -> None:
-    """Append a timestamped line to the folder's event log, if any; ignore write errors."""
+    """Append a timestamped line to the event log in a run's or node's folder.
+
+    Nothing happens if `folder` is None or "". Write errors are ignored.
+    """
     if folder:
         # A line may hold a private run's seed, or quote a site's data.
         path = Path(folder, EVENTS)
@@ -35,7 +38,7 @@ def append_event(folder: Path | str | None, text: str) -> None:
 
 
 def list_causes(error: BaseException) -> list[BaseException]:
-    """Return an error and its chain of causes, which may form a cycle in a user's code."""
+    """Return an error followed by its chain of `__cause__` errors, stopping at any cycle."""
     causes = [error]
     while (earlier := causes[-1].__cause__) is not None and earlier not in causes:
         causes.append(earlier)
@@ -43,19 +46,27 @@ def list_causes(error: BaseException) -> list[BaseException]:
 
 
 def describe_error(error: BaseException) -> str:
-    """Return an error's type and text, with the notes of its causes, which name files."""
+    """Format an error as "Type: message", followed by the `__notes__` of it and of its causes.
+
+    The notes name the files that the error concerns.
+    """
     notes = (note for one in list_causes(error) for note in getattr(one, "__notes__", ()))
     return "; ".join([f"{type(error).__name__}: {error}", *notes])
 
 
 def append_error(folder: Path | str | None, error: BaseException) -> None:
-    """Add an error to the log of a folder."""
+    """Append an error's type and message to the event log in `folder`, if a folder is given."""
     append_event(folder, f"error: {describe_error(error)}")
 
 
 @contextmanager
 def record_site_warnings(folder: str, is_new_run: bool) -> Iterator[None]:
-    """Copy the new warnings of a block to the log in a site's folder, if one is given."""
+    """Append the warnings issued in the `with` block to a site's event log, once per run each.
+
+    Args:
+        folder: The site's folder; "" records nothing.
+        is_new_run: Whether to forget which warnings this process has already logged for the site.
+    """
     if not folder:
         yield
         return
@@ -84,7 +95,10 @@ class _WarningHandler(logging.Handler):
 
 @contextmanager
 def record_warnings_and_errors(folder: Path | None) -> Iterator[None]:
-    """Copy the warnings of a block, and the error that ends it, to the log of a folder."""
+    """Append the warnings and any exception of the `with` block to the event log in `folder`.
+
+    Warnings are still shown, and the exception propagates. Nothing is written if `folder` is None.
+    """
     logger = logging.getLogger("fedlocal")
     handler = _WarningHandler(folder)
     show = warnings.showwarning

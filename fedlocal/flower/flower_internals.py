@@ -20,9 +20,11 @@ _IDENTITY_FIELDS = ("run_id", "task_id", "node_id")
 
 @contextmanager
 def use_server_identity(run_id: int) -> Iterator[None]:
-    """Set Flower's task identity to that of this run's ServerApp in a block; may be nested.
+    """Make this process act as the ServerApp of a Flower run within the `with` block.
 
-    Replies take their identity from the message they answer, so a ClientApp needs none.
+    Flower takes the run id and sender of a new `Message` from its process-wide `TaskIdentity`,
+    which this function sets and restores. Blocks may be nested. A ClientApp does not need this,
+    because a reply takes these ids from the message that it answers.
     """
     with _IDENTITY_LOCK:
         before = [_get_identity_field(name) for name in _IDENTITY_FIELDS]

@@ -23,7 +23,8 @@ class GpuMemoryEstimate(NamedTuple):
 
     Attributes:
         worker_bytes: Peak of a worker that trains one client at a time.
-        non_worker_bytes: Peak of the server, plus what this process holds. Both use the first GPU.
+        non_worker_bytes: Peak of the server, plus the memory of the process that launches the run.
+            Both use the first GPU.
     """
 
     worker_bytes: int
@@ -31,9 +32,10 @@ class GpuMemoryEstimate(NamedTuple):
 
 
 def estimate_gpu_memory(sim: AnySimulation, num_nodes: int) -> GpuMemoryEstimate | None:
-    """Estimate the GPU memory that a run needs with this many nodes; None on CPU and MPS.
+    """Estimate the GPU memory of the server and of one worker when simulating `num_nodes` nodes.
 
-    Every process builds the job as this process did, and so holds the same data and models.
+    Every process rebuilds the same data and models, so the estimate starts from the memory that the
+    calling process has allocated. The result is None on CPU and MPS.
     """
     device = get_device(sim)
     if not count_gpus(device):
@@ -62,7 +64,7 @@ def estimate_gpu_memory(sim: AnySimulation, num_nodes: int) -> GpuMemoryEstimate
 
 
 def _measure_step_memory(sim: Simulation) -> int:
-    """Take one gradient on the largest batch; return the peak bytes that it adds."""
+    """Measure the extra peak GPU memory, in bytes, of one gradient on the largest client batch."""
     objective = sim.objective
     device = sim.start.device
     module = torch.get_device_module(device)

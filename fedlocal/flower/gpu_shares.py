@@ -32,14 +32,15 @@ def assign_gpus(
     device: torch.device,
     needs: GpuMemoryEstimate | None = None,
 ) -> PlacedEngine:
-    """Return the engine with the share of a GPU for each actor.
+    """Decide how many Ray actors run the simulated nodes, and which GPU fraction each one gets.
 
     Args:
-        engine: The nodes; where its `gpus` is None, the actors divide the GPUs equally.
-        device_setting: The run's `device`. With an index, all actors use that one GPU, as they do
-            in a parallel job of a sweep.
-        device: The device that the setting gives in this process, and so in the server's.
-        needs: The memory of the processes, which limits the actors on a GPU; None for no limit.
+        engine: The requested nodes and resources. If its `gpus` is None, the actors divide the GPUs
+            equally.
+        device_setting: The run's `device` setting. With an index, as in "cuda:1", all actors use
+            that one GPU. They also share one GPU if a parallel sweep has assigned it to this job.
+        device: The device to which that setting resolves here, and therefore on the server.
+        needs: Estimated memory per process, which limits the actors per GPU; None for no limit.
 
     Raises:
         ConfigError: The nodes cannot run with the given `gpus`.
@@ -99,12 +100,15 @@ def assign_gpus(
 
 
 def _count_fitting_actors(total: int, needs: GpuMemoryEstimate) -> int:
-    """Return the number of actors that fit on a GPU of `total` bytes; at least one."""
+    """Return how many Ray actors fit next to the server on a GPU of `total` bytes, or else 1."""
     return max(1, (total - needs.non_worker_bytes) // needs.worker_bytes)
 
 
 def _limit_actors_by_memory(wanted: int, total: int, needs: GpuMemoryEstimate | None) -> int:
-    """Limit the `wanted` actors to the number that fit on a GPU of `total` bytes; warn if fewer."""
+    """Return the `wanted` number of Ray actors per GPU, reduced with a warning if fewer fit.
+
+    `total` is the GPU's memory in bytes. Without a memory estimate, there is no limit.
+    """
     if needs is None or wanted <= (max_actors := _count_fitting_actors(total, needs)):
         return wanted
     log.warning(
@@ -119,9 +123,15 @@ def _limit_actors_by_memory(wanted: int, total: int, needs: GpuMemoryEstimate | 
 
 
 def _compute_memory_share(actors: int, total: int, needs: GpuMemoryEstimate) -> float:
-    """Return the GPU memory fraction from which an actor sizes its groups of vectorized clients.
+    """Return the fraction of a GPU's memory that each Ray actor gets as its budget.
 
-    With this fraction, the groups of all `actors` fit next to their data in `total` bytes.
+    An actor derives from this budget how many clients to train at once with vmap. The fraction
+    divides the memory that remains after the basic needs of the server and all actors.
+
+    Args:
+        actors: Number of actors that share the GPU.
+        total: The GPU's memory in bytes.
+        needs: Estimated memory of the server, and of an actor that trains one client at a time.
     """
     spare = max((total - needs.non_worker_bytes) / actors - needs.worker_bytes, 0)
     # A batch of clients takes `GPU_SHARE` of the share, and its CUDA graph as much again.
@@ -129,9 +139,10 @@ def _compute_memory_share(actors: int, total: int, needs: GpuMemoryEstimate) -> 
 
 
 def _compute_gpu_share(actors: int) -> float:
-    """Return the share of a GPU with which this many actors fit on it.
+    """Return the GPU fraction to reserve per Ray actor, so that this many actors fit on one GPU.
 
-    Flower sends the share in float32, where five times 0.2 exceeds 1. Powers of two are exact.
+    The result is just below 1 / `actors`, because Flower sends it in float32, where five times 0.2
+    exceeds 1. Powers of two are exact and need no such margin.
 
     >>> _compute_gpu_share(1), _compute_gpu_share(2), _compute_gpu_share(3), _compute_gpu_share(5)
     (1.0, 0.5, 0.3333, 0.1999)
@@ -144,9 +155,18 @@ def _compute_gpu_share(actors: int) -> float:
 
 
 def _check_without_gpus(gpus: float | None, device_setting: str, device: torch.device) -> None:
-    """Check `runtime.gpus` against the run's device when the nodes will get no GPU.
+    """Report conflicting GPU settings in a run whose simulated nodes get no GPU.
 
-    A contradiction causes a warning, or a ConfigError if the nodes would fail.
+    Warn if GPUs are requested but the device has none, or if `runtime.gpus=0` makes the nodes of a
+    `device=auto` run fall back to the CPU.
+
+    Args:
+        gpus: The setting `runtime.gpus`, the GPUs per Ray actor.
+        device_setting: The `device` setting as the user wrote it.
+        device: The device to which that setting resolves.
+
+    Raises:
+        ConfigError: `device` explicitly asks for a GPU, which `runtime.gpus=0` hides.
     """
     if gpus:
         log.warning(
@@ -168,16 +188,23 @@ def _check_without_gpus(gpus: float | None, device_setting: str, device: torch.d
 
 
 def _check_gpu_share(gpus: float, num_gpus: int) -> None:
-    """Raise ConfigError unless `gpus` is a fraction of one GPU, or a count that the machine has."""
+    """Raise ConfigError unless Ray can reserve `gpus` GPUs per actor on this machine.
+
+    Valid values are a fraction of one GPU above 0.0001, or a whole number up to `num_gpus`.
+    """
     if not 1 / RAY_UNITS_PER_GPU < gpus <= num_gpus or (gpus > 1 and gpus != int(gpus)):
         raise ConfigError(
-            f"runtime.gpus must be a fraction of one GPU above {1 / RAY_UNITS_PER_GPU}, or a whole number up to"
-            f" this machine's {num_gpus}, got {gpus}; runtime.gpus=null gives each node a share"
+            f"runtime.gpus must be a fraction of one GPU above {1 / RAY_UNITS_PER_GPU}, or a"
+            f" whole number up to this machine's {num_gpus}, got {gpus}; runtime.gpus=null gives"
+            " each node a share"
         )
 
 
 def _limit_to_one_gpu(gpus: float, device_name: str) -> float:
-    """Cap an actor's GPU share at 1, with a warning, since all actors use the same device."""
+    """Return the GPUs per Ray actor capped at 1, for a run that is confined to one device.
+
+    A larger request causes a warning that names the device.
+    """
     if gpus > 1:
         log.warning("runtime.gpus=%s counts as 1: all nodes use device=%s", gpus, device_name)
     return min(gpus, 1.0)

@@ -36,7 +36,7 @@ class HandshakeReply(NamedTuple):
         name: The site's name.
         version: The site's version of fedlocal.
         device: The device on which the site trains.
-        data_version: Version of the site's data; see `fedlocal.flower.node_data`.
+        data_version: 0 for the data with which the site began the run; higher for changed data.
         keeps_models: Whether the site has a folder for trained models.
     """
 
@@ -65,7 +65,10 @@ class HandshakeFailure(NamedTuple):
 
 
 def encode_handshake(run_spec: RunSpec, run: str) -> RecordDict:
-    """Return the content of the server's first message to a node; `run` is the run's token."""
+    """Encode the server's first message to a node: the run's settings and the server's version.
+
+    `run` is the run's unique id.
+    """
     spec = ConfigRecord({**encode_run_spec(run_spec), "run": run})
     software = ConfigRecord({"version": __version__, "code": digest_code()})
     return RecordDict({"pact": spec, _SOFTWARE: software})
@@ -83,12 +86,20 @@ def explain_version_mismatch(handshake: RecordDict) -> str:
 
 
 def add_known_sites(handshake: RecordDict, partitions: list[int]) -> None:
-    """Add to a handshake the partition ids of the sites whose data the run already uses."""
+    """Add to a handshake the partition ids of the sites that have already joined with local data.
+
+    The handshake is the server's first message to a node in a run. From the list, a node can tell
+    whether it is joining the run for the first time or reconnecting.
+    """
     handshake[_KNOWN_SITES] = ConfigRecord({"partitions": " ".join(map(str, partitions))})
 
 
 def is_new_site(content: RecordDict, partition: int) -> bool:
-    """Return whether a message states that the run does not use a site's data yet."""
+    """Return whether the server's message says that the site `partition` is new to the run.
+
+    The server's handshake lists the sites that have already joined with local data, and all others
+    are new. The result is False for a message without that list.
+    """
     known = content.config_records.get(_KNOWN_SITES, {}).get("partitions")
     return known is not None and str(partition) not in str(known).split()
 
@@ -105,7 +116,14 @@ def read_run_token(content: RecordDict) -> str:
 def encode_handshake_reply(
     machine: Machine, device: str, data_version: int, keeps_models: bool
 ) -> RecordDict:
-    """Encode a node's reply to the handshake; the node id of `machine` is not sent."""
+    """Encode a node's reply to the server's first message, in which the node describes itself.
+
+    Args:
+        machine: The node's partition, example count and data summary. Its node id is not sent.
+        device: The device on which the node trains.
+        data_version: 0 for the data with which the site began the run; higher for changed data.
+        keeps_models: Whether the site has a folder in which to save trained models.
+    """
     fields: dict[str, ConfigRecordValues] = {
         "partition-id": machine.partition,
         "num-partitions": machine.num_partitions,
@@ -120,7 +138,12 @@ def encode_handshake_reply(
 
 
 def decode_handshake_reply(node: int, content: RecordDict) -> HandshakeReply | HandshakeFailure:
-    """Read a node's reply to the handshake."""
+    """Decode the reply to the server's first message from the node with the Flower id `node`.
+
+    Returns:
+        The node's description of itself, or a `HandshakeFailure` if the node refuses the run or its
+        reply is malformed.
+    """
     sender = content.config_records.get("sender", {})
     name = _read_sanitized_text(sender, "site")
     version = _read_sanitized_text(sender, "version")
@@ -143,6 +166,7 @@ def decode_handshake_reply(node: int, content: RecordDict) -> HandshakeReply | H
 
 
 def _format_version_mismatch(site_version: str, server_version: str) -> str:
+    """Return the error text for a site whose fedlocal version differs from the server's."""
     return (
         f"it has fedlocal {site_version}, and the server has {server_version};"
         " install the same version on all machines, and restart their services"
@@ -150,7 +174,10 @@ def _format_version_mismatch(site_version: str, server_version: str) -> str:
 
 
 def _read_machine(node: int, fields: Mapping[str, Any]) -> Machine:
-    """Parse and validate the partition, example count and data summary in a handshake reply.
+    """Build and validate the description of a node from the `fields` of its handshake reply.
+
+    The description has the node's Flower id `node`, its partition, its number of examples, and a
+    JSON summary of its data's columns, classes and scaling.
 
     Raises:
         KeyError: Something is missing.

@@ -14,12 +14,16 @@ MAX_INLINE_BYTES = 1 << 20
 
 
 def bytes_to_array(data: bytes) -> Array:
-    """Wrap bytes in a Flower array of the type `STYPE`, without a copy."""
+    """Wrap bytes, without a copy, in a Flower uint8 Array that is tagged as a fedlocal payload."""
     return Array(dtype="uint8", shape=(len(data),), stype=STYPE, data=data)
 
 
 def inline_payloads(content: RecordDict) -> None:
-    """Replace small payload arrays in place by ConfigRecords, which Flower transfers faster."""
+    """Move a message's byte payloads of up to 1 MiB from ArrayRecords to ConfigRecords, in place.
+
+    Flower transfers a small ConfigRecord faster. The receiver calls `restore_payloads` to undo
+    this.
+    """
     for name, record in [*content.array_records.items()]:
         if [*record] == [PAYLOADS] and len(record[PAYLOADS].data) <= MAX_INLINE_BYTES:
             # Flower warns if a record is overwritten with one of another type.
@@ -28,7 +32,10 @@ def inline_payloads(content: RecordDict) -> None:
 
 
 def restore_payloads(content: RecordDict) -> bool:
-    """Convert inlined payloads back to arrays in place; return whether there were any."""
+    """Move byte payloads that were sent as ConfigRecords for speed back into ArrayRecords.
+
+    The message is changed in place. The result says whether it had any such payload.
+    """
     arrays = {
         name: ArrayRecord({PAYLOADS: bytes_to_array(data)})
         for name, record in content.config_records.items()

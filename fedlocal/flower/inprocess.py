@@ -43,13 +43,16 @@ _run_ids = count(1)
 
 
 class Run(NamedTuple):
-    """The subset of Flower's run description that an in-process run has."""
+    """A stand-in for Flower's `Run` object in an in-process run; it holds only the run id."""
 
     run_id: int
 
 
 def faultless(message: Message) -> Iterable[Message]:
-    """Deliver every message exactly once and without delay."""
+    """Simulate a perfect network: return the sent message as the only one that arrives.
+
+    This is the default network model (`carry`) of `run_in_process`.
+    """
     return (message,)
 
 

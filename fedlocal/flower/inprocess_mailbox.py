@@ -13,7 +13,10 @@ log = getLogger("flwr")
 
 
 class Mailbox:
-    """Store of the server's pending messages and their replies, until a reply is pulled."""
+    """An in-memory stand-in for the SuperLink's message store.
+
+    It tracks each message that the server has sent, and holds the reply until the server pulls it.
+    """
 
     def __init__(self, run_id: int) -> None:
         self._run_id = run_id
@@ -73,10 +76,11 @@ class Mailbox:
 
 
 def _build_error_reply(error: Error, message_id: str) -> Message:
-    """Return an error in place of the reply to a message."""
+    """Build a Flower reply that carries `error` and answers the message with this id."""
     request = set_message_id(Message(RecordDict(), SUPERLINK_NODE_ID, "system"), message_id)
     return set_id_from_content(Message(error, reply_to=request))
 
 
 def _has_expired(metadata: Metadata) -> bool:
+    """Return whether a message's time to live has passed."""
     return metadata.created_at + metadata.ttl < time.time()

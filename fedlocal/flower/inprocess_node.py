@@ -39,12 +39,13 @@ AnyRecord = ArrayRecord | ConfigRecord | MetricRecord
 
 @dataclass
 class InProcessNode:
-    """Simulated node that answers instructions one after another.
+    """A simulated SuperNode that answers the server's messages by calling a ClientApp directly.
 
     Attributes:
         client_app: The app that every node runs.
-        context: Its node_config, run_config, and state between messages.
-        seed: Seed of the app's unseeded draws, together with the node's id and `num_replies`.
+        context: The node's node_config, run_config, and state between messages.
+        seed: Seeds the global random number generators for each message, together with the node's
+            id and `num_replies`.
         num_replies: Number of messages answered so far.
     """
 
@@ -95,7 +96,11 @@ def create_nodes(
     node_configs: Sequence[UserConfig] | None,
     seed: int,
 ) -> dict[int, InProcessNode]:
-    """Create the simulated nodes of a run; return them by node id, in partition order."""
+    """Create the simulated nodes of a run; return them by node id, in partition order.
+
+    `node_configs` has additional config entries for each node, if any. `seed` seeds the global
+    random number generators while a node handles a message.
+    """
     if num_nodes < 1:
         raise ValueError(f"num_supernodes must be >= 1, got {num_nodes}")
     configs = [{}] * num_nodes if node_configs is None else node_configs
@@ -143,11 +148,12 @@ def copy_context(context: Context) -> Context:
 
 
 def copy_records(records: RecordDict) -> RecordDict:
-    """Return copies of the records, in their order."""
+    """Return an independent copy of a RecordDict; only the arrays' immutable bytes are shared."""
     return RecordDict({key: _copy_record(record) for key, record in records.items()})
 
 
 def _copy_record(record: AnyRecord) -> AnyRecord:
+    """Return an independent copy of a record; only the arrays' immutable bytes are shared."""
     # An ArrayRecord made from a dict holds new Arrays around the same bytes.
     return ArrayRecord(dict(record)) if isinstance(record, ArrayRecord) else deepcopy(record)
 

@@ -43,10 +43,10 @@ def build_no_proxy_env() -> dict[str, str]:
 
 
 def build_isolated_env(home: Path) -> dict[str, str]:
-    """Return the environment of this process for Flower and Ray, with all state in `home`.
+    """Return a copy of `os.environ` with which Flower and Ray keep all their files in `home`.
 
-    The processes of Flower and Ray find the same programs and modules, install nothing, contact no
-    outside service, and print unbuffered.
+    Child processes with this environment find the same programs and modules as the caller, install
+    nothing, contact no outside service, and print unbuffered.
     """
     current_env = os.environ
     programs = [

@@ -21,12 +21,14 @@ _REUSE_SECONDS = 60.0
 
 
 def start_garbage_collector_thread(reuse: bool = False) -> None:
-    """Start a thread that collects garbage whenever this process has grown or used CPU time.
+    """Start a background thread that runs `gc.collect` often, to free old Flower messages.
 
-    Call this after the imports: collections leave out the objects that exist by then.
+    A collection is due when the process's memory has grown or enough CPU time has passed. Call this
+    after the imports, because all existing objects are excluded from later collections.
 
     Args:
-        reuse: Keep freed memory for the next messages, which saves the time for fresh pages.
+        reuse: Whether to return freed memory to the system at most once a minute, so that the next
+            messages can reuse it without the cost of fresh pages.
     """
     keep_one_heap()
     gc.freeze()

@@ -38,7 +38,12 @@ EMPTY_PAYLOAD = Packed("null", ())
 
 
 def encode_payload(packed: Packed, **about: Any) -> bytes:
-    """Serialize a packed value with a checksum; keyword arguments go into the JSON header."""
+    """Serialize a message of a `fedlocal.Method` as a checksum, a JSON header and safetensors.
+
+    Args:
+        packed: The message, split into its JSON structure and its tensors.
+        **about: Further entries for the JSON header, such as the client and the round.
+    """
     header = json.dumps(about | {"structure": packed.structure}).encode()
     tensors = save(
         dict(_encode_tensor(index, tensor) for index, tensor in enumerate(packed.tensors))
@@ -48,7 +53,11 @@ def encode_payload(packed: Packed, **about: Any) -> bytes:
 
 
 def decode_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
-    """Deserialize a payload; return the packed value (on the CPU) and the extra header entries.
+    """Verify the checksum of a serialized `fedlocal.Method` message, and deserialize it.
+
+    Returns:
+        The message as its JSON structure and CPU tensors, and the further entries of its header,
+        such as the client and the round.
 
     Raises:
         ValueError: The payload is damaged.
@@ -67,7 +76,11 @@ def decode_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
 
 
 def encode_update(update: Update, round_number: int) -> bytes:
-    """Serialize a client's update in a round, without the client's stored state."""
+    """Serialize a client's training result for the server: its reply, step count and metrics.
+
+    The client id and round are included for validation. The client's persistent state stays on the
+    node; only a flag says whether there is one.
+    """
     metadata = {"steps": update.steps, "logs": update.logs, "has_state": update.stored is not None}
     return encode_payload(update.reply, client=update.client, round=round_number, **metadata)
 
@@ -75,10 +88,16 @@ def encode_update(update: Update, round_number: int) -> bytes:
 def decode_update(
     data: bytes, client: int, round_number: int, constants: Mapping[str, Tensor]
 ) -> Update:
-    """Deserialize and validate a client's update in a round.
+    """Deserialize and validate a client's training result on the server.
 
-    The result's `stored` only says whether the node keeps a state of the client. `constants` are
-    the tensors that the payload may refer to by name.
+    Args:
+        data: The bytes that the node has sent.
+        client: The id of the client whose result is expected.
+        round_number: The round whose result is expected.
+        constants: Frozen model tensors that both sides have, and that are sent by name only.
+
+    Returns:
+        The update. Its field `stored` is only a flag for whether the node keeps a client state.
 
     Raises:
         ValueError: The payload is damaged, or belongs to another client or round.
@@ -117,7 +136,11 @@ def decode_set_scores(data: bytes) -> SetScores:
 
 
 def _encode_tensor(position: int, tensor: Tensor) -> tuple[str, Tensor]:
-    """Return the name and the stored form of a tensor; safetensors has no complex128."""
+    """Return the safetensors key and a CPU copy of the tensor at this position in a message.
+
+    A complex tensor is stored as pairs of reals under a key with the suffix "j", because
+    safetensors has no complex128.
+    """
     copy = copy_tensor(tensor, torch.device("cpu"))
     if copy.is_complex():
         return f"{position}j", torch.view_as_real(copy)
@@ -125,13 +148,21 @@ def _encode_tensor(position: int, tensor: Tensor) -> tuple[str, Tensor]:
 
 
 def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
-    """Return the payload's tensor at a position; rebuild a complex tensor from its real pairs."""
+    """Look up a message's tensor number `position` among its loaded safetensors.
+
+    A complex tensor, which is stored as pairs of reals, is converted back.
+    """
     pairs = tensors.get(f"{position}j")
     return tensors[str(position)] if pairs is None else torch.view_as_complex(pairs)
 
 
 def _parse_client_score(values: Any, states: Any) -> ClientScore:
-    """Validate metric values and metric states parsed from JSON, and combine them in a score."""
+    """Validate a client's evaluation result from parsed JSON, and return it as a ClientScore.
+
+    Args:
+        values: The value of each metric, by name.
+        states: Each metric's accumulators, such as counts, which the server sums over clients.
+    """
     for name, state in states.items():
         if name == "accuracy":
             states[name] = {

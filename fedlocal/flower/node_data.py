@@ -17,24 +17,34 @@ from fedlocal.flower.used_files import UNUSED, UsedFileTracker
 
 # Name of the record, in messages and on the node.
 DATA = "data"
-# Name of the node's record with the stamps of the used files, under the key `UsedFileTracker.digest`.
+# Name of the node's record with the stamps of the used files, keyed by `UsedFileTracker.digest`.
 _STAMPS = "file stamps"
 
 
 def encode_expected_data(examples: int, version: int) -> ConfigRecord:
-    """Encode the example count and the data version that the server expects of a site."""
+    """Encode the example count and the data version that the server expects of a site.
+
+    The site refuses a request if its local data no longer match. `version` is 0 for the data with
+    which the site began the run, and higher for each different dataset since.
+    """
     return ConfigRecord({"examples": examples, "version": version})
 
 
 def describe_data_change(rows_before: int, rows: int) -> str:
-    """Describe changed data by their row counts, which include a site's test set."""
+    """Return a phrase that tells how a site's data changed, from the old and new row counts.
+
+    Both counts include the site's test set. Equal counts mean that the content or order changed.
+    """
     if rows == rows_before:
         return f"it still has {rows} rows, but their content or order differs"
     return f"it had {rows_before} rows, and now has {rows}"
 
 
 class DataHistory:
-    """The digests of all versions of its local data that a node has used in a run."""
+    """Detects changes of a node's local data during a run, by storing a hash of each version.
+
+    The server learns only the version number, which is the position of the hash in this history.
+    """
 
     def __init__(
         self,
@@ -46,7 +56,7 @@ class DataHistory:
         """Load the history.
 
         Args:
-            run: The run's token.
+            run: The run's unique id.
             state_folder: Folder of the node's state; "" if `stored_records` holds the state.
             stored_records: The node's records between messages, updated if there is no folder.
             file_tracker: The files of the present data; None if no file may be replaced.

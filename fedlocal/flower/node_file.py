@@ -21,11 +21,14 @@ RETENTION_SECONDS = 30 * 24 * 3600
 
 
 class DamagedState(FileRefused):
-    """The file with a node's records cannot be read."""
+    """Raised if the file in which a node keeps its state across restarts cannot be read."""
 
 
 def save_records(records: RecordDict, path: Path) -> None:
-    """Save records as an .npz file, atomically: a crash leaves the complete old or new file."""
+    """Save a node's array and config records atomically as an .npz file, to survive a restart.
+
+    Creating a new file also deletes the folder's .npz files that are over 30 days old.
+    """
     members: dict[str, Any] = {
         f"{name}/{key}": array.numpy()
         for name, record in records.array_records.items()
@@ -41,14 +44,14 @@ def save_records(records: RecordDict, path: Path) -> None:
 
 
 def _remove_old_records(folder: Path) -> None:
-    """Remove the records of runs that have been inactive for a month."""
+    """Delete the .npz files in a node's state folder that were last modified over 30 days ago."""
     for file in folder.glob("*.npz"):
         if time() - file.stat().st_mtime > RETENTION_SECONDS:
             file.unlink(missing_ok=True)
 
 
 def load_records(path: Path) -> RecordDict:
-    """Load records saved by `save_records`; no records if there is no file.
+    """Load a node's saved Flower records from an .npz file; they are empty if it does not exist.
 
     Raises:
         DamagedState: The file is damaged.
@@ -60,6 +63,7 @@ def load_records(path: Path) -> RecordDict:
 
 
 def _read_records(path: Path) -> RecordDict:
+    """Parse a node's .npz state file into Flower records; raise FileRefused if it is invalid."""
     with (
         explain_parse_errors(path, "the state of a node"),
         path.open("rb") as file,

@@ -57,7 +57,14 @@ def encode_closing_records(
 def encode_global_model(
     sim: Simulation, params: Tensor, buffers: Tree, round_index: int
 ) -> RecordDict:
-    """Encode the final global model [P] and its averaged buffers for the run's closing message."""
+    """Encode the final global model for the server's last message, so that the sites can save it.
+
+    Args:
+        sim: The run.
+        params: The flat parameters, [P].
+        buffers: The module's buffers averaged over the clients, such as BatchNorm statistics.
+        round_index: The round of the message, which the receiver verifies.
+    """
     layout = _build_global_model_format(sim).layout
     data = pack(Header(0, round_index), (params, buffers), layout, params.dtype)
     return RecordDict({GLOBAL_MODEL: ArrayRecord({GLOBAL_MODEL: bytes_to_array(data)})})
@@ -72,6 +79,14 @@ def save_final_models(
     node_folder: Path,
 ) -> None:
     """Save the final global model, or the clients' personal models, in the node's folder.
+
+    Args:
+        node: The node that has received the server's last message of the run.
+        state: The node's stored client states, from which personal models are computed.
+        request: The decoded message, which names the clients and the round.
+        content: The message's records. If they hold no global model, personal models are saved.
+        site: The site's name, for the model's metadata.
+        node_folder: The node's folder, under whose `models/` the files are written.
 
     Raises:
         KeyError, ValueError: The message is broken.
@@ -106,15 +121,18 @@ def write_models(
     site: str,
     node_folder: Path,
 ) -> None:
-    """Write `models/RUN/` in a node's folder; several personalized models get a subfolder each.
+    """Write a run's final models, with their preprocessing, to `models/RUN/` in a node's folder.
+
+    A global model is written once. Several personalized models get a subfolder per client.
 
     Args:
         models: For each requested client, the model, the names of its trained tensors, and the
-            merged weight deltas, as `write_site_model` takes them.
+            weight changes of layers into which adapters were merged.
         is_personalized: Whether these are the clients' personal models.
         node: The node, which knows the preprocessing of its data.
-        request: The request of the closing message.
-        content: All records of that message.
+        request: The server's decoded last message of the run, which names the clients and the
+            round.
+        content: The records of that message, with the run's name and privacy guarantee.
         site: Name of the site.
         node_folder: The node's folder.
     """
@@ -148,13 +166,16 @@ def write_models(
 
 
 def _select_prediction_config(config: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings that predictions need; the seed would reveal a private run's noise."""
+    """Return the model, loss and file parsing settings of a run, to save with a trained model.
+
+    Prediction needs no others. The seed must be left out, since it would reveal the DP noise.
+    """
     reading = {key: config["dataset"].get(key) for key in ("header", "encoding", "decimal")}
     return {"model": config["model"], "loss": config.get("loss"), "dataset": reading}
 
 
 def _build_global_model_format(sim: Simulation) -> MessageFormat:
-    """Return the format of the global model's parameters and averaged buffers."""
+    """Return the uncompressed wire format for the final global model's parameters and buffers."""
     sample = sim.start, sim.averaged_buffers
     layout = build_dense_layout(sample)
     size = count_message_bytes(layout, sim.start.dtype)
@@ -164,7 +185,11 @@ def _build_global_model_format(sim: Simulation) -> MessageFormat:
 def _decode_global_model(
     sim: Simulation, content: RecordDict, round_index: int
 ) -> tuple[Tensor, LocalParts]:
-    """Decode the closing message's global model; return its parameters [P] and its buffers."""
+    """Decode the final global model from the server's last message, which must be for this round.
+
+    Returns:
+        The flat parameters, [P], and a `LocalParts` that holds only the module's buffers.
+    """
     array = content.array_records[GLOBAL_MODEL][GLOBAL_MODEL]
     data = read_array_bytes(array, len(array.data))
     _, (params, buffers) = unpack_checked_message(
@@ -176,7 +201,12 @@ def _decode_global_model(
 def _compute_personal_models(
     node: Node, state: NodeState, request: TrainRequest
 ) -> list[tuple[Tensor, LocalParts]]:
-    """Return each requested client's shared parameters [P] and local parts, such as buffers."""
+    """Compute the final personalized model of each client that the server's request names.
+
+    Returns:
+        For each client, a pair: its values of the federated parameters as a flat vector, [P], and
+        its client-only parameters and module buffers.
+    """
     sim = node.sim
     plan = request.delivery.plan
     members = node.receive_broadcast(state, request.delivery)
@@ -191,7 +221,11 @@ def _compute_personal_models(
 
 
 def _choose_model_folder(models_folder: Path, name: str, run: str) -> Path:
-    """Return the folder for a run's model, with a suffix if another run has taken the name."""
+    """Return the subfolder of `models_folder` in which to save a run's model.
+
+    The subfolder has the run's sanitized `name`. If it already holds another run's model, the first
+    characters of the unique id `run` are appended.
+    """
     folder = models_folder / (re.sub(r"[^\w.-]", "_", name).lstrip(".-")[:MAX_NAME_LENGTH] or run)
     stored = (read_site_model(candidate) for candidate in (folder, *folder.glob("*/")))
     is_available = next((one.run == run for one in stored if one is not None), True)

@@ -18,12 +18,22 @@ MAX_NOISE_FACTOR = 2
 def add_noise_report(
     outline: str, site_noise: SiteNoise, remaining_budget: RemainingBudget | None
 ) -> str:
-    """Add a site's DP-SGD noise and remaining privacy budget to its handshake's JSON `outline`."""
+    """Return a site's JSON data summary with its DP-SGD settings and remaining budget added.
+
+    Args:
+        outline: The JSON that describes the site's data to the server when it joins; may be "".
+        site_noise: The site's noise multiplier and sampling rate.
+        remaining_budget: The site's unspent privacy budget; None if it has set no budget.
+    """
     return json.dumps(json.loads(outline or "{}") | {NOISE: site_noise, BUDGET: remaining_budget})
 
 
 def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget | None]:
-    """Return a site's DP-SGD noise and remaining budget from its JSON `outline`; None if absent.
+    """Read the DP-SGD settings and budget from the JSON data summary that a joining site sends.
+
+    Returns:
+        The site's noise multiplier with its sampling rate, and its unspent privacy budget. Each of
+        the two is None if the site did not report it.
 
     Raises:
         TypeError, ValueError: A value is invalid.
@@ -41,11 +51,18 @@ def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget |
 
 
 def add_expected_noise(content: RecordDict, site_noise: SiteNoise) -> None:
-    """Add to a request the noise multiplier and sampling rate that the server accounts for."""
+    """Add to a request the DP-SGD noise multiplier and sampling rate that the site should use.
+
+    The server's privacy accounting assumes these values.
+    """
     content[NOISE] = ConfigRecord(site_noise._asdict())
 
 
 def read_expected_noise(content: RecordDict) -> SiteNoise:
-    """Return the noise that the server accounts for; raise KeyError if the request has none."""
+    """Return the DP-SGD noise multiplier and sampling rate that the server expects of this site.
+
+    Raises:
+        KeyError: The request does not contain these values.
+    """
     record: Any = content.config_records[NOISE]
     return SiteNoise(record["noise"], record["rate"])

@@ -16,7 +16,7 @@ _DOWNLOAD_SECONDS = 0.5
 
 
 class PendingReply:
-    """A handle to poll for a node's reply to one message.
+    """Sends one message to a node on construction, and lets the server poll for the reply.
 
     Flower's download of a reply lasts as long as the node's upload, which may stall. Each poll
     therefore has its own thread.

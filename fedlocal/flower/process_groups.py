@@ -54,7 +54,10 @@ def open_process_group(folder: Path) -> Iterator[StartProgram]:
 
 
 def _kill_group(guard: Popen[bytes]) -> None:
-    """Tell the guard process to kill its process group, and wait until the group has ended."""
+    """Kill a process group, and wait until it has ended.
+
+    `guard` is the group's leader, a helper that kills the group when it receives a byte on stdin.
+    """
     assert guard.stdin and guard.stdout
     # Written and not only closed: a forked child of this process may hold the pipe open.
     with suppress(BrokenPipeError), guard.stdin as pipe:
@@ -67,7 +70,11 @@ def _kill_group(guard: Popen[bytes]) -> None:
 
 
 def _run_guard(folder: str) -> None:
-    """Wait for a byte or the end of stdin, then kill this process group and delete `folder`."""
+    """Wait for a byte or the end of stdin, then kill this process group and delete `folder`.
+
+    This is the main function of the guard, a helper process that cleans up after its parent. The
+    parent holds the other end of stdin, so the cleanup happens even if the parent is killed.
+    """
     sys.stdin.read(1)
     group = os.getpgrp()
     if os.fork():

@@ -58,12 +58,12 @@ class TrainRequest(NamedTuple):
 
 
 def encode_run_spec(run_spec: RunSpec) -> ConfigRecord:
-    """Encode the run specification as the record that every message to a node contains."""
+    """Encode a run's overrides and digest, with the message format version, for a node."""
     return ConfigRecord({"version": VERSION, **run_spec._asdict()})
 
 
 def decode_run_spec(content: RecordDict) -> RunSpec:
-    """Decode the run specification in a message from the server.
+    """Read the run's command-line overrides and expected digest from a server's message.
 
     Raises:
         ValueError: The message has another format version.
@@ -143,7 +143,9 @@ def decode_train_request(content: RecordDict) -> TrainRequest:
 
 
 def parse_run_token(head: Mapping[str, Any]) -> str:
-    """Return the run's token in a message, after checking that it can name a file on the node.
+    """Return the run's unique id (its token) from a message's header record.
+
+    The id must be 1 to 64 letters, digits or underscores, because nodes use it in file names.
 
     Raises:
         KeyError, ValueError: There is no valid token.
@@ -155,7 +157,9 @@ def parse_run_token(head: Mapping[str, Any]) -> str:
 
 
 def read_restart_seed(content: RecordDict) -> int | None:
-    """Return a request's new seed for a restarted private run; None if it has no such seed.
+    """Return the fresh seed that the server sends after a differentially private run restarts.
+
+    The seed is for the batches and the DP noise. The result is None if the request has none.
 
     Raises:
         ValueError: The value is not a valid seed.
@@ -167,10 +171,12 @@ def read_restart_seed(content: RecordDict) -> int | None:
 
 
 def read_batch_positions(content: RecordDict, order: BatchOrder) -> IntArray | None:
-    """Return each client's position in its batch sequence, [S]; None with `batch_order=round`.
+    """Read from a request where each of its S clients continues in its mini-batch sequence, [S].
+
+    The result is None if `order` is "round", where a round's batches depend on no earlier round.
 
     Raises:
-        ValueError: A member has no valid position.
+        ValueError: A requested client has no valid position.
     """
     if order == "round":
         return None
@@ -183,26 +189,32 @@ def read_batch_positions(content: RecordDict, order: BatchOrder) -> IntArray | N
 
 
 def compute_checksum(*records: Mapping[str, Any]) -> str:
-    """Return the digest of the records' numbers and texts, ignoring an existing checksum."""
+    """Return the SHA-256 digest of the records' keys and values, except any "checksum" entry."""
     values = [sorted((k, v) for k, v in record.items() if k != CHECKSUM) for record in records]
     return sha256(json.dumps(values, default=str).encode()).hexdigest()
 
 
 def encode_reply(payloads: Sequence[bytes]) -> RecordDict:
-    """Encode a node's reply from one payload per requested client, in the request's order."""
+    """Pack serialized results, one per client in the request's order, into a node's reply."""
     metadata = MetricRecord({"version": VERSION, "sizes": [len(payload) for payload in payloads]})
     return RecordDict({"uploads": _join_payloads(payloads), "about": metadata})
 
 
 def encode_score(score: ClientScore) -> bytes:
-    """Return the scores of a client as bytes."""
+    """Serialize a client's evaluation result as JSON bytes."""
     return json.dumps(score._asdict()).encode()
 
 
 def decode_score(
     data: bytes, names: Iterable[str], is_optional: Callable[[str], bool]
 ) -> ClientScore:
-    """Parse a client's scores, which must have the metrics `names`, apart from optional metrics.
+    """Parse and validate a client's evaluation result from JSON bytes.
+
+    Args:
+        data: The bytes that the node has sent.
+        names: The names of the expected metrics.
+        is_optional: Tells by name whether a metric may be missing, or present without being
+            expected.
 
     Raises:
         ValueError: Too many bytes, other names, or values that are not numbers.
@@ -227,10 +239,10 @@ def decode_score(
 
 
 def decode_reply(content: RecordDict, count: int) -> Iterator[bytes]:
-    """Split a node's reply into the payloads of its `count` requested clients.
+    """Split a node's reply into one serialized result for each of its `count` requested clients.
 
     Raises:
-        ValueError: Another version, another number of payloads, or an array of another length.
+        ValueError: The reply's format version, number of results or total length is wrong.
     """
     metadata = content.metric_records.get("about", {})
     if metadata.get("version") != VERSION:
@@ -244,14 +256,15 @@ def decode_reply(content: RecordDict, count: int) -> Iterator[bytes]:
 
 
 def _join_payloads(payloads: Sequence[bytes]) -> ArrayRecord:
+    """Concatenate byte strings into an ArrayRecord with one array; their lengths are not stored."""
     return ArrayRecord({PAYLOADS: bytes_to_array(b"".join(payloads))})
 
 
 def _split_payloads(arrays: Mapping[str, Array], sizes: Any) -> Iterator[bytes]:
-    """Split the array of `_join_payloads` into payloads of the given lengths.
+    """Split the "payloads" array of a message into byte strings with the lengths `sizes`.
 
     Raises:
-        ValueError: There is no such array.
+        ValueError: The array is missing, or does not match `sizes`.
     """
     try:
         ends = [0, *accumulate(map(operator.index, sizes))]
@@ -262,10 +275,17 @@ def _split_payloads(arrays: Mapping[str, Array], sizes: Any) -> Iterator[bytes]:
 
 
 def read_array_bytes(array: Array, size: int, shortest: int | None = None) -> bytes:
-    """Return a payload array's bytes, whose length must be `size`, or `shortest` to `size`.
+    """Validate a received Flower array that wraps raw bytes, and return those bytes.
+
+    No memory is allocated for the size that the sender declares.
+
+    Args:
+        array: The received array.
+        size: The required length in bytes, or the maximum if `shortest` is given.
+        shortest: The minimum length in bytes, if the length may vary.
 
     Raises:
-        ValueError: Another kind, dtype, shape or length. Nothing of its declared size is allocated.
+        ValueError: The array's serialization type, dtype, shape or length is wrong.
     """
     length = len(array.data)
     wanted = min(max(length, size if shortest is None else shortest), size)
@@ -278,7 +298,10 @@ def read_array_bytes(array: Array, size: int, shortest: int | None = None) -> by
 
 
 def encode_node_state(run: str, state: NodeState) -> RecordDict:
-    """Return a node's state as records, for Flower's Context or a file."""
+    """Convert a node's state to Flower records, to keep in its Context or a file between rounds.
+
+    The records are tagged with the unique id `run`, so that no other run uses them.
+    """
     arrays = {
         f"{i:03}": _to_flower_array(leaf)
         for i, leaf in enumerate(leaves((state.states, state.anchor)))
@@ -293,7 +316,11 @@ def encode_node_state(run: str, state: NodeState) -> RecordDict:
 
 
 def decode_node_state(records: RecordDict, run: str, like: NodeState) -> NodeState:
-    """Decode a node's stored state for a run; return the initial state `like` if there is none."""
+    """Rebuild a node's state from its stored Flower records, for the run with the id `run`.
+
+    `like` is the state before the first round. It gives the nesting of the tensors, and is returned
+    itself if the records hold no state of this run.
+    """
     rounds = records.config_records.get("rounds")
     if rounds is None or rounds["run"] != run:
         return like
@@ -309,4 +336,5 @@ def decode_node_state(records: RecordDict, run: str, like: NodeState) -> NodeSta
 
 
 def _to_flower_array(leaf: Tensor) -> Array:
+    """Convert a CPU tensor to a Flower Array."""
     return Array(leaf.detach().numpy())

@@ -36,34 +36,47 @@ MAX_REASON_LENGTH = 500
 
 
 class Refused(Exception):
-    """The site refuses a request; the server receives the message and the code in `cause`."""
+    """Raised at a site to refuse the server's request; the server receives the error text.
+
+    Attributes:
+        cause: A code for the kind of refusal, which is sent too. By default it says that the site's
+            run does not match the server's.
+    """
 
     cause = RUN_MISMATCH
 
 
 class Declined(Refused):
-    """A request breaks a limit of the site."""
+    """Raised at a site if a request violates its privacy limits; retrying is useless."""
 
     cause = DECLINED
 
 
 class BudgetSpent(Declined):
-    """A privacy budget does not cover a request."""
+    """Raised if a request would cost more than remains of a differential privacy budget."""
 
     cause = BUDGET_SPENT
 
 
 class HookFailed(Exception):
-    """A hook of a `fedlocal.Method` raised an error; the message tells the server where."""
+    """Raised on a node if user code in a `fedlocal.Method` hook has raised an error.
+
+    The text says where the error occurred, and is sent to the server.
+    """
 
 
 def encode_refusal(cause: str, text: str) -> RecordDict:
-    """Return the content of a reply that refuses a request, with the reason."""
+    """Encode a node's reply that refuses the server's request.
+
+    Args:
+        cause: A code on which the server acts, such as `STALE_MODEL` or `BUDGET_SPENT`.
+        text: The explanation for the operator.
+    """
     return RecordDict({"refused": ConfigRecord({"cause": cause, "text": text})})
 
 
 def mark_data_fault(refusal: RecordDict) -> None:
-    """State in a refusal that the site cannot read its data, so that waiting does not help."""
+    """Flag a node's refusal reply as caused by unreadable local data, which waiting cannot fix."""
     refusal.config_records["refused"]["data-fault"] = True
 
 
@@ -73,7 +86,7 @@ def is_data_fault(content: RecordDict) -> bool:
 
 
 def mark_transient(refusal: RecordDict) -> None:
-    """State in a refusal that its cause, such as an outage of the storage, may pass by itself."""
+    """Flag a node's refusal reply as having a temporary cause, such as a storage outage."""
     refusal.config_records["refused"]["transient"] = True
 
 
@@ -83,7 +96,7 @@ def is_transient(content: RecordDict) -> bool:
 
 
 def decode_refusal(content: RecordDict) -> tuple[str, str] | None:
-    """Return a refusal's cause code and its explanation; None for any other reply."""
+    """Return (cause code, explanation) if a node's reply refuses the request; otherwise None."""
     refused = content.config_records.get("refused")
     if refused is None:
         return None
@@ -93,17 +106,20 @@ def decode_refusal(content: RecordDict) -> tuple[str, str] | None:
 
 
 def read_refusal_cause(content: RecordDict) -> str:
-    """Return the cause of a refusal; "" for any other reply."""
+    """Return the cause code, such as "stale", if a node's reply refuses the request; else ""."""
     return (decode_refusal(content) or ("",))[0]
 
 
 def log_and_redact_error(error: Exception) -> str:
-    """Print an error locally; return a reason without its text, which may quote the site's data."""
+    """Print an error's traceback at the site, and return a text that is safe to send to the server.
+
+    The text names only the error's type, because its message may quote the site's data.
+    """
     print_exception(error)
     return f"it failed with {type(error).__name__}; the site's own log gives the reason"
 
 
 def add_sender(content: RecordDict, site: str) -> RecordDict:
-    """Add the site's name and version to a handshake reply or a refusal; return the content."""
+    """Add the site's name and fedlocal version to a node's reply in place; return the reply."""
     content["sender"] = ConfigRecord({"site": site, "version": __version__})
     return content

@@ -61,7 +61,10 @@ class Roster:
 
 
 def compute_fingerprint(text: str) -> str:
-    """Return 160 bits of a text's SHA-256 digest, in groups that can be read aloud."""
+    """Return the first 160 bits of a text's SHA-256 digest, in groups of four hex digits.
+
+    Operators read these fingerprints aloud to compare keys and lists of sites.
+    """
     return sha256(text.encode()).digest()[:20].hex("-", 2)
 
 
@@ -80,7 +83,7 @@ def check_site_names(names: Sequence[str]) -> None:
 
 
 def parse_public_key(text: str) -> ec.EllipticCurvePublicKey:
-    """Parse a site's public key; raise ValueError for any other text."""
+    """Parse an ECDSA P-384 public key in OpenSSH format; raise ValueError for any other text."""
     try:
         key = serialization.load_ssh_public_key(text.encode())
     except (ValueError, UnsupportedAlgorithm):
@@ -97,7 +100,7 @@ def format_public_key(key: ec.EllipticCurvePublicKey) -> str:
 
 
 def load_private_key(folder: Path) -> ec.EllipticCurvePrivateKey:
-    """Read the key in a site's folder; raise FileRefused if it is damaged."""
+    """Read the private key node.key in a site's folder; raise FileRefused if it is damaged."""
     with explain_parse_errors(folder / NODE_KEY, "a site's private key"):
         key = serialization.load_ssh_private_key((folder / NODE_KEY).read_bytes(), None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
@@ -106,7 +109,7 @@ def load_private_key(folder: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def save_roster(roster: Roster, path: Path) -> None:
-    """Write a roster, which holds nothing secret."""
+    """Write a deployment's list of sites and public keys as a world-readable JSON file."""
     content = {
         "format": FORMAT,
         "sites": [{"name": name, "key": key} for name, key in roster.keys.items()],
@@ -117,7 +120,11 @@ def save_roster(roster: Roster, path: Path) -> None:
 
 
 def load_roster(path: Path) -> Roster:
-    """Read a roster; raise FileRefused if it is damaged or a later version has written it."""
+    """Read a deployment's list of sites and public keys from a JSON file.
+
+    Raises:
+        FileRefused: The file is damaged, or has the format of a newer fedlocal version.
+    """
     with explain_parse_errors(
         path, "a roster", "copy the file that `fedlocal-deploy admit` has written"
     ):

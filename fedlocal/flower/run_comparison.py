@@ -46,9 +46,11 @@ def digest_shared_run(sim: AnySimulation) -> str:
 
 
 def fingerprint_run_parts(sim: AnySimulation) -> str:
-    """Summarize each setting, model tensor and data tensor of a run as JSON, for comparison.
+    """Return JSON with a fingerprint of each setting, model tensor and data tensor of a run.
 
-    Each part has a digest. A floating-point tensor also has a sketch of random projections.
+    The server sends it to the nodes, which check that they have built the same run. Floating-point
+    tensors are summarized by random projections, so that the check can tolerate rounding
+    differences. All other values are hashed.
     """
     return json.dumps(
         {name: _fingerprint_part(part) for name, part in _collect_run_parts(sim).items()}
@@ -58,13 +60,18 @@ def fingerprint_run_parts(sim: AnySimulation) -> str:
 def explain_run_mismatch(
     sim: AnySimulation, digests: list[str], content: RecordDict, stored_records: RecordDict
 ) -> str:
-    """Return why a node's run is not the server's; "" if they differ at most by rounding.
+    """Describe how the run that a node has built differs from the server's.
 
     Args:
         sim: The node's run.
-        digests: The digests of that run and of the server's.
-        content: The server's message; only a handshake has the parts.
-        stored_records: The node's records, which remember a successful comparison.
+        digests: The hash of the node's run, followed by the hash of the server's.
+        content: The server's message. Only its first message, the handshake, has fingerprints of
+            the individual settings and tensors, which are compared if the hashes differ.
+        stored_records: The node's persistent records. A pair of hashes that passes the comparison
+            is stored here, and accepted in later messages.
+
+    Returns:
+        The error text; "" if the runs are equal up to floating-point rounding.
     """
     node_digest, server_digest = digests
     if (
@@ -82,13 +89,20 @@ def explain_run_mismatch(
         more = f" and {len(names) - _MAX_LISTED_DIFFERENCES} more" * (
             len(names) > _MAX_LISTED_DIFFERENCES
         )
-        return f"its run differs from the server's in {', '.join(names[:_MAX_LISTED_DIFFERENCES])}{more}; {advice}"
+        return (
+            "its run differs from the server's in"
+            f" {', '.join(names[:_MAX_LISTED_DIFFERENCES])}{more}; {advice}"
+        )
     stored_records[PARTS] = ConfigRecord({PARTS: digests})
     return ""
 
 
 def find_differences(sim: AnySimulation, remote_json: str) -> list[str]:
-    """Name the settings and tensors that differ from another machine's `fingerprint_run_parts` JSON."""
+    """List the names of the settings and tensors in which a run differs from another machine's.
+
+    `remote_json` has that machine's fingerprint of each setting and tensor. Differences from
+    floating-point rounding are ignored.
+    """
     local_parts = _collect_run_parts(sim)
     remote_parts = json.loads(remote_json)
     shared = local_parts.keys() & remote_parts.keys()
@@ -111,7 +125,7 @@ def _collect_run_parts(sim: AnySimulation) -> dict[str, Any]:
 
 
 def _get_training_tensors(sim: AnySimulation) -> dict[str, Tensor]:
-    """Return the training examples, unless only the nodes have them."""
+    """Return the training inputs and targets by name; {} if each node has its own local data."""
     if sim.clients.here is not None:
         return {}
     source = sim.data.source if isinstance(sim, MethodSimulation) else sim.clients
@@ -123,7 +137,9 @@ def _fingerprint_part(part: Any) -> tuple[str, list[list[float]]]:
 
     Returns:
         A digest that must match exactly, and a sketch that must match up to rounding. For a
-        floating-point tensor the digest is the dtype and shape; other parts have an empty sketch.
+        floating-point tensor, the digest is its dtype and shape, and the sketch has the norm and
+        three random projections of each block of values. Anything else is hashed, and has an empty
+        sketch.
     """
     if not isinstance(part, Tensor):
         return digest_values({"part": part}), []
@@ -137,9 +153,10 @@ def _fingerprint_part(part: Any) -> tuple[str, list[list[float]]]:
 
 
 def _sketch_block(block: Tensor) -> list[float]:
-    """Return a block's norm and three random projections of its values.
+    """Summarize a 1-D chunk of a tensor by its L2 norm and three fixed random projections.
 
-    The projections of two blocks differ by about the norm of the blocks' difference.
+    Machines compare these four numbers instead of the values. The projections of two chunks differ
+    by about the norm of the chunks' difference.
     """
     values = block.double().nan_to_num(1.0, 2.0, 3.0)
     return [float(values.norm()), *(_build_projection_matrix()[:, : len(values)] @ values).tolist()]
@@ -147,13 +164,24 @@ def _sketch_block(block: Tensor) -> list[float]:
 
 @cache
 def _build_projection_matrix() -> Tensor:
-    """Return uniform numbers with variance 1, [3, `_SKETCH_BLOCK_SIZE`], which are equal on all machines."""
+    """Return the fixed random matrix with which machines project tensors to compare them.
+
+    Its shape is [3, `_SKETCH_BLOCK_SIZE`]. The entries are uniform with variance 1, and identical
+    on all machines.
+    """
     numbers = np.frombuffer(shake_128(b"fedlocal sketch").digest(6 * _SKETCH_BLOCK_SIZE), "<i2")
     return torch.from_numpy(numbers.reshape(3, _SKETCH_BLOCK_SIZE) * (3**0.5 / 2**15))
 
 
 def _is_close(part: Any, digest: str, sketch: list[list[float]]) -> bool:
-    """Return whether a part matches another machine's digest and, up to rounding, its sketch."""
+    """Return whether a local setting or tensor matches another machine's fingerprint of it.
+
+    Args:
+        part: The local setting or tensor.
+        digest: The remote hash, or dtype and shape, which must match exactly.
+        sketch: The remote norms and random projections of a floating-point tensor, which must match
+            up to rounding; empty for other values.
+    """
     local_digest, local_sketch = _fingerprint_part(part)
     if local_digest != digest or not local_sketch:
         return local_digest == digest

@@ -142,9 +142,18 @@ class FlowerEngine(Engine, DevicePlanner):
 
 @contextmanager
 def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]:
-    """Yield a temporary folder in which the simulated nodes write their warnings.
+    """Collect the simulated nodes' warnings, and add them to the run's warnings file on exit.
 
-    On exit, append the warnings of this process and of the nodes to the file in the run's `folder`.
+    The warnings of this process are added too. Nothing is added if the run wrote no metrics, or if
+    its folder is still in use.
+
+    Args:
+        folder: The run's output folder.
+        nodes: The number of nodes.
+        is_private: Whether the run uses differential privacy.
+
+    Yields:
+        A temporary folder with a numbered subfolder in which each node writes its warnings.
     """
     before = read_modification_time(folder / METRICS_CSV)
     with TemporaryDirectory() as parent:
@@ -161,7 +170,11 @@ def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]
 
 
 def check_clients_per_node(sim: AnySimulation, nodes: int) -> None:
-    """Raise ConfigError if a run with real arrivals has other than one client on each node."""
+    """Raise ConfigError if `runtime.arrivals=real` is set without exactly one client per node.
+
+    With that setting, an asynchronous server applies updates in the order in which they actually
+    arrive, instead of a simulated order.
+    """
     if has_live_arrivals(sim.clock) and len(sim.clients) != nodes:
         raise ConfigError(
             f"runtime.arrivals=real needs one client on each node, but K={len(sim.clients)} and"
@@ -175,9 +188,11 @@ def has_secure_aggregation(job: Job) -> bool:
 
 
 def _print_relevant_line(shown_devices: str, line: str) -> None:
-    """Print a line of Flower's log if it reports a round, site attendance, a warning or an error.
+    """Print a line of Flower's log only if it matters to the user.
 
-    Also print a new list of devices, unless it equals `shown_devices`.
+    These are the lines about round progress, the number of updates per site, warnings and errors. A
+    description of the nodes' devices is printed once, unless it equals `shown_devices`, the
+    description that the user has already seen.
     """
     if (
         line.startswith(ROUND)

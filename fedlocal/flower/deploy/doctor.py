@@ -29,12 +29,12 @@ from fedlocal.utils.systems import is_windows
 
 @dataclass(frozen=True)
 class CheckResult:
-    """Result of one check.
+    """The result of one setup check of `fedlocal-deploy doctor`.
 
     Attributes:
-        name: Subject of the check.
-        ok: Whether it passed.
-        text: Finding; after a failure, with the fix.
+        name: What was checked, such as "certificate".
+        ok: Whether the check passed.
+        text: What the check found. After a failure, the text also says how to fix the problem.
     """
 
     name: str
@@ -53,7 +53,11 @@ class CheckWarning(CheckResult):
 
 
 def diagnose_folder(folder: Path, insecure: bool = False) -> list[CheckResult]:
-    """Check a machine's folder, its data and its SuperLink; or the folders of a whole deployment.
+    """Run all setup checks that apply to a deployment folder, and return their results.
+
+    For a SuperLink, these cover the installation, certificates and port. For a SuperNode, they
+    cover the installation, keys, local data, site rules and connection to the SuperLink. For a
+    whole deployment, they cover the files of every machine.
 
     Args:
         folder: Folder of a SuperLink, of a SuperNode, or of the deployment.
@@ -75,7 +79,10 @@ def diagnose_folder(folder: Path, insecure: bool = False) -> list[CheckResult]:
 
 
 def _check_superlink(folder: Path, insecure: bool) -> list[CheckResult]:
-    """Run the checks of a SuperLink's folder."""
+    """Check a SuperLink's installation, running process, certificates, keys and port.
+
+    With `insecure`, the certificates and keys are not checked.
+    """
     ca = None if insecure else folder / folders.CA_CERT
     results = [_run_check("programs", _check_installation), *_check_constraints(folder)]
     results += _check_service(find_superlink(folder))
@@ -85,6 +92,7 @@ def _check_superlink(folder: Path, insecure: bool) -> list[CheckResult]:
 
 
 def _check_superlink_files(folder: Path) -> list[CheckResult]:
+    """Check the certificates, the private key and the nodes' keys in a SuperLink's folder."""
     return [
         _run_check("authority", lambda: checks.check_ca_certificate(folder / folders.CA_CERT)),
         _run_check("certificate", lambda: checks.check_server_certificate(folder)),
@@ -96,7 +104,10 @@ def _check_superlink_files(folder: Path) -> list[CheckResult]:
 
 
 def _check_node(folder: Path, insecure: bool) -> list[CheckResult]:
-    """Run the checks of a SuperNode's folder."""
+    """Check a SuperNode's installation, keys, settings, data, site rules and connection.
+
+    With `insecure`, the certificates and keys are not checked, and the connection uses no TLS.
+    """
     try:
         settings = load_node_settings(folder)
         rules = load_rules(folder)
@@ -116,7 +127,10 @@ def _check_node(folder: Path, insecure: bool) -> list[CheckResult]:
 
 
 def _check_constraints(folder: Path) -> list[CheckResult]:
-    """Compare the installed versions with constraints.txt, if any; a mismatch is a warning."""
+    """Compare the installed package versions with the pins in the folder's constraints.txt.
+
+    A mismatch is only a warning. The list is empty if the folder has no such file.
+    """
     if not (folder / CONSTRAINTS).exists():
         return []
     is_coordinator = (folder / SUPERLINK_SETTINGS).exists()
@@ -125,7 +139,10 @@ def _check_constraints(folder: Path) -> list[CheckResult]:
 
 
 def _check_service(service: Service | None) -> list[CheckResult]:
-    """Check that a running SuperLink or SuperNode, if any, uses the installed code."""
+    """Check that a running SuperLink or SuperNode uses the currently installed fedlocal code.
+
+    The list is empty if `service` is None, which means that nothing is running.
+    """
     if service is None:
         return []
     running = f"the {service.name} runs fedlocal {service.version or 'of an unknown version'}"
@@ -133,7 +150,11 @@ def _check_service(service: Service | None) -> list[CheckResult]:
 
 
 def _check_limits(rules: Rules, settings: NodeSettings) -> list[CheckResult]:
-    """Check a site's pinned preprocessing and privacy budget, and warn of unset privacy rules."""
+    """Check the privacy limits that a site sets in the [allow] section of its node.toml.
+
+    The site's mandatory preprocessing file and its privacy budget must be usable, if they are set.
+    A site without a budget gets a warning for each limit that it has left unset.
+    """
     limits = rules.limits
     results: list[CheckResult] = []
     if limits.preparation:
@@ -168,7 +189,13 @@ def _is_table(data: str) -> bool:
 
 
 def _describe_pinned_preprocessing(limits: Limits) -> str:
-    """Read the preprocessing file of `allow.preparation`, and name it and its target column."""
+    """Return a line with the path and target column of the site's mandatory preprocessing file.
+
+    A site pins this file for all runs with the key `allow.preparation` in its node.toml.
+
+    Raises:
+        ValueError, OSError: The file cannot be read or used.
+    """
     # This imports torch.
     from fedlocal.flower.limits.required_settings import read_pinned_preprocessing
 
@@ -177,7 +204,11 @@ def _describe_pinned_preprocessing(limits: Limits) -> str:
 
 
 def _describe_spent_budget(limits: Limits) -> str:
-    """Describe the site's privacy budget; raise if this machine cannot do the accounting."""
+    """Return a line that says how much of its differential privacy budget the site has spent.
+
+    This raises an error on Windows, if the accounting library is missing, or if the budget file is
+    unusable.
+    """
     from fedlocal.flower.limits.budget import describe_budget
     from fedlocal.rounds.privacy.accounting import check_accountant_installed
 
@@ -188,7 +219,7 @@ def _describe_spent_budget(limits: Limits) -> str:
 
 
 def _check_node_files(folder: Path) -> list[CheckResult]:
-    """Check a node's roster, CA certificate and private key."""
+    """Check the CA certificate, private key and list of sites (if any) in a node's folder."""
     roster_check = _run_check("roster", lambda: load_roster(folder / ROSTER).fingerprint)
     return [
         *([roster_check] if (folder / ROSTER).exists() else []),
@@ -199,7 +230,10 @@ def _check_node_files(folder: Path) -> list[CheckResult]:
 
 
 def _check_node_settings(settings: NodeSettings, is_pinned: bool) -> list[CheckResult]:
-    """Check the node config and the data; `is_pinned` says whether `allow.preparation` is set."""
+    """Check a node's partition id, config keys, local data and state folder.
+
+    `is_pinned` says whether the site requires all runs to use its own preprocessing file.
+    """
     config = settings.node_config
     results = [
         _run_check("partition", lambda: checks.check_partition(config)),
@@ -212,7 +246,14 @@ def _check_node_settings(settings: NodeSettings, is_pinned: bool) -> list[CheckR
 
 
 def _check_connection(superlink: str, ca: Path | None) -> list[CheckResult]:
-    """Check the SuperLink over the network; each check needs the previous check to pass."""
+    """Check that the SuperLink is reachable, and that its software and clock match this machine's.
+
+    The remaining checks are skipped if the SuperLink cannot be reached or queried.
+
+    Args:
+        superlink: The SuperLink's address, HOST:PORT.
+        ca: The CA certificate with which to verify the SuperLink; None for no TLS.
+    """
     reached = _run_check("reach", lambda: network_checks.check_reachable(superlink, ca is not None))
     if not reached.ok:
         return [reached]
@@ -262,7 +303,14 @@ def _build_host_check(superlink: Path, node: Path) -> Callable[[], str]:
 
 
 def _check_installation() -> str:
-    """Check that Flower's programs and the required packages are installed."""
+    """Check that Flower's programs and the required packages are installed.
+
+    Returns:
+        A line with the installed versions.
+
+    Raises:
+        FileNotFoundError, ValueError: A program or a package is missing.
+    """
     for name in ("flower-superlink", "flower-supernode", "flwr"):
         programs.find_flower_program(name)
     missing = [
@@ -276,7 +324,10 @@ def _check_installation() -> str:
 
 
 def _run_check(name: str, check: Callable[[], str]) -> CheckResult:
-    """Run one check, which returns its finding, or fails by raising ValueError or OSError."""
+    """Call `check`, and wrap its outcome in a result with this name.
+
+    The check passes by returning a description, and fails by raising ValueError or OSError.
+    """
     try:
         return CheckResult(name, True, check())
     except (ValueError, OSError) as error:

@@ -53,7 +53,7 @@ def create_deployment(
     days: int,
     names: Sequence[str] = (),
 ) -> None:
-    """Create an authority, the SuperLink's certificate and the keys of all nodes.
+    """Create a deployment's certificate authority, and a folder with keys for each machine.
 
     Args:
         folder: New or empty folder.
@@ -115,7 +115,14 @@ def create_private_folder(folder: Path) -> None:
 
 
 def _create_node(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> None:
-    """Write a node's folder with a new private key, and give the SuperLink the public key."""
+    """Create a node's folder with a new key, and store the public key in the SuperLink's folder.
+
+    Args:
+        folder: The root folder of the deployment.
+        name: The site's name, which also names the node's folder.
+        ca: The CA certificate in PEM format.
+        settings: The content of the node's node.toml.
+    """
     node = folder / NODES / name
     create_private_folder(node)
     private, public = certificates.generate_node_key_pair()
@@ -127,7 +134,7 @@ def _create_node(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> 
 
 
 def renew_certificate(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:
-    """Give the SuperLink a new key and certificate; nodes need no change.
+    """Issue a new TLS key and certificate for the SuperLink; the nodes' files stay valid.
 
     Args:
         folder: Folder of `create_deployment`, with the authority's key.
@@ -139,7 +146,8 @@ def renew_certificate(folder: Path, hosts: Sequence[str] | None, days: int) -> P
 
     Raises:
         FileNotFoundError: The folder was not created by `create_deployment`.
-        ValueError: As in `create_deployment`, or the authority would expire before the certificate.
+        ValueError: A host or the number of days is invalid, or the certificate authority would
+            expire before the new certificate.
     """
     ca = require_file(folder / CA_CERT).read_bytes()
     key = require_file(folder / CA_KEY).read_bytes()
@@ -154,7 +162,7 @@ def renew_certificate(folder: Path, hosts: Sequence[str] | None, days: int) -> P
 
 
 def load_certificate(path: Path) -> certificates.x509.Certificate:
-    """Read a certificate.
+    """Read an X.509 certificate from a PEM file.
 
     Raises:
         FileNotFoundError: No such file.
@@ -178,7 +186,7 @@ def list_public_key_files(superlink: Path) -> list[Path]:
 
 
 def list_site_names(superlink: Path) -> list[str]:
-    """Return the names of a SuperLink's sites, by partition id.
+    """Read the names of the sites from a SuperLink's folder, in the order of their partition ids.
 
     Raises:
         ValueError: Its settings are invalid.
@@ -199,6 +207,7 @@ def list_node_folders(folder: Path) -> list[Path]:
 
 
 def _write_server_credentials(superlink: Path, server: certificates.Credentials) -> None:
+    """Write the server's TLS private key and certificate into the SuperLink's folder."""
     # The key first: a certificate without its key would stop a SuperLink from starting.
     _write_file(superlink / SERVER_KEY, certificates.key_to_pem(server), secret=True)
     _write_file(superlink / SERVER_CERT, certificates.certificate_to_pem(server))

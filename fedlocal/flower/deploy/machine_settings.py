@@ -80,9 +80,10 @@ def load_node_settings(node: Path) -> NodeSettings:
 
 
 def _derive_roster_config(roster: Roster, node: Path) -> dict[str, ConfigValue]:
-    """Return the node config entries that a roster implies: the site's name and partition.
+    """Derive a node's site name and default partition id from the deployment's list of sites.
 
-    The partition applies to runs for which the server assigns none.
+    The site is found in the roster by the private key in the folder `node`. Its position there is
+    its partition id, unless the server assigns one for a run. The result has node config keys.
     """
     name = roster.find_site_name(load_private_key(node))
     names = [*roster.keys]
@@ -91,9 +92,11 @@ def _derive_roster_config(roster: Roster, node: Path) -> dict[str, ConfigValue]:
 
 
 def choose_node_folders(node: Path) -> dict[str, ConfigValue]:
-    """Return the default folders of a node's state, worker and models, within its own folder.
+    """Return the default paths for the node config keys "state", "worker" and "site-folder".
 
-    A node whose path is too long for a socket has no worker.
+    "site-folder" is the folder `node` itself, which receives the trained models. Its subfolder
+    "state" holds the clients' states, and "worker" holds the socket of the long-lived training
+    process. "worker" is omitted if its path is too long for a Unix socket.
     """
     folders = {name: abspath(node / name) for name in ("state", "worker")}
     if len(fsencode(Path(folders["worker"]) / _SOCKET)) > _MAX_SOCKET_PATH_BYTES:
@@ -104,7 +107,10 @@ def choose_node_folders(node: Path) -> dict[str, ConfigValue]:
 def make_paths_absolute(
     config: Mapping[str, ConfigValue], base_dir: Path
 ) -> dict[str, ConfigValue]:
-    """Return the settings with absolute paths, since the app runs elsewhere."""
+    """Return a copy of a node config whose relative paths are resolved against `base_dir`.
+
+    The ClientApp needs absolute paths, because it runs in another working directory.
+    """
     resolved = dict(config)
     for key, value in config.items():
         if key in PATH_KEYS and isinstance(value, str) and value:

@@ -49,7 +49,10 @@ EXCEPTION_PREFIX = "ServerApp failed with exception: "
 
 @contextmanager
 def manage_runs(superlink: Path) -> Iterator[None]:
-    """Run the run manager in a background thread for the duration of this context."""
+    """Start and resume submitted runs in a background thread while the `with` block lasts.
+
+    `superlink` is the SuperLink's folder, in which `fedlocal-deploy run` stores the runs.
+    """
     ended = Event()
     manager = RunManager(superlink, ControlApi(superlink))
     thread = Thread(target=manager.run, args=(ended,), daemon=True)
@@ -216,7 +219,14 @@ class RunManager:
     def _set_state(
         self, submission: Submission, state: State, message: str = "", resumes: bool = False
     ) -> None:
-        """Save and log a submission's new state; see `Submission` for the arguments."""
+        """Save and log a submitted run's new state.
+
+        Args:
+            submission: The run, which is updated in place.
+            state: Its new state.
+            message: Why the run has failed, or why its last attempt ended.
+            resumes: Whether a failed run resumes at the next start of the SuperLink.
+        """
         submission.state = state
         submission.message = message
         submission.resumes = resumes

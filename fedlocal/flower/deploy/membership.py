@@ -42,7 +42,10 @@ ROSTERS = "rosters"
 
 
 def create_site(folder: Path, name: str) -> str:
-    """Write a site's folder with a new key and its request; return the public key.
+    """Create a site's folder with a new private key and a request to join a deployment.
+
+    Returns:
+        The site's public key in OpenSSH format, which the request file also contains.
 
     Raises:
         FileExistsError: The folder already belongs to a site.
@@ -70,7 +73,11 @@ def create_site(folder: Path, name: str) -> str:
 
 
 def admit_sites(superlink: Path, requests: Sequence[Path]) -> Roster:
-    """Add the sites of these requests; return the new roster.
+    """Add sites to a deployment, and return its new roster (the list of sites and their keys).
+
+    Args:
+        superlink: The SuperLink's folder.
+        requests: The sites' request.json files, each with a site's name and public key.
 
     Raises:
         ValueError: A request is invalid, its name or key is taken, or a run is active.
@@ -89,7 +96,9 @@ def admit_sites(superlink: Path, requests: Sequence[Path]) -> Roster:
 
 
 def revoke_sites(superlink: Path, names: Sequence[str]) -> Roster:
-    """Remove sites; return the new roster.
+    """Remove the named sites from a deployment, and block their keys permanently.
+
+    `superlink` is the SuperLink's folder. The result lists the remaining sites and their keys.
 
     Raises:
         ValueError: There is no such site, or a run is active.
@@ -101,12 +110,15 @@ def revoke_sites(superlink: Path, names: Sequence[str]) -> Roster:
 
 
 def read_revoked_keys(superlink: Path) -> list[bytes]:
-    """Return the revoked public keys in PEM format."""
+    """Read the public keys of all removed sites from a SuperLink's folder, in PEM format."""
     return [certificates.ssh_to_pem(key.read_bytes()) for key in superlink.glob(f"{REVOKED}/*.pub")]
 
 
 def pin_roster(site: Path, path: Path) -> Roster:
-    """Store the roster of a file in a site's folder; return the roster.
+    """Validate the roster file at `path`, and store it in the folder `site` as the trusted roster.
+
+    The roster lists the names and public keys of a deployment's sites. Its CA certificate is
+    installed in the folder too. The stored roster is returned.
 
     Raises:
         ValueError: The roster is invalid, or lacks the site's key or has it under another name.
@@ -139,9 +151,10 @@ def _read_request(path: Path) -> tuple[str, str]:
 
 
 def _read_site_keys(superlink: Path) -> dict[str, str]:
-    """Return the admitted sites' public keys by name, from the roster or else the key files.
+    """Read the public key of each admitted site from a SuperLink's folder, by site name.
 
-    `fedlocal-deploy init` writes key files without a roster.
+    The keys come from roster.json. If that is missing, as it is after `fedlocal-deploy init`, they
+    come from the sites' .pub files.
     """
     if (superlink / ROSTER).exists():
         return dict(load_roster(superlink / ROSTER).keys)
@@ -155,7 +168,17 @@ def _read_site_keys(superlink: Path) -> dict[str, str]:
 
 
 def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
-    """Replace the deployment's sites with `keys`; safe to repeat after an interruption."""
+    """Replace the deployment's sites, and save and return the new list of sites (the roster).
+
+    The keys of removed sites are revoked. The call is safe to repeat after an interruption.
+
+    Args:
+        superlink: The SuperLink's folder.
+        keys: The public key of every site that the deployment is to have, by site name.
+
+    Raises:
+        ValueError: The sites would change while a run is active.
+    """
     old_keys = _read_site_keys(superlink)
     if keys != old_keys and (runs := [one for one in load_submissions(superlink) if one.is_active]):
         raise ValueError(
@@ -166,7 +189,7 @@ def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
     superlink_address = format_address(host, load_port(superlink))
     authority = read_text(superlink / folders.CA_CERT)
     roster = Roster(keys, superlink_address, authority)
-    # After an interruption, `_read_site_keys` must still find the keys whose files are removed below.
+    # After an interruption, `_read_site_keys` must still find the keys that are removed below.
     save_roster(Roster(old_keys, superlink_address, authority), superlink / ROSTER)
     for name in old_keys.keys() - keys.keys():
         (superlink / REVOKED).mkdir(exist_ok=True)

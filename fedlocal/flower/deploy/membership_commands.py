@@ -1,4 +1,4 @@
-"""`fedlocal-deploy request`, `run_admit`, `run_revoke` and `run_pin`."""
+"""`fedlocal-deploy request`, `admit`, `revoke` and `pin`."""
 
 from argparse import Namespace
 from contextlib import suppress
@@ -33,20 +33,24 @@ def run_request(options: Namespace) -> int:
 
 
 def run_admit(options: Namespace) -> int:
-    """Run `fedlocal-deploy admit`: add sites to the deployment, and announce the new roster."""
+    """Run `fedlocal-deploy admit`: add sites to the deployment, and print the new list of sites."""
     roster = membership.admit_sites(options.superlink, options.requests)
     return _announce_roster(options.superlink, roster)
 
 
 def run_revoke(options: Namespace) -> int:
-    """Run `fedlocal-deploy revoke`: remove sites, and announce the new roster."""
+    """Run `fedlocal-deploy revoke`: remove sites from the deployment, and list the others."""
     roster = membership.revoke_sites(options.superlink, options.names)
     print(f"revoked: {', '.join(options.names)}")
     return _announce_roster(options.superlink, roster)
 
 
 def run_pin(options: Namespace) -> int:
-    """Run `fedlocal-deploy pin`: store the roster of sites at a site, or show the stored one."""
+    """Run `fedlocal-deploy pin`: store a roster file in a site's folder as its trusted roster.
+
+    The roster lists the names and public keys of a deployment's sites. Without a file argument, the
+    command prints the roster that the site has stored. The result is the exit code, 0.
+    """
     if options.roster is None:
         _print_roster(load_roster(options.folder / ROSTER))
         return 0
@@ -65,7 +69,11 @@ def run_pin(options: Namespace) -> int:
 
 
 def _announce_roster(superlink: Path, roster: Roster) -> int:
-    """Tell the operator and a running SuperLink of the new roster."""
+    """Print the deployment's new list of sites, and apply it to the SuperLink if that is running.
+
+    The output also tells the operator which files to send to the sites, and how unfinished runs are
+    affected. The result is the command's exit code, 0.
+    """
     _print_roster(roster)
     print(escape_controls(f"send {superlink / ROSTER} to every site, for `fedlocal-deploy pin`"))
     if (superlink / CONSTRAINTS).exists():
@@ -104,7 +112,7 @@ def _show_unfinished_runs(superlink: Path) -> None:
 
 
 def _print_roster(roster: Roster) -> None:
-    """Print the fingerprints of a roster and of each site's key."""
+    """Print the fingerprints of each site's key and of the whole list, for sites to compare."""
     for name, key in roster.keys.items():
         print(f"site {name} has the key {compute_fingerprint(key)}")
     print(f"fingerprint of the roster: {roster.fingerprint}")

@@ -21,7 +21,10 @@ _Received = tuple[Message, Any] | None
 
 
 def download_messages_first() -> None:
-    """Patch this process's SuperNode to download each message before creating its task."""
+    """Patch Flower's SuperNode to download a whole message before creating the task to answer it.
+
+    Flower normally creates the task first, so a failed download leaves a broken task behind.
+    """
     store = start_client_internal._pull_and_store_message
     start_client_internal._pull_and_store_message = partial(_download_and_store, store)
 
@@ -34,9 +37,16 @@ def _download_and_store(
     confirm_message_received: Callable[[int, str], None],
     **kwargs: Any,
 ) -> int | None:
-    """Call Flower's `_pull_and_store_message`, `store`, with callbacks that download first.
+    """Download the next message completely, and only then let Flower store it.
 
-    The keyword arguments and the result are those of `store`.
+    A failed download is printed and treated as if no message had arrived.
+
+    Args:
+        store: Flower's original `_pull_and_store_message`, whose result is returned.
+        receive: Fetches the next message, without its content.
+        pull_object: Downloads one object of the content, by run id and object id.
+        confirm_message_received: Acknowledges a message, by run id and message id.
+        **kwargs: Further arguments of `store`.
     """
     contents: dict[str, bytes] = {}
 

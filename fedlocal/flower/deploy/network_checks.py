@@ -41,13 +41,15 @@ class SuperLinkInfo(NamedTuple):
 
 
 def query_superlink(host: str, port: int, ca: Path | None, timeout: float = 5.0) -> SuperLinkInfo:
-    """Query a running SuperLink, through the HTTP proxy that a node would use.
+    """Ask a running SuperLink for its software versions and its current time.
+
+    The request goes through the same HTTP proxy, if any, that a node would use.
 
     Args:
-        host: Name or address.
-        port: Its port.
-        ca: Authority that must have signed its certificate; None for no encryption.
-        timeout: Seconds for each step.
+        host: The SuperLink's host name or IP address.
+        port: The SuperLink's port.
+        ca: The CA certificate with which to verify the SuperLink; None for no TLS.
+        timeout: Seconds allowed for each network operation, such as connecting or reading.
 
     Raises:
         OSError: No answer, or ssl.SSLError: a certificate of another authority.
@@ -71,8 +73,8 @@ def query_superlink(host: str, port: int, ca: Path | None, timeout: float = 5.0)
         return SuperLinkInfo(dict(content["software"]), float(content["time"]))
     except httpx.ProxyError as error:
         raise OSError(
-            f"the HTTP proxy answers '{error}' for {format_address(host, port)}; check that the SuperLink"
-            f" runs and that the proxy allows its port, {_PROXY_ADVICE}"
+            f"the HTTP proxy answers '{error}' for {format_address(host, port)}; check that the"
+            f" SuperLink runs and that the proxy allows its port, {_PROXY_ADVICE}"
         ) from error
     except (httpx.TimeoutException, httpx.NetworkError) as error:
         raise find_os_error(error) from None
@@ -90,7 +92,16 @@ def find_os_error(error: BaseException) -> OSError:
 
 
 def check_port(listen_port: int, ca: Path | None) -> str:
-    """Check that the SuperLink's port is free, or used by the SuperLink."""
+    """Check that a local port is either free or used by this deployment's SuperLink.
+
+    `ca` is the CA certificate with which to verify the SuperLink; None for no TLS.
+
+    Returns:
+        A line that says which of the two is the case.
+
+    Raises:
+        ValueError: Another program uses the port.
+    """
     try:
         with socket.create_server(("127.0.0.1", listen_port)):
             return f"{listen_port} is free; the SuperLink is not running"
@@ -107,7 +118,17 @@ def check_port(listen_port: int, ca: Path | None) -> str:
 
 
 def check_reachable(superlink: str, is_encrypted: bool = True) -> str:
-    """Check that a program listens at the SuperLink's address, or at that of the HTTP proxy."""
+    """Check that a TCP connection to the SuperLink at HOST:PORT can be opened.
+
+    If an HTTP proxy applies, only the proxy is tested. `is_encrypted` selects between the proxy
+    settings for HTTPS and HTTP.
+
+    Returns:
+        A description of the address that was reached.
+
+    Raises:
+        ValueError: The connection failed; the message suggests a fix.
+    """
     host, port_number = split_address(superlink)
     proxy = getproxies().get("https" if is_encrypted else "http") or getproxies().get("all")
     if proxy and host not in _UNPROXIED_HOSTS and not proxy_bypass(superlink):
@@ -130,7 +151,14 @@ def check_reachable(superlink: str, is_encrypted: bool = True) -> str:
 
 
 def _connect_to_proxy(proxy: str) -> str:
-    """Connect to an HTTP proxy; return its address, without the user name and the password."""
+    """Open and close a test connection to the HTTP proxy at this URL.
+
+    Returns:
+        The proxy's HOST:PORT, without the user name and the password.
+
+    Raises:
+        ValueError: The URL is invalid, or the proxy cannot be reached.
+    """
     try:
         url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
         host = url.hostname or ""
@@ -143,7 +171,11 @@ def _connect_to_proxy(proxy: str) -> str:
 
 
 def fetch_superlink_info(superlink: str, ca: Path | None) -> SuperLinkInfo:
-    """Query the SuperLink at HOST:PORT; turn TLS failures into a ValueError with advice."""
+    """Fetch the software versions and the current time of the SuperLink at HOST:PORT.
+
+    `ca` is the CA certificate with which to verify the SuperLink; None for no TLS. TLS failures are
+    raised as a ValueError that names the likely cause.
+    """
     host, port_number = split_address(superlink)
     try:
         return query_superlink(host, port_number, None if ca is None else require_file(ca))
@@ -165,7 +197,10 @@ def fetch_superlink_info(superlink: str, ca: Path | None) -> SuperLinkInfo:
 
 
 def check_same_software(info: SuperLinkInfo) -> str:
-    """Check that this machine and the SuperLink have the same Python and package versions."""
+    """Check that this machine and the SuperLink have the same Python and package versions.
+
+    Return a line with the versions if they match, and raise ValueError otherwise.
+    """
     local = get_software_versions()
     differences = [
         f"{name} {local[name]} here and {info.software.get(name)} there"
@@ -182,7 +217,11 @@ def check_same_software(info: SuperLinkInfo) -> str:
 
 
 def check_clock(info: SuperLinkInfo) -> str:
-    """Check that this clock is close enough to the SuperLink's for Flower to accept signatures."""
+    """Check that this machine's clock is close to the SuperLink's; return the offset as text.
+
+    Raises:
+        ValueError: The offset is so large that Flower may reject the node's signed requests.
+    """
     ahead = time.time() - info.time
     text = f"{abs(ahead):.1f} s {'ahead of' if ahead > 0 else 'behind'} the SuperLink's"
     if not -BEHIND_SECONDS < ahead < AHEAD_SECONDS:
@@ -191,7 +230,10 @@ def check_clock(info: SuperLinkInfo) -> str:
 
 
 def _normalize_version(name: str, version: str) -> str:
-    """Return a version without Python's patch level and torch's build."""
+    """Strip the part of a software version that may differ between machines.
+
+    That is the patch level if `name` is "python", and otherwise a build suffix such as "+cpu".
+    """
     if name == "python":
         return ".".join(version.split(".")[:2])
     return version.partition("+")[0]

@@ -15,7 +15,11 @@ MAX_LOG_LINES = 10
 
 
 def read_node_status(node: Path) -> dict[str, Any]:
-    """Return a node's state, its models and the end of its log, as JSON-serializable values."""
+    """Collect the JSON-serializable report of `fedlocal-deploy status` for a node's folder.
+
+    The report has the site's name, the SuperLink's address, whether the SuperNode is running or
+    needs a restart, the folders of the saved models, and the last lines of the event log.
+    """
     settings = load_node_settings(node)
     events = []
     config = settings.node_config
@@ -37,7 +41,7 @@ def read_node_status(node: Path) -> dict[str, Any]:
 
 
 def format_node_status(status: dict[str, Any]) -> Iterator[str]:
-    """Yield the result of `read_node_status` as text."""
+    """Yield the lines that `fedlocal-deploy status` prints for a node's status report."""
     state = "running" if status["supernode_is_running"] else "not running"
     yield f"site {status['site']}: the SuperNode is {state}; its SuperLink is {status['superlink']}"
     if status["restart_advice"]:

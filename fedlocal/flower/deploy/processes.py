@@ -50,9 +50,10 @@ class RunningProgram:
 
 
 def create_marker(within: str = "") -> str:
-    """Return a unique marker, which identifies a process tree through its environment.
+    """Return a unique string with which to tag a process and its descendants for later cleanup.
 
-    The marker is nested in the marker `within`, so killing that tree also kills the new one.
+    The processes inherit the marker in an environment variable. The new marker has the prefix
+    `within`, so killing the processes with that marker also kills those with the new one.
     """
     return f"{within}/{secrets.token_hex(8)}"
 
@@ -62,7 +63,12 @@ def start_program(
 ) -> RunningProgram:
     """Start a program in its own session, which a terminal's Ctrl-C does not reach.
 
-    `mark` comes from `create_marker`. `output` receives both stdout and stderr.
+    Args:
+        program: The command and its additional environment variables.
+        mark: A unique tag that the program and its descendants inherit in their environment, so
+            that they can all be found and killed.
+        output: Receives both stdout and stderr; None shares those of this process.
+        cwd: The working directory; None for the current one.
     """
     tracking_env = {MARKER_VARIABLE: mark, PARENT_PID_VARIABLE: str(os.getpid())}
     process = subprocess.Popen(
@@ -88,7 +94,10 @@ def kill_program(running: RunningProgram) -> None:
 
 
 def kill_marked_processes(mark: str) -> None:
-    """Kill every process with this environment marker, including those started meanwhile."""
+    """Kill every process whose environment variable FEDLOCAL_DEPLOYMENT starts with `mark`.
+
+    The search repeats until none is left, since the processes may start children meanwhile.
+    """
     while processes := find_marked_processes(mark):
         for process in processes:
             with suppress(psutil.NoSuchProcess):
@@ -97,7 +106,10 @@ def kill_marked_processes(mark: str) -> None:
 
 
 def find_marked_processes(mark: str) -> list[psutil.Process]:
-    """Return the processes with this environment marker or one nested in it (Linux only)."""
+    """Return the processes whose environment variable FEDLOCAL_DEPLOYMENT starts with `mark`.
+
+    A started program passes this variable to all its descendants. This works on Linux only.
+    """
     # psutil gives None where the environment is not readable.
     return [
         process
@@ -157,7 +169,11 @@ def _forward_signals(running: list[RunningProgram]) -> Iterator[list[int]]:
 
 
 def _run_helper(running: RunningProgram, helper_program: Program) -> bool:
-    """Run the helper until either process ends; if it fails, stop the program and return False."""
+    """Run a helper program alongside the `running` main program, until either of them exits.
+
+    Returns:
+        False if the helper failed, in which case the main program is terminated; otherwise True.
+    """
     helper = start_program(helper_program, create_marker(running.mark))
     try:
         while helper.process.poll() is None and running.process.poll() is None:

@@ -37,14 +37,18 @@ _REFUSAL = {
 
 
 def get_software_versions() -> dict[str, str]:
-    """Return the software versions that should be equal on all machines."""
+    """Return this machine's versions of Python, fedlocal, Flower and torch, by name."""
     return {"python": platform.python_version()} | {
         name: _get_version(name) for name in _COMPARED_PACKAGES
     }
 
 
 def proxy(app: App, is_open: bool) -> App:
-    """Wrap an ASGI app so that other machines reach only the SuperNodes' API, unless `is_open`."""
+    """Wrap an ASGI app so that other machines can call only the API that SuperNodes need.
+
+    Loopback connections may call everything, and so may all machines if `is_open` is set. The
+    wrapper itself answers /about with this machine's software versions and time.
+    """
 
     async def gated(scope: Scope, receive: Receive, send: Send) -> None:
         path = scope.get("path", "")
@@ -84,6 +88,7 @@ async def _send_json(send: Send, status: int, content: Mapping[str, object]) -> 
 
 
 def _get_version(package: str) -> str:
+    """Return a package's installed version, or the text "not installed"."""
     try:
         return __version__ if package == "fedlocal" else version(package)
     except PackageNotFoundError:

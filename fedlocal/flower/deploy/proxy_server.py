@@ -65,7 +65,7 @@ _DROPPED_HEADERS = (
 
 
 def main() -> None:
-    """Serve the proxy once the SuperLink listens."""
+    """Wait for the local SuperLink to start, then serve the reverse proxy in front of it."""
     address, state, *flags = sys.argv[1:]
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     start_garbage_collector_thread(reuse=True)
@@ -109,6 +109,7 @@ def _exit_with_parent() -> None:
 
 
 def _is_listening(port: int) -> bool:
+    """Return whether a TCP connection to this port on 127.0.0.1 succeeds."""
     try:
         socket.create_connection((_LOOPBACK, port)).close()
     except OSError:
@@ -117,7 +118,12 @@ def _is_listening(port: int) -> bool:
 
 
 def create_upstream_client(server: str, ca: str | None) -> httpx.AsyncClient:
-    """Return a client of `server`, a URL; its certificate must be signed by the authority `ca`."""
+    """Create the HTTP client with which the proxy forwards requests to the SuperLink.
+
+    Args:
+        server: The SuperLink's base URL.
+        ca: Path of the CA certificate that verifies the SuperLink; None for the default CAs.
+    """
     return httpx.AsyncClient(
         base_url=server,
         verify=ssl.create_default_context(cafile=ca) if ca else True,
@@ -130,7 +136,14 @@ def create_upstream_client(server: str, ca: str | None) -> httpx.AsyncClient:
 
 
 def create_forwarding_app(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
-    """Return an ASGI app that forwards HTTP requests to the server, and refuses anything else."""
+    """Return an ASGI app that forwards HTTP requests to the SuperLink, and closes WebSockets.
+
+    Temporary failures are answered with status 503, so that a node retries instead of exiting.
+
+    Args:
+        server: An HTTP client whose base URL is the SuperLink.
+        superlink_folder: Holds the admitted nodes' public keys, which identify a restarted node.
+    """
     started = time.monotonic()
     errors = Counter[bytes]()
     reconnections = ReconnectionTracker(superlink_folder)
@@ -185,7 +198,10 @@ def create_forwarding_app(server: httpx.AsyncClient, superlink_folder: Path = Pa
 
 
 def _is_activation(scope: Scope) -> bool:
-    """Return whether an ASGI request activates a node, and is small enough to read into memory."""
+    """Return whether a request is the "activate-node" call with which a SuperNode logs in.
+
+    A call whose body is chunked, or too large to read into memory, does not count.
+    """
     headers = dict(scope["headers"])
     is_short = int(headers.get(b"content-length", 0)) <= _ACTIVATION_BYTES
     return scope["raw_path"] == _ACTIVATE_PATH and is_short and b"transfer-encoding" not in headers
@@ -214,7 +230,7 @@ def _build_upstream_request(
 
 
 def _filter_headers(headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """Return the headers that the proxy may forward."""
+    """Drop the hop-by-hop headers, and those like X-Forwarded-For that a caller could forge."""
     return [(name, value) for name, value in headers if name.lower() not in _DROPPED_HEADERS]
 
 

@@ -20,7 +20,11 @@ _FORGET_SECONDS = _WAIT_SECONDS + 30.0
 
 
 class ReconnectionTracker:
-    """The admitted nodes that wait for their previous connection to expire."""
+    """Tracks the restarted nodes that must wait for their previous connection to expire.
+
+    Flower counts a killed node as connected for up to a minute, and refuses its restart meanwhile.
+    The proxy uses this tracker to tell such a node to retry, because a refused node exits.
+    """
 
     def __init__(self, superlink: Path) -> None:
         """Take the admitted keys from the SuperLink's folder, where they may change at any time."""

@@ -18,7 +18,11 @@ PATIENCE_SECONDS = 120.0
 
 
 def main() -> None:
-    """Register every key; exit with code 1 and Flower's answer if one is refused."""
+    """Register the nodes' public key files from the command line with the SuperLink.
+
+    Keys that are already registered are accepted. On any other failure, the process prints Flower's
+    output and exits with code 1.
+    """
     host, port, flwr, connection, *keys = sys.argv[1:]
     _await_superlink(host, int(port))
     for key in keys:
@@ -32,7 +36,10 @@ def main() -> None:
 
 
 def _await_superlink(host: str, port: int) -> None:
-    """Wait until the SuperLink listens, for as long as this process' parent lives."""
+    """Wait until the SuperLink accepts connections.
+
+    Give up silently after `PATIENCE_SECONDS`, or when the parent process exits.
+    """
     parent = os.getppid()
     end = time.monotonic() + PATIENCE_SECONDS
     while time.monotonic() < end and os.getppid() == parent:

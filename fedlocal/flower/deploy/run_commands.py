@@ -1,4 +1,4 @@
-"""`fedlocal-deploy run`, `print_status` and `stop_runs`: the commands of an operator."""
+"""`fedlocal-deploy run`, `status` and `stop`: the commands of an operator."""
 
 import json
 import os
@@ -49,7 +49,19 @@ _PROGRESS = re.compile(r"(?:.*  )??((round \d+/\d+)  .*|a round is in progress$)
 def submit_run(
     superlink: Path, folder: Path | None, overrides: Sequence[str], app: Path | None, detach: bool
 ) -> int:
-    """Submit a run, and follow it unless `detach`; return 0 only if it has finished or is detached.
+    """Queue a training run at a running SuperLink, and print its log until it ends.
+
+    If the same run is already active in the folder, it is not queued again.
+
+    Args:
+        superlink: The SuperLink's folder.
+        folder: The run's output folder; None for a dated folder under outputs/.
+        overrides: The run's Hydra overrides.
+        app: A folder with user code to send to the nodes, if any.
+        detach: Whether to return at once instead of waiting for the run.
+
+    Returns:
+        The exit code: 1 if the run was waited for and did not finish, otherwise 0.
 
     Raises:
         ValueError: The SuperLink is not running, the folder is in use by another run, or a secure
@@ -85,7 +97,11 @@ def submit_run(
 
 
 def print_status(folder: Path, as_json: bool) -> int:
-    """Print the runs and the sites of a SuperLink's folder, or the state of a node's folder."""
+    """Run `fedlocal-deploy status` for a SuperLink's or a node's folder; return exit code 0.
+
+    A SuperLink's report lists its runs and sites. A node's report says whether the node is running,
+    and lists its saved models and latest events.
+    """
     if (folder / NODE_SETTINGS).is_file():
         report = read_node_status(folder)
         lines = format_node_status(report)
@@ -98,7 +114,16 @@ def print_status(folder: Path, as_json: bool) -> int:
 
 
 def stop_runs(superlink: Path, folder: Path | None = None) -> int:
-    """End the run in `folder`, or all runs, after the current round; return 1 if one has failed.
+    """Ask runs to stop after their current round, and wait for that if the SuperLink is running.
+
+    Failed runs that would resume at the SuperLink's next start no longer do so.
+
+    Args:
+        superlink: The SuperLink's folder.
+        folder: The output folder of the run to stop; None stops all runs.
+
+    Returns:
+        The exit code: 1 if a run failed instead of stopping, otherwise 0.
 
     Raises:
         ValueError: No run was submitted with this folder.
@@ -144,7 +169,13 @@ def _check_superlink_running(superlink: Path) -> None:
 
 
 def _store_submission(superlink: Path, submission: Submission, app: Path | None) -> None:
-    """Store a run's app and settings in the SuperLink's folder, for the run manager to start."""
+    """Queue a run by saving its settings and a copy of its code in the SuperLink's folder.
+
+    `app` is the folder with the user's code, if any.
+
+    Raises:
+        ValueError: Another run is using the output folder, or the app is invalid.
+    """
     folder = Path(submission.folder)
     if is_in_use(folder):
         raise ValueError(f"{folder} is in use by another run; wait for it, or give another folder")
@@ -155,7 +186,11 @@ def _store_submission(superlink: Path, submission: Submission, app: Path | None)
 
 
 def _follow_run(superlink: Path, folder: str, with_log: bool) -> Submission:
-    """Wait for a run to end, across SuperLink restarts; print and return its final state."""
+    """Wait for a run to end, across SuperLink restarts; print and return its final state.
+
+    `folder` is the run's output folder. With `with_log`, the run's log is printed while waiting.
+    Ctrl-C exits this process without stopping the run.
+    """
     run_log = _RunLogPrinter(ControlApi(superlink))
     last_notice = ""
     try:
@@ -189,7 +224,7 @@ def _follow_run(superlink: Path, folder: str, with_log: bool) -> Submission:
 
 
 class _RunLogPrinter:
-    """Prints the logs of a run's attempts, each line once.
+    """Streams a run's log from the SuperLink to stdout, without repeating lines on reconnection.
 
     Attributes:
         last_error: The latest line that reports an error.

@@ -18,7 +18,11 @@ class SiteRevoked(ValueError):
 
 
 def list_original_sites(superlink: Path, folder: Path) -> list[str]:
-    """Return a run's site names by partition; a run that has begun keeps its original sites."""
+    """Return the names of the sites with which the run in `folder` began, in partition order.
+
+    If the run has not begun, or its list of sites is missing or damaged, return the current sites
+    from the SuperLink's folder.
+    """
     has_begun = read_latest_metrics(folder) or (folder / "checkpoint").exists()
     # The run itself reports a damaged file.
     with suppress(FileRefused):
@@ -28,7 +32,11 @@ def list_original_sites(superlink: Path, folder: Path) -> list[str]:
 
 
 def list_run_sites(superlink: Path, submission: Submission) -> list[str]:
-    """Return the sites for a run's configuration; a secure run continues without revoked ones."""
+    """Return the names of the sites with which to start or resume a submitted run.
+
+    A run keeps the sites that it began with. A run with secure aggregation drops those whose keys
+    have since been revoked or replaced.
+    """
     names = list_original_sites(superlink, Path(submission.folder))
     if not _has_secure_aggregation(submission) or not (superlink / ROSTER).exists():
         return names
@@ -36,9 +44,15 @@ def list_run_sites(superlink: Path, submission: Submission) -> list[str]:
 
 
 def advise_on_roster(superlink: Path, submission: Submission) -> str:
-    """Return advice on the roster that a secure run needs; "" if the sites are unchanged.
+    """Return a message that says which roster file the sites need to resume a submitted run.
 
-    The nodes enforce their rosters. This function only tells the operator in advance.
+    The roster lists the names and public keys of a deployment's sites. A run with secure
+    aggregation needs a roster of exactly its own sites, even after sites were added or revoked. The
+    nodes enforce this; the message only informs the operator in advance.
+
+    Returns:
+        The message; "" without secure aggregation, if the sites are unchanged, or if there is no
+        roster file to recommend.
 
     Raises:
         SiteRevoked: The run cannot continue with any roster.
@@ -52,9 +66,9 @@ def advise_on_roster(superlink: Path, submission: Submission) -> str:
     file = _find_roster(superlink, remaining)
     if revoked and (len(remaining) < MIN_MASKED_SITES or file is None):
         raise SiteRevoked(
-            f"{run} cannot continue after the revocation of {format_site_names(revoked)}: it needs a roster of"
-            f" just its other sites, at least {MIN_MASKED_SITES}. A new run needs another seed, or its"
-            " first sum would reveal the update of a revoked site"
+            f"{run} cannot continue after the revocation of {format_site_names(revoked)}: it"
+            f" needs a roster of just its other sites, at least {MIN_MASKED_SITES}. A new run needs"
+            " another seed, or its first sum would reveal the update of a revoked site"
         )
     if revoked and remaining == list_site_names(superlink):
         file = superlink / ROSTER
@@ -65,6 +79,7 @@ def advise_on_roster(superlink: Path, submission: Submission) -> str:
 
 
 def _has_secure_aggregation(submission: Submission) -> bool:
+    """Return whether a submitted run's overrides set `runtime.secure_aggregation=true`."""
     settings = dict(one.lstrip("+").split("=", 1) for one in submission.overrides if "=" in one)
     return settings.get("runtime.secure_aggregation", "").lower() == "true"
 
@@ -78,7 +93,11 @@ def _list_remaining_sites(superlink: Path, names: list[str]) -> list[str]:
 
 
 def _find_roster(superlink: Path, names: list[str]) -> Path | None:
-    """Return the file of a roster that has exactly these sites, with their present keys."""
+    """Find an archived list of sites (roster) that has exactly these names, in this order.
+
+    Return its file in the SuperLink's folder, or None if there is no such roster whose keys are all
+    still current.
+    """
     for file, keys in _read_rosters(superlink):
         if [*keys] == names and keys.items() <= load_roster(superlink / ROSTER).keys.items():
             return file
@@ -86,5 +105,5 @@ def _find_roster(superlink: Path, names: list[str]) -> Path | None:
 
 
 def _read_rosters(superlink: Path) -> list[tuple[Path, Mapping[str, str]]]:
-    """Return (file, public keys by site name) for every roster that the deployment has had."""
+    """Return (file, public keys by site name) for each past or present list of admitted sites."""
     return [(file, load_roster(file).keys) for file in sorted(superlink.glob(f"{ROSTERS}/*.json"))]

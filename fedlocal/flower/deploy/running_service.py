@@ -29,17 +29,17 @@ class Service(NamedTuple):
 
 
 def find_superlink(folder: Path) -> Service | None:
-    """Return the SuperLink that runs with a folder, if any."""
+    """Describe the running SuperLink that was started for this folder; None if there is none."""
     return _find_service("SuperLink", folder, folder / SUBMITTED)
 
 
 def find_supernode(folder: Path) -> Service | None:
-    """Return the SuperNode that runs with a folder, if any."""
+    """Describe the running SuperNode that was started for this folder; None if there is none."""
     return _find_service("SuperNode", folder, folder)
 
 
 def advise_restart(service: Service | None) -> str:
-    """Return why a service needs a restart; "" if it needs none."""
+    """Return advice to restart a SuperLink or SuperNode that runs outdated code; otherwise ""."""
     if service is None or not service.is_outdated:
         return ""
     running = f"fedlocal {service.version}" if service.version else "an earlier installation"
@@ -50,7 +50,14 @@ def advise_restart(service: Service | None) -> str:
 
 
 def _find_service(name: str, folder: Path, lock_dir: Path) -> Service | None:
-    """Return the service that runs with `folder`, by its lock on `lock_dir` or by its process."""
+    """Describe the running SuperLink or SuperNode of a folder; return None if there is none.
+
+    Args:
+        name: "SuperLink" or "SuperNode".
+        folder: The folder for which the service was started.
+        lock_dir: The folder that the service locks while it runs. If it is not locked, the system's
+            processes are searched instead.
+    """
     if is_in_use(lock_dir):
         version = read_lock_version(lock_dir)
         return Service(name, version, version not in ("", identify_code()))
@@ -63,7 +70,11 @@ def _find_service(name: str, folder: Path, lock_dir: Path) -> Service | None:
 
 
 def _find_start_time(program: str, folder: Path) -> float | None:
-    """Return when this user started one of Flower's programs with a folder, if it still runs."""
+    """Return the Unix start time of the Flower program that is running for a machine's folder.
+
+    `program` is a name such as "flower-supernode". The result is None if this user can see no such
+    process whose FLWR_HOME belongs to `folder`.
+    """
     home = get_flower_home(folder).resolve()
     for process in psutil.process_iter():
         with suppress(psutil.Error, OSError, KeyError):

@@ -29,7 +29,11 @@ SHOWN_METRIC_SUFFIXES = (
 
 
 def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
-    """Return the active runs, or else the latest, and the sites, as JSON-serializable values."""
+    """Collect the JSON-serializable report of `fedlocal-deploy status` for a SuperLink's folder.
+
+    The report says whether the SuperLink is running and which sites are connected. It describes all
+    active runs, or the most recent run if none is active.
+    """
     submissions = load_submissions(superlink)
     shown = [one for one in submissions if one.is_active] or submissions[-1:]
     try:
@@ -75,7 +79,7 @@ def read_latest_metrics(folder: Path) -> dict[str, float]:
 
 
 def format_superlink_status(status: dict[str, Any]) -> Iterator[str]:
-    """Yield the result of `read_superlink_status` as text."""
+    """Yield the lines that `fedlocal-deploy status` prints about a SuperLink's runs and sites."""
     if not status["superlink_is_running"]:
         yield "the SuperLink is not running, or is still starting"
     if status["restart_advice"]:
@@ -101,7 +105,7 @@ def format_superlink_status(status: dict[str, Any]) -> Iterator[str]:
 
 
 def _read_run_status(submission: Submission) -> dict[str, Any]:
-    """Return the status entry of one submitted run."""
+    """Return a submitted run's state, progress, latest metrics and the sites that it waits for."""
     folder = Path(submission.folder)
     metrics = read_latest_metrics(folder)
     origin = folder / ORIGIN

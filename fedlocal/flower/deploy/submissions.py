@@ -29,7 +29,10 @@ State = Literal["queued", "running", "finished", "stopped", "failed"]
 
 @dataclass
 class Submission:
-    """A submitted run. While it is active, only the manager changes it.
+    """The stored settings and state of a run that `fedlocal-deploy run` has queued.
+
+    Each start or restart of the run on Flower is one attempt. While the run is queued or running,
+    only the SuperLink's `RunManager` changes this record.
 
     Attributes:
         folder: Absolute path of the run's folder.
@@ -62,12 +65,18 @@ class Submission:
 
 
 def locate_submission(superlink: Path, folder: str) -> Path:
-    """Return the folder that stores the submission of the run in `folder`."""
+    """Return the subfolder of the SuperLink's folder that holds a submitted run's state and code.
+
+    The run is identified by `folder`, the absolute path of its output folder.
+    """
     return superlink / SUBMITTED / sha256(fsencode(folder)).hexdigest()[:16]
 
 
 def save_submission(superlink: Path, submission: Submission) -> None:
-    """Save a submission in its existing folder, privately: it may contain a secret seed."""
+    """Write a submitted run's settings and state to its existing subfolder of `superlink`.
+
+    Only the owner can read the file, because the settings may contain a secret seed.
+    """
     text = json.dumps({"format": FORMAT} | asdict(submission), indent=1) + "\n"
     write_atomically(
         locate_submission(superlink, submission.folder) / SUBMISSION_FILE, text, OWNER_ONLY_MODE
@@ -75,12 +84,19 @@ def save_submission(superlink: Path, submission: Submission) -> None:
 
 
 def load_submission(superlink: Path, folder: str) -> Submission | None:
-    """Return the submission of a run folder; None if there is none that can be read."""
+    """Load the settings and state of the submitted run whose output folder is `folder`.
+
+    `superlink` is the SuperLink's folder. The result is None if no such run was submitted or, with
+    a warning, if its file is invalid.
+    """
     return _read_submission(locate_submission(superlink, folder) / SUBMISSION_FILE)
 
 
 def load_submissions(superlink: Path) -> list[Submission]:
-    """Return the submissions that can be read, the oldest first."""
+    """Load the settings and state of all submitted runs from a SuperLink's folder, oldest first.
+
+    Invalid files are skipped with a warning.
+    """
     submissions = filter(
         None, map(_read_submission, (superlink / SUBMITTED).glob(f"*/{SUBMISSION_FILE}"))
     )
@@ -103,5 +119,8 @@ def _read_submission(path: Path) -> Submission | None:
 
 @cache
 def warn_once(text: str) -> None:
-    """Print a warning once; the manager would otherwise repeat it at every poll."""
+    """Print a warning to stderr, unless this process has printed the same warning before.
+
+    The loop that polls the submitted runs would otherwise repeat it every time.
+    """
     print(f"fedlocal-deploy: {escape_controls(text)}", file=sys.stderr, flush=True)

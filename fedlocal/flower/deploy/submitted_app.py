@@ -24,7 +24,10 @@ _NON_APP_MARKERS = ("pyvenv.cfg", SUPERLINK_SETTINGS, ORIGIN)
 
 
 def store_app(source: Path | None, destination: Path) -> None:
-    """Replace `destination` by an app with the code in `source`, which needs no pyproject.toml.
+    """Write a Flower app with a copy of the user's code to `destination`, replacing its content.
+
+    `source` is the folder with that code, or None if there is no user code. The app's
+    pyproject.toml is generated, or completed if `source` has one.
 
     Raises:
         FileNotFoundError: The source is not a folder.
@@ -45,7 +48,11 @@ def store_app(source: Path | None, destination: Path) -> None:
 
 
 def _complete_pyproject(pyproject: dict[str, Any]) -> dict[str, Any]:
-    """Complete a pyproject.toml with what Flower and the manager need."""
+    """Return a parsed pyproject.toml with defaults for the entries that a Flower app needs.
+
+    These are the project metadata, fedlocal's ServerApp and ClientApp, and the run config keys that
+    are set when the run starts.
+    """
     defaults = {"name": "fedlocal-run", "version": "1.0.0", "description": "A run of fedlocal"}
     project = defaults | {"license": "Apache-2.0"} | pyproject.get("project", {})
     tool = pyproject.get("tool", {})
@@ -56,7 +63,12 @@ def _complete_pyproject(pyproject: dict[str, Any]) -> dict[str, Any]:
 
 
 def _collect_app_files(source: Path) -> list[Path]:
-    """Return the relative paths of an app's files; raise ValueError if they are too large."""
+    """List the code and config files to copy from a user's app folder, as relative paths.
+
+    Raises:
+        FileNotFoundError: `source` is not a folder.
+        ValueError: The files together exceed Flower's size limit for an app.
+    """
     if not source.is_dir():
         raise FileNotFoundError(f"--app {source}: there is no such folder")
     files = list[Path]()
@@ -72,7 +84,10 @@ def _collect_app_files(source: Path) -> list[Path]:
 
 
 def _walk_app_files(source: Path) -> Iterator[Path]:
-    """Yield the app's files, skipping hidden folders, environments, SuperLinks and runs."""
+    """Yield the code, config and Markdown files in a user's app folder, recursively.
+
+    Hidden folders, virtual environments, SuperLink folders and runs' output folders are skipped.
+    """
     for folder, subfolders, names in os.walk(source):
         subfolders[:] = [
             name

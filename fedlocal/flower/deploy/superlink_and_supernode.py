@@ -34,7 +34,7 @@ _SCRIPTS = Path(sysconfig.get_path("scripts"))
 
 
 def get_flower_home(folder: Path) -> Path:
-    """Return $FLWR_HOME of a machine's folder: Flower's own files and connections."""
+    """Return the subfolder of a SuperLink's or node's folder that serves as its $FLWR_HOME."""
     return folder.absolute() / "flwr"
 
 
@@ -46,8 +46,8 @@ def build_superlink_program(
     Args:
         folder: The SuperLink's folder.
         port: The proxy's port, over which everything is reached.
-        listen: One of `LISTEN_ADDRESSES`.
-        insecure: Neither encryption nor authentication of nodes.
+        listen: The IP address on which the proxy listens, one of `LISTEN_ADDRESSES`.
+        insecure: Whether to turn off encryption and authentication of nodes.
         is_open: Let other machines add nodes and start runs too.
     """
     folder = folder.absolute()
@@ -66,7 +66,14 @@ def build_superlink_program(
 def build_registration_program(
     folder: Path, port: int, listen: str, keys: Sequence[Path]
 ) -> Program:
-    """Return the program that registers the nodes' public keys at the SuperLink."""
+    """Return the command that registers the nodes' public keys with the local SuperLink.
+
+    Args:
+        folder: The SuperLink's folder.
+        port: The port at which the SuperLink is reached.
+        listen: The IP address on which the SuperLink's proxy listens.
+        keys: The nodes' public key files.
+    """
     command = _build_script_command(
         "register_keys.py",
         _choose_loopback(listen),
@@ -83,13 +90,14 @@ def build_supernode_program(
 ) -> Program:
     """Return the command that starts a SuperNode and its task launcher.
 
-    The launcher enforces rules only if node.toml has rules at the time of this call.
+    The launcher starts a ClientApp process for each message. It enforces the site's rules, the
+    [allow] section of node.toml, only if that section exists at the time of this call.
 
     Args:
         folder: The node's folder.
         settings: Contents of node.toml.
         port: Port for the app's processes, on loopback only.
-        insecure: Neither encryption nor authentication.
+        insecure: Whether to turn off encryption and authentication.
 
     Raises:
         ValueError: The rules are invalid.
@@ -111,6 +119,12 @@ def build_supernode_program(
 
 def write_connection(folder: Path, port: int, listen: str, *, insecure: bool = False) -> None:
     """Add the SuperLink to Flower's config.toml, for `flwr run`; keep other connections.
+
+    Args:
+        folder: The SuperLink's folder, which contains Flower's home directory.
+        port: The port at which the SuperLink is reached.
+        listen: The IP address on which the SuperLink's proxy listens.
+        insecure: Whether to connect without TLS.
 
     Raises:
         ValueError: The existing file is not valid TOML.
@@ -141,7 +155,11 @@ def format_flower_config(config: Mapping[str, ConfigValue]) -> str:
 
 
 def build_flower_env(home: Path) -> dict[str, str]:
-    """Return the environment of Flower's programs: their home and PATH, and no telemetry."""
+    """Return the additional environment variables for Flower's programs.
+
+    They set FLWR_HOME to `home`, put this Python's scripts on the PATH, turn telemetry off by
+    default, bypass HTTP proxies for loopback, and configure huge memory pages.
+    """
     return {
         "FLWR_HOME": str(home),
         "PATH": f"{_SCRIPTS}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
@@ -198,7 +216,7 @@ def _build_script_command(name: str, *arguments: str) -> list[str]:
 
 
 def _validate_key(key: str) -> str:
-    """Validate and return a key for Flower's command line."""
+    """Return a config key unchanged; raise ValueError unless it is letters, digits, - and _."""
     if not key.replace("-", "").replace("_", "").isalnum():
         raise ValueError(f"{key!r} is not a key; a key may contain letters, digits, - and _ only")
     return key

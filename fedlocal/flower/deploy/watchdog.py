@@ -36,12 +36,16 @@ _LAUNCHER = "fedlocal.flower.deploy.allow.launcher"
 _GRACE_SECONDS = 10.0
 # Linux keeps 15 characters of a program's name.
 _SUPEREXEC = "flower-superexec"[:15]
-# Set by `processes.start`; absent if the program was started by hand.
+# Set by `processes.start_program`; absent if the program was started by hand.
 _PARENT_PID_VARIABLE = "FEDLOCAL_PARENT"
 
 
 def main() -> None:
-    """Run the given program until it ends or has ceased to work."""
+    """Run the SuperLink or SuperNode from the command line in this process, and monitor it.
+
+    The process exits with code 1 if a helper process that the program needs has died, so that a
+    supervisor can restart it.
+    """
     proxy = None
     if sys.argv[1] in _PROXY_FLAGS:
         is_open = sys.argv.pop(1) == "--open-proxy"
@@ -78,7 +82,10 @@ def main() -> None:
 
 
 def _create_database(path: Path) -> None:
-    """Create an empty database with large pages, which halve the time for storing a model."""
+    """Create the SuperLink's SQLite database with 64 KiB pages, unless the file exists.
+
+    Large pages halve the time for storing a model. Errors are left for the SuperLink to report.
+    """
     if not path.exists():
         # The SuperLink reports a database that it cannot open.
         with suppress(sqlite3.Error), closing(sqlite3.connect(path)) as database:
@@ -99,7 +106,13 @@ def _start_proxy(address: str, is_open: bool, flags: list[str]) -> subprocess.Po
 
 
 def _start_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
-    """Start the task launcher of a SuperNode with these flags; give `folder` if it has rules."""
+    """Start the launcher, the process that starts a ClientApp for each message to a SuperNode.
+
+    Args:
+        flags: The SuperNode's command line, whose --host and --port the launcher connects to.
+        *folder: The node's folder if the launcher must enforce the [allow] section of its
+            node.toml; otherwise nothing.
+    """
     address = ":".join(flags[flags.index(flag) + 1] for flag in ("--host", "--port"))
     # -P: files in the working directory must not be importable.
     command = [sys.executable, "-P", "-m", _LAUNCHER]
@@ -107,7 +120,7 @@ def _start_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
 
 
 def _exit_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
-    """Block until the task launcher has exited, then exit this process with code 1."""
+    """Block until the process that launches the node's ClientApps exits, then exit with code 1."""
     launcher.wait()
     time.sleep(_GRACE_SECONDS)
     print("the launcher has ended, and no app can start without it", file=sys.stderr)
@@ -140,7 +153,7 @@ def _exit_with_parent() -> None:
 
 
 def _poll_superexecs() -> dict[int, bool]:
-    """Return whether each SuperExec that this process has started still runs, by id."""
+    """Map the pid of each flower-superexec child process to whether it is alive (not a zombie)."""
     alive_by_pid = {}
     for child in psutil.Process().children():
         with suppress(psutil.NoSuchProcess):

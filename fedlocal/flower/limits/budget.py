@@ -60,11 +60,18 @@ class RemainingBudget(NamedTuple):
 
 
 def charge_budget(limits: Limits, run: str, noise: float, sampling_rate: float, steps: int) -> None:
-    """Charge DP-SGD steps at a noise multiplier and sampling rate to the site's budget file.
+    """Deduct the privacy cost of DP-SGD steps from a site's budget, and save its budget file.
+
+    Args:
+        limits: The site's epsilon and delta, and the folder of its budget file.
+        run: The unique id of the run that takes the steps.
+        noise: The noise multiplier.
+        sampling_rate: The probability with which a step samples each example.
+        steps: The number of steps.
 
     Raises:
         BudgetSpent: The steps would exceed the budget; nothing is charged.
-        Declined: The record cannot be read or written.
+        Declined: The budget file cannot be read or written.
     """
     folder = Path(limits.folder)
     with _decline_on_file_error(), _lock_folder(folder) as descriptor:
@@ -88,7 +95,11 @@ def charge_budget(limits: Limits, run: str, noise: float, sampling_rate: float, 
 
 
 def read_budget(limits: Limits) -> RemainingBudget:
-    """Return what the budget still allows; raise Declined if the record is unusable."""
+    """Read the unspent part of a site's differential privacy budget from its budget file.
+
+    Raises:
+        Declined: The file is damaged, outdated or unreadable, or has been deleted.
+    """
     with _decline_on_file_error(), _lock_folder(Path(limits.folder)):
         record = _load_budget_record(limits)
     return RemainingBudget(record["order"], _compute_remaining_divergence(record, limits))
@@ -110,7 +121,9 @@ def describe_budget(limits: Limits) -> str:
 
 
 def choose_renyi_order(epsilon: float, delta: float) -> int:
-    """Return the best Rényi order for a Gaussian mechanism that spends this budget.
+    """Choose the single Rényi order at which a site accounts for its (epsilon, delta) budget.
+
+    It is the order with the tightest bound for a Gaussian mechanism that spends the whole budget.
 
     >>> choose_renyi_order(1, 1e-5), choose_renyi_order(8, 1e-5)
     (17, 4)
@@ -123,7 +136,11 @@ def choose_renyi_order(epsilon: float, delta: float) -> int:
 
 
 def _compute_divergence(order: int, noise: float, sampling_rate: float) -> float:
-    """Return the Rényi divergence of one step; infinity if rounding has made it meaningless."""
+    """Return the Rényi DP cost of one DP-SGD step with Poisson sampling, at this Rényi order.
+
+    `noise` is the noise multiplier. If rounding errors give a cost that is not positive, the result
+    is infinity, so that no step is ever free.
+    """
     from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, rdp
 
     accountant = rdp.RdpAccountant([order])
@@ -132,7 +149,10 @@ def _compute_divergence(order: int, noise: float, sampling_rate: float) -> float
 
 
 def _compute_epsilon(record: BudgetRecord, limits: Limits, extra_divergence: float = 0.0) -> float:
-    """Return the epsilon of all recorded charges plus the Rényi divergence `extra_divergence`."""
+    """Return the epsilon that a site has spent according to its budget record, at `limits.delta`.
+
+    `extra_divergence` is a further Rényi DP cost to include, such as that of a pending request.
+    """
     from dp_accounting import rdp
 
     total = fsum([extra_divergence, *(charge["divergence"] for charge in record["charges"])])
@@ -140,7 +160,7 @@ def _compute_epsilon(record: BudgetRecord, limits: Limits, extra_divergence: flo
 
 
 def _compute_remaining_divergence(record: BudgetRecord, limits: Limits) -> float:
-    """Return the Rényi divergence that the budget still allows."""
+    """Return the Rényi DP cost that a site can still spend before it reaches `limits.epsilon`."""
     # Except near zero, epsilon is the divergence plus a constant of the order.
     return limits.epsilon - (_compute_epsilon(record, limits, 1.0) - 1.0)
 
@@ -148,7 +168,15 @@ def _compute_remaining_divergence(record: BudgetRecord, limits: Limits) -> float
 def _add_charge(
     record: BudgetRecord, entry_key: BudgetRecord, steps: int, divergence: float
 ) -> None:
-    """Add a request to the record, which has one entry for each run, noise and rate."""
+    """Add the privacy cost of one training request to a site's budget record, in place.
+
+    Args:
+        record: The content of the site's budget file.
+        entry_key: The run id, noise multiplier and sampling rate. Requests that agree in all three
+            accumulate in one entry of the record.
+        steps: The request's number of DP-SGD steps.
+        divergence: The total Rényi divergence of these steps.
+    """
     entry = next((one for one in record["charges"] if entry_key.items() <= one.items()), None)
     if entry is None:
         record["charges"].append(entry := entry_key | {"steps": 0, "divergence": 0.0})
@@ -158,7 +186,11 @@ def _add_charge(
 
 
 def _load_budget_record(limits: Limits) -> BudgetRecord:
-    """Load and verify the site's budget file; return an empty record before the first charge."""
+    """Load the file that records a site's privacy spending; start a new record if it never had one.
+
+    Raises:
+        FileRefused: The file is damaged, has been deleted, or was replaced by an older copy.
+    """
     path = Path(limits.folder, BUDGET_FILE)
     counter = Path(limits.folder, COUNTER_FILE)
     if not os.path.lexists(path):
@@ -177,6 +209,7 @@ def _load_budget_record(limits: Limits) -> BudgetRecord:
 
 
 def _compute_checksum(record: BudgetRecord) -> str:
+    """Return the SHA-256 hex digest of a budget record's JSON, to detect a damaged file."""
     return sha256(json.dumps(record, sort_keys=True).encode()).hexdigest()
 
 
@@ -195,7 +228,10 @@ def _lock_folder(folder: Path) -> Iterator[int]:
 
 @contextmanager
 def _decline_on_file_error() -> Iterator[None]:
-    """Print an error in accessing the budget file, and raise Declined without the details."""
+    """Turn errors of the privacy budget file in the `with` block into a refusal of the request.
+
+    The error is printed at the site. The server gets only the generic text of a `Declined` error.
+    """
     try:
         yield
     except (FileRefused, OSError) as error:

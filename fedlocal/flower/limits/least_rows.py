@@ -17,9 +17,10 @@ _MAX_CLASS_WEIGHT_RATIO = 100
 
 
 def check_loss_weights(loss: DictConfig, min_rows: int) -> None:
-    """Raise Declined if the loss ignores or nearly ignores classes, and may cover too few rows.
+    """Raise Declined if the loss ignores a class, or weights classes more than 100 times apart.
 
-    The remaining rows are not counted against `min_rows`, because that would reveal the labels.
+    The site releases only losses over at least `min_rows` examples, and such a loss may in effect
+    cover fewer. The examples are not actually counted, because that would reveal the labels.
     """
     ignored = loss.get("ignore_index")
     weights = loss.get("class_weights")
@@ -37,7 +38,11 @@ def check_loss_weights(loss: DictConfig, min_rows: int) -> None:
 
 
 def check_ignored_targets(sim: AnySimulation, configured: Scoring, min_rows: int) -> None:
-    """Raise Declined if scores ignore a class or target value, and so may cover too few rows."""
+    """Raise Declined if `scoring.ignore_index` could exclude real targets from the evaluation.
+
+    The site releases only metrics over at least `min_rows` examples, which such a setting could
+    undercut. A negative index is allowed in classification, where it matches no class.
+    """
     if configured.ignore_index is None:
         return
     if configured.ignore_index >= 0 or not get_decision(sim).has_classes:
@@ -47,7 +52,11 @@ def check_ignored_targets(sim: AnySimulation, configured: Scoring, min_rows: int
 
 
 def check_scored_rows(sim: AnySimulation, clients: IntArray, min_rows: int) -> None:
-    """Refuse a run whose evaluations of these clients have too few rows."""
+    """Raise Declined if a metric of one of these clients could cover under `min_rows` examples.
+
+    A site sets this minimum to protect individual examples. It applies to each non-empty held-out
+    set and, for a `fedlocal.Method`, also to the batches and the evaluated training loss.
+    """
     tests = sim.client_test
     if tests is not None and any(0 < len(tests.rows[client]) < min_rows for client in clients):
         advice = "raise evaluate.client_fraction, or give evaluate.clients=false"
@@ -69,14 +78,25 @@ def check_scored_rows(sim: AnySimulation, clients: IntArray, min_rows: int) -> N
 def check_trained_rows(
     sim: Simulation, plan: RoundPlan, positions: IntArray | None, min_rows: int
 ) -> None:
-    """Refuse a round whose training loss would cover too few rows."""
+    """Raise Declined if a client's training loss in a round would cover too few examples.
+
+    Args:
+        sim: The run.
+        plan: The round's clients at this site, and their numbers of local steps.
+        positions: Each client's position in its batch sequence; None with `batch_order=round`.
+        min_rows: The fewest examples over which the site is willing to release a loss.
+    """
     if len(plan.members) and min(count_loss_examples(sim, plan, positions)) < min_rows:
         advice = "raise H or batch_size, or give privacy=example, which sends no loss"
         _raise_too_few_rows(min_rows, "the loss of this round has", advice)
 
 
 def _raise_too_few_rows(min_rows: int, subject: str, advice: str) -> NoReturn:
-    """Raise Declined for `allow.least_rows`; `subject` is a phrase such as "a batch has"."""
+    """Raise Declined because a loss or metric covers fewer examples than the site allows.
+
+    The message reads "its rule allow.least_rows needs {min_rows} rows, and {subject} fewer;
+    {advice}", so `subject` is a phrase such as "a batch has".
+    """
     raise Declined(
         f"its rule allow.least_rows needs {min_rows} rows, and {subject} fewer; {advice}"
     )

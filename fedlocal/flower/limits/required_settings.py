@@ -27,7 +27,11 @@ _COMPARISONS = {">=": operator.ge, "<=": operator.le}
 
 
 def check_required_settings(composed: ComposedConfig, limits: Limits) -> None:
-    """Raise Declined unless the run's settings, including its defaults, are as required."""
+    """Raise Declined if the run's configuration, including defaults, violates `allow.require`.
+
+    `allow.require` is the site's list of conditions on settings, such as "batch_size>=32". The DP
+    noise multiplier and per-client batch sizes are skipped here, and checked once they are known.
+    """
     for key in dict.fromkeys(
         key for key, _, _ in _parse_requirements(limits) if key != NOISE_SETTING
     ):
@@ -40,7 +44,10 @@ def check_required_settings(composed: ComposedConfig, limits: Limits) -> None:
 
 
 def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> None:
-    """Raise Declined unless the batch size of each of the site's clients is as required."""
+    """Raise Declined if the batch size of one of the site's clients violates `allow.require`.
+
+    `allow.require` is the site's list of conditions on settings, such as "batch_size>=32".
+    """
     batch_size = sim.batch_size if isinstance(sim, Simulation) else sim.data.batch_size
     for size in {get_client_batch_size(batch_size, client) for client in clients}:
         check_required_value("batch_size", size or 0, limits)
@@ -49,7 +56,9 @@ def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> 
 def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:
     """Raise Declined if a request's round, local steps or learning rates break `allow.require`.
 
-    Other settings or the server can make these values differ from `rounds`, `H` and `lr`.
+    `allow.require` is the site's list of conditions on settings, such as "rounds<=100". Each
+    request is checked, because other settings or the server can make the actual values differ from
+    the configured `rounds`, `H` (local steps) and `lr`.
     """
     if not limits.require or len(plan.members) == 0:
         return
@@ -68,7 +77,11 @@ def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) 
 
 
 def _check_update_count(count: int, limits: Limits) -> None:
-    """Check the updates that one site may send asynchronously against its limit on `rounds`."""
+    """Raise Declined if `count` updates violate the site's condition on the number of rounds.
+
+    In an asynchronous run, one fast site may send all updates of every round. So the run's total
+    number of updates is checked as if it were the setting `rounds`.
+    """
     try:
         check_required_value("rounds", count, limits)
     except Declined as error:
@@ -78,7 +91,11 @@ def _check_update_count(count: int, limits: Limits) -> None:
 
 
 def check_required_value(key: str, value: Any, limits: Limits) -> None:
-    """Raise Declined if a setting's value violates the site's rule `allow.require`."""
+    """Raise Declined if a setting's value violates the site's rule `allow.require`.
+
+    `allow.require` is the site's list of conditions on settings, such as "batch_size>=32". Only the
+    conditions on `key` are checked.
+    """
     for _, relation, wanted in (one for one in _parse_requirements(limits) if one[0] == key):
         if relation == "=":
             is_met = value == OmegaConf.from_dotlist([f"value={wanted}"]).value or value == wanted
@@ -94,7 +111,11 @@ def check_required_value(key: str, value: Any, limits: Limits) -> None:
 
 
 def check_pinned_preprocessing(dataset: DictConfig, limits: Limits) -> None:
-    """Raise Declined unless a run leaves the preprocessing to the site's pinned file."""
+    """Raise Declined unless a run's dataset config uses only the preprocessing that the site fixed.
+
+    A site pins a preprocessing file with the key `allow.preparation` in its node.toml. The run must
+    use a copy of that file, and must set no further preprocessing options.
+    """
     rule = "its rule allow.preparation"
     if dataset.get("_target_") != "fedlocal.data.on_nodes":
         raise Declined(f"{rule} needs dataset=on_nodes")
@@ -122,7 +143,12 @@ def check_pinned_preprocessing(dataset: DictConfig, limits: Limits) -> None:
 
 
 def read_pinned_preprocessing(limits: Limits) -> PublicKnowledge:
-    """Read the site's preprocessing file; raise ValueError or OSError if it cannot be used."""
+    """Read the preprocessing file that the site requires all runs to use (`allow.preparation`).
+
+    Raises:
+        OSError, ValueError: The file is unreadable or names no target column, or it holds
+            statistics of the data although the site has a privacy budget.
+    """
     pinned = read_public_file(limits.preparation)
     pinned.require_target()
     if limits.epsilon and pinned.learnt:
@@ -134,11 +160,11 @@ def read_pinned_preprocessing(limits: Limits) -> PublicKnowledge:
 
 
 def _is_indicators_disabled(key: str, value: object) -> bool:
-    """Return whether a dataset setting is `indicators=false`, which adds no preprocessing."""
+    """Return whether a dataset setting is `indicators=false` (no missing-value indicators)."""
     # For the other keys, false could name a class or a column.
     return key == "indicators" and value is False
 
 
 def _parse_requirements(limits: Limits) -> Iterator[tuple[str, ...]]:
-    """Yield the key, relation and value of each requirement."""
+    """Yield (key, operator, value) for each of a site's conditions, such as "batch_size>=32"."""
     return (match.groups() for text in limits.require if (match := REQUIREMENT.fullmatch(text)))

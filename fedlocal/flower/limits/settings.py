@@ -26,7 +26,8 @@ class Limits:
         least_rows: Minimum number of rows on which a released score or loss is computed.
         require: Conditions on settings: KEY=VALUE, KEY>=NUMBER or KEY<=NUMBER.
         preparation: Path of the only preprocessing file that runs may use; "" for any.
-        fixed_weights: Whether all masked sums of a roster must have the same weights.
+        fixed_weights: Whether secure aggregation over the same sites must always use the same
+            client weights.
     """
 
     folder: str = ""
@@ -50,13 +51,22 @@ NO_LIMITS = Limits()
 
 
 def read_limits(node_config: Mapping[str, Any]) -> Limits:
-    """Return the limits that the launcher has put into a node's configuration."""
+    """Parse the site's privacy limits from their JSON entry in Flower's node config.
+
+    The process that starts the ClientApp adds this entry. Without it, no limit is set.
+    """
     values = json.loads(node_config.get(LIMITS_CONFIG_KEY, "{}"))
     return Limits(**values | {"require": tuple(values.get("require", ()))})
 
 
 def parse_limits(section: Mapping[str, Any], folder: Path) -> Limits:
-    """Return the limits in the [allow] section of a node's folder; raise ValueError if invalid."""
+    """Validate and return the privacy limits in the [allow] `section` of a site's node.toml.
+
+    `folder` is the node's folder, against which a relative path is resolved.
+
+    Raises:
+        ValueError: A value is invalid, or a key lacks another key that it needs.
+    """
     values = {key: section[key] for key in KEYS if key in section}
     if not values:
         return NO_LIMITS

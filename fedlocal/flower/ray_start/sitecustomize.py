@@ -13,13 +13,17 @@ DASHBOARD = os.path.join("ray", "dashboard", "dashboard.py")
 
 
 def _move_home(home: str) -> None:
+    """Set this process's home directory to `home`, and write an empty Ray cluster config there.
+
+    Ray's dashboard does not query cloud metadata addresses if it finds that file.
+    """
     with open(os.path.join(home, "ray_bootstrap_config.yaml"), "w", encoding="utf-8") as file:
         file.write("{}\n")
     os.environ["HOME"] = os.environ["USERPROFILE"] = home
 
 
 def _run_shadowed_module() -> None:
-    """Run the `sitecustomize` that this one hides, if there is one."""
+    """Run the next `sitecustomize` module on `sys.path`, if any, which this file shadows."""
     here = os.path.dirname(__file__)
     spec = PathFinder.find_spec(__name__, [entry for entry in sys.path if entry != here])
     if spec and spec.loader:

@@ -26,7 +26,11 @@ def compute_magnitude_bound(words: int) -> float:
 
 
 def check_range(values: FloatArray, words: int) -> None:
-    """Raise OverflowError unless all values are finite and smaller in magnitude than `compute_magnitude_bound`."""
+    """Raise OverflowError unless all values are finite and fit the fixed-point format.
+
+    `words` is the number of 64-bit words per value. Magnitudes must be below 2^22 for one word, and
+    below 2^46 for two.
+    """
     if (
         not -compute_magnitude_bound(words)
         < values.min(initial=0)
@@ -37,7 +41,11 @@ def check_range(values: FloatArray, words: int) -> None:
 
 
 def encode(values: FloatArray, words: int) -> Words:
-    """Round values [n] that are in range to fixed point, [words, n]."""
+    """Convert n floats to two's complement fixed-point numbers, a uint64 array [words, n].
+
+    `words` is the number of 64-bit words per value, 1 or 2, with the low word first. The caller
+    must check that the values are in range.
+    """
     if words == 1:
         return np.rint(values * 2.0**FRACTION_BITS).astype(np.int64).view(np.uint64)[None]
     low, high = np.modf(np.abs(values) * 2.0 ** (2 * FRACTION_BITS - 64))
@@ -45,7 +53,7 @@ def encode(values: FloatArray, words: int) -> Words:
 
 
 def decode(numbers: Words) -> FloatArray:
-    """Return the values [n] of fixed-point numbers.
+    """Convert n fixed-point numbers, a uint64 array [words per number, n], back to floats [n].
 
     >>> [decode(encode(np.array([-1.5, 2.0**-70]), words)).tolist() for words in (1, 2)]
     [[-1.5, 0.0], [-1.5, 8.470329472543003e-22]]
@@ -58,20 +66,21 @@ def decode(numbers: Words) -> FloatArray:
 
 
 def add(total: Words, term: Words) -> None:
-    """Add `term` to `total` in place."""
+    """Add the fixed-point numbers `term` to `total` in place, wrapping around on overflow."""
     total += term
     if len(total) == 2:
         total[1] += total[0] < term[0]
 
 
 def subtract(total: Words, term: Words) -> None:
-    """Subtract `term` from `total` in place."""
+    """Subtract fixed-point numbers `term` from `total` in place, wrapping around on overflow."""
     if len(total) == 2:
         total[1] -= total[0] < term[0]
     total -= term
 
 
 def _negate_where(numbers: Words, where: NDArray[np.bool_]) -> Words:
+    """Return n fixed-point numbers, [words, n], negated where the mask `where` [n] is True."""
     negative = np.zeros_like(numbers)
     subtract(negative, numbers)
     return np.where(where, negative, numbers)

@@ -15,7 +15,10 @@ FULL_BATCH_REASON = (
 
 
 def list_remaining_clients(num_clients: int, num_sites: int, lost: Collection[int]) -> IntArray:
-    """Return the ids of the clients outside the lost partitions.
+    """Return the ids of the clients that remain after some sites have permanently left a run.
+
+    The clients are divided among the original `num_sites` sites in consecutive blocks. `lost` has
+    the indices of the sites that have left.
 
     >>> list_remaining_clients(5, 4, [0]).tolist()
     [2, 3, 4]
@@ -24,7 +27,11 @@ def list_remaining_clients(num_clients: int, num_sites: int, lost: Collection[in
 
 
 def has_full_batch_client(sim: Simulation, clients: IntArray) -> bool:
-    """Return whether any client uses all its rows at once, and so repeats its batch each round."""
+    """Return whether any of these clients computes a gradient on its entire dataset.
+
+    That happens if its batch holds all its examples, or if the strategy needs full gradients. Such
+    a gradient can repeat, so secure sums with and without a site could reveal that site's update.
+    """
     strategy = sim.strategy
     is_full = bool((sim.widths[clients] >= sim.clients.sizes[clients]).any())
     correction = strategy.correction

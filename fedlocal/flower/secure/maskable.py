@@ -44,7 +44,11 @@ def check_maskable(sim: Simulation) -> None:
 
 
 def check_site_count(sim: Simulation, num_sites: int, min_nodes: int | None) -> None:
-    """Raise ConfigError unless there are enough sites to mask, and all take part in every sum."""
+    """Raise ConfigError unless a run's number of sites is valid for secure aggregation.
+
+    There must be at least three sites, each with a client. `min_nodes`, the number of replies that
+    a round needs, must be None or cover all sites.
+    """
     if num_sites < MIN_MASKED_SITES:
         raise build_unmaskable_error(
             f"it needs at least {MIN_MASKED_SITES} sites, got {num_sites}; on Flower's engine, give"
@@ -97,7 +101,12 @@ def _list_obstacles(sim: Simulation) -> Iterator[str]:
 
 
 def _dry_run_server_step(sim: Simulation) -> None:
-    """Run a server step on zero sums; raise ConfigError if the step needs more than the sums."""
+    """Test on dummy data that the server's aggregation works with only the sum of the updates.
+
+    Raises:
+        ConfigError: The strategy needs more than that sum, which is all that secure aggregation
+            reveals.
+    """
     state = init_run_state(sim)
     strategy = sim.strategy
     start = sim.start

@@ -37,11 +37,14 @@ _ECDSA = ec.ECDSA(hashes.SHA384())
 class Masker:
     """One site's key exchange and masking for the secure aggregation of a run.
 
+    Every two sites derive a shared random mask. One adds it to its update and the other subtracts
+    it, so all masks cancel in the server's sum.
+
     Attributes:
-        roster: The names and public keys of all sites, as pinned by this site.
+        roster: The names and public keys of all sites, from this site's own trusted copy.
         key: This site's long-term private signing key.
         partition: This site's index in the roster.
-        run: The run's token.
+        run: The run's unique id.
     """
 
     roster: Roster
@@ -84,7 +87,10 @@ class Masker:
         return keys
 
     def mask(self, parts: Sequence[Words], pair_keys: dict[int, bytes]) -> None:
-        """Mask fixed-point numbers in place."""
+        """Add or subtract the mask shared with each other site to fixed-point arrays, in place.
+
+        `pair_keys` has the key that generates each mask, by the other site's partition id.
+        """
         for partition, key in pair_keys.items():
             # Each key makes one stream, so the nonce can be constant.
             stream = Cipher(algorithms.ChaCha20(key, bytes(16)), None).encryptor()

@@ -24,12 +24,12 @@ Shapes = Sequence[tuple[int, int]]
 
 
 class MaskedSumTerms(NamedTuple):
-    """The keys and weights of one attempt at a masked sum, which are the same for all sites.
+    """The public keys and client weights that the server sends to all sites for one secure sum.
 
     Attributes:
-        offers: The signed one-time public key of each site, [W].
-        weights: The clients' aggregation weights, [2, K]. Row 0 is for the strategy's vectors, and
-            row 1 for losses and buffers.
+        offers: Each site's signed one-time public key, from which the sites derive their masks.
+        weights: The aggregation weights of the K clients, [2, K]. Row 0 weights the model updates
+            and the strategy's other vectors, and row 1 the losses and module buffers.
     """
 
     offers: Sequence[bytes]
@@ -41,18 +41,26 @@ class MaskedSumTerms(NamedTuple):
 
 
 def count_terms_bytes(num_sites: int, num_clients: int) -> int:
-    """Return the serialized size of a masked sum's key offers and weights."""
+    """Return the bytes that the sites' keys and clients' weights add to a secure sum's request."""
     return num_sites * OFFER_BYTES + 2 * num_clients * _WEIGHT_DTYPE.itemsize
 
 
 def add_terms(content: RecordDict, terms: MaskedSumTerms) -> RecordDict:
-    """Add a masked sum's key offers and weights to a request; return the request."""
+    """Add the sites' one-time public keys and the clients' weights to a request for a secure sum.
+
+    The request is changed in place and returned.
+    """
     content[TERMS] = ConfigRecord({TERMS: terms.to_bytes()})
     return content
 
 
 def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> MaskedSumTerms:
-    """Decode a request's key offers and weights; raise Refused if they omit a site or client."""
+    """Read the sites' one-time public keys and the clients' weights from a secure sum's request.
+
+    Raises:
+        Refused: There is not exactly one key per site and two weights per client, or a row of
+            weights is not positive with a sum of 1.
+    """
     data = content.config_records.get(TERMS, {}).get(TERMS)
     end = num_sites * OFFER_BYTES
     if not isinstance(data, bytes) or len(data) != count_terms_bytes(num_sites, num_clients):
@@ -66,12 +74,19 @@ def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> MaskedS
 
 
 def encode_offer_request(run_spec: RunSpec, run: str) -> RecordDict:
-    """Encode a request for a site's new signed one-time public key, without any training."""
+    """Encode a request that asks a site only for a new key offer for secure aggregation.
+
+    A key offer is a site's signed one-time public key, from which the masks are derived. `run` is
+    the run's unique id.
+    """
     return RecordDict({**encode_handshake(run_spec, run), NEW_OFFER: ConfigRecord()})
 
 
 def count_reply_bytes(shapes: Shapes) -> int:
-    """Return the length of a masked reply."""
+    """Return the size in bytes of a site's reply in secure aggregation.
+
+    The reply has masked uint64 arrays of these shapes, a signed public key and a checksum.
+    """
     return sum(words * n for words, n in shapes) * WORD.itemsize + OFFER_BYTES + CHECKSUM_BYTES
 
 
@@ -79,9 +94,10 @@ def encode_masked_reply(parts: Sequence[Words], offer: bytes, terms: bytes = b""
     """Encode a site's reply in secure aggregation.
 
     Args:
-        parts: The masked fixed-point arrays.
+        parts: The site's contribution to the sum, as masked fixed-point arrays.
         offer: The site's signed one-time public key for the next sum.
-        terms: The request's serialized `MaskedSumTerms`, which enter only the checksum.
+        terms: The serialized keys and weights of the request. They are not sent back, but enter the
+            checksum, which ties the reply to that request.
     """
     pieces = [*(np.ascontiguousarray(part, WORD).reshape(-1).data for part in parts), offer]
     return encode_reply([b"".join([*pieces, _compute_checksum(terms, *pieces)])])
@@ -90,12 +106,18 @@ def encode_masked_reply(parts: Sequence[Words], offer: bytes, terms: bytes = b""
 def decode_masked_reply(
     content: RecordDict, shapes: Shapes = (), terms: bytes = b""
 ) -> tuple[list[Words], bytes]:
-    """Decode a masked reply; return its fixed-point arrays and the site's next key offer.
+    """Decode and verify a site's reply in secure aggregation.
 
-    `shapes` are the expected shapes of the arrays, and `terms` the request's serialized `MaskedSumTerms`.
+    Args:
+        content: The reply.
+        shapes: The expected shapes of the arrays; empty if only a key was requested.
+        terms: The serialized keys and weights of the request, which the checksum must cover.
+
+    Returns:
+        The masked fixed-point arrays, and the site's signed one-time public key for the next sum.
 
     Raises:
-        ValueError: The reply has another length, is damaged, or answers other terms.
+        ValueError: The reply has the wrong length, is damaged, or answers a different request.
     """
     (data,) = decode_reply(content, 1)
     if len(data) != count_reply_bytes(shapes):
@@ -111,6 +133,7 @@ def decode_masked_reply(
 
 
 def _compute_checksum(*pieces: bytes | memoryview) -> bytes:
+    """Return the CRC-32 of the concatenated pieces, as four bytes."""
     value = 0
     for piece in pieces:
         value = crc32(piece, value)

@@ -28,12 +28,22 @@ def build_unmaskable_error(reason: str) -> ConfigError:
 
 
 class OnlySum(RunningSums):
-    """A stand-in for the clients' stacked tensors [K, ...], when only one weighted mean is known.
+    """A stand-in for the K clients' stacked tensors, of which only a weighted mean is known.
 
-    `square` is the mean of the rows' squared norms, if `ReadsMeanSquare` asks for it.
+    Under secure aggregation, the server's strategy receives this instead of the individual updates.
+    It can ask for a sum whose weights are proportional to those of the mean. Other weights raise
+    ConfigError.
     """
 
     def __init__(self, mean: Tensor, weights: Tensor, square: Tree = ()) -> None:
+        """Store the result of a secure sum.
+
+        Args:
+            mean: The weighted mean of the clients' tensors.
+            weights: The clients' weights in that mean, [K].
+            square: The weighted mean of the tensors' squared norms; () unless the strategy asks for
+                it with `ReadsMeanSquare`.
+        """
         self._mean = mean
         self._weights = weights
         self._square = square
@@ -57,10 +67,14 @@ class OnlySum(RunningSums):
 
 
 def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
-    """Return the round's aggregation weights, [2, K]: `MaskedSumTerms.weights` before normalization.
+    """Return the unnormalized weights of the K clients in a round's secure sums, [2, K].
+
+    Row 0 weights the model updates and the strategy's other vectors. Row 1 weights the losses and
+    module buffers.
 
     Raises:
-        ConfigError: The round leaves a client out, or needs two sums of the same vectors.
+        ConfigError: The round leaves a client out, or sums the same vectors under two different
+            weightings. Either could reveal a site's update.
     """
     left_out = f"round {plan.round_index + 1} leaves out a client, and every sum must cover all"
     if len(plan.members) < plan.available:
@@ -87,14 +101,16 @@ def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> 
 def build_summed_answers(
     sim: Simulation, members: IntArray, means: Tree, weights: Tensor, failed: NDArray[np.bool_]
 ) -> Answers:
-    """Present the result of secure aggregation as the client replies that a server step reads.
+    """Wrap the means from secure aggregation so that the server can treat them as client replies.
 
     Args:
         sim: The run.
-        members: Ids of the round's clients, [S].
-        means: Weighted means of the uploads, in the layout of `build_upload_sum_layout`.
-        weights: The aggregation weights from `compute_round_weights`.
-        failed: Marks the clients of the sites that could not mask their numbers, [S].
+        members: Ids of the round's S clients, [S].
+        means: The weighted means over the clients of the model update, its squared norm, the drift
+            correction's and local optimizer's tensors, the module buffers and the loss.
+        weights: The clients' weights in these means, [2, S]. Row 1 is for the buffers and the loss,
+            and row 0 for the rest.
+        failed: True for the clients of sites that could not encode and mask their values, [S].
     """
     change, square, *reports, buffers, loss = means
     count = len(members)
