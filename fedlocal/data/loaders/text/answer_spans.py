@@ -25,25 +25,29 @@ _THINK_END_TAG = "</think>"
 
 
 def find_answer_spans(
-    render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
+    render: Callable[[Messages], str], messages: Messages, answer_indices: Sequence[int], text: str
 ) -> list[Span] | None:
     """Locate the assistant's answers in a conversation that a chat template has rendered.
 
     Args:
         render: Formats a list of messages as text with the chat template.
         messages: The conversation.
-        answers: Indices of the messages to find.
+        answer_indices: Indices of the messages to find.
         text: The result of `render(messages)`.
 
     Returns:
         The (start, end) character offsets of each answer in `text`, including any chain of thought.
         None if the template does not render every answer contiguously.
     """
-    spans = None if _PLACEHOLDER_START in text else _find_all_spans(render, messages, answers, text)
+    spans = (
+        None
+        if _PLACEHOLDER_START in text
+        else _find_all_spans(render, messages, answer_indices, text)
+    )
     if spans is not None:
         return spans
     # The template rewrites the text of an answer, so only its surroundings can be recognized.
-    single_spans = [_find_single_span(render, messages, index, text) for index in answers]
+    single_spans = [_find_single_span(render, messages, index, text) for index in answer_indices]
     return None if None in single_spans else [span for span in single_spans if span]
 
 
@@ -73,14 +77,14 @@ def _split_think_block(content: str) -> tuple[str, str, str, str]:
 
 
 def _find_all_spans(
-    render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
+    render: Callable[[Messages], str], messages: Messages, answer_indices: Sequence[int], text: str
 ) -> list[Span] | None:
     """Locate all assistant answers in a rendered chat, by re-rendering it with placeholders.
 
     Args:
         render: Formats a list of messages as text with the chat template.
         messages: The conversation.
-        answers: Indices of the messages to locate.
+        answer_indices: Indices of the messages to locate.
         text: The result of `render(messages)`.
 
     Returns:
@@ -101,7 +105,7 @@ def _find_all_spans(
     # `shaped` keeps the spaces and the reasoning of each answer, and `bare` has neither.
     shaped = [*messages]
     bare = [*messages]
-    for index in answers:
+    for index in answer_indices:
         opening, thought, closing, final = _split_think_block(messages[index]["content"])
         content = (
             opening + (to_placeholder(thought, index) if thought.strip() else thought) + closing
@@ -123,7 +127,9 @@ def _find_all_spans(
     order = [message_indices[number] for number in numbers]
     is_in_order = order == sorted(order) and len({*numbers}) == len(numbers)
     is_complete = (
-        [message_indices[int(one)] for one in bare_pieces[1::2]] == [*answers] == sorted({*order})
+        [message_indices[int(one)] for one in bare_pieces[1::2]]
+        == [*answer_indices]
+        == sorted({*order})
     )
     if not (is_in_order and is_complete and "".join(filled) == text):
         return None

@@ -312,11 +312,11 @@ def _make_sliding_windows(codes: Tensor, sequence_length: int, stride: int) -> T
     return codes.unfold(0, width, stride) if len(codes) >= width else codes.new_empty((0, width))
 
 
-def _split_contexts_and_targets(parts: list[Tensor]) -> tuple[Tensor, Tensor]:
+def _split_contexts_and_targets(window_batches: list[Tensor]) -> tuple[Tensor, Tensor]:
     """Concatenate batches of character windows, and split off each window's last character.
 
     Returns:
         The inputs, [n, sequence_length], and the next-character targets, [n].
     """
-    windows = torch.cat(parts) if len(parts) > 1 else parts[0]
+    windows = torch.cat(window_batches) if len(window_batches) > 1 else window_batches[0]
     return windows[:, :-1], windows[:, -1].contiguous()

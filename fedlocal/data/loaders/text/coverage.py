@@ -14,17 +14,19 @@ _UNKNOWN_FRACTION_THRESHOLD = 0.2
 
 
 def warn_of_unknown_tokens(
-    source: object, parts: Mapping[str, NDArray[Any]], unknown: int, advice: str
+    source: object, tokens_by_name: Mapping[str, NDArray[Any]], unknown_id: int, advice: str
 ) -> None:
     """Warn about the splits or files in which a large fraction of the tokens is unknown.
 
     Args:
         source: The dataset or the tokenizer, for the message.
-        parts: The tokens of each set or file, without padding.
-        unknown: Index of the unknown token.
+        tokens_by_name: The tokens of each set or file, without padding.
+        unknown_id: Index of the unknown token.
         advice: The likely fix.
     """
-    shares = {name: (part == unknown).mean() for name, part in parts.items() if part.size}
+    shares = {
+        name: (part == unknown_id).mean() for name, part in tokens_by_name.items() if part.size
+    }
     large = [
         f"{share:.0%} of {name}"
         for name, share in shares.items()

@@ -201,7 +201,7 @@ def _is_class_column(name: str, target: str | None) -> bool:
 
 
 def _find_numeric_columns(
-    path: Path, names: list[str], target: int, sample: list[list[str]], reading: int
+    path: Path, names: list[str], target_index: int, sample: list[list[str]], reading: int
 ) -> set[int]:
     """Return the indices of the numeric columns, which are excluded from the text to classify.
 
@@ -210,7 +210,7 @@ def _find_numeric_columns(
     Args:
         path: The file, for messages.
         names: The column names.
-        target: Index of the class column.
+        target_index: Index of the class column.
         sample: The first data rows, from which the column types are inferred.
         reading: Loader version. From version 3 on, missing values and repeated headers are ignored.
 
@@ -226,18 +226,20 @@ def _find_numeric_columns(
         if sample and all(re.fullmatch(r"\s*[-+]?\d+([.,]\d+)?\s*", cell) for cell in cells):
             numeric_columns.add(index)
     text_columns = [
-        name for index, name in enumerate(names) if index not in {target, *numeric_columns}
+        name for index, name in enumerate(names) if index not in {target_index, *numeric_columns}
     ]
     if sample and not text_columns:
         raise ValueError(f"{path} has no column of text; for a table of numbers use dataset=csv")
     log.warning(
         "%s: the class column is %s, and the text is read from %s",
         path,
-        names[target],
+        names[target_index],
         ", ".join(text_columns),
     )
     if unread := [
-        names[index] for index in sorted(numeric_columns - {target}) if sample and names[index]
+        names[index]
+        for index in sorted(numeric_columns - {target_index})
+        if sample and names[index]
     ]:
         log.warning("%s: columns of numbers are not read: %s", path, ", ".join(unread)[:200])
     if misread := [
@@ -319,7 +321,7 @@ def _parse_class_number(cell: str, reading: int) -> str:
 
 
 def _parse_row_class(
-    where: str,
+    location: str,
     row: list[str],
     first_row: list[str],
     layout: _CsvLayout,
@@ -329,7 +331,7 @@ def _parse_row_class(
     """Return the class label of a CSV row; "" if the label is missing.
 
     Args:
-        where: The row's file and line, for error messages.
+        location: The row's file and line, for error messages.
         row: The row's cells.
         first_row: The table's first row, which sets the expected number of columns.
         layout: The detected position and name of the class column.
@@ -341,7 +343,7 @@ def _parse_row_class(
     """
     if len(row) != len(first_row) or len(first_row) < 2:
         raise ValueError(
-            f"{where}: {len(row)} columns, and {len(first_row)} in the first row; a class and at"
+            f"{location}: {len(row)} columns, and {len(first_row)} in the first row; a class and at"
             " least one text are needed, quoted where it holds commas"
         )
     cell = row[layout.target_index]
@@ -351,8 +353,8 @@ def _parse_row_class(
     if (number and int(number) >= first_class) or (reading > 2 and is_missing(cell)):
         return number
     if any(_is_class_column(each, None) for each in row) and not number:
-        raise ValueError(f"{where}: if this line names the columns, delete the lines above it")
+        raise ValueError(f"{location}: if this line names the columns, delete the lines above it")
     raise ValueError(
-        f"{where}: the class is {cell[:40]!r}; it must be a whole number from {first_class} on"
+        f"{location}: the class is {cell[:40]!r}; it must be a whole number from {first_class} on"
         " (dataset.first_class), or the first line must name the columns, such as text,label"
     )

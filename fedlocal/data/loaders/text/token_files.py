@@ -126,7 +126,10 @@ def _read_corpus_text(
 
 
 def _encode_characters(
-    paths: Sequence[Path], max_tokens: int | None, reads_json: bool, stored: Path | None = None
+    paths: Sequence[Path],
+    max_tokens: int | None,
+    reads_json: bool,
+    vocabulary_path: Path | None = None,
 ) -> tuple[list[Tokens], int, Vocabulary]:
     """Tokenize text files with one token per character.
 
@@ -135,8 +138,8 @@ def _encode_characters(
         max_tokens: Number of characters to encode from the start of each file; None for all.
         reads_json: Whether to extract the text field of each record from a JSON file, instead of
             reading the raw file.
-        stored: An earlier run's vocabulary.json, which fixes the token ids. None numbers all
-            characters of the whole files in code point order.
+        vocabulary_path: An earlier run's vocabulary.json, which fixes the token ids. None numbers
+            all characters of the whole files in code point order.
 
     Returns:
         The tokens of each file, the vocabulary size, and the vocabulary.
@@ -145,15 +148,15 @@ def _encode_characters(
         _read_corpus_text(path, reads_json, _BUILTIN_BYTES_PER_CHARACTER, max_tokens)
         for path in paths
     ]
-    if stored is None:
+    if vocabulary_path is None:
         alphabet = "".join(sorted(set[str]().union(*texts)))
     else:
-        alphabet = read_vocabulary(stored, "characters").characters
+        alphabet = read_vocabulary(vocabulary_path, "characters").characters
         for path, text in zip(paths, texts, strict=True):
             if unknown := "".join(sorted({*text[:max_tokens]} - {*alphabet})):
                 raise FileRefused(
-                    f"{path} has characters that {stored} lacks: {unknown[:20]!r}; remove them, or"
-                    " train both runs with dataset.tokenizer=bytes"
+                    f"{path} has characters that {vocabulary_path} lacks: {unknown[:20]!r};"
+                    " remove them, or train both runs with dataset.tokenizer=bytes"
                 )
     index = np.zeros(0x110000, np.min_scalar_type(len(alphabet)))
     index[[*map(ord, alphabet)]] = np.arange(len(alphabet))
@@ -182,14 +185,16 @@ def _encode_with_tokenizer(
     return streams, max(indices.values()) + 1, Vocabulary.from_tokenizer(name, indices)
 
 
-def _find_unknown_token(tokenizer: Any, indices: Mapping[str, int]) -> int | None:
+def _find_unknown_token(tokenizer: Any, id_by_token: Mapping[str, int]) -> int | None:
     """Return the id of a tokenizer's out-of-vocabulary token; None if it has none.
 
-    `indices` maps each token to its id. "<unk>" and "[UNK]" are looked up too, since a Unigram
+    `id_by_token` maps each token to its id. "<unk>" and "[UNK]" are looked up too, since a Unigram
     model does not expose its unknown token.
     """
     stated = getattr(getattr(tokenizer, "model", None), "unk_token", None) or "<unk>"
-    return next((indices[name] for name in (stated, "<unk>", "[UNK]") if name in indices), None)
+    return next(
+        (id_by_token[name] for name in (stated, "<unk>", "[UNK]") if name in id_by_token), None
+    )
 
 
 def _load_tokenizer(name: str) -> Any:

@@ -177,9 +177,9 @@ def _list_same_type_files(path: Path) -> list[Path]:
     ]
 
 
-def _list_files(folder: Path, endings: tuple[str, ...]) -> list[Path]:
+def _list_files(folder: Path, suffixes: tuple[str, ...]) -> list[Path]:
     """List the non-hidden files directly in a folder that have one of the suffixes, sorted."""
-    named = (one for one in sorted(folder.glob("[!.]*")) if one.name.endswith(endings))
+    named = (one for one in sorted(folder.glob("[!.]*")) if one.name.endswith(suffixes))
     return [one for one in named if not one.is_dir()]
 
 
@@ -213,17 +213,17 @@ def _list_split_folders(folder: Path, *splits: str) -> list[Path]:
     ]
 
 
-def _collect_split_files(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
-    """Collect a folder's training, validation and test files that have a suffix in `endings`.
+def _collect_split_files(folder: Path, suffixes: tuple[str, ...]) -> SplitFiles:
+    """Collect a folder's training, validation and test files that have a suffix in `suffixes`.
 
     A file's split follows from its name, or from its subfolder: train/, val/ or test/. If train/
     has training files, those directly in `folder` are ignored.
     """
     train, validation, test = (
-        [file for one in _list_split_folders(folder, split) for file in _list_files(one, endings)]
+        [file for one in _list_split_folders(folder, split) for file in _list_files(one, suffixes)]
         for split in SplitFiles._fields
     )
-    by_name = _group_by_split([*_list_files(folder, endings), *train])
+    by_name = _group_by_split([*_list_files(folder, suffixes), *train])
     # A folder called train holds all training files.
     train_files = [file for file in by_name.train if file.parent != folder] or by_name.train
     return SplitFiles(train_files, [*by_name.validation, *validation], [*by_name.test, *test])

@@ -105,7 +105,7 @@ def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
     return ScaledImages(**vars(data), scaling=pixels)
 
 
-def _standardize_images(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
+def _standardize_images(data: Dataset, split_inputs: Sequence[Tensor]) -> Dataset:
     """Standardize images in place with the training set's per-channel mean and std.
 
     This handles `normalize="standard"` for inputs that are not images in the range 0 to 1, because
@@ -114,14 +114,14 @@ def _standardize_images(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
 
     Args:
         data: The dataset.
-        parts: The input tensors of the dataset's splits, with the training inputs first.
+        split_inputs: The input tensors of the dataset's splits, with the training inputs first.
     """
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
         log.warning("dataset.normalize has no effect: the inputs of %s are not images", data.name)
         return data
-    parts = [x if x.dim() == 4 else x[:, None] for x in parts]
-    measured = _measure_mean_std(parts[0])
-    for x in parts:
+    split_inputs = [x if x.dim() == 4 else x[:, None] for x in split_inputs]
+    measured = _measure_mean_std(split_inputs[0])
+    for x in split_inputs:
         standardize_in_place(x, measured.mean, measured.std)
     return replace(data, learnt=(*data.learnt, FITTED_STATISTICS))
 
@@ -195,11 +195,11 @@ def _parse_channel_values(key: str, setting: object) -> tuple[float, ...]:
     return tuple(numbers)
 
 
-def _explain_not_images(data: Dataset, parts: Sequence[Tensor]) -> str:
+def _explain_not_images(data: Dataset, split_inputs: Sequence[Tensor]) -> str:
     """Explain why a dataset's inputs cannot be normalized as images; return "" if they can.
 
-    They must be shaped like images, and be uint8 pixels or lie between 0 and 1. `parts` holds the
-    input tensors of the training, test and validation sets.
+    They must be shaped like images, and be uint8 pixels or lie between 0 and 1. `split_inputs`
+    holds the input tensors of the training, test and validation sets.
     """
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
         return (
@@ -208,8 +208,8 @@ def _explain_not_images(data: Dataset, parts: Sequence[Tensor]) -> str:
         )
     if data.pixels is not None:
         return ""
-    low = min(float(x.amin()) for x in parts)
-    high = max(float(x.amax()) for x in parts)
+    low = min(float(x.amin()) for x in split_inputs)
+    high = max(float(x.amax()) for x in split_inputs)
     if low < 0 or high > 1:
         return (
             f"{data.name} range from {low:g} to {high:g}; save images as uint8 or as floats from 0"

@@ -51,15 +51,15 @@ def match_columns_to_header(
     return frame.drop(columns=[*empty_columns, *frame.columns[width:]]), name_by_position, note
 
 
-def _is_index_column(first: Any) -> bool:
+def _is_index_column(first_column: Any) -> bool:
     """Return whether a table's first column looks like a row index: 1, 2, ..., or unique names.
 
     R writes such a column without a name, so that the rows have one more cell than the header. This
     check tells that case from an error, such as a decimal comma in a comma-separated file.
     """
-    if first.dtype == "int64":
-        return first.tolist() == list(range(1, len(first) + 1))
-    return first.dtype != "float64" and first.is_unique
+    if first_column.dtype == "int64":
+        return first_column.tolist() == list(range(1, len(first_column) + 1))
+    return first_column.dtype != "float64" and first_column.is_unique
 
 
 def make_unique_names(raw_names: Iterable[str]) -> list[str]:

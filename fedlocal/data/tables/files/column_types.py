@@ -92,17 +92,17 @@ def cast_integral_floats(frame: Any) -> Any:
     return _replace_columns(frame, integer_blocks)
 
 
-def _replace_columns(frame: Any, parts: list[Any]) -> Any:
-    """Return `frame` with its columns replaced by the same-named ones of the frames in `parts`.
+def _replace_columns(frame: Any, replacements: list[Any]) -> Any:
+    """Return `frame` with columns replaced by same-named ones of the frames in `replacements`.
 
     A single concatenation avoids the quadratic time of assigning the columns one by one.
     """
     import pandas as pd
 
-    if not parts:
+    if not replacements:
         return frame
-    others = frame.drop(columns=[name for part in parts for name in part.columns.tolist()])
-    return pd.concat([others, *parts], axis=1)[frame.columns]
+    others = frame.drop(columns=[name for part in replacements for name in part.columns.tolist()])
+    return pd.concat([others, *replacements], axis=1)[frame.columns]
 
 
 def describe_non_numeric(

@@ -275,15 +275,18 @@ def _infer_sheet_types(
     return sheet._replace(frame=frame, notes=notes, units=units, non_numeric=non_numeric)
 
 
-def _find_row_line(path: Path, sheet: str | None, layout: Layout, rows: Any, row: int) -> int:
+def _find_row_line(
+    path: Path, sheet: str | None, layout: Layout, row_positions: Any, row: int
+) -> int:
     """Reopen a table file to find the line number of a data frame row, for an error message.
 
     Args:
         path: The file.
         sheet: Name of the Excel worksheet; None detects it.
         layout: The file's detected format.
-        rows: For each row of the frame, its position in the file's body before rows were dropped.
+        row_positions: For each row of the frame, its position in the file's body before rows were
+            dropped.
         row: Index of the row in the frame.
     """
     with open_table_file(path, sheet) as source:
-        return find_line_numbers(source, layout, [rows[row]])[0]
+        return find_line_numbers(source, layout, [row_positions[row]])[0]

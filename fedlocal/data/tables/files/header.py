@@ -87,29 +87,29 @@ def _has_full_header(rows: list[Row], width: int) -> bool:
     )
 
 
-def _select_example_rows(first: Row, rows: list[Row]) -> list[Row]:
+def _select_example_rows(first_row: Row, rows: list[Row]) -> list[Row]:
     """Return the data rows among `rows`, without repeated headers, trailing totals or footnotes.
 
-    `first` is the table's first row, which may be its header, and `rows` are the rows below it.
+    `first_row` is the table's first row, which may be its header, and `rows` are the rows below it.
     """
-    if not any(map(is_numeric, first.sampled_cells)):
-        rows = rows[:1] + [row for row in rows[1:] if row.cells != first.cells]
+    if not any(map(is_numeric, first_row.sampled_cells)):
+        rows = rows[:1] + [row for row in rows[1:] if row.cells != first_row.cells]
     while len(rows) > 1:
         cell, *others = filter(None, rows[-1].cells)
-        if not is_total_label(cell) and (others or is_numeric(cell) or len(first.cells) < 3):
+        if not is_total_label(cell) and (others or is_numeric(cell) or len(first_row.cells) < 3):
             break
         rows = rows[:-1]
     return rows
 
 
-def _is_header_row(row: Row, rows: list[Row]) -> bool | None:
+def _is_header_row(row: Row, rows_below: list[Row]) -> bool | None:
     """Return whether a row is a header, judging by the cells below it; None if in doubt."""
     first = row.sampled_cells
     num_numbered = _count_numbered_names(row.cells)
     is_all_text = not any(map(is_numeric, row.sampled_cells))
     below = [
         each.sampled_cells
-        for each in rows[_has_units(rows) :]
+        for each in rows_below[_has_units(rows_below) :]
         if each.sampled_cells != first or not is_all_text
     ]
     header_votes = 0
@@ -132,7 +132,7 @@ def _is_header_row(row: Row, rows: list[Row]) -> bool | None:
     # As pandas writes an array with a named column beside it. A name may also be a value.
     if (
         strong_votes and (num_numbered > 1 or (is_all_text and strong_votes >= data_votes))
-    ) or not (rows or data_votes):
+    ) or not (rows_below or data_votes):
         return True
     # A short run of consecutive numbers may also be an example.
     return (

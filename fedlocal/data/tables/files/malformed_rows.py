@@ -107,15 +107,14 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
         raise make_error(short_row, typical_width, _TRUNCATION_ADVICE + _SHORT_ROW_ADVICE)
 
 
-def check_not_truncated(source: Source, layout: Layout, column: Any) -> None:
+def check_not_truncated(source: Source, layout: Layout, last_column: Any) -> None:
     """Raise FileRefused if a table file seems to be cut off in the middle of its last cell.
 
-    `column` is the table's last column. A file counts as cut off if it lacks a final line break,
-    and its last cell occurs nowhere else in the column but is a prefix of another cell. Such a
-    fragment could become a spurious class.
+    A file counts as cut off if it lacks a final line break, and its last cell occurs nowhere else
+    in `last_column` but is a prefix of another cell. Such a fragment could become a spurious class.
     """
-    last = column.iloc[-1]
-    others = column.iloc[:-1]
+    last = last_column.iloc[-1]
+    others = last_column.iloc[:-1]
     if not isinstance(last, str) or any((cells == last).any() for cells in (others[:1000], others)):
         return
     completions = others[others.str.startswith(last, na=False)]
