@@ -290,7 +290,10 @@ def _open_nonblank_lines(path: Path, is_gzipped: bool) -> Iterator[Iterator[str]
 def _read_text_vectors(
     path: Path, limit: int, packed: bool
 ) -> tuple[list[str], NDArray[np.float32]]:
-    """Return the first `limit` words of a GloVe or word2vec text file, and their vectors [n, d]."""
+    """Return the first `limit` words of a GloVe or word2vec text file, and their vectors [n, d].
+
+    `packed` says whether the file is gzipped.
+    """
     vectors: dict[str, NDArray[np.float64]] = {}
     with (
         explain_parse_errors(path, "word vectors", "each line must be a word and its numbers"),
