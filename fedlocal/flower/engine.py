@@ -247,10 +247,12 @@ def _is_listening(program: Popen[str], port: int) -> bool:
     return any(one.status == psutil.CONN_LISTEN and one.laddr[1] == port for one in connections)
 
 
-def _follow_run_output(lines: Iterable[str], mark: str, on_line: Callable[[str], None]) -> None:
+def _follow_run_output(
+    lines: Iterable[str], end_marker: str, on_line: Callable[[str], None]
+) -> None:
     """Pass each output line of `flwr run` to `on_line`, until the ServerApp reports its end.
 
-    The ServerApp does so by printing the unique string `mark`, followed by its outcome.
+    The ServerApp does so by printing the unique string `end_marker`, followed by its outcome.
 
     Raises:
         TooBusy: The output says that Ray did not start in time.
@@ -259,7 +261,9 @@ def _follow_run_output(lines: Iterable[str], mark: str, on_line: Callable[[str],
     tail: deque[str] = deque(maxlen=LOG_TAIL_LINES)
     outcome = "failed: its processes have ended before the ServerApp did"
     for line in lines:
-        text, marked, after_marker = ANSI_COLOR.sub("", line.rstrip("\n")).partition(f"{mark} ")
+        text, marked, after_marker = ANSI_COLOR.sub("", line.rstrip("\n")).partition(
+            f"{end_marker} "
+        )
         if RAY_TIMEOUT_TEXT in text:
             raise TooBusy(
                 "Ray, on which Flower's engine runs, has not started in 30 seconds, twice; the"

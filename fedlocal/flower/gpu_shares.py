@@ -99,17 +99,17 @@ def assign_gpus(
     return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, num_gpus, environment)
 
 
-def _count_fitting_actors(total: int, needs: GpuMemoryEstimate) -> int:
-    """Return how many Ray actors fit next to the server on a GPU of `total` bytes, or else 1."""
-    return max(1, (total - needs.non_worker_bytes) // needs.worker_bytes)
+def _count_fitting_actors(gpu_bytes: int, needs: GpuMemoryEstimate) -> int:
+    """Return how many Ray actors fit next to the server on a GPU of this size; at least 1."""
+    return max(1, (gpu_bytes - needs.non_worker_bytes) // needs.worker_bytes)
 
 
-def _limit_actors_by_memory(wanted: int, total: int, needs: GpuMemoryEstimate | None) -> int:
+def _limit_actors_by_memory(wanted: int, gpu_bytes: int, needs: GpuMemoryEstimate | None) -> int:
     """Return the `wanted` number of Ray actors per GPU, reduced with a warning if fewer fit.
 
-    `total` is the GPU's memory in bytes. Without a memory estimate, there is no limit.
+    `gpu_bytes` is the GPU's memory in bytes. Without a memory estimate, there is no limit.
     """
-    if needs is None or wanted <= (max_actors := _count_fitting_actors(total, needs)):
+    if needs is None or wanted <= (max_actors := _count_fitting_actors(gpu_bytes, needs)):
         return wanted
     log.warning(
         "Flower's engine starts %s on each GPU instead of %d: a worker needs about %.1f GB of"
@@ -117,12 +117,12 @@ def _limit_actors_by_memory(wanted: int, total: int, needs: GpuMemoryEstimate | 
         format_count(max_actors, "worker"),
         wanted,
         needs.worker_bytes / 1e9,
-        total / 1e9,
+        gpu_bytes / 1e9,
     )
     return max_actors
 
 
-def _compute_memory_share(actors: int, total: int, needs: GpuMemoryEstimate) -> float:
+def _compute_memory_share(actors: int, gpu_bytes: int, needs: GpuMemoryEstimate) -> float:
     """Return the fraction of a GPU's memory that each Ray actor gets as its budget.
 
     An actor derives from this budget how many clients to train at once with vmap. The fraction
@@ -130,12 +130,12 @@ def _compute_memory_share(actors: int, total: int, needs: GpuMemoryEstimate) -> 
 
     Args:
         actors: Number of actors that share the GPU.
-        total: The GPU's memory in bytes.
+        gpu_bytes: The GPU's memory in bytes.
         needs: Estimated memory of the server, and of an actor that trains one client at a time.
     """
-    spare = max((total - needs.non_worker_bytes) / actors - needs.worker_bytes, 0)
+    spare = max((gpu_bytes - needs.non_worker_bytes) / actors - needs.worker_bytes, 0)
     # A batch of clients takes `GPU_SHARE` of the share, and its CUDA graph as much again.
-    return spare / (2 * GPU_SHARE * total)
+    return spare / (2 * GPU_SHARE * gpu_bytes)
 
 
 def _compute_gpu_share(actors: int) -> float:

@@ -137,8 +137,8 @@ def encode_handshake_reply(
     return RecordDict({"machine": ConfigRecord(fields), _SOFTWARE: software})
 
 
-def decode_handshake_reply(node: int, content: RecordDict) -> HandshakeReply | HandshakeFailure:
-    """Decode the reply to the server's first message from the node with the Flower id `node`.
+def decode_handshake_reply(node_id: int, content: RecordDict) -> HandshakeReply | HandshakeFailure:
+    """Decode the reply to the server's first message from the node with the Flower id `node_id`.
 
     Returns:
         The node's description of itself, or a `HandshakeFailure` if the node refuses the run or its
@@ -154,7 +154,7 @@ def decode_handshake_reply(node: int, content: RecordDict) -> HandshakeReply | H
         return HandshakeFailure(escape_controls(reason), cause == RUN_MISMATCH, name, version)
     try:
         fields = content.config_records["machine"]
-        machine = _read_machine(node, fields)
+        machine = _read_machine(node_id, fields)
         data_version = operator.index(fields.get("data-version", 0))  # type: ignore[arg-type]
     except (KeyError, TypeError, ValueError) as error:
         reason = f"its first reply (the handshake) cannot be read: {error}"
@@ -173,10 +173,10 @@ def _format_version_mismatch(site_version: str, server_version: str) -> str:
     )
 
 
-def _read_machine(node: int, fields: Mapping[str, Any]) -> Machine:
+def _read_machine(node_id: int, fields: Mapping[str, Any]) -> Machine:
     """Build and validate the description of a node from the `fields` of its handshake reply.
 
-    The description has the node's Flower id `node`, its partition, its number of examples, and a
+    The description has the node's Flower id `node_id`, its partition, its number of examples, and a
     JSON summary of its data's columns, classes and scaling.
 
     Raises:
@@ -191,7 +191,7 @@ def _read_machine(node: int, fields: Mapping[str, Any]) -> Machine:
     outline = str(fields.get("outline", ""))
     read_outline(outline)
     read_noise_report(outline)
-    return Machine(node, partition, count, examples, outline)
+    return Machine(node_id, partition, count, examples, outline)
 
 
 def _read_sanitized_text(record: Mapping[str, Any], key: str) -> str:

@@ -16,19 +16,21 @@ MAX_NOISE_FACTOR = 2
 
 
 def add_noise_report(
-    outline: str, site_noise: SiteNoise, remaining_budget: RemainingBudget | None
+    summary_json: str, site_noise: SiteNoise, remaining_budget: RemainingBudget | None
 ) -> str:
     """Return a site's JSON data summary with its DP-SGD settings and remaining budget added.
 
     Args:
-        outline: The JSON that describes the site's data to the server when it joins; may be "".
+        summary_json: Describes the site's data to the server when it joins; may be "".
         site_noise: The site's noise multiplier and sampling rate.
         remaining_budget: The site's unspent privacy budget; None if it has set no budget.
     """
-    return json.dumps(json.loads(outline or "{}") | {NOISE: site_noise, BUDGET: remaining_budget})
+    return json.dumps(
+        json.loads(summary_json or "{}") | {NOISE: site_noise, BUDGET: remaining_budget}
+    )
 
 
-def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget | None]:
+def read_noise_report(summary_json: str) -> tuple[SiteNoise | None, RemainingBudget | None]:
     """Read the DP-SGD settings and budget from the JSON data summary that a joining site sends.
 
     Returns:
@@ -38,7 +40,7 @@ def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget |
     Raises:
         TypeError, ValueError: A value is invalid.
     """
-    report = json.loads(outline or "{}")
+    report = json.loads(summary_json or "{}")
     site_noise = SiteNoise(*map(float, report[NOISE])) if NOISE in report else None
     if site_noise is not None and not (0 <= site_noise.noise < inf and 0 < site_noise.rate <= 1):
         raise ValueError(f"noise {site_noise.noise} at sampling rate {site_noise.rate} is invalid")

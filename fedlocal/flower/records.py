@@ -142,7 +142,7 @@ def decode_train_request(content: RecordDict) -> TrainRequest:
     return TrainRequest(run, decode_run_spec(content), delivery)
 
 
-def parse_run_token(head: Mapping[str, Any]) -> str:
+def parse_run_token(header: Mapping[str, Any]) -> str:
     """Return the run's unique id (its token) from a message's header record.
 
     The id must be 1 to 64 letters, digits or underscores, because nodes use it in file names.
@@ -150,7 +150,7 @@ def parse_run_token(head: Mapping[str, Any]) -> str:
     Raises:
         KeyError, ValueError: There is no valid token.
     """
-    run = str(head["run"])
+    run = str(header["run"])
     if not re.fullmatch(r"\w{1,64}", run):
         raise ValueError(f"{run[:80]!r} is not a valid run token")
     return run
@@ -274,21 +274,21 @@ def _split_payloads(arrays: Mapping[str, Array], sizes: Any) -> Iterator[bytes]:
     return (data[begin:end] for begin, end in pairwise(ends))
 
 
-def read_array_bytes(array: Array, size: int, shortest: int | None = None) -> bytes:
+def read_array_bytes(array: Array, size: int, min_size: int | None = None) -> bytes:
     """Validate a received Flower array that wraps raw bytes, and return those bytes.
 
     No memory is allocated for the size that the sender declares.
 
     Args:
         array: The received array.
-        size: The required length in bytes, or the maximum if `shortest` is given.
-        shortest: The minimum length in bytes, if the length may vary.
+        size: The required length in bytes, or the maximum if `min_size` is given.
+        min_size: The minimum length in bytes, if the length may vary.
 
     Raises:
         ValueError: The array's serialization type, dtype, shape or length is wrong.
     """
     length = len(array.data)
-    wanted = min(max(length, size if shortest is None else shortest), size)
+    wanted = min(max(length, size if min_size is None else min_size), size)
     declared = array.stype, array.dtype, tuple(array.shape)
     if declared != (STYPE, "uint8", (wanted,)):
         raise ValueError(f"an array {(STYPE, 'uint8', (wanted,))} was expected, got {declared}")
@@ -315,18 +315,18 @@ def encode_node_state(run: str, state: NodeState) -> RecordDict:
     return RecordDict({"kept": ArrayRecord(arrays), "rounds": ConfigRecord(rounds)})
 
 
-def decode_node_state(records: RecordDict, run: str, like: NodeState) -> NodeState:
+def decode_node_state(records: RecordDict, run: str, initial_state: NodeState) -> NodeState:
     """Rebuild a node's state from its stored Flower records, for the run with the id `run`.
 
-    `like` is the state before the first round. It gives the nesting of the tensors, and is returned
-    itself if the records hold no state of this run.
+    `initial_state` is the state before the first round. It gives the nesting of the tensors, and is
+    returned itself if the records hold no state of this run.
     """
     rounds = records.config_records.get("rounds")
     if rounds is None or rounds["run"] != run:
-        return like
+        return initial_state
     arrays = records.array_records["kept"]
     tensors = (torch.from_numpy(arrays[key].numpy()) for key in sorted(arrays, key=int))
-    states, anchor = tree_map(lambda _: next(tensors), (like.states, like.anchor))
+    states, anchor = tree_map(lambda _: next(tensors), (initial_state.states, initial_state.anchor))
     return NodeState(
         rounds=np.array([rounds["older"], rounds["newer"]], dtype=np.int64),
         states=states,

@@ -141,7 +141,7 @@ class FlowerEngine(Engine, DevicePlanner):
 
 
 @contextmanager
-def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]:
+def _merge_warnings(folder: Path, num_nodes: int, is_private: bool) -> Iterator[str]:
     """Collect the simulated nodes' warnings, and add them to the run's warnings file on exit.
 
     The warnings of this process are added too. Nothing is added if the run wrote no metrics, or if
@@ -149,7 +149,7 @@ def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]
 
     Args:
         folder: The run's output folder.
-        nodes: The number of nodes.
+        num_nodes: The number of nodes.
         is_private: Whether the run uses differential privacy.
 
     Yields:
@@ -157,7 +157,7 @@ def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]
     """
     before = read_modification_time(folder / METRICS_CSV)
     with TemporaryDirectory() as parent:
-        outboxes = [Path(parent, str(node)) for node in range(nodes)]
+        outboxes = [Path(parent, str(node)) for node in range(num_nodes)]
         for outbox in outboxes:
             outbox.mkdir()
         try:
@@ -169,16 +169,16 @@ def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]
                     append_warnings(folder, messages, is_private)
 
 
-def check_clients_per_node(sim: AnySimulation, nodes: int) -> None:
+def check_clients_per_node(sim: AnySimulation, num_nodes: int) -> None:
     """Raise ConfigError if `runtime.arrivals=real` is set without exactly one client per node.
 
     With that setting, an asynchronous server applies updates in the order in which they actually
     arrive, instead of a simulated order.
     """
-    if has_live_arrivals(sim.clock) and len(sim.clients) != nodes:
+    if has_live_arrivals(sim.clock) and len(sim.clients) != num_nodes:
         raise ConfigError(
             f"runtime.arrivals=real needs one client on each node, but K={len(sim.clients)} and"
-            f" the run has {format_count(nodes, 'node')}; give K={nodes}"
+            f" the run has {format_count(num_nodes, 'node')}; give K={num_nodes}"
         )
 
 

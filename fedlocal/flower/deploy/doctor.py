@@ -180,12 +180,12 @@ def _check_limits(rules: Rules, settings: NodeSettings) -> list[CheckResult]:
     ]
 
 
-def _is_table(data: str) -> bool:
+def _is_table(path: str) -> bool:
     """Return whether a path has the suffix of a tabular file format."""
     # This imports torch.
     from fedlocal.data.tables.sheets import SUFFIXES
 
-    return data.lower().endswith(SUFFIXES)
+    return path.lower().endswith(SUFFIXES)
 
 
 def _describe_pinned_preprocessing(limits: Limits) -> str:
@@ -229,16 +229,18 @@ def _check_node_files(folder: Path) -> list[CheckResult]:
     ]
 
 
-def _check_node_settings(settings: NodeSettings, is_pinned: bool) -> list[CheckResult]:
+def _check_node_settings(
+    settings: NodeSettings, has_pinned_preprocessing: bool
+) -> list[CheckResult]:
     """Check a node's partition id, config keys, local data and state folder.
 
-    `is_pinned` says whether the site requires all runs to use its own preprocessing file.
+    `has_pinned_preprocessing` says whether the site prescribes a preprocessing file for all runs.
     """
     config = settings.node_config
     results = [
         _run_check("partition", lambda: checks.check_partition(config)),
         _run_check("keys", lambda: checks.check_config_keys(config)),
-        _run_check("data", lambda: checks.check_local_data(config, is_pinned)),
+        _run_check("data", lambda: checks.check_local_data(config, has_pinned_preprocessing)),
     ]
     if "state" in config:
         results.append(_run_check("state", lambda: checks.check_state_folder(config)))

@@ -114,8 +114,8 @@ def read_revoked_keys(superlink: Path) -> list[bytes]:
     return [certificates.ssh_to_pem(key.read_bytes()) for key in superlink.glob(f"{REVOKED}/*.pub")]
 
 
-def pin_roster(site: Path, path: Path) -> Roster:
-    """Validate the roster file at `path`, and store it in the folder `site` as the trusted roster.
+def pin_roster(site_folder: Path, roster_file: Path) -> Roster:
+    """Validate a roster file, and store it in a site's folder as the roster that the site trusts.
 
     The roster lists the names and public keys of a deployment's sites. Its CA certificate is
     installed in the folder too. The stored roster is returned.
@@ -123,17 +123,23 @@ def pin_roster(site: Path, path: Path) -> Roster:
     Raises:
         ValueError: The roster is invalid, or lacks the site's key or has it under another name.
     """
-    if not (site / NODE_KEY).is_file():
-        raise ValueError(f"{site} is not a site's folder; `fedlocal-deploy request` makes one")
-    roster = load_roster(path)
-    name = roster.find_site_name(load_private_key(site))
-    if (site / REQUEST).exists() and name != (requested := _read_request(site / REQUEST)[0]):
-        raise ValueError(f"{path} has this site's key under the name {name}, and not {requested}")
-    with explain_parse_errors(path, "a roster"):
+    if not (site_folder / NODE_KEY).is_file():
+        raise ValueError(
+            f"{site_folder} is not a site's folder; `fedlocal-deploy request` makes one"
+        )
+    roster = load_roster(roster_file)
+    name = roster.find_site_name(load_private_key(site_folder))
+    if (site_folder / REQUEST).exists() and name != (
+        requested := _read_request(site_folder / REQUEST)[0]
+    ):
+        raise ValueError(
+            f"{roster_file} has this site's key under the name {name}, and not {requested}"
+        )
+    with explain_parse_errors(roster_file, "a roster"):
         split_address(roster.superlink)
         certificates.x509.load_pem_x509_certificate(roster.authority.encode())
-    write_atomically(site / folders.CA_CERT, roster.authority, 0o644)
-    save_roster(roster, site / ROSTER)
+    write_atomically(site_folder / folders.CA_CERT, roster.authority, 0o644)
+    save_roster(roster, site_folder / ROSTER)
     return roster
 
 

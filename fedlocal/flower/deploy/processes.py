@@ -49,13 +49,13 @@ class RunningProgram:
     mark: str
 
 
-def create_marker(within: str = "") -> str:
+def create_marker(parent_marker: str = "") -> str:
     """Return a unique string with which to tag a process and its descendants for later cleanup.
 
     The processes inherit the marker in an environment variable. The new marker has the prefix
-    `within`, so killing the processes with that marker also kills those with the new one.
+    `parent_marker`, so killing the processes with that marker also kills those with the new one.
     """
-    return f"{within}/{secrets.token_hex(8)}"
+    return f"{parent_marker}/{secrets.token_hex(8)}"
 
 
 def start_program(

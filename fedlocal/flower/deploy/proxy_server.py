@@ -117,15 +117,15 @@ def _is_listening(port: int) -> bool:
     return True
 
 
-def create_upstream_client(server: str, ca: str | None) -> httpx.AsyncClient:
+def create_upstream_client(superlink_url: str, ca: str | None) -> httpx.AsyncClient:
     """Create the HTTP client with which the proxy forwards requests to the SuperLink.
 
     Args:
-        server: The SuperLink's base URL.
+        superlink_url: The SuperLink's base URL.
         ca: Path of the CA certificate that verifies the SuperLink; None for the default CAs.
     """
     return httpx.AsyncClient(
-        base_url=server,
+        base_url=superlink_url,
         verify=ssl.create_default_context(cafile=ca) if ca else True,
         # An answer may take as long as a run.
         timeout=httpx.Timeout(None, connect=10.0),
@@ -135,13 +135,15 @@ def create_upstream_client(server: str, ca: str | None) -> httpx.AsyncClient:
     )
 
 
-def create_forwarding_app(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
+def create_forwarding_app(
+    upstream_client: httpx.AsyncClient, superlink_folder: Path = Path()
+) -> App:
     """Return an ASGI app that forwards HTTP requests to the SuperLink, and closes WebSockets.
 
     Temporary failures are answered with status 503, so that a node retries instead of exiting.
 
     Args:
-        server: An HTTP client whose base URL is the SuperLink.
+        upstream_client: An HTTP client whose base URL is the SuperLink.
         superlink_folder: Holds the admitted nodes' public keys, which identify a restarted node.
     """
     started = time.monotonic()
@@ -155,7 +157,7 @@ def create_forwarding_app(server: httpx.AsyncClient, superlink_folder: Path = Pa
         is_starting = now - started < STARTING_SECONDS
         if not is_starting and reconnections.must_wait(body, now):
             return httpx.Response(503, stream=httpx.ByteStream(b""))
-        response = await server.send(request, stream=True)
+        response = await upstream_client.send(request, stream=True)
         if (is_refused := response.status_code == _REFUSED_STATUS) or response.is_success:
             reconnections.record_answer(body, is_refused, now)
         if is_refused and (is_starting or reconnections.must_wait(body, now)):
@@ -167,9 +169,11 @@ def create_forwarding_app(server: httpx.AsyncClient, superlink_folder: Path = Pa
             await send({"type": "websocket.close", "code": 1008})
             return
         path = scope["raw_path"]
-        request = _build_upstream_request(server, scope, receive)
+        request = _build_upstream_request(upstream_client, scope, receive)
         try:
-            send_upstream = activate if _is_activation(scope) else partial(server.send, stream=True)
+            send_upstream = (
+                activate if _is_activation(scope) else partial(upstream_client.send, stream=True)
+            )
             response = await send_upstream(request)
         except httpx.TransportError:
             await send({"type": "http.response.start", "status": 503, "headers": []})
@@ -208,7 +212,7 @@ def _is_activation(scope: Scope) -> bool:
 
 
 def _build_upstream_request(
-    server: httpx.AsyncClient, scope: Scope, receive: Receive
+    upstream_client: httpx.AsyncClient, scope: Scope, receive: Receive
 ) -> httpx.Request:
     """Convert an incoming ASGI request into a streaming request to the SuperLink."""
     headers = _filter_headers(scope["headers"])
@@ -220,8 +224,8 @@ def _build_upstream_request(
     target = scope["raw_path"]
     if scope["query_string"]:
         target += b"?" + scope["query_string"]
-    url = server.base_url.copy_with(raw_path=target)
-    return server.build_request(
+    url = upstream_client.base_url.copy_with(raw_path=target)
+    return upstream_client.build_request(
         scope["method"],
         url,
         headers=headers,

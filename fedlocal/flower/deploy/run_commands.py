@@ -255,9 +255,9 @@ class _RunLogPrinter:
                 self.last_error = line
 
 
-def _format_command(name: str, superlink: Path) -> str:
+def _format_command(subcommand: str, superlink: Path) -> str:
     """Return the shell command `fedlocal-deploy NAME SUPERLINK`."""
-    return shlex.join(["fedlocal-deploy", name, str(superlink)])
+    return shlex.join(["fedlocal-deploy", subcommand, str(superlink)])
 
 
 def _print_escaped(text: str) -> None:

@@ -59,13 +59,15 @@ class RemainingBudget(NamedTuple):
         return _NOISE_HUNDREDTHS[index] / 100 if index < len(_NOISE_HUNDREDTHS) else inf
 
 
-def charge_budget(limits: Limits, run: str, noise: float, sampling_rate: float, steps: int) -> None:
+def charge_budget(
+    limits: Limits, run: str, noise_multiplier: float, sampling_rate: float, steps: int
+) -> None:
     """Deduct the privacy cost of DP-SGD steps from a site's budget, and save its budget file.
 
     Args:
         limits: The site's epsilon and delta, and the folder of its budget file.
         run: The unique id of the run that takes the steps.
-        noise: The noise multiplier.
+        noise_multiplier: The noise multiplier.
         sampling_rate: The probability with which a step samples each example.
         steps: The number of steps.
 
@@ -76,7 +78,7 @@ def charge_budget(limits: Limits, run: str, noise: float, sampling_rate: float, 
     folder = Path(limits.folder)
     with _decline_on_file_error(), _lock_folder(folder) as descriptor:
         record = _load_budget_record(limits)
-        cost = steps * _compute_divergence(record["order"], noise, sampling_rate)
+        cost = steps * _compute_divergence(record["order"], noise_multiplier, sampling_rate)
         epsilon_before = _compute_epsilon(record, limits, 0)
         epsilon_after = _compute_epsilon(record, limits, cost)
         if not (cost > 0 and epsilon_after <= limits.epsilon):
@@ -85,7 +87,10 @@ def charge_budget(limits: Limits, run: str, noise: float, sampling_rate: float, 
                 f" which would raise its epsilon from {epsilon_before:.3g} to {epsilon_after:.3g}"
             )
         _add_charge(
-            record, {"run": run, "noise": noise, "sampling_rate": sampling_rate}, steps, cost
+            record,
+            {"run": run, "noise": noise_multiplier, "sampling_rate": sampling_rate},
+            steps,
+            cost,
         )
         text = json.dumps(record | {"checksum": _compute_checksum(record)}, indent=1)
         for name, content in ((BUDGET_FILE, text), (COUNTER_FILE, record["requests"])):
@@ -135,16 +140,16 @@ def choose_renyi_order(epsilon: float, delta: float) -> int:
     return int(accountant.get_epsilon_and_optimal_order(delta)[1])
 
 
-def _compute_divergence(order: int, noise: float, sampling_rate: float) -> float:
+def _compute_divergence(order: int, noise_multiplier: float, sampling_rate: float) -> float:
     """Return the Rényi DP cost of one DP-SGD step with Poisson sampling, at this Rényi order.
 
-    `noise` is the noise multiplier. If rounding errors give a cost that is not positive, the result
-    is infinity, so that no step is ever free.
+    If rounding errors give a cost that is not positive, the result is infinity, so that no step is
+    ever free.
     """
     from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, rdp
 
     accountant = rdp.RdpAccountant([order])
-    accountant.compose(PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(noise)))
+    accountant.compose(PoissonSampledDpEvent(sampling_rate, GaussianDpEvent(noise_multiplier)))
     return float(accountant.rdp[0]) if accountant.rdp[0] > 0 else inf
 
 

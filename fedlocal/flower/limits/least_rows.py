@@ -37,15 +37,15 @@ def check_loss_weights(loss: DictConfig, min_rows: int) -> None:
         _raise_too_few_rows(min_rows, "a loss with these weights may in effect have", advice)
 
 
-def check_ignored_targets(sim: AnySimulation, configured: Scoring, min_rows: int) -> None:
+def check_ignored_targets(sim: AnySimulation, scoring: Scoring, min_rows: int) -> None:
     """Raise Declined if `scoring.ignore_index` could exclude real targets from the evaluation.
 
     The site releases only metrics over at least `min_rows` examples, which such a setting could
     undercut. A negative index is allowed in classification, where it matches no class.
     """
-    if configured.ignore_index is None:
+    if scoring.ignore_index is None:
         return
-    if configured.ignore_index >= 0 or not get_decision(sim).has_classes:
+    if scoring.ignore_index >= 0 or not get_decision(sim).has_classes:
         _raise_too_few_rows(
             min_rows, "a score that ignores a target may have", "omit scoring.ignore_index"
         )

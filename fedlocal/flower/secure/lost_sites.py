@@ -14,16 +14,20 @@ FULL_BATCH_REASON = (
 )
 
 
-def list_remaining_clients(num_clients: int, num_sites: int, lost: Collection[int]) -> IntArray:
+def list_remaining_clients(
+    num_clients: int, num_sites: int, lost_sites: Collection[int]
+) -> IntArray:
     """Return the ids of the clients that remain after some sites have permanently left a run.
 
-    The clients are divided among the original `num_sites` sites in consecutive blocks. `lost` has
-    the indices of the sites that have left.
+    The clients are divided among the original `num_sites` sites in consecutive blocks. `lost_sites`
+    has the indices of the sites that have left.
 
     >>> list_remaining_clients(5, 4, [0]).tolist()
     [2, 3, 4]
     """
-    return np.flatnonzero(~np.isin(map_clients_to_partitions(num_clients, num_sites), [*lost]))
+    return np.flatnonzero(
+        ~np.isin(map_clients_to_partitions(num_clients, num_sites), [*lost_sites])
+    )
 
 
 def has_full_batch_client(sim: Simulation, clients: IntArray) -> bool:
