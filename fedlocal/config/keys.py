@@ -1,5 +1,7 @@
 """Warn about top-level configuration keys that nothing reads."""
 
+import re
+
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import ROOT, suggest_key
@@ -60,7 +62,7 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
     keys, groups = read_top_level_names()
     text = "".join(str(OmegaConf.to_container(one, resolve=False)) for one in (cfg, *readers))
     for variable in cfg.get(USER_NAMESPACE) or ():
-        if f"${{{USER_NAMESPACE}.{variable}" not in text:
+        if not _is_referenced(f"{USER_NAMESPACE}.{variable}", text):
             log.warning("nothing reads the key %s", variable)
     for key in map(str, cfg):
         if key in (USER_NAMESPACE, PUBLISHED_RECORD_KEY) or (
@@ -69,7 +71,7 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
             continue
         if key == "scoring" and has_scoring(cfg):
             continue
-        if key not in (*keys, *groups) and f"${{{key}" not in text:
+        if key not in (*keys, *groups) and not _is_referenced(key, text):
             near = suggest_key(cfg, "", key, [*keys, *groups])
             log.warning("nothing reads the key %s%s", key, near)
             continue
@@ -78,6 +80,11 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
             continue
         if "_target_" not in value.keys():
             raise ValueError(_explain_missing_option(key, value))
+
+
+def _is_referenced(key: str, text: str) -> bool:
+    """Return whether a configuration's text interpolates a key or a part of it, as `${key.a}`."""
+    return re.search(rf"\$\{{{re.escape(key)}(?!\w)", text) is not None
 
 
 def _explain_missing_option(group: str, settings: DictConfig) -> str:

@@ -113,11 +113,7 @@ def build_configured_model(
             model.has_stored_base = False
     elif str(cfg.model._target_).startswith("fedlocal.models."):
         _check_word_vectors(cfg, dataset)
-    options = {
-        key: has_single_logit
-        for key, has_single_logit in _select_shared_options(cfg).items()
-        if key != "forward"
-    }
+    options = {key: value for key, value in _select_shared_options(cfg).items() if key != "forward"}
     if options.pop("adapter_only", False):
         request_adapter_only(model)
     return apply_memory_options(model, cfg.model.frozen, **options)
