@@ -18,7 +18,7 @@ from fedlocal.utils.checks import did_you_mean
 
 
 def check_key_permissions(path: Path) -> str:
-    """Check that a private key is readable by its owner only."""
+    """Check that only its owner can read a private key file; return its name and mode as text."""
     mode = stat.S_IMODE(require_file(path).stat().st_mode)
     if mode & 0o077:
         raise ValueError(f"{path} can be read by others (mode {mode:o}); chmod 600 {path}")
@@ -28,13 +28,17 @@ def check_key_permissions(path: Path) -> str:
 
 
 def check_ca_certificate(path: Path) -> str:
-    """Check that the CA certificate is currently valid."""
+    """Check that the CA certificate is currently valid; return a line with its expiry date."""
     expiry = _check_validity(folders.load_certificate(path), path, "create a new deployment")
     return f"valid until {expiry}"
 
 
 def check_server_certificate(folder: Path) -> str:
-    """Check that the server's certificate is valid, signed by the authority, and fits its key."""
+    """Check that the server's certificate is valid, signed by the authority, and fits its key.
+
+    Returns:
+        A line with its hosts and expiry date, for the report of `fedlocal-deploy doctor`.
+    """
     file = folder / folders.SERVER_CERT
     certificate = folders.load_certificate(file)
     until = _check_validity(certificate, file, "`fedlocal-deploy renew DIR` makes a new one")
@@ -55,7 +59,11 @@ def check_server_certificate(folder: Path) -> str:
 
 
 def check_public_keys(folder: Path) -> str:
-    """Check that the SuperLink has public keys of nodes, all valid and distinct."""
+    """Check that the SuperLink's folder has public keys of nodes, all ECDSA and distinct.
+
+    Returns:
+        A line with the number of nodes, for the report of `fedlocal-deploy doctor`.
+    """
     files = folders.list_public_key_files(folder)
     if not files:
         raise ValueError(
@@ -75,7 +83,7 @@ def check_public_keys(folder: Path) -> str:
 
 
 def check_node_key(folder: Path) -> str:
-    """Check that the node has a usable private key."""
+    """Check that the node's folder has a usable private key; return a status line for display."""
     file = require_file(folder / folders.NODE_KEY)
     try:
         certificates.derive_public_key(file.read_bytes())
@@ -85,7 +93,7 @@ def check_node_key(folder: Path) -> str:
 
 
 def check_partition(config: Mapping[str, ConfigValue]) -> str:
-    """Check that the node's `partition-id` is from 0 to `num-partitions` - 1."""
+    """Check that 0 <= `partition-id` < `num-partitions`; return a status line such as "0 of 3"."""
     index = config.get("partition-id")
     count = config.get("num-partitions")
     if not isinstance(index, int) or not isinstance(count, int) or not 0 <= index < count:
@@ -96,7 +104,11 @@ def check_partition(config: Mapping[str, ConfigValue]) -> str:
 
 
 def check_config_keys(config: Mapping[str, ConfigValue]) -> str:
-    """Check that no key of the node config is misspelled; apps may have custom keys."""
+    """Raise ValueError if a key of the node config looks like a misspelling of a known key.
+
+    Returns:
+        A status line that lists any other unknown keys, which a user's app may read.
+    """
     custom_keys = sorted(config.keys() - KEYS)
     for key in custom_keys:
         if suggestion := did_you_mean(key, KEYS):
@@ -107,7 +119,7 @@ def check_config_keys(config: Mapping[str, ConfigValue]) -> str:
 
 
 def check_unique_partitions(nodes: Sequence[NodeSettings]) -> str:
-    """Check that every partition has exactly one node."""
+    """Check that every partition id has exactly one node; return a status line for display."""
     ids = [node.node_config.get("partition-id") for node in nodes]
     numbers = {node.node_config.get("num-partitions") for node in nodes}
     if numbers != {len(nodes)} or sorted(map(str, ids)) != sorted(map(str, range(len(nodes)))):
@@ -119,7 +131,11 @@ def check_unique_partitions(nodes: Sequence[NodeSettings]) -> str:
 
 
 def check_certificate_host(folder: Path, node: NodeSettings) -> str:
-    """Check that the certificate covers the name by which a node reaches the SuperLink."""
+    """Check that the server certificate in `folder` covers the host to which a node connects.
+
+    Returns:
+        A status line for the report of `fedlocal-deploy doctor`.
+    """
     host, _ = split_address(node.superlink)
     hosts = certificates.list_hosts(folders.load_certificate(folder / folders.SERVER_CERT))
     if host not in hosts:
@@ -133,10 +149,15 @@ def check_certificate_host(folder: Path, node: NodeSettings) -> str:
 def check_local_data(config: Mapping[str, ConfigValue], is_pinned: bool = False) -> str:
     """Check that the site's local data can be read, and return a summary of them.
 
-    `is_pinned` says whether the site fixes its preprocessing with the rule `allow.preparation`.
+    Args:
+        config: The node's configuration, whose entry `data` is the path of the data.
+        is_pinned: Whether the site prescribes a table preprocessing file (`allow.preparation`),
+            which rules out data that come from a Python function.
     """
     if "data" not in config:
-        return "no local data in node.toml; dataset=on_nodes needs `check_local_data` there, or supernode --data"
+        return (
+            "no local data in node.toml; dataset=on_nodes needs `data` there, or supernode --data"
+        )
     # This imports torch.
     from fedlocal.flower.deploy.data_trial import summarize_site_data
 
@@ -145,7 +166,7 @@ def check_local_data(config: Mapping[str, ConfigValue], is_pinned: bool = False)
 
 
 def check_state_folder(config: Mapping[str, ConfigValue]) -> str:
-    """Check that the folder of the persistent state is writable."""
+    """Check that the node's `state` folder can be written or created; return a status line."""
     path = Path(str(config["state"]))
     existing = next(parent for parent in (path, *path.parents) if parent.exists())
     if (existing != path and not existing.is_dir()) or not os.access(existing, os.W_OK):
@@ -154,7 +175,10 @@ def check_state_folder(config: Mapping[str, ConfigValue]) -> str:
 
 
 def _check_validity(certificate: certificates.x509.Certificate, path: Path, remedy: str) -> str:
-    """Return a certificate's expiry date; raise ValueError unless it is currently valid."""
+    """Return a certificate's expiry date; raise ValueError unless it is currently valid.
+
+    The error message names the certificate's file, `path`, and suggests `remedy`.
+    """
     begin = certificate.not_valid_before_utc
     end = certificate.not_valid_after_utc
     if not begin <= datetime.now(UTC) <= end:
