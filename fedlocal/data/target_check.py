@@ -57,11 +57,13 @@ def squeeze_targets(y: NDArray[Any]) -> NDArray[Any]:
 
 
 def detect_label_offset(labels: ArrayLike, num_classes: int | None) -> int:
-    """Return 1 if labels are 1 to the number of classes, else 0.
+    """Return the offset to subtract from labels: 1 if they seem to count from 1, otherwise 0.
+
+    Labels count from 1 if all are positive and the largest equals the number of classes.
 
     Args:
         labels: Integer labels of all examples, [n].
-        num_classes: None if every class has an example.
+        num_classes: The number of classes; None uses the number of distinct labels.
 
     >>> detect_label_offset([3, 1, 2, 1], None)
     1
@@ -79,7 +81,7 @@ def detect_label_offset(labels: ArrayLike, num_classes: int | None) -> int:
 
 
 def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y") -> None:
-    """Raise ValueError unless targets are classes as `losses.cross_entropy` takes them.
+    """Raise ValueError unless the targets are valid class indices for `losses.cross_entropy`.
 
     Args:
         output_shape: Shape of the model's output for a batch, (batch, ..., C); C = 1 is the logit
@@ -123,7 +125,7 @@ def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y")
 def check_torch_class_targets(
     output_shape: Sequence[int], targets: Tensor, ignored: int = -100, name: str = "y"
 ) -> None:
-    """Raise ValueError if targets do not suit torch's losses of classes (`nn.CrossEntropyLoss`).
+    """Raise ValueError if the targets do not suit a torch loss such as `nn.CrossEntropyLoss`.
 
     Shapes that are neither class indices nor one-hot rows are left to the loss.
 
@@ -152,7 +154,8 @@ def check_torch_class_targets(
         raise ValueError(
             f"{name} is {_format_target_shape(targets)} and the model's"
             f" output [n, {_format_dims(outputs)}]; the loss"
-            f" takes class indices {_format_target_shape(targets, outputs[1:])}: pass {name}.squeeze(-1)"
+            f" takes class indices {_format_target_shape(targets, outputs[1:])}:"
+            f" pass {name}.squeeze(-1)"
         )
     if target_shape != outputs[1:]:
         return
@@ -181,7 +184,7 @@ def has_target_value(targets: Tensor, value: int) -> bool:
 
 
 def iterate_target_blocks(targets: Tensor) -> Iterator[Tensor]:
-    """Yield the targets [n, ...] in blocks of rows; a token file may have billions."""
+    """Yield the targets [n, ...] in blocks of rows, to bound the memory for large token files."""
     step = max(1, _TARGETS_PER_BLOCK // max(1, targets.shape[1:].numel()))
     return (targets[first : first + step] for first in range(0, len(targets), step))
 
@@ -191,7 +194,12 @@ def _check_label_range(
 ) -> None:
     """Raise ValueError, with a likely fix, if a label is outside 0..classes-1.
 
-    `ignore_advice` is a message template for how to make the loss ignore a negative label.
+    Args:
+        targets: The integer labels.
+        outputs: Number of the model's outputs, for the message.
+        classes: Number of classes; 2 for a model with a single binary logit.
+        name: Name of the targets in the message.
+        ignore_advice: How to make the loss ignore a negative label, with `{}` for that label.
     """
     low = int(targets.amin())
     high = int(targets.amax())
@@ -213,13 +221,14 @@ def _check_label_range(
 
 
 def _is_one_hot(targets: Tensor, classes: int) -> bool:
+    """Return whether the last dimension holds one-hot vectors of length `classes` (at least 2)."""
     ones = targets == 1
     has_single_one = bool(((targets == 0) | ones).all()) and bool((ones.sum(-1) == 1).all())
     return targets.shape[-1] > 1 and targets.shape[-1] == classes and has_single_one
 
 
 def _format_target_shape(targets: Tensor, shape: Sequence[int] | None = None) -> str:
-    """Format the targets' shape for a message, optionally with another per-example `shape`."""
+    """Format the targets' shape as "[n, ...]"; `shape`, if given, replaces the sizes after n."""
     each = targets.shape[1:] if shape is None else shape
     return f"[{_format_dims((len(targets), *each))}]"
 

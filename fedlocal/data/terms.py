@@ -7,7 +7,10 @@ MISSING = "(missing)"
 
 
 class Term(NamedTuple):
-    """One input feature: an indicator of a column's `level`, or else (value - mean) / scale.
+    """The table column and the encoding behind one input feature of a model.
+
+    A feature is either the one-hot indicator of a category, or a number scaled as (value - mean) /
+    scale. This record lets coefficients be reported in the original units.
 
     Attributes:
         column: Name of the table's column.

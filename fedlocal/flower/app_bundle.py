@@ -111,9 +111,10 @@ def to_plain_config(values: Mapping[str, ConfigValue]) -> dict[str, ConfigValue]
 
 @contextmanager
 def announce_end() -> Iterator[None]:
-    """Print whether the block completed or failed, if the environment variable `END_MARKER_VARIABLE` is set.
+    """Print whether the block completed or failed, so that a launcher sees the ServerApp end.
 
-    The line starts with that variable's value, by which `run_app` detects the end of the ServerApp.
+    The line starts with the value of the environment variable `FEDLOCAL_RUN`, which `run_app` looks
+    for in the output. Nothing is printed if that variable is unset.
     """
     outcome = "completed"
     try:
@@ -138,7 +139,13 @@ def _parse_app_reference(reference: str) -> dict[str, str]:
 
 
 def _to_plain_value(key: str, value: ConfigValue) -> ConfigValue:
-    """Return the value as its built-in type, since a subclass may be formatted differently."""
+    """Convert a Flower config value to exactly bool, int, float or str.
+
+    A subclass, such as an enum, may be formatted differently. `key` is for the error message.
+
+    Raises:
+        ValueError: The value has another type, or is an integer beyond 64 bits.
+    """
     match value:
         case bool():
             return value

@@ -35,7 +35,11 @@ def train(message: Message, context: Context) -> Message:
 
 @app.evaluate()
 def evaluate(message: Message, context: Context) -> Message:
-    """Return the models or scores of the requested clients, or save the trained model."""
+    """Reply to an evaluation message with the requested clients' models or scores.
+
+    The server also uses this message type at the end of a run, to have the site save the trained
+    model.
+    """
     return _handle_message("evaluate", message, context)
 
 

@@ -9,7 +9,7 @@ from fedlocal.utils.source_code import FEDLOCAL_PACKAGES
 
 
 def list_source_files(home: Path = INSTALL_ROOT) -> list[str]:
-    """Return the sorted relative paths of the modules, without the hidden files of editors."""
+    """List fedlocal's .py files, sorted and relative to the install folder; skip hidden files."""
     files = (file for package in FEDLOCAL_PACKAGES for file in (home / package).rglob("*.py"))
     names = (file.relative_to(home).as_posix() for file in files)
     return sorted(name for name in names if "/." not in name)
@@ -17,7 +17,10 @@ def list_source_files(home: Path = INSTALL_ROOT) -> list[str]:
 
 @cache  # a process keeps the code that it has imported
 def digest_code(home: Path = INSTALL_ROOT) -> str:
-    """Hash fedlocal's source files; unlike `identify_code`, ignore line endings and file dates."""
+    """Hash fedlocal's source files, so that machines can check that they run the same code.
+
+    `home` is the install folder. Line endings and file dates do not affect the hash.
+    """
     digest = sha256()
     for name in list_source_files(home):
         source = (home / name).read_bytes().replace(b"\r\n", b"\n")

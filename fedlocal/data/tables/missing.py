@@ -72,7 +72,7 @@ def mask_missing_codes(
 
     Args:
         sheet: The table.
-        codes: See `parse_missing_codes`.
+        codes: The codes as `COLUMN:VALUE`, where COLUMN may be `*` for all columns.
         columns: Columns in which the codes apply.
         text_columns: Columns that stay text; other columns become numeric if only numbers remain.
     """
@@ -138,7 +138,10 @@ def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
 
 
 def _screen_for_codes(block: FloatArray, extremes: FloatArray) -> FloatArray:
-    """Cheaply mark the columns whose minimum or maximum is a common code or beyond a wide gap.
+    """Return a mask of the columns that may contain a missing-value code such as -999.
+
+    This is a cheap filter before a closer test. It selects a column whose minimum or maximum is a
+    commonly used code, or whose extremes repeat and lie far from the other values.
 
     Args:
         block: Values of numeric columns, [columns, n].
@@ -157,7 +160,12 @@ def _screen_for_codes(block: FloatArray, extremes: FloatArray) -> FloatArray:
 
 
 def _find_suspect_codes(values: FloatArray, extremes: FloatArray) -> Iterator[tuple[float, int]]:
-    """Yield (value, count) for a column's minimum or maximum if it may be a missing-value code."""
+    """Yield (value, row count) for each extreme of a column that may be a missing-value code.
+
+    Args:
+        values: The column's values, with NaN for empty cells, [n].
+        extremes: The column's minimum and maximum, [2].
+    """
     suspects = np.union1d(
         extremes, COMMON_CODES[(extremes[0] <= COMMON_CODES) & (extremes[1] >= COMMON_CODES)]
     )

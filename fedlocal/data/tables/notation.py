@@ -128,7 +128,7 @@ class Notation:
 
 
 def match_column_case(sheet: Sheet, wanted: Collection[str]) -> Sheet:
-    """Rename a table's columns to these names where they differ in letter case only."""
+    """Rename the columns that match a `wanted` name except for letter case, with a warning."""
     names = match_ignoring_case([*sheet.frame.columns], wanted)
     if not names:
         return sheet

@@ -35,7 +35,8 @@ class Overview(NamedTuple):
         names: Names of the clients.
         counts: For each statistic, its value over all rows and for each client, [1 + K].
         target: Column to predict.
-        natural: Whether the table names the clients; otherwise a partition has made them.
+        natural: True if the data define the clients, by a column or by files; False if a synthetic
+            partition does.
     """
 
     names: Sequence[str]
@@ -176,13 +177,20 @@ def count_subset_statistics(
 def build_local_overview(
     frame: Frame, target: Target, inputs: Sequence[str], group: object
 ) -> Overview:
-    """Return the overview of the rows of one machine."""
+    """Count the rows, groups, classes and missing values of one machine's table, for display.
+
+    `inputs` names the columns whose missing values are counted. `group` names the grouping column,
+    such as the patient, or is None.
+    """
     return Overview(
         (), count_subset_statistics(frame, target, inputs, group, [np.arange(len(frame))]), target
     )
 
 
 def label_class_rows(target: Target) -> Mapping[int, str]:
-    """Return the row label for each class; in binary classification, only for the positive one."""
+    """Map each class index to its heading in the printed data summary, such as "outcome = ill".
+
+    Binary classification has an entry only for the positive class, and regression has none.
+    """
     lines = {place: f"{target.name} = {name}" for place, name in enumerate(target.classes or ())}
     return {1: lines[1]} if len(lines) == 2 else lines

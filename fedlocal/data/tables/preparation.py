@@ -44,18 +44,20 @@ TRAINING_DATA_NAME = "the training examples"
 
 @dataclass(frozen=True)
 class Preparation:
-    """The fitted preprocessing of a table's columns.
+    """The fitted preprocessing that converts a table's rows to model inputs and targets.
 
     Attributes:
         target: Column to predict.
-        columns: Rule of each input column, in the order of the table or of the file stating them.
+        columns: How each input column is imputed, scaled or one-hot encoded, in the order of the
+            table or of the preprocessing file.
         left_out: Reason for each column that is not an input, and for rows that are dropped.
         source: The file, and how it was read.
-        learnt: Exact statistics of the rows that the preprocessing uses; see `Dataset.learnt`.
+        learnt: Names of the statistics that were computed from the rows without noise, which matter
+            for privacy accounting.
         notation: Codes for missing values, and units.
         marked: Columns with a missing-value indicator; the indicators follow all other inputs.
         group: Grouping column, or None. Rows with the same value stay together in every split.
-        layouts: How each file was read, by its name; see `Sheet.layout`.
+        layouts: The parsing options of each file (encoding, separator, header), by file name.
     """
 
     target: Target
@@ -220,7 +222,10 @@ class Preparation:
 
 
 def _parse_legacy_units(stored: Mapping[str, Any]) -> dict[str, str]:
-    """Return the units that format 3 stores in its `source` text: `t.csv (dose in mg)`."""
+    """Return {column: unit} from the JSON content of a preprocessing file in the old format 3.
+
+    That format records units only in the free text of its `source` entry: `t.csv (dose in mg)`.
+    """
     notes = re.findall(r"(?:\(|[,;] )(.+?) in (\S+?)(?=[,;] |\)$)", stored["source"])
     return {name.rpartition(", ")[2]: unit for name, unit in reversed(notes)}
 
@@ -232,7 +237,11 @@ def describe_left_out(reasons: Mapping[str, str]) -> list[str]:
 
 
 def list_fitted_statistics(target: Target, columns: Collection[ColumnRule]) -> tuple[str, ...]:
-    """List the statistics that the preprocessing takes from the rows; see `Dataset.learnt`."""
+    """Name the kinds of statistics that a fitted preprocessing has taken from the training rows.
+
+    An example is "names of classes". Privacy accounting needs this list, since these statistics are
+    computed without noise.
+    """
     scaled = any(isinstance(each, Number) and each.scale != 1 for each in columns)
     usage = {
         "means, deviations and medians of numbers": scaled,
@@ -245,7 +254,7 @@ def list_fitted_statistics(target: Target, columns: Collection[ColumnRule]) -> t
 
 
 def read_preparation(path: Path) -> Preparation:
-    """Read the preprocessing from a JSON file.
+    """Read a table's fitted preprocessing, a `Preparation`, from a JSON file.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
@@ -255,7 +264,11 @@ def read_preparation(path: Path) -> Preparation:
 
 
 def parse_preparation(path: Path, stored: Mapping[str, Any]) -> Preparation:
-    """Parse the preprocessing from a file's JSON content; see `read_preparation`."""
+    """Build a table's fitted preprocessing from `stored`, the JSON content of the file `path`.
+
+    Raises:
+        ValueError: The content is not a preprocessing in a supported format.
+    """
     with explain_parse_errors(path, "the preparation of a table"):
         check_format(path, stored["format"])
         if "rows" in stored:

@@ -27,12 +27,16 @@ _NO_TARGET_MESSAGE = 'there is no "target"; add "target": {"outcome": ["no", "ye
 class PublicKnowledge:
     """Publicly known ranges, categories and classes, which replace statistics of private rows.
 
+    They come from a JSON file that a user has written, or that a run on other data has stored.
+
     Attributes:
         name: Name of the file, for messages.
-        columns: Preprocessing rule of each input column; a name may be a pattern such as `pixel*`.
-        target: Column to predict; None where the dataset knows it.
+        columns: The scaling or the categories of each input column; a name may be a pattern such as
+            `pixel*`.
+        target: Column to predict; None if the file names none, as for a built-in dataset.
         empty: Columns that the file lists without a range or categories.
-        learnt: Statistics taken from the rows of `source`; empty if the user wrote the file.
+        learnt: Names of the statistics that were fitted on the table `source`; empty if the user
+            wrote the file.
         source: The table that these statistics come from.
         notation: Codes for missing values, and units.
         marked: Columns with a missing-value indicator.

@@ -87,7 +87,11 @@ def _build_unique_key_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _parse_stored_preparation(file_name: str, content: Mapping[str, Any]) -> PublicKnowledge:
-    """Return the preprocessing that a run or a deployment has stored, as public knowledge."""
+    """Convert the JSON content of a stored, fitted preprocessing to `PublicKnowledge`.
+
+    This lets a run reuse scales, categories and classes that were fitted on other data, instead of
+    computing them from its private rows.
+    """
     preparation = parse_preparation(Path(file_name), content)
     # Reset the diagnostics, which describe the other table's rows.
     columns = tuple(
@@ -107,7 +111,11 @@ def _parse_stored_preparation(file_name: str, content: Mapping[str, Any]) -> Pub
 
 
 def _parse_section(file_name: str, key: str, section: Any) -> dict[str, Any]:
-    """Return the file's section `key` as a dict by column, with normalized column names."""
+    """Check that a JSON section maps column names to entries; return it with normalized names.
+
+    Normalization applies Unicode NFC and collapses whitespace. `file_name` and the section's `key`
+    ("columns" or "target") are for the error message.
+    """
     if not isinstance(section, Mapping):
         raise ValueError(
             f'{file_name}: {key} must be {{"NAME": [...]}}, got {json.dumps(section)[:40]}'
@@ -116,7 +124,7 @@ def _parse_section(file_name: str, key: str, section: Any) -> dict[str, Any]:
 
 
 def _parse_column(location: str, name: str, spec: Any) -> ColumnRule | None:
-    """Parse a column's JSON entry into a preprocessing rule; None for an empty entry.
+    """Parse a column's JSON entry into its range, scaling or categories; None if it is empty.
 
     `location` names the file and the key in error messages.
     """
@@ -175,9 +183,14 @@ def _parse_target(file_name: str, section: Any, task: str) -> Target:
 def _parse_numeric_rule(
     location: str, name: str, spec: Mapping[str, Any], advice: str
 ) -> Range | Number:
-    """Parse {low, high} into a `Range`, or {mean, scale} into a `Number`.
+    """Parse a numeric column's JSON entry into its public bounds or its standardization.
 
-    `location` and `advice` are the start and the end of an error message.
+    Args:
+        location: The file and the key, with which error messages begin.
+        name: Name of the column.
+        spec: {low, high} for a `Range`, or {mean, scale} for a `Number`. An optional `fill` is the
+            value that replaces missing cells.
+        advice: The remedy to suggest if the entry has neither form.
     """
     keys = {*spec} - {"fill", "unit"}
     values = [spec[key] for key in spec if key != "unit"]
@@ -207,7 +220,10 @@ def _are_numbers(value: Any) -> bool:
 
 
 def _is_quoted_range(value: Any) -> bool:
-    """Return whether a list looks like a range in quotes, ["0", "100"], with a width above 1."""
+    """Return whether a value looks like a numeric range quoted by mistake, such as ["0", "100"].
+
+    The second number must exceed the first by more than 1, since ["0", "1"] are likely categories.
+    """
     if not isinstance(value, list | tuple) or [*map(type, value)] != [str, str]:
         return False
     try:
@@ -217,7 +233,12 @@ def _is_quoted_range(value: Any) -> bool:
 
 
 def _parse_categories(location: str, values: Any, advice: str) -> list[str | None]:
-    """Parse a list of distinct categories as text; None stands for a missing value."""
+    """Validate a JSON list of categories, and convert them to text; None means a missing value.
+
+    Raises:
+        ValueError: `values` is not a flat list, or has duplicates. The message begins with
+            `location` (file and key), and in the first case suggests `advice`.
+    """
     is_flat_list = isinstance(values, list | tuple) and all(
         each is None or isinstance(each, str | int | float) for each in values
     )

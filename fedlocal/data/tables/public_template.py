@@ -40,7 +40,11 @@ def build_public_template(dataset: Dataset) -> str:
 
 
 def _format_template(columns: Mapping[str, Sequence[Any]], target: str | None = None) -> str:
-    """Format the template as JSON, with one column per line."""
+    """Format the JSON template in which a user fills in public column ranges and categories.
+
+    `columns` maps each column name to its prefilled values, and gets one line per column. The
+    column `target`, if given, gets an empty entry.
+    """
     lines = [f"  {_dump_json(name)}: {_dump_json(values)}" for name, values in columns.items()]
     content = (
         f'{{\n "about": {_dump_json(TEMPLATE_INSTRUCTIONS)},\n "columns": {{\n'

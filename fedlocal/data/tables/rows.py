@@ -58,7 +58,8 @@ class ColumnRoles:
         group: Grouping column. Rows with the same value stay together in every split.
         split_by: Column of dates or numbers; the latest rows form the test set.
         notation: Missing-value codes and unit conversions.
-        inputs: The target, then the inputs, if a preprocessing file fixes them; None infers them.
+        inputs: If a preprocessing file selects the columns, the target's name followed by the input
+            names; None to select the inputs automatically.
         chosen_by: Name of that preprocessing file.
         texts: Columns whose cells are read as text.
     """
@@ -86,7 +87,7 @@ class TableRows:
     Attributes:
         sheets: The table of each file.
         frame: The examples; its index counts the rows of all files.
-        roles: The roles, with column names spelled as in the table.
+        roles: Which columns are the target, client, group and date, spelled as in the table.
         inputs: Columns that may be inputs.
         left_out: Reason for each column that is left out.
         client_ids: Client of each example, an index of `client_names`; None without clients.
@@ -125,12 +126,15 @@ class TableRows:
 def read_rows(
     path: Path, roles: ColumnRoles, read: Callable[[ColumnRoles], list[Sheet]]
 ) -> TableRows:
-    """Return the rows that have a target, and warn about anything misleading in them.
+    """Read a table's files, choose its target and input columns, and assign rows to clients.
+
+    Missing-value codes and unit conversions are applied. Rows without a target or a `split_by`
+    value are dropped. Duplicate files and settings without effect cause warnings.
 
     Args:
         path: A file, or a folder with one for each client.
         roles: The user's settings for the columns.
-        read: Returns the table of each file.
+        read: Parses the files with the given column settings, and returns one table per file.
 
     Raises:
         ValueError: No such column, or files with different columns or units.
@@ -189,7 +193,19 @@ def read_rows(
 def _resolve_roles(
     path: Path, sheets: Sequence[Sheet], columns: list[str], roles: ColumnRoles
 ) -> ColumnRoles:
-    """Resolve the roles to the table's column names, and infer the target if none is given."""
+    """Resolve the user's target, client, group and date settings to exact column names.
+
+    The user may give a name or a number. Without a target setting, the target is inferred.
+
+    Args:
+        path: The table's file or folder, for messages.
+        sheets: The parsed table of each file.
+        columns: The column names of all files.
+        roles: The user's settings for the columns.
+
+    Raises:
+        ValueError: A column is missing, or no target and input can be chosen.
+    """
     requested = {key: getattr(roles, key) for key in ("target", "client", "group", "split_by")}
     resolved: dict[str, Any] = {
         key: find_column(columns, name, key) for key, name in requested.items() if name is not None
@@ -215,8 +231,8 @@ def _resolve_roles(
         }
         if len(targets) > 1:
             raise ValueError(
-                f"{path}: the files end in different columns, {format_name_list(sorted(targets))}; target="
-                "COLUMN says which one to predict"
+                f"{path}: the files end in different columns,"
+                f" {format_name_list(sorted(targets))}; target=COLUMN says which one to predict"
             )
         resolved["target"] = targets.pop()
     return replace(roles, **resolved, notation=roles.notation.resolve_column_names(columns))
@@ -225,7 +241,15 @@ def _resolve_roles(
 def _assign_clients(
     path: Path, sheets: Sequence[Sheet], frame: Frame, client: str | int | None
 ) -> tuple[IntArray | None, tuple[str, ...]]:
-    """Return each row's client, and all client names; rows without a name form one client."""
+    """Assign each row to a client, by the column `client`, or else by its file in a folder.
+
+    `frame` holds the concatenated rows of `sheets`, the files at `path`. Rows with an empty client
+    cell form one extra client.
+
+    Returns:
+        The client index of each row, and the client names; (None, ("",)) for a single file without
+        a client column.
+    """
     import pandas as pd
 
     if client is None:
@@ -241,7 +265,11 @@ def _assign_clients(
 
 
 def _describe_unused_roles(rows: TableRows, inputs: Sequence[str]) -> list[str]:
-    """Return warnings about columns that seem to name the clients or the splits."""
+    """Return warnings about columns that look like client ids or train/test markers.
+
+    A client column is reported if the rows have no clients, and a train/test column if it is among
+    the model's `inputs`.
+    """
     lines = [
         f"the column {name} seems to name the clients, but is not used to assign rows to clients;"
         f" give dataset.client={name}"
@@ -288,7 +316,8 @@ def check_units_and_values(path: Path, rows: TableRows, inputs: Sequence[str]) -
             name for name in rows.client_names if name_counts[name.casefold()] > 1
         ]:
             lines.append(
-                f"different clients, whose names seem to be the same: {format_name_list(similar_names)}"
+                "different clients, whose names seem to be the same:"
+                f" {format_name_list(similar_names)}"
             )
         lines += describe_client_differences(
             rows.frame, [rows.target, *inputs], rows.client_ids, rows.client_names

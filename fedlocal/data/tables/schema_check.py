@@ -24,11 +24,14 @@ OUTLIER_STDS = 4
 
 
 def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
-    """Return warnings about what preprocessing loses or may distort in another table's rows.
+    """Return warnings about where a new table does not fit an existing preprocessing.
+
+    The warnings cover unknown categories, values that will be clipped, unexpected units, and
+    numeric ranges that do not overlap with those of the training data.
 
     Raises:
-        ValueError: Only one of the table and the training data states a column's unit, and their
-            numbers are far apart.
+        ValueError: A column has a unit on only one side (new table or training data), and its
+            ranges do not overlap, which suggests different units.
     """
     lines = []
     ranges = dict[str, str]()
@@ -54,7 +57,16 @@ def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
 
 
 def _describe_disjoint_ranges(sheet: Sheet, column: Number, train_unit: str) -> str:
-    """Describe a column's ranges in `sheet` and in the training rows if disjoint; else ""."""
+    """Describe how a column's values in a new table miss the training range; "" if they overlap.
+
+    Args:
+        sheet: The new table, such as test rows or rows to predict.
+        column: The column's fitted preprocessing, with its typical range in the training data.
+        train_unit: The column's unit in the training data; "" for none.
+
+    Raises:
+        ValueError: The column seems to be in another unit than in the training data.
+    """
     values = column_to_floats(sheet.frame[column.name])
     file = str(sheet.path)
     spans = {TRAINING_DATA_NAME: column.usual, file: compute_typical_range(values)}
@@ -71,7 +83,13 @@ def _describe_disjoint_ranges(sheet: Sheet, column: Number, train_unit: str) -> 
 
 
 def _describe_new_codes(frame: Frame, column: Number, train_frame: Frame | None) -> list[str]:
-    """Return warnings about likely missing-value codes that lie far from the training values."""
+    """Return warnings about likely missing-value codes that lie far from the training values.
+
+    Args:
+        frame: The new rows to check for codes such as -999.
+        column: The numeric column's fitted preprocessing, with its training mean and scale.
+        train_frame: The training rows, if available; a code near their values is not reported.
+    """
     values = column_to_floats(frame[column.name])
     is_code = np.isin(values, COMMON_CODES) & (
         abs(values - column.mean) > OUTLIER_STDS * column.scale
@@ -86,8 +104,8 @@ def _describe_new_codes(frame: Frame, column: Number, train_frame: Frame | None)
     if train_frame is not None:
         ordinary = np.r_[ordinary, column_to_floats(train_frame[column.name])]
     return [
-        f"far from {TRAINING_DATA_NAME}: {column.name} has {code:.10g} in {(values == code).sum()} rows; if it"
-        " means a missing value, leave these cells empty"
+        f"far from {TRAINING_DATA_NAME}: {column.name} has {code:.10g} in"
+        f" {(values == code).sum()} rows; if it means a missing value, leave these cells empty"
         for code in np.unique(values[is_code])
         # The end of a long tail has neighbors.
         if not (abs(ordinary - code) <= OUTLIER_STDS / 2 * column.scale).any()
@@ -97,7 +115,10 @@ def _describe_new_codes(frame: Frame, column: Number, train_frame: Frame | None)
 def log_schema_warnings(
     sheet: Sheet, preparation: Preparation, train_frame: Frame | None = None
 ) -> None:
-    """Log the schema warnings of a table, its omitted rows, and suspected missing-value codes.
+    """Log warnings about where a new table does not fit an existing preprocessing.
+
+    They cover unknown categories, clipped values, unusual ranges, rows that the parser has omitted,
+    and suspected missing-value codes.
 
     Args:
         sheet: The table.

@@ -58,7 +58,12 @@ def strip_table_suffixes(file: Path) -> str:
 
 
 def group_files_by_client(sheets: Sequence[Sheet]) -> list[Sheet]:
-    """Assign files with the same name to one client, recorded in their layouts."""
+    """Mark files with the same base name, such as bern.csv and bern.xlsx, as one client's data.
+
+    Returns:
+        The parsed files in their original order. Those that share a name have it in
+        `layout["owner"]`.
+    """
     names = merge_width_variants([clean_text(strip_table_suffixes(sheet.path)) for sheet in sheets])
     counts = Counter(names)
     if shared := [name for name, count in counts.items() if count > 1]:
@@ -73,7 +78,10 @@ def group_files_by_client(sheets: Sequence[Sheet]) -> list[Sheet]:
 
 
 def assign_client(sheet: Sheet, client_name: str | None) -> Sheet:
-    """Return the sheet with its client's name recorded; with None it stays a separate client."""
+    """Return a parsed file marked as belonging to the client `client_name`.
+
+    With None the sheet is returned unchanged; an unmarked file is a client of its own.
+    """
     return (
         sheet
         if client_name is None
@@ -82,7 +90,7 @@ def assign_client(sheet: Sheet, client_name: str | None) -> Sheet:
 
 
 def list_file_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ...]]:
-    """Return the client of each file of a folder, and the names of the clients."""
+    """Return the client index of each parsed file of a folder, and the names of the clients."""
     keys = [sheet.layout.get("owner", sheet.path) for sheet in sheets]
     index = {key: place for place, key in enumerate(dict.fromkeys(keys))}
     names = (strip_table_suffixes(key) if isinstance(key, Path) else key for key in index)
@@ -107,10 +115,13 @@ def check_columns(sheets: Sequence[Sheet], needed: Collection[str], needed_by: s
 
 
 def resolve_column_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str, str]:
-    """Return the unit of each of these columns that has one in some file.
+    """Return {column: unit} for those `columns` whose unit is stated in at least one file.
+
+    A file that states no unit is assumed to use that of the other files, with a warning.
 
     Raises:
-        ValueError: Another file has another unit; or no unit, and numbers of a different magnitude.
+        ValueError: Two files state different units for a column. Also raised if one file states
+            none and its values do not overlap with those of the file that does.
     """
     units = dict[str, str]()
     stated = {name for sheet in sheets for name in sheet.units}
@@ -169,7 +180,10 @@ def concatenate_sheets(sheets: Sequence[Sheet]) -> Frame:
 
 @contextmanager
 def locate_cell_errors(sheets: Sequence[Sheet]) -> Iterator[None]:
-    """Prefix a `BadCell` about the sheets' concatenated rows with its file and line."""
+    """Re-raise a `BadCell` error from the block as a ValueError that names the file and line.
+
+    The error's row number must refer to the concatenated rows of all `sheets`.
+    """
     try:
         yield
     except BadCell as error:

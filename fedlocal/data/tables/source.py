@@ -46,9 +46,11 @@ class TableReader:
         task: "classes", "numbers" or "auto".
         positive: The positive class in binary classification; None for the default.
         indicators: Whether to add missing-value indicators for numeric columns.
-        public: Public knowledge that replaces statistics of the rows.
-        stored: The preprocessing of a resumed run, which replaces all guesses.
-        joins_files: Whether files of a folder that have the same name are one client.
+        public: Publicly known ranges and categories, used instead of statistics of the rows; or
+            None.
+        stored: When a run resumes, its saved preprocessing, so that file formats and columns are
+            not detected anew; otherwise None.
+        joins_files: Whether files with the same base name (bern.csv, bern.xlsx) are one client.
     """
 
     path: Path

@@ -26,7 +26,11 @@ log = get_logger(__name__)
 
 
 def encode_group_column(column: Column) -> IntArray:
-    """Return the group of each row, in row order; a row without a value is its own group."""
+    """Convert a grouping column, such as the patient id, to one integer group id per row.
+
+    Ids count from 0 in order of first appearance, ignoring letter case. A row without a value is a
+    group of its own.
+    """
     import pandas as pd
 
     groups, values = pd.factorize(fold_case(column))
@@ -44,7 +48,11 @@ def encode_group_column(column: Column) -> IntArray:
 
 
 def build_split_constraints(rows: TableRows) -> Ties | None:
-    """Return the group and the time of each example; None if the user has named neither."""
+    """Return each row's group id and timestamp, which train/test splits must respect.
+
+    They come from the columns that the settings `group` and `split_by` name. The result is None if
+    neither is set.
+    """
     group = rows.roles.group
     date = rows.roles.split_by
     frame = rows.frame
@@ -71,7 +79,8 @@ def split_at_random(
     Args:
         labels: Class of each example, [n]; None if labels must not affect the split.
         client_ids: Client of each example, [n].
-        ties: If given, whole groups are split in place of examples.
+        ties: The group (such as the patient) of each example, to keep each group on one side of the
+            split; None splits individual examples.
         fraction: Share to test on.
         seed: Seed of the split.
 
@@ -95,11 +104,14 @@ def split_at_random(
 def split_by_date(
     rows: TableRows, ties: Ties, fraction: float, start: str | float | None
 ) -> tuple[IntArray, IntArray]:
-    """Split at a cutoff time: train on earlier rows, and test on groups that begin from it on.
+    """Split a table's rows into a training set and a test set at a cutoff time.
+
+    Rows before the cutoff are for training. Groups (such as patients) whose first row is at or
+    after the cutoff are for testing. Later rows of the training groups are in neither set.
 
     Args:
         rows: The examples.
-        ties: Their groups and times.
+        ties: The group id and the timestamp of each example.
         fraction: Share of the groups to test on, where `start` is None.
         start: The cutoff time, as given in the `test_from` setting.
 
@@ -144,8 +156,14 @@ def find_test_client_ids(
 ) -> IntArray | None:
     """Return the client index of each test row; None if no row belongs to a known client.
 
-    A file names clients by the same column, a folder by its files. Rows of unknown clients get the
-    number after the last client.
+    Clients are identified as in the training data: by the client column, or else by the file names
+    in a folder. Rows of unknown clients get the index after the last client.
+
+    Args:
+        path: The test file or folder.
+        sheets: The parsed test files.
+        frame: The concatenated test rows.
+        rows: The training table, which defines the clients.
     """
     import pandas as pd
 

@@ -106,11 +106,11 @@ def read_table(
         units: Unit conversions.
         positive: The positive class (index 1) in binary classification.
         indicators: Whether to add missing-value indicators for numeric columns.
-        reading: `header`, `encoding` and `decimal`.
+        reading: The parsing options `header`, `encoding` and `decimal`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
-        ValueError: See `csv`.
+        ValueError: A column is missing, the target cannot be predicted, or a file cannot be parsed.
     """
     public = None if preparation is None else read_public_file(preparation, task)
     roles = ColumnRoles(
@@ -273,7 +273,7 @@ def csv(
         if test_table.client_ids is None
         else test_table.client_ids[test_indices],
         client_names=None if rows.client_ids is None else rows.client_names,
-        # `prepared` adds the statistics.
+        # `preprocess_splits` adds the statistics.
         learnt=(),
         set_aside=("test",) if test is None else (),
         ties=None if ties is None else ties.take(train),
@@ -300,14 +300,20 @@ def _check_split(test: Any, split_by: Any, test_from: Any, preparation: Any) -> 
 
 
 def _encode_targets(target: Target, rows: TableRows) -> NDArray[Any]:
-    """Return class indices, [n], or numbers as they are in the file, [n, 1]."""
+    """Return the rows' targets as class indices, [n], or as unscaled regression values, [n, 1]."""
     with locate_cell_errors(rows.sheets):
         y = Target(target.name, target.classes).encode(rows.frame[target.name])
     return y if target.classes else y[:, None]
 
 
 def _warn_of_untrained(noun: str, names: Sequence[str], train_ids: IntArray) -> None:
-    """Warn about the classes or clients in `names` whose index is not in `train_ids`."""
+    """Warn about classes or clients that have no training example.
+
+    Args:
+        noun: "classes" or "clients", for the message.
+        names: The names of all classes or clients.
+        train_ids: Each training example's class or client, as an index into `names`.
+    """
     present = {*np.unique(train_ids).tolist()} if names else ()
     if lacking := [name for place, name in enumerate(names) if place not in present]:
         log.warning("%s without a training example: %s", noun, format_name_list(lacking))

@@ -89,7 +89,7 @@ class Target:
 
 
 def find_target(columns: Sequence[str]) -> str:
-    """Return the column whose name says that it is the target, else the last one.
+    """Guess the target column: one named target, label, class or y, or else the last column.
 
     If there is a column `x`, then `y` is a coordinate and not the target.
 
@@ -143,7 +143,7 @@ def _are_classes(distinct: Column, num_rows: int) -> bool:
 
 
 def check_spelling_variants(column: str, texts: Collection[str]) -> None:
-    """Raise ValueError where two texts differ in upper and lower case or a final period only."""
+    """Raise ValueError if two categories of a column differ only in case or trailing periods."""
     spellings: dict[str, str] = {}
     for text in texts:
         first_spelling = spellings.setdefault(text.lower().rstrip("."), text)

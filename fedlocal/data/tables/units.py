@@ -75,8 +75,10 @@ def parse_conversion(text: str) -> Conversion:
 def is_same_unit(one: str, other: str) -> bool:
     """Return whether two spellings are one unit.
 
-    >>> is_same_unit("mg/dL", "mg/dl"), is_same_unit("°C", "C"), is_same_unit("lbs", "lb"), is_same_unit("ms", "m")
-    (True, True, True, False)
+    >>> is_same_unit("mg/dL", "mg/dl"), is_same_unit("°C", "C")
+    (True, True)
+    >>> is_same_unit("lbs", "lb"), is_same_unit("ms", "m")
+    (True, False)
     """
     # Capitals count in mega units and giga per liter.
     marked = (re.sub(r"^(M(?=I?U)|G(?=/[lL]))", r"\1!", unit).casefold() for unit in (one, other))
@@ -122,7 +124,10 @@ def convert_units(sheet: Sheet, conversions: Sequence[str], columns: Collection[
 
 
 def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
-    """Return whether any of these columns has numbers in the conversion's source unit."""
+    """Return whether a unit conversion applies to any cell in the given columns of a table.
+
+    It applies if a column matches the conversion's name pattern and has values in its source unit.
+    """
     names = [name for name in match_columns(columns, rule.columns) if name in sheet.frame]
     decimal = sheet.layout.get("decimal")
     units = (
@@ -132,9 +137,15 @@ def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
 
 
 def _group_by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
-    """Map each unit in a column to (row positions, values); {} if a cell is not a number.
+    """Parse a column of cells such as "5 kg" and "11 lb", and group the numbers by their unit.
 
-    `unit` is used for a column that is already numeric.
+    Args:
+        column: The cells.
+        unit: The unit to report if the column is already numeric.
+        decimal: The decimal separator; None if it is unknown.
+
+    Returns:
+        {unit: (row positions, values)}; empty if any cell cannot be parsed as a number.
     """
     if column.dtype.kind in "bif":
         return {unit: (slice(None), column_to_floats(column))}
@@ -167,7 +178,8 @@ def describe_mixed_units(sheet: Sheet, columns: Collection[str]) -> list[str]:
         if all(cells) and are_units and 1 < len(units) <= len(cells) / 2:
             shown = format_name_list([unit or "none" for unit in units])
             lines.append(
-                f"{name} is text, as it has the units {shown}; {_suggest_conversion(name, *units[:2])}"
+                f"{name} is text, as it has the units {shown};"
+                f" {_suggest_conversion(name, *units[:2])}"
             )
     return lines
 
@@ -186,8 +198,8 @@ def resolve_unit(
         get_range: Returns the column's typical range in the table with a given name.
 
     Raises:
-        ValueError: Two different units; or tables with and without a unit, with ranges that do not
-            overlap.
+        ValueError: Two tables state different units. Also raised if one table states none and its
+            range does not overlap with that of the first table that does.
     """
     first_table, first_unit = next(
         ((table, unit) for table, unit in units.items() if unit), ("", "")
@@ -206,7 +218,8 @@ def resolve_unit(
             statement = f"is in {unit}" if unit else "has no unit"
             raise ValueError(
                 f"{name} {statement} in {table}, and is in {first_unit} in"
-                f" {first_table}{f' ({gap})' * bool(gap)}; {_suggest_conversion(name, unit, first_unit)}"
+                f" {first_table}{f' ({gap})' * bool(gap)};"
+                f" {_suggest_conversion(name, unit, first_unit)}"
             )
     return first_unit
 

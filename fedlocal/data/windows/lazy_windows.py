@@ -199,16 +199,20 @@ class LazyWindows(TensorWithoutMemory):
 
 
 def _is_row_index(index: Any) -> bool:
+    """Return whether an index is an int32 or int64 tensor, and so selects rows by number."""
     return isinstance(index, Tensor) and index.dtype in (torch.int32, torch.int64)
 
 
 def _create_meta_tensor(table: WindowTable) -> Tensor:
-    """Return a meta tensor with the table's shape."""
+    """Return a storage-free int64 tensor of the token table's shape, to compute view layouts."""
     return torch.empty((len(table.source), table.width), dtype=torch.int64, device="meta")
 
 
 def create_lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
-    """Return lazy inputs and next-token targets, int64 [n, context], as views of one table."""
+    """Return language-model inputs and next-token targets that are read from files on demand.
+
+    Both are int64 [n, context] views of the same token windows, shifted by one token.
+    """
     windows = LazyWindows._from_table(
         WindowTable(source, range(source.context + 1), torch.device("cpu"))
     )
@@ -216,7 +220,10 @@ def create_lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
 
 
 def select_subset(values: Tensor, rows: Rows) -> Tensor:
-    """Return `values[rows]` for rows in 0..n-1; it is lazy if `values` is lazy."""
+    """Return `values[rows]`; a tensor that reads its data from files on demand stays unloaded.
+
+    The row indices must not be negative.
+    """
     if isinstance(values, StreamedInputs):
         return values.select_rows(rows)
     if (
@@ -231,12 +238,14 @@ def select_subset(values: Tensor, rows: Rows) -> Tensor:
 
 
 def append_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> Tensor:
-    """Return `values` followed by copies of some rows; it is lazy if `values` is lazy.
+    """Return `values` followed by copies of some rows, optionally with their labels remapped.
+
+    Data poisoning attacks use this. Token windows that are read from files on demand stay unloaded.
 
     Args:
         values: Tokens, [n, T].
         rows: The rows to copy, in 0..n-1, [m].
-        labels: The token that replaces each token in a copy, [vocabulary]; None keeps the tokens.
+        labels: Lookup table that turns token t of a copy into `labels[t]`; None keeps the tokens.
     """
     if not isinstance(values, LazyWindows) or not (columns := values._find_source_columns()):
         return torch.cat([values, values[rows] if labels is None else labels[values[rows]]])
@@ -249,7 +258,10 @@ def append_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> T
 
 
 def append_changed_rows(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
-    """Return `values` followed by `changed`; it is lazy if `values` is lazy and both hold tokens.
+    """Concatenate `values` with modified copies of some of its rows, such as poisoned examples.
+
+    Token windows that are read from files on demand stay unloaded, provided that `changed` has the
+    same dtype and row shape.
 
     Args:
         values: Examples, [n, ...].
@@ -272,9 +284,10 @@ def append_changed_rows(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
 
 
 def fingerprint_windows(values: Tensor | NDArray[Any]) -> str | None:
-    """Return a digest of lazy windows that takes no pass over their files; None for other arrays.
+    """Return a string that identifies a `LazyWindows` tensor's content, from cached file hashes.
 
-    Equal fingerprints mean equal values. Equal values may have different fingerprints.
+    Equal fingerprints mean equal values, but equal values may have different fingerprints. The
+    result is None for other arrays, and for token windows that were modified in memory.
     """
     if not isinstance(values, LazyWindows) or not (table := values._table).is_unmodified():
         return None

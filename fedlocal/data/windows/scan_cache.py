@@ -39,6 +39,7 @@ def load_or_compute_scan(key: str, num_tokens: int, compute: Callable[[], Any]) 
 
 
 def _get_entry_path(key: str) -> Path:
+    """Return the path of the cache file for the token scan that `key` identifies."""
     return find_cache_folder() / "scans" / f"{_digest_json(key)}.json"
 
 

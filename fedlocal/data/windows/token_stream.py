@@ -47,7 +47,7 @@ class Stamp(NamedTuple):
 
 
 class TokenScan(NamedTuple):
-    """The result of one pass over a file's tokens.
+    """A token file's hash, and the token range in each block of `BLOCK_TOKENS` tokens.
 
     Attributes:
         digest: SHA-256 hash of all tokens.
@@ -112,7 +112,7 @@ class TokenStream:
 
 
 class MappedStream(TokenStream):
-    """Tokens [n] in a memory-mapped file, whose scan is kept for later processes."""
+    """Tokens [n] in a memory-mapped file, whose hash and token ranges are cached on disk."""
 
     def __init__(
         self, mapped: np.memmap[Any, Any], max_tokens: int | None, path: Path, stamp: Stamp
@@ -155,9 +155,14 @@ _OPEN_STREAMS = WeakValueDictionary[tuple[Path, Stamp, int | None, str], MappedS
 def open_mapped_stream(
     path: Path, limit: int | None, layout: str, map_file: Callable[[], np.memmap[Any, Any]]
 ) -> MappedStream:
-    """Return a stream of a file's first `limit` tokens; call `map_file` unless one is open.
+    """Memory-map a token file, or reuse this process's open map of the same, unchanged file.
 
-    `layout` names how `map_file` interprets the bytes; only maps of the same layout are shared.
+    Args:
+        path: The token file.
+        limit: Number of tokens to use from the start of the file; None for all.
+        layout: A label for how the bytes are interpreted, such as "npy". A map is reused only with
+            the same label and token limit.
+        map_file: Creates the memory map if none can be reused.
     """
     path = path.resolve()
     stamp = Stamp.from_path(path)
@@ -171,7 +176,10 @@ def open_mapped_stream(
 
 
 def _wait_for_next_tick(stamp: Stamp) -> None:
-    """Wait out the file system's time resolution, so that any later write changes the stamp."""
+    """Sleep until a file's last change is older than the file system's timestamp resolution.
+
+    Any later write then gets a timestamp other than that in `stamp`, and so can be detected.
+    """
     tick = _TICK_SECONDS if stamp.changed % 10**9 else _COARSE_TICK_SECONDS
     if abs(age := (time.time_ns() - stamp.changed) / 1e9) < tick:
         time.sleep(tick - age)

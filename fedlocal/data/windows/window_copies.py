@@ -13,14 +13,17 @@ from fedlocal.utils.row_indices import Rows
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class WindowSourceWithCopies(WindowSource):
-    """A source's n token windows followed by m modified copies; `chosen` indexes all n + m.
+    """The n token windows of another source, followed by m modified copies of some of them.
+
+    Data poisoning attacks add examples this way without loading the originals. The inherited row
+    selection `chosen` indexes all n + m rows.
 
     Attributes:
         original: The source of the first n rows.
         copied: Indices of the original rows that are copied, [m].
-        labels: The token that replaces each token in a copy, [vocabulary]; None keeps the tokens.
-        stored: The tokens of the copies from the column `first` on, [m, T]; None derives them.
-        first: The column of the source at which `stored` begins.
+        labels: Lookup table that turns token t of a copy into `labels[t]`; None keeps the tokens.
+        stored: Explicit tokens of the copies, [m, T]; None reads them from the original rows.
+        first: The position within a window at which the `stored` tokens begin.
     """
 
     original: WindowSource

@@ -16,7 +16,7 @@ from fedlocal.utils.row_indices import Rows, blocks
 
 
 class TokenSpan(NamedTuple):
-    """The tokens start..stop-1 of a stream, and their name in messages."""
+    """The slice [start, stop) of a token stream, with a `name` for error messages."""
 
     name: str
     stream: TokenStream
@@ -39,12 +39,14 @@ class TokenSpan(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class WindowSource:
-    """Token windows as a lazy table [n, context + 1]; a row is an input and the token after it.
+    """Token streams cut into n language-model windows, which are read on demand by row number.
+
+    Each window has `context` input tokens and the one token that follows them.
 
     Attributes:
         spans: Token ranges to cut into windows, in order. Each has more than `context` tokens.
-        context: Number of tokens from one window to the next.
-        chosen: Index of the window in each row of the table, [n]; None for all.
+        context: The context length, which is also the stride between windows.
+        chosen: Indices of the selected windows if this is a subset, [n]; None for all windows.
     """
 
     spans: tuple[TokenSpan, ...]

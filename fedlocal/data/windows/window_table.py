@@ -20,14 +20,17 @@ _LARGE_READ_BYTES = 1 << 26
 
 
 class WindowTable:
-    """The storage behind `LazyWindows`: token windows that are read on demand until loaded.
+    """The storage that a `LazyWindows` tensor shares with its views: one token window per row.
+
+    Rows are read from the files on demand. Once an operation writes or needs all rows, the whole
+    table is loaded and kept in memory.
 
     Attributes:
         source: The token windows, one per row.
-        columns: The columns of the source that the table has.
+        columns: The token positions within each window that the table includes.
         device: The device on which rows are returned.
         width: Number of columns.
-        loaded: All rows, int64 [n, width], once they were needed; they may be written to.
+        loaded: The writable table in memory, int64 [n, width]; None until it is loaded.
     """
 
     def __init__(self, source: WindowSource, columns: range, device: torch.device) -> None:
@@ -113,19 +116,37 @@ _TABLES_BY_HANDLE: WeakValueDictionary[int, WindowTable] = WeakValueDictionary()
 
 
 def _read_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
-    """Read columns first..stop-1 of `rows` in the table `handle`, as the op `READ_WINDOWS`."""
+    """Read token windows by row index; this implements the custom torch operator `READ_WINDOWS`.
+
+    Args:
+        handle: One-element tensor with the id of the `WindowTable` to read.
+        rows: Indices of the windows, of any shape.
+        first: First token position to read within each window.
+        stop: The position after the last one to read.
+    """
     return _TABLES_BY_HANDLE[int(handle)]._gather_eagerly(rows, range(first, stop))
 
 
 def _read_windows_fake(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
-    """Return an empty output; this is the fake kernel of `READ_WINDOWS`."""
+    """Return an uninitialized tensor of the shape that the operator `READ_WINDOWS` would return.
+
+    Torch calls this fake kernel while tracing or compiling. The shape is
+    [*rows.shape, stop - first].
+    """
     return rows.new_empty((*rows.shape, stop - first))
 
 
 def _read_windows_vmap(
     info: Any, dims: Sequence[int | None], handle: Tensor, rows: Tensor, first: int, stop: int
 ) -> tuple[Tensor, int]:
-    """Read windows for a batch of index tensors; this is the vmap rule of `READ_WINDOWS`."""
+    """Read windows for a batch of index tensors; this is the vmap rule of `READ_WINDOWS`.
+
+    `dims` has the batch dimension of each operator argument; only `rows` is batched.
+
+    Returns:
+        The tokens at positions first..stop-1 of the windows `rows` in the table with the id
+        `handle`, and the batch dimension of that output, 0.
+    """
     return READ_WINDOWS(handle, rows.movedim(dims[1] or 0, 0), first, stop), 0
 
 

@@ -32,7 +32,11 @@ def check_server_assumptions(sim: AnySimulation, client: int) -> None:
 
 
 def _check_buffers(sim: Simulation) -> None:
-    """With structured inputs, raise Refused unless exactly the BatchNorm buffers are updated."""
+    """Raise Refused if training updates other model buffers than the server assumes.
+
+    With `dataset.structured=true`, the server assumes that exactly the BatchNorm running statistics
+    change. Other runs are not checked.
+    """
     updated_buffers = sim.objective.layout.buffers.names
     assumed_buffers = list_running_statistics(sim.objective.model)
     if sim.origin.is_structured and {*updated_buffers} != {*assumed_buffers}:

@@ -80,6 +80,9 @@ def answer(
 ) -> tuple[RecordDict, RecordDict]:
     """Handle one message from the server, and log any warnings in the site's folder.
 
+    This is the entry point that the ClientApp calls, directly or in its worker process. `limits`
+    are the site's privacy restrictions; a request that breaks them gets a refusal as its reply.
+
     Returns:
         The content of the reply, and the records that the node stores until the next message.
     """
@@ -90,7 +93,12 @@ def answer(
 def _build_node_and_handle(
     node_request: NodeRequest, site: OwnSite, limits: Limits
 ) -> tuple[RecordDict, RecordDict]:
-    """Build the run's node and handle the message; return the reply and the records to store."""
+    """Build the model and data for a message's run (or reuse them), and handle the message.
+
+    Returns:
+        The content of the reply, which is a refusal if the site cannot build the run; and the
+        records that the node stores until the next message.
+    """
     site = site._replace(name=site.name or str(node_request.partition))
     if limits.epsilon:
         # The server chooses a run's token, and could name a state that was computed without noise.
@@ -166,13 +174,20 @@ def handle_with_node(
 
 
 def _log_refusal(site: OwnSite, node_request: NodeRequest, reason: str) -> None:
-    """Log why the site refuses a run; a version mismatch takes precedence over `reason`."""
+    """Log why the site refuses a run.
+
+    If the server has a different version of fedlocal, that is logged instead of `reason`.
+    """
     reason = explain_version_mismatch(node_request.content) or reason
     _log_site_event(site, f"this site refuses the run: {reason}")
 
 
 def _mark_read_error(refusal: RecordDict, error: Exception) -> None:
-    """Mark a refusal as transient (out of memory, storage outage), or else as a data fault."""
+    """Flag in a refusal reply, in place, whether the site's data loading `error` is temporary.
+
+    Lack of memory and storage outages are flagged as transient. Any other error is flagged as a
+    fault of the data, which tells the server that waiting does not help.
+    """
     for cause in list_causes(error):
         if isinstance(cause, _TRANSIENT_ERRORS) or getattr(cause, "errno", None) == ESTALE:
             mark_transient(refusal)
@@ -181,7 +196,12 @@ def _mark_read_error(refusal: RecordDict, error: Exception) -> None:
 
 
 def _explain_failure(node: Node | MethodNode, error: Exception) -> str:
-    """Return the error text that the server may see; re-raise errors that Flower should report."""
+    """Return the text that the server may see about an error in handling its request.
+
+    With local data or secure aggregation, the error is logged locally and the text is redacted.
+    Otherwise data read errors and malformed messages are described in full, and any other error is
+    re-raised for Flower to report.
+    """
     if node.is_masked or node.data_digest:
         return log_and_redact_error(error)
     if is_read_error(error):
@@ -200,7 +220,19 @@ def _dispatch_request(
     limits: Limits,
     split: SiteSplit | None,
 ) -> RecordDict:
-    """Handle a message and return the reply; `node_request.kept` is updated in place."""
+    """Route a server message by its purpose, and return the content of the reply.
+
+    A message asks for a handshake, a new secure aggregation key, training, evaluation, or saving
+    the final model. Training and evaluation are refused if the local data are not the version that
+    the server expects.
+
+    Args:
+        node: The node that was built for the message's run.
+        node_request: The message. The node's stored records in its `kept` are updated in place.
+        site: The site's name, folders and rules.
+        limits: The site's privacy restrictions.
+        split: The site's train/test split; None if it holds out no local rows.
+    """
     content = node_request.content
     stored_records = node_request.kept
     masker = load_run_masker(node, node_request, site)

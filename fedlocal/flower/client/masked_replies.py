@@ -46,7 +46,8 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
     """Load the site's secure aggregation keys; return None if the run does not mask updates.
 
     Raises:
-        Refused: The run breaks a rule of the site, or its sites differ from the pinned roster.
+        Refused: The run breaks the site's requirements for secure aggregation, or its participants
+            differ from the list of sites that this site has approved (its pinned roster).
     """
     if not node.is_masked:
         if site.requires_masks:
@@ -72,7 +73,13 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
 
 
 def rotate_key_offer(masker: Masker, stored_records: RecordDict) -> bytes:
-    """Generate a one-time key pair; store the private key and return the signed public key."""
+    """Generate the site's one-time key pair for the next sum of secure aggregation.
+
+    The private key replaces the previous one in `stored_records`.
+
+    Returns:
+        The key offer: the signed public key, which the server relays to the other sites.
+    """
     secret, offer = masker.generate_key_offer()
     stored_records[MASK_SECRET_RECORD] = ConfigRecord({"secret": secret, "offer": offer})
     return offer
@@ -84,8 +91,9 @@ class MaskedSumSession:
 
     Attributes:
         masker: The site's key exchange and masking.
-        terms: The key offers of all sites, and the aggregation weights of all clients.
-        site_weights: The columns of `terms.weights` for this site's n clients, [2, n].
+        terms: The signed one-time public keys of all sites, and all clients' aggregation weights.
+        site_weights: The aggregation weights of this site's n clients, [2, n]. Row 0 is for the
+            strategy's vectors, and row 1 for losses and buffers.
         pair_keys: The mask key shared with each other site, by partition id. The one-time private
             key from which these were derived is already deleted.
         node: The site's node.
@@ -128,11 +136,14 @@ class MaskedSumSession:
 def accept_sum_request(
     masker: Masker, node: Node, message: NodeRequest, request: TrainRequest
 ) -> MaskedSumSession:
-    """Validate a request for a masked sum, and derive the site's pairwise mask keys.
+    """Validate a secure aggregation request, and derive the site's pairwise mask keys.
+
+    `request` is the decoded form of `message`. The site's one-time private key is deleted from the
+    records in `message.kept`, so that no mask is used twice.
 
     Raises:
-        Refused: The request is not for a sum over all pinned sites and their clients.
-        StaleError: The request is late or repeated, or the node has restarted since its offer.
+        Refused: The sum does not cover all sites that this site has approved, and their clients.
+        StaleError: The request names a one-time key that is used up, or was lost in a restart.
     """
     plan = request.delivery.plan
     stored_records = message.kept
@@ -158,7 +169,11 @@ def accept_sum_request(
 
 
 def check_sum_weights(session: MaskedSumSession, request: TrainRequest, limits: Limits) -> None:
-    """Raise Declined if a masked sum's aggregation weights are known to expose a site's update."""
+    """Raise Declined if the weights of a secure aggregation sum could expose a site's update.
+
+    Unequal weights expose updates that consist only of signs, as after one Adam step. With
+    `limits.fixed_weights`, the weights must also equal those of earlier sums over the same sites.
+    """
     sim = session.node.sim
     delivery = request.delivery
     weights = session.terms.weights
@@ -186,10 +201,20 @@ def begin_masked_round(
     content: RecordDict,
     node_folder: str,
 ) -> NodeState:
-    """Record a round in the node's folder; return the state from which its clients train.
+    """Record a secure aggregation round on disk, and return the client state to train from.
+
+    If sites have dropped out since the clients last trained, their control variates are reset.
+
+    Args:
+        session: The validated secure aggregation request.
+        state: The stored state of the node's clients.
+        request: The decoded training request.
+        content: The server's raw message, which lists the sites that have dropped out.
+        node_folder: The folder with the site's history of sums.
 
     Raises:
-        Declined: Together with a sum over other sites, this one would reveal a lost site.
+        Declined: Subtracting this sum from an earlier one would reveal the update of a site that
+            has dropped out.
     """
     node = session.node
     roster = session.masker.roster

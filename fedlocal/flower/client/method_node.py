@@ -50,7 +50,14 @@ RUN_RECORD = "method run"
 class MethodNode(Responder):
     """Trains and evaluates one node's clients with a `fedlocal.Method`.
 
-    The attributes are the same as in `fedlocal.flower.node.Node`.
+    Attributes:
+        sim: The run, as built on this node.
+        clients: Sorted ids of the node's clients, [n].
+        outline: JSON summary of the local data's columns and classes, for the handshake.
+        data_digest: Hash of the local data, which never leaves the node; "" without local data.
+        preprocessing: Preprocessing of the node's table; None for other data.
+        is_masked: Whether the run uses secure aggregation.
+        image_format: Size and scaling of the node's images; None for other data.
     """
 
     sim: MethodSimulation
@@ -189,7 +196,10 @@ class MethodNode(Responder):
 
 
 def _split_error_location(error: Exception) -> tuple[str, str]:
-    """Split an error into the location from `HookRunner.locate_errors` ("" if none) and its message."""
+    """Return (location, message) for an error raised in a hook of a user's `Method`.
+
+    The location is the text attached to the error that says which hook call failed; "" for none.
+    """
     if not getattr(error, "is_located", False):
         return "", str(error)
     if isinstance(error, MethodError):
@@ -199,7 +209,10 @@ def _split_error_location(error: Exception) -> tuple[str, str]:
 
 
 def _read_states(records: RecordDict, run: str) -> dict[int, dict[int, Array]]:
-    """Return a run's stored states, by client and then by the round that produced them."""
+    """Return the serialized client states in a node's records, as {client: {round: state}}.
+
+    The result is empty if the records belong to a run other than the one with the token `run`.
+    """
     states: dict[int, dict[int, Array]] = {}
     if records.config_records.get(RUN_RECORD, {}).get(RUN_RECORD) == run:
         for key, array in records.array_records[STATES_RECORD].items():

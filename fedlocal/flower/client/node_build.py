@@ -63,7 +63,7 @@ class BuiltNode(NamedTuple):
     """A node that was built for a run, with the facts needed to handle the run's messages.
 
     Attributes:
-        node: The node.
+        node: The object that trains and evaluates this machine's clients.
         digest: Digest of the run, which is compared with the server's.
         deterministic: The run's `deterministic` setting, which selects the cuDNN mode.
         split: The site's train/test split; None if it holds out no local rows.
@@ -76,10 +76,13 @@ class BuiltNode(NamedTuple):
 
 
 def get_or_build_node(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
-    """Build the node for a message's run, or return the cached one.
+    """Build the model, data and clients with which this node serves a run, or reuse cached ones.
+
+    The run's settings come from the server's `request`. At a site with local data, a handshake
+    always reloads the data, and prints the summary of a table.
 
     Raises:
-        Refused: The run cannot be built here.
+        Refused: The run cannot be built here, or breaks the site's privacy `limits`.
     """
     data = request.data
     classes = request.classes
@@ -154,7 +157,8 @@ def _build_cached_job(
         split_file: File that stores the site's train/test split; None without local data.
 
     Returns:
-        The job, the site's table (None without a privacy budget), and the train/test split, if any.
+        The job; the site's real table if it has a privacy budget (the job then holds only
+        placeholder rows), else None; and the site's train/test split, if any.
     """
     composed = compose(overrides)
     cfg = composed.cfg
@@ -184,7 +188,11 @@ def _build_cached_job(
 
 
 def _refuse_table_preprocessing(cfg: DictConfig, limits: Limits) -> None:
-    """Refuse table preprocessing, which a site's data function would not apply."""
+    """Raise Refused if the run or the site's limits specify a table preprocessing file.
+
+    This is called for a site that loads its data with a Python function, which would silently
+    ignore such a file.
+    """
     if limits.preparation:
         raise Refused(TABLE_REQUIRED_MESSAGE)
     if cfg.dataset.get("columns") or cfg.dataset.get("preparation"):
@@ -195,7 +203,14 @@ def _refuse_table_preprocessing(cfg: DictConfig, limits: Limits) -> None:
 
 
 def _build_on_placeholders(cfg: DictConfig, partition: int, table: Dataset, limits: Limits) -> Job:
-    """Build a job on placeholder rows, using only the table's shape and number of classes."""
+    """Build the job of a site with a privacy budget on dummy rows instead of its real `table`.
+
+    The dummy rows of the site's client, `partition`, copy only the table's shape and number of
+    classes, so that no check or error can depend on private values.
+
+    Raises:
+        Declined: The privacy budget in `limits` cannot account for the run.
+    """
     rows, *shape = table.x_train.shape
     sizes = [rows if client == partition else 1 for client in range(cfg.dataset.num_clients)]
     job = _build_site_job(
@@ -206,7 +221,11 @@ def _build_on_placeholders(cfg: DictConfig, partition: int, table: Dataset, limi
 
 
 def _build_site_job(cfg: DictConfig, **dataset: object) -> Job:
-    """Build a job with these dataset settings, and without the server-only settings."""
+    """Build a run's job at a site, with `dataset` overriding the entries of `cfg.dataset`.
+
+    `cfg` is modified in place. Features that only the server needs are turned off: the global test
+    set, early stopping and the best checkpoint.
+    """
     with open_dict(cfg.dataset):
         cfg.dataset.update(dataset | {"test": None})
     with open_dict(cfg.goal):
@@ -232,7 +251,18 @@ def _build_cached_node(
     limits: Limits,
     split_file: Path | None,
 ) -> BuiltNode:
-    """Build and cache a partition's node, and check its run against the site's limits."""
+    """Build and cache the object that trains this node's clients, checking the site's limits.
+
+    Args:
+        overrides: The run's command-line overrides.
+        partition: The node's partition id.
+        num_partitions: Number of nodes in the run.
+        data: Path of the site's local data; "" for none.
+        classes: Path of the file with all class names; "" for none.
+        columns: Path of the table preprocessing file; "" for none.
+        limits: The site's privacy restrictions.
+        split_file: File that stores the site's train/test split; None without local data.
+    """
     # Nodes in one process share the dataset, except data of their own.
     owner = partition if data else 0
     job, table, split = _build_cached_job(
@@ -274,7 +304,11 @@ def _build_cached_node(
 
 
 def _build_data_outline(job: Job, client: int, data: str) -> str:
-    """Describe the local data as JSON, with the facts that the run's settings do not determine."""
+    """Build the JSON summary of a site's data that the server receives in the handshake.
+
+    It holds what the run's settings do not determine, such as columns, classes, scaling and the
+    number of test rows. `client` is the site's client id, and `data` is the path of its data.
+    """
     clients = job.simulation.clients
     tests = job.simulation.client_test
     is_random_share = clients.ties is None and clients.sizes.sum() < len(clients.x)
@@ -290,12 +324,24 @@ def _build_data_outline(job: Job, client: int, data: str) -> str:
 
 @lru_cache(maxsize=64)
 def reseed_node(node: Node, seed: int) -> Node:
-    """Return a copy of the node with the new batch and noise seed of a restarted private run."""
+    """Return a cached copy of the node that draws its batches and DP noise from a new seed.
+
+    The server sends such a seed when a differentially private run restarts.
+    """
     return replace(node, sim=replace(node.sim, restart_seed=seed).with_runner_of(node.sim))
 
 
 def _redact_build_error(error: Exception, request: NodeRequest, columns: str) -> str:
-    """Print why a run cannot be built; return a reason that cannot quote the node's data."""
+    """Return a reason for a failed build that is safe to send to the server.
+
+    Error text that could quote the site's data is only printed locally. To tell, the run may be
+    built again without the data: an error that recurs is returned in full.
+
+    Args:
+        error: The exception raised while the run was built.
+        request: The server's message, with the path of the local data.
+        columns: Path of the table preprocessing file; "" for none.
+    """
     causes = [one for one in list_causes(error) if isinstance(one, Exception)]
     cause = next((one for one in causes if isinstance(one, OwnTableError | SetupError)), None)
     if isinstance(cause, SetupError):

@@ -44,9 +44,10 @@ class OwnSite(NamedTuple):
     Attributes:
         name: The site's name; "" to use the partition id.
         folder: Folder for the site's trained models; "" for none.
-        keys: Folder with the site's private key and pinned roster; "" for none.
-        requires_masks: The site's rule `allow.secure_aggregation`.
-        allows_scores: The site's rule `allow.scores`.
+        keys: Folder with the site's private key and its approved list of all sites; "" for none.
+        requires_masks: Whether runs must use secure aggregation (`allow.secure_aggregation`).
+        allows_scores: Whether the site may send its evaluation scores unmasked in a run with secure
+            aggregation (`allow.scores`).
     """
 
     name: str = ""
@@ -90,18 +91,25 @@ def build_node_request(kind: str, message: Message, context: Context) -> NodeReq
 
 
 def read_lost_sites(content: RecordDict) -> tuple[list[str], list[int]]:
-    """Read which sites a secure aggregation run has lost.
+    """Read from a server message which sites have dropped out of a secure aggregation run.
 
     Returns:
-        The names of the run's original sites, and the partition ids of the lost sites. Both lists
-        are empty if no site is lost.
+        The names of all sites with which the run began, and the partition ids of those that it
+        continues without. Both lists are empty if no site has dropped out.
     """
     record: Any = content.config_records.get(LOST_SITES_RECORD, {})
     return [*record.get("sites", ())], [*record.get("lost", ())]
 
 
 def _resolve_partition(message: Message, context: Context) -> tuple[int, int]:
-    """Return the node's partition id and the number of partitions."""
+    """Return the node's partition id and the number of partitions.
+
+    Both come from the node's configuration, unless that sets `server-assigns` and the server sends
+    a list of sites. The id is then the site's position in that list.
+
+    Raises:
+        Refused: The site is not in the server's list, or has dropped out of the run.
+    """
     node_config = context.node_config
     sites = str(context.run_config.get("sites", "")).split()
     original_sites, lost = read_lost_sites(message.content)
@@ -129,6 +137,9 @@ def find_warnings_folder(context: Context) -> Path | None:
 
 
 def find_worker_folder(context: Context) -> Path | None:
-    """Return the folder of this node's worker; None if each ClientApp process answers itself."""
+    """Return the folder with the socket and log of the node's long-lived worker process.
+
+    None means that no worker is configured, and messages are handled in the ClientApp process.
+    """
     folder = str(context.node_config.get("worker", ""))
     return Path(folder) if folder else None

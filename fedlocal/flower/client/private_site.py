@@ -43,18 +43,29 @@ _BUDGET_RULE_TEXT = "its budget allow.epsilon"
 
 
 def read_budget_table(data: str, limits: Limits) -> Dataset:
-    """Load the table of a site with a privacy budget, using only its pinned preprocessing file."""
+    """Load and preprocess the table at the path `data`, for a site with a privacy budget.
+
+    The preprocessing comes from the file that the site has fixed in `limits.preparation`, so no
+    statistics are fitted on the private rows.
+
+    Raises:
+        Declined: The table cannot be loaded; the details are only printed locally.
+    """
     try:
         return read_preprocessed_table(Path(data).expanduser(), read_pinned_preprocessing(limits))
     except Exception as error:
         print_exception(error)
         raise Declined(
-            f"{_BUDGET_RULE_TEXT} needs a table that fits its pinned file; the site's own log gives the reason"
+            f"{_BUDGET_RULE_TEXT} needs a table that fits its pinned file;"
+            " the site's own log gives the reason"
         ) from error
 
 
 def check_budget_batch_order(order: str) -> None:
-    """Raise Declined for a `batch_order` with which the server would choose the batches."""
+    """Raise Declined unless the `batch_order` setting is "round", as a privacy budget requires.
+
+    With any other order the server would choose the batches, which the site must sample itself.
+    """
     if order != "round":
         raise Declined(
             f"{_BUDGET_RULE_TEXT} admits only batches that the site draws; omit batch_order={order}"
@@ -77,7 +88,8 @@ def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None
     assert sim.objective.private is not None
     if not _CLIP_NORM_RANGE[0] <= sim.objective.private.clip <= _CLIP_NORM_RANGE[1]:
         raise Declined(
-            f"{_BUDGET_RULE_TEXT} needs a privacy.clip from {_CLIP_NORM_RANGE[0]:g} to {_CLIP_NORM_RANGE[1]:g}"
+            f"{_BUDGET_RULE_TEXT} needs a privacy.clip"
+            f" from {_CLIP_NORM_RANGE[0]:g} to {_CLIP_NORM_RANGE[1]:g}"
         )
     if sim.account.calibration is None and not MIN_NOISE <= sim.account.noise <= MAX_NOISE:
         raise Declined(
@@ -97,7 +109,12 @@ def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None
 def enable_site_dp_sgd(node: Node, client: int, table: Dataset | None, limits: Limits) -> Node:
     """Return a copy of the node that trains with DP-SGD, calibrated for the site's row count.
 
-    `table` holds the real rows if the site has a privacy budget, and is None otherwise.
+    Args:
+        node: The node, which must hold exactly one client.
+        client: The id of that client.
+        table: The real rows if the site has a privacy budget, since `node` then holds only
+            placeholder rows; otherwise None.
+        limits: The site's privacy restrictions, by which its remaining budget is looked up.
     """
     if node.clients.tolist() != [client]:
         raise Declined("each site is one client, so K must be the number of sites")
@@ -131,7 +148,11 @@ def enable_site_dp_sgd(node: Node, client: int, table: Dataset | None, limits: L
 
 
 def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node:
-    """Return the node with the larger noise that a request asks for, to fit the site's budget."""
+    """Return the node with the higher DP-SGD noise multiplier that the server's message requests.
+
+    More noise lets a run fit the site's privacy budget. The node is returned unchanged unless its
+    noise was calibrated, and `content` raises it by a factor of at most `MAX_NOISE_FACTOR`.
+    """
     private = get_site_gradients(node)
     if private is None or NOISE not in content:
         return node
@@ -146,7 +167,10 @@ def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node
 
 
 def get_site_gradients(node: Node | MethodNode) -> SiteGradients | None:
-    """Return the node's DP-SGD gradient computation; None unless the site draws the noise."""
+    """Return the object that clips the node's gradients and adds site-generated DP-SGD noise.
+
+    The result is None if the run has no DP-SGD, or derives its noise from the run's seed.
+    """
     private = node.sim.objective.private if isinstance(node, Node) else None
     return private if isinstance(private, SiteGradients) else None
 
@@ -158,7 +182,12 @@ def has_site_noise(node: Node) -> bool:
 
 
 def check_private_request(node: Node, request: TrainRequest, content: RecordDict) -> None:
-    """Raise Declined if a request to a DP-SGD node conflicts with the privacy accounting."""
+    """Raise Declined if a request to a DP-SGD node conflicts with the privacy accounting.
+
+    The request must be for the site's own client, and not for raw gradients. The site's noise and
+    sampling rate must be at least as private as those that the server states in `content`, its raw
+    message. Nodes that generate no DP-SGD noise of their own are not checked.
+    """
     if (private := get_site_gradients(node)) is None:
         return
     plan = request.delivery.plan
@@ -177,7 +206,15 @@ def check_private_request(node: Node, request: TrainRequest, content: RecordDict
 def charge_steps(
     node: Node, state: NodeState, request: TrainRequest, limits: Limits
 ) -> AbstractContextManager[None]:
-    """Charge a request's steps to the privacy budget, if any; return a context to train in."""
+    """Deduct the cost of a request's DP-SGD steps from the site's privacy budget, if it has one.
+
+    The request is first decoded against the node's `state`, so a damaged or stale one costs
+    nothing.
+
+    Returns:
+        A context manager within which the paid number of steps may run. It does nothing at a site
+        without a budget.
+    """
     private = get_site_gradients(node)
     steps = request.delivery.plan.steps
     if private is None or private.allowance is None or len(steps) == 0:

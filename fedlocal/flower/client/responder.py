@@ -49,7 +49,7 @@ class Response(NamedTuple):
 
 
 class Responder(Protocol):
-    """Handler of the server's training, evaluation and closing requests to one node."""
+    """Interface by which a node trains, evaluates and saves final models for the server."""
 
     def respond(self, task: SiteTask) -> Response:
         """Train or evaluate the requested clients."""

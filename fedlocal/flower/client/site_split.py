@@ -38,12 +38,13 @@ from fedlocal.utils.reading import FileRefused, explain_parse_errors
 
 @dataclass(eq=False)
 class SiteSplit:
-    """The split into training and held-out rows with which a node was built.
+    """A site's split into training and held-out rows, which must stay fixed throughout a run.
 
     Attributes:
         file: The file that stores the run's split at this site.
         record: Each row's assignment, which must be saved before the node uses the rows.
-        status: `RECORDED`, `UNRECORDED`, or why the stored split cannot be applied to the rows.
+        status: `RECORDED` if the run's split is stored in `file`, `UNRECORDED` if none is stored
+            yet, or else the reason why the stored split cannot be applied to the current rows.
         change_notice: A line for the site's log, if the split was adapted to changed data.
     """
 
@@ -116,7 +117,10 @@ class SiteSplit:
 
 
 def locate_split_file(request: NodeRequest) -> Path:
-    """Return the path of the run's stored split; Flower's context would not survive a resume."""
+    """Return the path of the file that stores this site's train/test split for the request's run.
+
+    The split is kept on disk because Flower's context does not survive when a run is resumed.
+    """
     folder = Path(request.state) if request.state else find_cache_folder()
     return folder / "held-out" / f"{read_run_token(request.content)}-{request.partition}.npz"
 

@@ -116,7 +116,11 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
 
 
 def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
-    """Read a node's state; version 0.4 also stored optimizer state that every round resets."""
+    """Decode the state of a node's clients from its stored records of the run with token `run`.
+
+    Records written by fedlocal 0.4 may include optimizer state that the strategy resets in every
+    round anyway; that part is discarded.
+    """
     initial = node.init()
     sim = node.sim
     stored_count = len(records.array_records.get("kept", ()))
@@ -133,7 +137,10 @@ def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
 def _encode_upload_reply(
     node: Node, train_request: TrainRequest, uploads: Upload | None
 ) -> RecordDict:
-    """Return a reply with the packed upload of each requested client."""
+    """Serialize the clients' training results into the reply to the server, one payload each.
+
+    `uploads` has one row for each client in the request, and is None if the request has no clients.
+    """
     plan = train_request.delivery.plan
     dtype = node.sim.start.dtype
     payloads = []

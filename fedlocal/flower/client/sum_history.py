@@ -33,7 +33,10 @@ def record_masked_round(
     original_sites: Collection[str],
     last_round: int,
 ) -> int:
-    """Record in the node's folder that the site contributes to a round's masked sum.
+    """Record on disk that the site contributes to a round's secure aggregation sum.
+
+    Two sums of the same round over different sets of sites would reveal an update by subtraction.
+    This history lets the site refuse the second sum.
 
     Args:
         node_folder: The node's folder.
@@ -41,14 +44,15 @@ def record_masked_round(
         request: The request of the round.
         roster: The sites of the sum.
         original_sites: The sites with which the run began.
-        last_round: Last round in the node's state, for a run that has no record.
+        last_round: The last round that the node has trained; used only if the run has no history
+            file yet.
 
     Returns:
         The last round in which the sum covered a different set of sites; `NO_ROUND` for none.
 
     Raises:
-        Declined: The site has answered this round, or an equivalent round, in a sum over a
-            different set of sites.
+        Declined: The site has already contributed to this round with a different set of sites, or
+            to an identical first round of another run with a site that is now absent.
     """
     path = Path(node_folder, MASKED_SUMS, f"run-{request.run}.json")
     index = request.delivery.plan.round_index
@@ -72,7 +76,11 @@ def record_masked_round(
 
 
 def check_same_weights(node_folder: str, roster: Roster, weights: FloatArray) -> None:
-    """Raise Declined if the aggregation weights differ from the first recorded for this roster."""
+    """Raise Declined if a secure sum's aggregation weights differ from those used before.
+
+    The first `weights` seen for a set of sites (`roster`) are saved in `node_folder`, and later
+    sums must match them. Differently weighted sums could be solved for individual updates.
+    """
     path = Path(node_folder, MASKED_SUMS, f"weights-{roster.fingerprint}.json")
     if not path.exists():
         _save_sum_record(path, {"weights": weights.tolist()})
@@ -89,7 +97,15 @@ def check_same_weights(node_folder: str, roster: Roster, weights: FloatArray) ->
 
 
 def _check_first_round(folder: Path, start_digest: str, roster: Roster) -> None:
-    """Raise Declined if an earlier run with the same start included a site that is now absent."""
+    """Raise Declined if a run would repeat an earlier run's first round without one of its sites.
+
+    The difference between the two secure sums would reveal the absent site's update.
+
+    Args:
+        folder: The folder with the site's records of earlier runs.
+        start_digest: Hash of the new run's seed, or with full batches of its initial weights.
+        roster: The sites of the new run.
+    """
     for earlier in map(_load_sum_record, folder.glob("run-*.json")):
         if earlier["start"] == start_digest and (lost := {*earlier["first"]} - {*roster.keys}):
             raise Declined(
@@ -100,13 +116,18 @@ def _check_first_round(folder: Path, start_digest: str, roster: Roster) -> None:
 
 
 def _digest_run_start(node: Node) -> str:
-    """Return a digest of the seed of the batches, or with full batches of the initial weights."""
+    """Return a hash by which a site recognizes runs that would repeat the same first round.
+
+    It hashes the run's seed, which determines the mini-batches. If a client trains on full batches,
+    it hashes the initial weights instead.
+    """
     if has_full_batch_client(node.sim, node.clients):
         return params_sha256(node.sim.start.float())
     return sha256(str(node.sim.seed).encode()).hexdigest()
 
 
 def _load_sum_record(path: Path) -> dict[str, Any]:
+    """Read a JSON file of the site's secure aggregation history, and check its format version."""
     with explain_parse_errors(path, "a record of masked sums"):
         content = read_json(path)
         check_format(path, content["format"])
@@ -114,5 +135,6 @@ def _load_sum_record(path: Path) -> dict[str, Any]:
 
 
 def _save_sum_record(path: Path, content: dict[str, Any]) -> None:
+    """Atomically write a JSON file of the site's secure aggregation history, for its owner only."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     write_atomically(path, json.dumps(content | {"format": FORMAT}) + "\n", OWNER_ONLY_MODE)

@@ -1,10 +1,10 @@
 """A long-lived worker per SuperNode, which serves the short-lived ClientApp processes.
 
 Flower starts a new ClientApp process for every message, which would import torch, set up CUDA and
-load its data again. `call_in_worker` runs a function in a worker that has done so before. The worker is only
-a cache: all of its content can be recomputed, and it may end between two calls. Linux's /proc tells
-which node it belongs to, and whether that is alive. No third-party library is imported here,
-since every message pays for it.
+load its data again. `call_in_worker` runs a function in a worker that has done so before. The
+worker is only a cache: all of its content can be recomputed, and it may end between two calls.
+Linux's /proc tells which node it belongs to, and whether that is alive. No third-party library is
+imported here, since every message pays for it.
 """
 
 import json
@@ -58,9 +58,10 @@ def is_process_alive(target: Process) -> bool:
 
 
 def find_node_process() -> Process:
-    """Return the ancestor SuperNode process; else the SuperExec, else this process's parent.
+    """Return the Flower process whose exit should end the node's background worker.
 
-    Under `--isolation process` the SuperExec does not descend from the SuperNode.
+    This is the `flower-supernode` among this process's ancestors. Under `--isolation process` there
+    is none, so `flower-superexec` is used. The last resort is this process's parent.
     """
     ancestors = [(ancestor, _read_command_line(ancestor.pid)) for ancestor in _walk_ancestors()]
     for program in NODE_PROGRAMS:
@@ -91,7 +92,7 @@ def _read_command_line(pid: int) -> list[str]:
 
 
 def _read_proc_stat(pid: int) -> list[str]:
-    """Return the fields of /proc/PID/stat after the name, which may hold anything."""
+    """Return the fields of /proc/PID/stat that follow the command name; [] if it is unreadable."""
     try:
         stat = (PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -105,7 +106,9 @@ class WorkerError(RuntimeError):
 
 @dataclass(frozen=True)
 class WorkerSpec:
-    """Start parameters of a worker; a worker with other parameters is replaced.
+    """Start parameters of the background process that keeps a node's model and data loaded.
+
+    A running worker is replaced if a caller needs different parameters.
 
     Attributes:
         node: The process that the worker must not outlive.
@@ -130,7 +133,7 @@ def call_in_worker(
     idle_seconds: float = 1800.0,
     node: Process | None = None,
 ) -> Any:
-    """Run `module:function` with these arguments in the worker of this folder.
+    """Call `module:function` in the node's long-lived worker process, and return its result.
 
     A worker is started when there is none, or when the present one belongs to another node or
     imports from other paths. It serves one call at a time and ends with its node. Arguments and
@@ -142,7 +145,7 @@ def call_in_worker(
         entry: `module:function`, importable under the caller's `sys.path`.
         *args: Arguments of the function.
         idle_seconds: Seconds without a call after which the worker ends.
-        node: Process that the worker must not outlive; the SuperNode above the caller.
+        node: Process that the worker must not outlive; by default the caller's SuperNode.
 
     Raises:
         Exception: Exception of the function, with the worker's traceback as a note.
@@ -172,7 +175,7 @@ def pickle_in_parts(value: object) -> list[bytes]:
 
 
 def send_pickle(connection: Connection, parts: list[bytes]) -> None:
-    """Send the parts of a pickle, and end this direction of the connection."""
+    """Send the byte chunks of one pickled value, then shut down the socket's writing side."""
     with socket.socket(fileno=os.dup(connection.fileno())) as channel:
         # The process may have a default timeout.
         channel.setblocking(True)
@@ -207,7 +210,8 @@ def _create_private_folder(folder: Path) -> Path:
     """Create and return the worker's folder, after checking its path length and permissions."""
     if len(os.fsencode(folder / SOCKET_FILE)) > MAX_SOCKET_PATH_BYTES:
         raise ValueError(
-            f"the path of the worker's folder may have at most {MAX_SOCKET_PATH_BYTES - len(SOCKET_FILE) - 1} bytes,"
+            "the path of the worker's folder may have at most"
+            f" {MAX_SOCKET_PATH_BYTES - len(SOCKET_FILE) - 1} bytes,"
             f" because socket paths are limited; give a shorter path than {folder}"
         )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -235,7 +239,11 @@ def _lock_worker(folder: Path) -> Iterator[None]:
 
 
 def _connect_to_worker(folder: Path, worker: WorkerSpec) -> Connection | None:
-    """Return a connection to the worker, None if none with these start parameters runs."""
+    """Connect to the worker process that listens in `folder`.
+
+    Returns None if no worker runs there, or if it was started with parameters other than `worker`;
+    such a worker exits.
+    """
     try:
         connection = Client(
             str(folder / SOCKET_FILE), "AF_UNIX", authkey=(folder / KEY_FILE).read_bytes()
@@ -289,7 +297,11 @@ def _spawn_worker_process(folder: Path, worker: WorkerSpec) -> None:
 
 
 def _send_request(connection: Connection, request: list[bytes], folder: Path) -> tuple[bool, Any]:
-    """Send a request to the worker; return (True, value) or (False, exception)."""
+    """Send a pickled function call to the worker; return (True, result) or (False, exception).
+
+    Raises:
+        WorkerError: The worker ended during the call; the message points to its log in `folder`.
+    """
     try:
         send_pickle(connection, request)
         return receive_pickle(connection)

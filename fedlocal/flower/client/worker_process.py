@@ -56,7 +56,11 @@ def main(folder: Path, ticket: bytes, ready: int) -> None:
 
 
 def _serve_next_caller(listener: Listener, folder: Path, ticket: bytes) -> bool:
-    """Serve one caller; return False if the caller needs a worker with other start parameters."""
+    """Accept one connection and run its function call; return whether to keep serving.
+
+    The caller first sends the start parameters that it needs. If they differ from this worker's
+    `ticket`, the worker closes the listener, deletes its key in `folder`, and returns False.
+    """
     # A caller without the key, or one that disconnected, does not stop the others.
     with suppress(*DISCONNECT_ERRORS, AuthenticationError), listener.accept() as connection:
         if connection.recv_bytes() != ticket:
@@ -107,7 +111,11 @@ def _make_picklable(error: Exception, note: str) -> Exception:
 def _exit_when_orphaned_or_idle(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
     """Exit this process once its node has ended (even during a call), or after the idle timeout.
 
-    `ticket` holds the node's process and the timeout. `served` is set after every call.
+    Args:
+        folder: The worker's folder, whose socket and key files are removed on exit.
+        key: This worker's authentication key, to tell its files from those of a newer worker.
+        ticket: The worker's start parameters as JSON, with the node's process and the timeout.
+        served: Set after every call, which restarts the idle timer.
     """
     node, _, idle_seconds, *_ = json.loads(ticket)
     idle_since = monotonic()
@@ -122,7 +130,11 @@ def _exit_when_orphaned_or_idle(folder: Path, key: bytes, ticket: bytes, served:
 
 
 def _try_lock_worker(folder: Path) -> bool:
-    """Try to take the callers' lock until the process ends; return whether it was free."""
+    """Try to lock the worker's folder without blocking; return whether that succeeded.
+
+    Callers hold this lock during a call. An idle worker takes it and never releases it, so that no
+    call can begin while the worker exits.
+    """
     # Windows has no fcntl, and imports this module to collect its doctests.
     from fcntl import LOCK_EX, LOCK_NB, flock
 

@@ -13,12 +13,15 @@ _CERTIFICATE_DAYS = 365
 
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
-    """Return the options, with the name of the command as `command`; exit if they are invalid."""
+    """Parse the `fedlocal-deploy` command line (`sys.argv` for None); exit if it is invalid.
+
+    The result's attribute `command` names the subcommand.
+    """
     return _build_parser().parse_args(arguments)
 
 
 class _SubcommandParser(argparse.ArgumentParser):
-    """Parser of one command, whose settings may stand before and after its flags."""
+    """Subcommand parser that accepts KEY=VALUE overrides both before and after its flags."""
 
     def parse_known_args(self, *args: Any, **kwargs: Any) -> Any:
         options, rest = super().parse_known_args(*args, **kwargs)
@@ -211,6 +214,7 @@ def _build_parser() -> argparse.ArgumentParser:
 
 
 def _add_demo_command(commands: Any) -> None:
+    """Add the `demo` subcommand to the argparse subparsers `commands`."""
     demo = commands.add_parser("demo", help="try a deployment with three sites on this machine")
     demo.add_argument(
         "--data",
@@ -228,6 +232,7 @@ def _add_demo_command(commands: Any) -> None:
 
 
 def _add_membership_commands(commands: Any) -> None:
+    """Add the subcommands that enroll and remove sites: `request`, `admit`, `revoke` and `pin`."""
     request = commands.add_parser("request", help="at a site: create its key and a public request")
     request.add_argument("folder", type=Path, metavar="DIR", help="the site's folder to create")
     request.add_argument("--name", help="the site's name (default: the folder's name)")
@@ -250,6 +255,7 @@ def _add_membership_commands(commands: Any) -> None:
 
 
 def _add_service_flags(parser: argparse.ArgumentParser) -> None:
+    """Add `--insecure` and `--dry-run`, which the `superlink` and `supernode` commands share."""
     parser.add_argument(
         "--insecure", action="store_true", help="disable TLS encryption and node authentication"
     )

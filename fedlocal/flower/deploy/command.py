@@ -95,6 +95,7 @@ def _init_deployment(options: argparse.Namespace) -> int:
 
 
 def _print_constraints(_options: argparse.Namespace) -> int:
+    """Run `fedlocal-deploy freeze`: print the installed versions as a pip constraints file."""
     print(format_constraints(), end="")
     return 0
 
@@ -186,7 +187,7 @@ def _run_supernode(options: argparse.Namespace) -> int:
 
 
 def _run_operator_command(options: argparse.Namespace) -> int:
-    """Run the `status`, `stop` or `run` command."""
+    """Run `fedlocal-deploy status`, `stop` or `run`, and return the exit code."""
     # Flower's client takes a second to import, which the other commands need not wait for.
     from fedlocal.flower.deploy import run_commands
 
@@ -200,7 +201,7 @@ def _run_operator_command(options: argparse.Namespace) -> int:
 
 
 def _run_doctor(options: argparse.Namespace) -> int:
-    """Print the diagnostic checks of a folder; return 1 if any has failed, otherwise 0."""
+    """Run `fedlocal-deploy doctor`: check a deployment folder; return 1 on any failure, else 0."""
     results = diagnose_folder(options.folder, insecure=options.insecure)
     for check in results:
         print(escape_controls(str(check)))
@@ -210,7 +211,14 @@ def _run_doctor(options: argparse.Namespace) -> int:
 
 
 def _run_program(folder: Path, program: Program, helper: Program | None, dry_run: bool) -> int:
-    """Print the commands of a program and its helper, and run them unless `dry_run`."""
+    """Print the command of a SuperLink or SuperNode, run it, and return its exit code.
+
+    Args:
+        folder: The machine's deployment folder, which the advice after a failure names.
+        program: The SuperLink or SuperNode to run.
+        helper: A second program to run with it, which registers the nodes' keys; or None.
+        dry_run: Whether to only print the commands, and return 0.
+    """
     for one in (program, helper):
         if one is not None:
             print(programs.format_program(one), flush=True)

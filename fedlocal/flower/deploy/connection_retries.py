@@ -15,7 +15,10 @@ from fedlocal.flower.deploy.network_checks import CLOSED_CONNECTION, find_os_err
 
 
 def retry_during_outages() -> None:
-    """Patch the SuperNode that this process will run, so that it retries during outages."""
+    """Patch Flower in this process, so that a SuperNode keeps reconnecting to a down SuperLink.
+
+    Without the patch, Flower gives up if it connects through a port forwarder or an HTTP proxy.
+    """
     fleet_http_connection.make_simple_http_retry_invoker = _create_retry_invoker  # pyright: ignore[reportPrivateImportUsage]
 
 
@@ -38,7 +41,7 @@ def _create_retry_invoker() -> RetryInvoker:
 
 
 def _is_outage(error: Exception) -> bool:
-    """Return whether the connection failed, other than by a refused certificate or protocol."""
+    """Return whether an error is a network failure worth retrying, rather than a TLS rejection."""
     cause = find_os_error(error)
     if isinstance(error, httpx.ConnectError) and isinstance(cause, ssl.SSLError):
         return isinstance(cause, CLOSED_CONNECTION)

@@ -18,7 +18,10 @@ _PIN = re.compile(r"([\w.-]+)==([\w.!]+)")
 
 
 def format_constraints() -> str:
-    """Return a requirements file with this machine's versions, also of the installed extras."""
+    """Return the text of a pip constraints file that pins the versions on this machine.
+
+    It covers fedlocal and its installed direct dependencies, including optional ones.
+    """
     versions = {name: _find_version(name) for name in ("fedlocal", *sorted(_list_dependencies()))}
     return (
         f"# For Python {sysconfig.get_python_version()}. In a clone of fedlocal:"
@@ -28,7 +31,14 @@ def format_constraints() -> str:
 
 
 def check_versions(file: Path, is_coordinator: bool) -> str:
-    """Check that this machine has the pinned versions; the packages of extras may be absent."""
+    """Check the installed package versions against a pip constraints file; return a status line.
+
+    Optional dependencies may be absent.
+
+    Raises:
+        ValueError: A version differs. `is_coordinator` selects whether the message advises the
+            deployment's coordinator or a site.
+    """
     required = _list_dependencies(with_extras=False)
     differences = [
         f"{name} is {installed or 'not installed'} here and pinned to {pinned}"
@@ -78,7 +88,7 @@ def _list_dependencies(with_extras: bool = True) -> set[str]:
 
 
 def _find_version(package: str) -> str | None:
-    """Return the installed version without a suffix such as +cpu, which depends on the hardware."""
+    """Return a package's version without a hardware suffix like +cpu; None if not installed."""
     try:
         return (__version__ if package == "fedlocal" else version(package)).partition("+")[0]
     except PackageNotFoundError:

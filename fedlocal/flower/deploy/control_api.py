@@ -36,7 +36,10 @@ class FlowerRun(NamedTuple):
 
 
 class ControlApi:
-    """The Control API of a SuperLink. Its methods raise ConnectionError if it does not answer."""
+    """HTTP client that lists and manages the nodes and runs of the local Flower SuperLink.
+
+    Its methods raise ConnectionError if the SuperLink does not answer.
+    """
 
     def __init__(self, superlink: Path) -> None:
         """Create a client of the SuperLink that was last started with this folder."""

@@ -28,9 +28,12 @@ def summarize_site_data(
 ) -> str:
     """Load a site's data and summarize them; raise ValueError or OSError if they are unusable.
 
-    `data`, `classes` and `columns` are the paths of those names in node.toml.
-
-    `is_pinned` says whether the site has the rule `allow.preparation`.
+    Args:
+        data: Path of the site's data, or a loading function as FILE.py:NAME.
+        classes: Path of the file with all class names, or None.
+        columns: Path of the table preprocessing file, or None.
+        is_pinned: Whether the site prescribes a table preprocessing file (`allow.preparation`),
+            which rules out a loading function.
     """
     if parse_function_path(data)[1]:
         if is_pinned:
@@ -65,7 +68,11 @@ def _summarize_function_data(data: str) -> str:
 
 
 def _describe_structured_data(dataset: Dataset) -> str:
-    """Return a one-line summary of a dataset that needs `dataset.structured=true`."""
+    """Return a one-line summary of a dataset with structured examples.
+
+    These are anything other than one float tensor with a scalar target. The line also says
+    that a run on these data needs `dataset.structured=true`.
+    """
     x = dataset.x_train
     shape = "" if isinstance(x, CollatedInputs) else f" {list(x.shape[1:])}"
     num_train = len(x)

@@ -42,7 +42,10 @@ _CLEANUP_SECONDS = 30.0
 
 
 def run_demo(options: Namespace) -> int:
-    """Set up a deployment in a new folder, train, predict, and stop all of its processes."""
+    """Run `fedlocal-deploy demo`: deploy three sites on this machine, train, and predict.
+
+    All files go into a new folder, and all processes are stopped at the end. Returns exit code 0.
+    """
     if options.target and not options.data:
         raise ValueError("--target names a column of your own tables; give them with --data A B C")
     user_tables: list[Path] = options.data or []
@@ -131,7 +134,10 @@ class Shell:
 
 @contextmanager
 def open_shell(folder: Path) -> Iterator[Shell]:
-    """Yield a shell, and afterwards stop its services in reverse order."""
+    """Yield a `Shell` that runs commands in `folder`; on exit, stop its background processes.
+
+    They are stopped in reverse order. Signals such as Ctrl-C cannot interrupt this cleanup.
+    """
     signals: list[int] = []
     with ExitStack() as cleanup:
         # Signals are only recorded, so that a second Ctrl-C cannot interrupt the cleanup.
@@ -145,7 +151,11 @@ def open_shell(folder: Path) -> Iterator[Shell]:
 
 
 def _describe_tables(shell: Shell, tables: Mapping[str, str], target: str | None) -> None:
-    """Describe each site's table, and merge the descriptions into columns.json."""
+    """Compute each demo site's table statistics, and merge them into a shared preprocessing file.
+
+    The file is columns.json. `tables` maps site names to shell-quoted paths, and `target` is the
+    column to predict (None infers it).
+    """
     flag = f" --target {quote(target)}" if target else ""
     for site, table in tables.items():
         shell.run_command(f"fedlocal-deploy describe {table}{flag} > {site}.json")
@@ -154,7 +164,7 @@ def _describe_tables(shell: Shell, tables: Mapping[str, str], target: str | None
 
 
 def _create_sites(shell: Shell) -> None:
-    """Create the demo's deployment, and each site's folder with its key, roster and rules."""
+    """Create the demo deployment, and each site's folder with its key, site list and allowlist."""
     shell.run_command(f"fedlocal-deploy init deployment --host 127.0.0.1 --port {find_free_port()}")
     for site in SITES:
         shell.run_command(f"fedlocal-deploy request {site}")
@@ -167,7 +177,10 @@ def _create_sites(shell: Shell) -> None:
 
 
 def _train_and_predict(shell: Shell, tables: Mapping[str, str]) -> None:
-    """Start the SuperLink and the nodes, train a model, and predict with one site's copy."""
+    """Start the demo's SuperLink and nodes, train, and predict with the model saved at one site.
+
+    `tables` maps each site's name to the shell-quoted path of its data.
+    """
     shell.start_service(f"fedlocal-deploy superlink {_SUPERLINK}", "superlink.log")
     shell.wait_until(lambda: is_in_use(shell.folder / _SUPERLINK / SUBMITTED))
     for site, table in tables.items():
@@ -177,6 +190,7 @@ def _train_and_predict(shell: Shell, tables: Mapping[str, str]) -> None:
 
 
 def _stop_service(running: processes.RunningProgram) -> None:
+    """Terminate a background process of the demo; kill it and its children if it does not exit."""
     running.process.terminate()
     try:
         running.process.wait(_STOPPING_SECONDS)

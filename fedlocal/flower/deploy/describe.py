@@ -89,7 +89,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run_describe(options: argparse.Namespace) -> int:
-    """Describe a table or merge descriptions; print JSON to stdout and a summary to stderr."""
+    """Run `fedlocal-deploy describe`, and return the exit code 0.
+
+    Given a table, it computes shareable summary statistics. Given the sites' JSON statistics, it
+    merges them into one preprocessing. The JSON result goes to stdout, and a summary to stderr.
+    """
     logger = logging.getLogger("fedlocal")
     handler = _NoteHandler()
     logger.addHandler(handler)
@@ -106,7 +110,13 @@ def run_describe(options: argparse.Namespace) -> int:
 
 
 def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
-    """Return (the table description as JSON text, lines that summarize it for the user)."""
+    """Compute one table's summary statistics, or merge JSON statistics into a preprocessing.
+
+    Merging happens if all of `options.files` are .json files.
+
+    Returns:
+        The result as JSON text, and lines that summarize it for the user.
+    """
     # Only this command needs torch.
     from fedlocal.data.tables.machines import comparison, description, joining
 
@@ -131,7 +141,12 @@ def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
 
 
 def _check_no_budget(table: Path, node: Path | None) -> None:
-    """Raise ValueError if the table may belong to a node with a privacy budget."""
+    """Raise ValueError if the table may belong to a node with a privacy budget.
+
+    Exact statistics of the table would bypass that budget. This looks at the node.toml in the
+    folder `node`, if given, and in the table's parent folders. Without either, it looks in the
+    working directory, its subfolders, and the folders next to the table.
+    """
     if node is not None:
         require_file(node / NODE_SETTINGS)
     enclosing = [parent for parent in table.absolute().parents if exists(parent / NODE_SETTINGS)]
@@ -152,7 +167,7 @@ def _has_budget(file: Path) -> bool:
 
 
 def rewrite_as_flags(line: str) -> str:
-    """Rewrite the run settings that a message recommends as flags of this command.
+    """Rewrite the `dataset.*` settings in a message as flags of `fedlocal-deploy describe`.
 
     >>> rewrite_as_flags("say 'dataset.missing=[age:-1]', or dataset.group=id")
     "say --missing 'age:-1', or --group id"
@@ -162,11 +177,12 @@ def rewrite_as_flags(line: str) -> str:
 
 
 def _print_note(line: str) -> None:
+    """Print a line to stderr, with `dataset.*` settings rewritten as command-line flags."""
     print(escape_controls(rewrite_as_flags(line)), file=sys.stderr)
 
 
 class _NoteHandler(logging.Handler):
-    """Logging handler that prints records to stderr, with run settings rewritten as flags."""
+    """Logging handler that prints to stderr, with `dataset.*` settings rewritten as CLI flags."""
 
     def emit(self, record: logging.LogRecord) -> None:
         _print_note(record.getMessage())

@@ -12,9 +12,10 @@ class ClassNumbering(NamedTuple):
     Attributes:
         source: Name of the dataset or the machine, for messages.
         numbers: Label index of each class name. Indices may have gaps or be shared.
-        is_strict: True if another strict numbering must also use the same names.
-        is_short: True if it numbers fewer classes than the run has, from 0 and without a gap, as a
-            loader does that counts only the classes that it finds.
+        is_strict: Whether the names must match. Two strict numberings conflict if they give one
+            index different names, which could otherwise be translations of each other.
+        is_short: Whether the indices are 0..k-1 with k below the run's number of classes. This
+            happens when a loader numbers only the classes that occur in its local data.
     """
 
     source: str
@@ -29,20 +30,31 @@ def index_class_names(names: Iterable[object]) -> dict[str, int]:
 
 
 def is_partial_numbering(numbers: Mapping[str, int], num_classes: int | None) -> bool:
-    """Return whether the label indices are exactly 0, ..., k - 1, with 0 < k < `num_classes`."""
+    """Return whether a mapping from class names to label indices covers only the first classes.
+
+    This is the case if its indices are exactly 0..k-1, with 0 < k < `num_classes`. It suggests that
+    a loader has numbered only the classes in its local data. An unknown `num_classes` (None) gives
+    False.
+    """
     used = {*numbers.values()}
     return 0 < len(used) < (num_classes or 0) and max(used) < len(used)
 
 
 def find_difference(one: ClassNumbering, other: ClassNumbering) -> str:
-    """Describe a label index with two class names, or a class with two indices; "" for none."""
+    """Return a message on the first difference between two class numberings; "" for none.
+
+    A difference is a label index that they name differently, or a class name to which they give
+    different indices.
+    """
     return _find_renamed_class(one, other) or _find_moved_class(one, other)
 
 
 def find_conflict(one: ClassNumbering, other: ClassNumbering) -> str:
     """Describe how two class numberings contradict each other; "" if they are compatible.
 
-    Unlike `find_difference`, this accepts class names that may be translations of each other.
+    A class name with two different indices is a conflict. An index with two different names may be
+    a translation, so it is a conflict only if both numberings are strict, or if one of them has
+    fewer classes than the run.
     """
     if (one.is_strict and other.is_strict) or one.is_short or other.is_short:
         return find_difference(one, other)
@@ -85,7 +97,13 @@ def _find_renamed_class(one: ClassNumbering, other: ClassNumbering) -> str:
 
 
 def _match_spellings(one: ClassNumbering, other: ClassNumbering) -> tuple[Mapping[str, int], ...]:
-    """Return both numberings in the spelling of the first; empty ones if they are incomparable."""
+    """Align the spelling of the class names in two numberings, so that they can be compared.
+
+    Returns:
+        The {class name: label index} mappings of `one` and `other`. Names of `other` that differ
+        only in case, outer spaces or Unicode form are spelled as in `one`, unless that would merge
+        two classes. Both are empty if one side has real names and the other only "0", "1", ...
+    """
     first = one.numbers
     second = other.numbers
     for indices, names in permutations((first, second)):

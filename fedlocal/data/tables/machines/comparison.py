@@ -31,12 +31,22 @@ Descriptions = Mapping[str, Mapping[str, Any]]
 
 
 def collect_categories(descriptions: Descriptions) -> set[str]:
-    """Return the text values of a column that any machine's description lists."""
+    """Return the union of the categories that the machines report for one column.
+
+    `descriptions` maps each machine's file name to its summary statistics of that column.
+    """
     return {text for column in descriptions.values() for text in column.get("values", ())}
 
 
 def describe_differences(columns: Mapping[str, Descriptions]) -> list[str]:
-    """Return warnings about disjoint ranges, texts that some machines lack, and rare classes."""
+    """Return warnings about how the tables of a deployment's machines differ.
+
+    The warnings cover classes too rare to be reported, numeric ranges that do not overlap,
+    categories that some machines lack, and statistics withheld for privacy.
+
+    Args:
+        columns: Summary statistics, by column name and then by the machine's file name.
+    """
     ranges = dict[str, str]()
     unshared = dict[str, list[str]]()
     for name, parts in columns.items():
@@ -56,7 +66,16 @@ def describe_differences(columns: Mapping[str, Descriptions]) -> list[str]:
 
 
 def _find_unshared_categories(parts: Descriptions) -> dict[str, list[str]]:
-    """Map each category that some machine may spell differently to the machines that list it."""
+    """Find a column's categories that some machines lack, and so may spell differently.
+
+    Categories that are probably absent by chance are ignored.
+
+    Args:
+        parts: Each machine's summary statistics of the column, by file name.
+
+    Returns:
+        For each such category, the file names of the machines that have it.
+    """
     categorical = {file: part for file, part in parts.items() if "values" in part}
     texts = collect_categories(parts)
     # Descriptions have no frequencies, and among many categories some are absent by chance.
@@ -79,9 +98,14 @@ def _find_unshared_categories(parts: Descriptions) -> dict[str, list[str]]:
 
 
 def _has_substitute(description: Mapping[str, Any], known_categories: set[str]) -> bool:
-    """Return whether a machine seems to use another word for one of the `known_categories`.
+    """Return whether a machine seems to use a synonym for a category of other machines.
 
-    `description` is that machine's description of the column.
+    The evidence is that the machine lists a category that the others do not. If it also has
+    unlisted rare categories, at most half of the shorter list may be shared.
+
+    Args:
+        description: The machine's summary statistics of a categorical column.
+        known_categories: The categories that the other machines list for that column.
     """
     categories = set(description["values"])
     if categories <= known_categories:
@@ -93,22 +117,31 @@ def _has_substitute(description: Mapping[str, Any], known_categories: set[str]) 
 
 
 def _explain_withheld(columns: Mapping[str, Descriptions]) -> list[str]:
-    """Return the warning about columns whose statistics some machines withhold, if any do."""
+    """Return one warning that names the columns whose statistics are withheld; [] for none.
+
+    A machine withholds statistics that could expose a few persons. `columns` holds the reported
+    statistics by column name and then by the machine's file name.
+    """
     named = [
         f"{name} ({', '.join(files)})"
         for name, parts in columns.items()
         if (files := [file for file, part in parts.items() if is_withheld(part)])
     ]
     line = (
-        f"statistics are withheld for {format_name_list(named)}: scaling, categories and classes ignore any"
-        " rare values there, and a column without other values is left out; a smaller --least at"
-        " these machines reveals them"
+        f"statistics are withheld for {format_name_list(named)}: scaling, categories and classes"
+        " ignore any rare values there, and a column without other values is left out; a smaller"
+        " --least at these machines reveals them"
     )
     return [line] if named else []
 
 
 def build_joint_overview(descriptions: Descriptions, preparation: Preparation) -> Overview:
-    """Build per-machine counts of rows, classes and missing values from the table descriptions."""
+    """Tabulate the counts of rows, classes and missing values, per machine and in total.
+
+    Args:
+        descriptions: Each machine's summary statistics of its table, by file name.
+        preparation: The shared preprocessing, which names the target and the input columns.
+    """
     tables = [*descriptions.values()]
     target = preparation.target
     rows = np.array([each["rows"] for each in tables])

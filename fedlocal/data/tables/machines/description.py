@@ -1,6 +1,6 @@
 """Describe a machine's table by summary statistics, so that no row leaves the machine.
 
-Each machine describes its table by names, kinds and statistics of the columns. `joining.join`
+Each machine describes its table by names, kinds and statistics of the columns. `join_descriptions`
 combines the descriptions into the preprocessing that every machine applies.
 """
 
@@ -49,9 +49,11 @@ WITHHELD = "withheld"
 
 
 def describe_table(path: str | Path, *args: Any, **kwargs: Any) -> dict[str, Any]:
-    """Return a table's summary statistics, for the coordinator of a deployment.
+    """Read a table file, and return the summary statistics that its site may share.
 
-    The arguments are those of `describe_table_with_overview`.
+    The coordinator of a deployment merges these JSON-compatible statistics into one preprocessing
+    for all sites. Further arguments, such as `target` and `drop`, are passed to
+    `describe_table_with_overview`.
     """
     return describe_table_with_overview(path, *args, **kwargs)[0]
 
@@ -71,8 +73,19 @@ def describe_table_with_overview(
 ) -> tuple[dict[str, Any], Overview]:
     """Return a table's shareable summary statistics, and an overview for local display only.
 
-    `least` rows, or groups, must share a text or class before the description lists it, and must
-    differ from a column's most common value before it has statistics. See `fedlocal.data.csv`.
+    Args:
+        path: The table file.
+        target: Column to predict; None infers it.
+        drop: Columns to exclude from the inputs.
+        keep: Columns to keep as inputs although they look like identifiers.
+        task: "classes", "numbers" (regression) or "auto".
+        least: Privacy threshold. A category or class is listed only if this many rows have it. A
+            column has statistics only if this many rows differ from its most common value.
+        group: Grouping column, such as the patient; `least` then counts groups, not rows.
+        missing: Codes that mean a missing value, such as -999.
+        units: Unit conversions, such as "weight: 1 lb = 0.4536 kg".
+        positive: The positive class in binary classification.
+        indicators: Whether to request missing-value indicators for numeric columns.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
@@ -127,7 +140,10 @@ def describe_table_with_overview(
 
 
 def _explain_private_column(column: Column) -> str:
-    """Return why a column's texts must not leave the machine; "" if they may be listed."""
+    """Return why a text column could identify persons; "" if its values may be shared.
+
+    The reasons are unique or very many distinct values, or a column name such as "patient".
+    """
     import pandas as pd
 
     if pd.api.types.is_numeric_dtype(column):
@@ -197,7 +213,11 @@ def _compute_statistics(
 ) -> dict[str, Any]:
     """Return a column's numeric statistics, or the categories that enough persons share.
 
-    The arguments are those of `_describe_column`.
+    Args:
+        column: The column's cells.
+        person_ids: The person, or group, of each row.
+        min_persons: Number of persons who must have a category for it to be listed.
+        is_class_target: Whether the column holds class labels, so that numbers are categories too.
     """
     from pandas.api.types import is_bool_dtype, is_integer_dtype, is_numeric_dtype
 
@@ -240,12 +260,12 @@ def _compute_statistics(
 
 
 def is_withheld(description: Mapping[str, Any]) -> bool:
-    """Return whether the description of a column lacks its statistics."""
+    """Return whether a machine's summary of a column omits statistics to protect a few persons."""
     return description["kind"] == TOO_FEW_VALUES or description.get(WITHHELD, False)
 
 
 def summarize_description(description: Mapping[str, Any]) -> list[str]:
-    """Return log lines that summarize what a description contains and what it leaves out."""
+    """Return log lines that show a site what its table's summary statistics disclose and omit."""
     parts = [description["target"], *description["columns"]]
     texts = [
         f"{part['name']} ({', '.join(part['values'])})" for part in parts if part.get("values")
@@ -268,7 +288,7 @@ def summarize_description(description: Mapping[str, Any]) -> list[str]:
 
 
 def read_description(path: Path) -> dict[str, Any]:
-    """Read and validate a JSON file with a table's summary statistics; see `describe_table`.
+    """Read and validate the JSON table statistics that `fedlocal-deploy describe` has written.
 
     Raises:
         FileNotFoundError: Nothing at `path`.

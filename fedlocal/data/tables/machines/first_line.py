@@ -19,7 +19,7 @@ def read_with_header_hint(path: Path, expected: Collection[str], **read_options:
         read_options: Arguments of `read_sheet`.
 
     Raises:
-        ValueError: See `read_sheet`.
+        ValueError: The file cannot be parsed as a table.
     """
     try:
         first_attempt: Sheet | FileRefused = read_sheet(path, **read_options)

@@ -41,7 +41,7 @@ def join_descriptions(
     positive: str | None = None,
     indicators: bool = False,
 ) -> Preparation:
-    """Return the preprocessing for all machines, and warn about how their columns differ.
+    """Merge the machines' table statistics into one preprocessing, and warn of differences.
 
     Mean and standard deviation are those of all rows together. Missing numbers become the mean of
     the machines' medians, weighted by their numbers of values. A column that any machine leaves out
@@ -49,13 +49,14 @@ def join_descriptions(
     machines.
 
     Args:
-        descriptions: The descriptions, keyed by a name for messages, such as the file name.
+        descriptions: Each machine's summary statistics of its table, keyed by a name for messages,
+            such as the file name.
         drop: Further columns to exclude from the inputs.
         positive: The positive class (index 1) in binary classification.
         indicators: Whether to add missing-value indicators for numeric columns.
 
     Raises:
-        ValueError: A column that a machine lacks, or has as another kind or in another unit.
+        ValueError: A machine lacks a column, or machines disagree on a column's type or unit.
     """
     tables = descriptions.values()
     target_name, columns = _group_by_column(descriptions)
@@ -100,11 +101,14 @@ def join_descriptions(
 
 
 def _group_by_column(descriptions: Descriptions) -> tuple[str, dict[str, dict[str, Any]]]:
-    """Regroup the machines' table descriptions by column.
+    """Regroup the machines' table statistics, which are keyed by file name, by column.
 
     Returns:
         The target's name, and {column name: {file: the column's description}}. Names are spelled as
         in the first description that has them.
+
+    Raises:
+        ValueError: The machines have different target columns.
     """
     columns = dict[str, dict[str, Any]]()
     file_by_target = dict[str, str]()
@@ -134,17 +138,30 @@ def _group_by_column(descriptions: Descriptions) -> tuple[str, dict[str, dict[st
 
 
 def _merge_setting(setting: str, machine_values: Iterable[str | None]) -> str | None:
-    """Return the value of a setting, on which all descriptions that set it must agree."""
+    """Return the one value that the machines give for a setting; None if none of them sets it.
+
+    Raises:
+        ValueError: Two values differ in more than letter case.
+    """
     values = {value.casefold(): value for value in machine_values if value is not None}
     if len(values) > 1:
         raise ValueError(
-            f"describe all tables with the same --{setting}, not {format_name_list(values.values())}"
+            f"describe all tables with the same --{setting},"
+            f" not {format_name_list(values.values())}"
         )
     return next(iter(values.values()), None)
 
 
 def _merge_notations(descriptions: Descriptions, columns: Mapping[str, Descriptions]) -> Notation:
-    """Unite all machines' missing-value codes and conversions; check that their units agree."""
+    """Merge the missing-value codes, unit conversions and column units of all machines.
+
+    Args:
+        descriptions: Each machine's summary statistics of its table, by file name.
+        columns: The statistics of the used columns, by column name and then by file name.
+
+    Raises:
+        ValueError: The machines disagree on a column's unit.
+    """
     notations = {
         file: Notation.from_settings(**each.get("notation", {}))
         for file, each in descriptions.items()
@@ -170,9 +187,13 @@ def _merge_notations(descriptions: Descriptions, columns: Mapping[str, Descripti
 
 
 def _resolve_column_kind(name: str, parts: Descriptions) -> str:
-    """Return the column kind (numbers, texts or classes) on which all machines must agree.
+    """Return the type that all machines report for a column: "numbers", "texts" or "classes".
 
-    The result is "" if no machine has enough values.
+    `parts` holds each machine's summary statistics of the column `name`. Machines with too few
+    values to report a type are ignored; the result is "" if none remains.
+
+    Raises:
+        ValueError: The machines report different types.
     """
     kinds = {part["kind"]: file for file, part in parts.items() if part["kind"] != TOO_FEW_VALUES}
     if len(kinds) > 1:
@@ -185,7 +206,14 @@ def _resolve_column_kind(name: str, parts: Descriptions) -> str:
 
 
 def _merge_target(name: str, parts: Descriptions) -> Target:
-    """Merge the machines' descriptions of the target into its classes or its regression scale."""
+    """Merge the machines' statistics of the target column into one `Target`.
+
+    The result has the union of their classes, or for regression the pooled mean and standard
+    deviation. `parts` holds each machine's statistics of the column `name`.
+
+    Raises:
+        ValueError: The machines' types or classes conflict, or they disclose too little.
+    """
     if (kind := _resolve_column_kind(name, parts)) not in (CLASSES, TEXTS):
         mean, std, _ = _pool_statistics(parts) if kind else (0.0, 0.0, 0.0)
         if not std and any(map(is_withheld, parts.values())):
@@ -209,15 +237,24 @@ def _merge_target(name: str, parts: Descriptions) -> Target:
         if file_classes.isdisjoint(class_sets[0][1]):
             raise ValueError(
                 f"{file}: the target {name} has {format_name_list(sorted(file_classes))}, and"
-                f" {format_name_list(sorted(class_sets[0][1]))} in {class_sets[0][0]}; use the same spelling"
-                f" in both"
+                f" {format_name_list(sorted(class_sets[0][1]))} in {class_sets[0][0]};"
+                " use the same spelling in both"
             )
     are_numeric = all(re.fullmatch(r"-?\d+(\.\d+)?", value) for value in classes)
     return Target(name, tuple(sorted(classes, key=float if are_numeric else str)))
 
 
 def _merge_column(name: str, parts: Descriptions, num_rows: int) -> RuleOrReason:
-    """Merge a column's descriptions into a preprocessing rule, or a reason to exclude it."""
+    """Derive the preprocessing of one input column from all machines' statistics.
+
+    Args:
+        name: Name of the column.
+        parts: Each machine's summary statistics of the column, by file name.
+        num_rows: Total number of rows on all machines.
+
+    Returns:
+        The column's one-hot encoding or scaling; or a string that says why it is excluded.
+    """
     kind = _resolve_column_kind(name, parts)
     missing = num_rows - sum(part["known"] for part in parts.values())
     if kind == TEXTS:
@@ -244,7 +281,12 @@ def _merge_column(name: str, parts: Descriptions, num_rows: int) -> RuleOrReason
 
 
 def _pool_statistics(parts: Descriptions) -> tuple[float, float, float]:
-    """Return mean and standard deviation of all rows, and the mean of the medians."""
+    """Pool the machines' summary statistics of one numeric column.
+
+    Returns:
+        The mean and the standard deviation over all machines' rows, and the mean of the machines'
+        medians, weighted by their numbers of values.
+    """
     known = [part for part in parts.values() if part["kind"] == NUMBERS]
     rows, means, deviations, medians = (
         np.array([part[key] for part in known]) for key in ("known", "mean", "std", "median")

@@ -18,10 +18,10 @@ class Schema:
 
     Attributes:
         classes: Label index of each class name.
-        is_short: True if the machine numbers fewer classes than the run has, from 0 without a gap.
-        input_columns: `digest_columns` of the inputs.
-        target_columns: `digest_columns` of the targets, if there are several.
-        is_function: True if the data come from a site's function.
+        is_short: True if the label indices are 0..k-1 with k below the run's number of classes.
+        input_columns: Hash of the names and the order of the input columns.
+        target_columns: The same hash of the target columns, if there are several.
+        is_function: True if the site loads its data with a Python function of its own.
         is_standardized: True if fedlocal scales the inputs with ImageNet's mean and std.
     """
 
@@ -34,10 +34,14 @@ class Schema:
 
 
 def digest_columns(names: Sequence[str]) -> str:
-    """Return "SET:ORDER", the digests of the sorted and of the given names; "" for no names.
+    """Hash column names, so that machines can compare their columns without disclosing them.
 
-    The names themselves may hold data, such as the categories of `get_dummies`, or the first row
-    of a file without a header.
+    The names may hold data, such as the categories of `get_dummies`, or the first row of a file
+    without a header.
+
+    Returns:
+        "SET:ORDER", where SET hashes the sorted names and ORDER the names in the given order; ""
+        for no names.
     """
     folded = [*map(fold_name, names)]
     names = folded if len({*folded}) == len({*names}) else names
@@ -46,21 +50,28 @@ def digest_columns(names: Sequence[str]) -> str:
 
 
 def are_permuted(one: str, other: str) -> bool:
-    """Return whether two results of `digest_columns` have the same names in different orders."""
+    """Return whether two column digests stand for the same column names in different orders.
+
+    Each digest is "SET:ORDER": a hash of the sorted names, and a hash of the names in table order.
+    """
     return one != other and one.partition(":")[0] == other.partition(":")[0]
 
 
 def add_schema(outline: str, schema: Schema | None) -> str:
-    """Set the schema entry of a machine's JSON data outline; None leaves the outline unchanged."""
+    """Add a machine's classes and columns to the JSON summary of its data, and return the JSON.
+
+    `outline` is that summary, which the machine sends in its handshake. It is returned unchanged if
+    `schema` is None.
+    """
     if schema is None:
         return outline
     return json.dumps(json.loads(outline or "{}") | {_KEY: asdict(schema)})
 
 
 def read_schema(outline: str) -> Schema | None:
-    """Parse the schema entry of a machine's JSON data outline.
+    """Read the classes and columns from `outline`, the JSON data summary in a handshake.
 
-    Returns None if there is none: versions up to 0.7 and sites with a privacy budget omit it.
+    Returns None without a schema entry: versions up to 0.7 and sites with a privacy budget omit it.
 
     Raises:
         ValueError: The entry is not a schema.

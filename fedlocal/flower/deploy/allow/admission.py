@@ -40,7 +40,11 @@ class Task(NamedTuple):
 
 
 def check_task(task: Task, rules: Rules) -> None:
-    """Raise NotAllowed unless the rules allow the task."""
+    """Raise NotAllowed unless the site's allowlist permits the app and settings of a server task.
+
+    This checks the app's hash, Flower's run configuration, the Hydra overrides and any requirement
+    of secure aggregation, without importing the app.
+    """
     if task.kind != CLIENT_TASK:
         raise NotAllowed("apps", f"only ClientApps may run, and this task is a {task.kind}")
     if task.bundle.hash not in rules.apps:
@@ -55,7 +59,11 @@ def check_task(task: Task, rules: Rules) -> None:
 
 
 def _check_app_enforces_limits(bundle: Bundle, limits: Limits) -> None:
-    """Raise NotAllowed if the app could bypass the site's limits or its privacy budget."""
+    """Raise NotAllowed if the app could bypass the site's limits or its privacy budget.
+
+    Only fedlocal's own ClientApp enforces these privacy limits. With a budget, the app may not
+    contain custom code either.
+    """
     if (keys := limits.list_active_keys()) and bundle.client_app != CLIENT_APP:
         raise NotAllowed(keys[0], f"only the ClientApp {CLIENT_APP} enforces this rule")
     if limits.epsilon and bundle.files.keys() - _FILES_OF_EVERY_APP:

@@ -21,7 +21,10 @@ def compute_app_hash(source: Path | None) -> str:
 
 
 def build_bundle(source: Path | None) -> bytes:
-    """Return the app as a Flower App Bundle, an uncompressed ZIP file with fixed dates."""
+    """Return the app as a Flower App Bundle, an uncompressed ZIP file with fixed dates.
+
+    `source` is the folder with the user's code; None builds fedlocal's default app.
+    """
     from flwr.cli.build import build_fab_from_disk
 
     with TemporaryDirectory() as folder:

@@ -13,9 +13,10 @@ _TAIL_BYTES = 1 << 20
 
 
 def log_task(node_folder: Path, task: Task, refusal: str | None) -> None:
-    """Log the decision on a task durably, unless it repeats the last entry of the same run.
+    """Append to the site's audit log whether a task from the server was allowed or refused.
 
-    `refusal` is the reason why the task was refused, or None if it was allowed.
+    `refusal` is the reason for refusing, or None if the task was allowed. The entry is synced to
+    disk, or skipped if it repeats the last entry of the same run.
 
     Raises:
         OSError: The log cannot be written.
@@ -45,7 +46,10 @@ def log_task(node_folder: Path, task: Task, refusal: str | None) -> None:
 
 
 def _is_repeated_entry(line: bytes, tail: bytes) -> bool:
-    """Return whether `line` equals its run's last entry in the log's `tail`, ignoring the time."""
+    """Return whether a new audit log line repeats the latest entry of the same run.
+
+    `tail` holds the last bytes of the log file. Timestamps are ignored.
+    """
     _, run, rest = line.split(b",", 2)
     entries = (earlier.split(b",", 2) for earlier in reversed(tail.splitlines()))
     return next((entry[2:] == [rest] for entry in entries if entry[1:2] == [run]), False)

@@ -17,7 +17,11 @@ from fedlocal.flower.deploy.submitted_app import PYPROJECT
 
 @dataclass(frozen=True)
 class Bundle:
-    """The bytes of a Flower App Bundle. Check `hash` before using any other member."""
+    """A Flower App Bundle (a ZIP file of an app's code) received from the server, in memory.
+
+    The content is untrusted: compare `hash` with the site's allowlist before using any other
+    member.
+    """
 
     content: bytes
 

@@ -33,9 +33,14 @@ _BUSY_SECONDS = 0.1
 
 
 def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
-    """Serve a node's tasks under its rules, one at a time, while the parent process lives.
+    """Poll a SuperNode for tasks, and run those that the site's allowlist permits.
 
-    `address` is the HOST:PORT of the SuperNode's Runtime API, and `parent` is a process id.
+    Each task is checked and answered in a forked process, one at a time.
+
+    Args:
+        node_folder: The folder whose node.toml has the allowlist, in its section [allow].
+        address: HOST:PORT of the SuperNode's Runtime API.
+        parent: Id of the parent process; polling ends when that process exits.
     """
     api = RuntimeApi(address)
     while os.getppid() == parent:
@@ -48,10 +53,14 @@ def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
 
 
 def launch_programs(address: str, parent: int) -> None:
-    """Serve a node without rules: run Flower's program for each task while the parent lives.
+    """Poll a SuperNode for tasks, and run each unchecked with Flower's standard executable.
 
-    Tasks run concurrently, since one may wait for another. `address` is the HOST:PORT of the
-    SuperNode's Runtime API, and `parent` is a process id.
+    This serves a node whose node.toml has no section [allow]. Tasks run concurrently, since one may
+    wait for another.
+
+    Args:
+        address: HOST:PORT of the SuperNode's Runtime API.
+        parent: Id of the parent process; polling ends when that process exits.
     """
     api = RuntimeApi(address)
     children = list[int]()
@@ -65,7 +74,10 @@ def launch_programs(address: str, parent: int) -> None:
 
 
 def _fork() -> int:
-    """Fork a process for a task; return the child's process id in the parent, 0 in the child."""
+    """Fork a process for a task; return the child's process id in the parent, 0 in the child.
+
+    The child reseeds NumPy, and excludes the inherited objects from garbage collection.
+    """
     if not (child := os.fork()):
         # Otherwise a garbage collection would visit, and so copy, all inherited objects. In the
         # parent, freezing would keep the garbage of its requests from ever being collected.
@@ -118,7 +130,10 @@ def _wait_for_child(child_pid: int, parent_pid: int) -> None:
 
 
 def _run_and_exit(task: Callable[[], None]) -> NoReturn:
-    """Run a task in the forked process. If it crashes, the node itself replies with an error."""
+    """Call `task` in this forked process, and then exit with code 0.
+
+    An exception is only printed; the SuperNode itself then sends the server an error reply.
+    """
     try:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         task()

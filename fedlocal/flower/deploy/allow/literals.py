@@ -64,6 +64,7 @@ def walk_nested(value: Any) -> Iterator[Any]:
 
 
 def _parse_setting(text: str, parser: OverridesParser) -> Setting:
+    """Parse one Hydra override; raise NotAllowed unless it is KEY=VALUE with a literal value."""
     if not (assignment := _ASSIGNMENT.fullmatch(text)) or STRIPPED_TEXT in text:
         raise build_refusal(text, "is not of the form KEY=VALUE")
     try:
@@ -78,7 +79,11 @@ def _parse_setting(text: str, parser: OverridesParser) -> Setting:
 
 
 def _is_literal(part: object) -> bool:
-    """Return whether a value is no interpolation, sweep, or mapping with a key like `_target_`."""
+    """Return whether an override's value is plain data that Hydra will not evaluate.
+
+    Interpolations (`${...}`), sweeps and mappings with a key like `_target_` are not. Nested values
+    are not inspected.
+    """
     if isinstance(part, dict):
         return not any(re.search(r"\b_\w+_\b", str(key)) for key in part)
     if isinstance(part, str):

@@ -14,7 +14,7 @@ _ACCEPTED = read_toml(Path(__file__).with_name("accepted.toml"))
 
 
 def _list_accepted_keys(table: str) -> frozenset[str]:
-    """Return the dotted keys that a table of `accepted.toml` lists."""
+    """Return the dotted config keys in one section of `accepted.toml`, the override allowlist."""
     groups = _ACCEPTED[table].items()
     return frozenset(f"{group}.{key}".lstrip(".") for group, keys in groups for key in keys.split())
 
@@ -46,8 +46,9 @@ def check_overrides(
 
     Args:
         settings: The overrides, in order.
-        allowed: The site's `allow.settings`.
-        files: The files of the allowed app.
+        allowed: The site's `allow.settings`: KEY or KEY=VALUE entries that extend the built-in
+            allowlist.
+        files: The content of the app's files by path, to verify that it defines each `_target_`.
     """
     last_by_key = {setting.key: setting for setting in settings}
     datasets = {setting.text for setting in settings if setting.key == "dataset"}
@@ -68,10 +69,14 @@ def check_overrides(
 
 
 def _resolve_rule_alias(rule: str, settings: Mapping[str, Setting]) -> str:
-    """Return an entry of `allow.settings` with any spelling alias in its key resolved.
+    """Rewrite an allowlist entry to the spelling that the run's config uses for its key.
 
-    The entry is unchanged if the key may belong to a user's component. `settings` holds the run's
-    last override of each key.
+    For example, `strategy.optimizer` becomes `strategy.optimiser`. The entry is unchanged if the
+    key may belong to a user's component, which has no such aliases.
+
+    Args:
+        rule: An entry of the site's `allow.settings`, KEY or KEY=VALUE.
+        settings: The run's last override of each key.
     """
     if not (match := _ALIASED_KEY.match(rule)):
         return rule
@@ -89,14 +94,21 @@ def _resolve_rule_alias(rule: str, settings: Mapping[str, Setting]) -> str:
 
 
 def _is_forward_target(setting: Setting) -> bool:
-    """Return whether a setting is `model.forward` naming a function, not a model's argument."""
+    """Return whether an override sets `model.forward` to the dotted import path of a function.
+
+    Such a value imports code, so it must be checked like a Hydra `_target_`.
+    """
     return (
         setting.key == "model.forward" and isinstance(setting.value, str) and "." in setting.value
     )
 
 
 def _check_option(setting: Setting, allowed: Collection[str]) -> None:
-    """Raise NotAllowed for a config group option that neither fedlocal nor the site accepts."""
+    """Raise NotAllowed if an override selects a Hydra config group option that is not allowed.
+
+    An option, as in `strategy=fedavg`, must be in fedlocal's built-in allowlist or in `allowed`,
+    the site's `allow.settings`.
+    """
     text, group, value = setting
     for option in value if isinstance(value, list) else [value]:
         if option not in (None, *OPTIONS[group]) and f"{group}={option}" not in allowed:
@@ -104,7 +116,11 @@ def _check_option(setting: Setting, allowed: Collection[str]) -> None:
 
 
 def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
-    """Raise NotAllowed unless a `_target_` is defined by the app or is a built-in partitioner."""
+    """Raise NotAllowed if an override, such as a Hydra `_target_`, would import unapproved code.
+
+    It must set a component of the run to a built-in partitioner, or to a function or class defined
+    in `files`, the approved app's sources by path.
+    """
     text, key, target = setting
     # The server states the partition scheme of a resumed run.
     if key == "partition._target_" and target in _ACCEPTED["schemes"].split():
@@ -116,12 +132,13 @@ def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
 
 
 def _check_value(setting: Setting, last: Setting, is_on_nodes: bool) -> None:
-    """Raise NotAllowed unless `accepted.toml` permits an override's key and value.
+    """Raise NotAllowed unless the allowlist `accepted.toml` permits an override's key and value.
 
     Args:
         setting: The override to check.
         last: The override that gives the same key its final value.
-        is_on_nodes: Whether the run has `dataset=on_nodes`.
+        is_on_nodes: Whether each node reads its own data (`dataset=on_nodes`), and so ignores the
+            server's data paths.
     """
     text, key, value = setting
     if not any(key in keys for keys in (PLAIN, MAPPINGS, OFF, REPLACED, PATTERNS, BOUNDED)):

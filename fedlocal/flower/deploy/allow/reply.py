@@ -29,7 +29,9 @@ APPS_FOLDER = "allowed-apps"
 def reply_to(
     node_folder: Path, kind: str, app: bytes, message: Message, context: Context
 ) -> Message:
-    """Return the ClientApp's reply, its error, or a refusal.
+    """Check a server message against the site's allowlist, and run the ClientApp if permitted.
+
+    The decision is written to the site's audit log before any of the app's code runs.
 
     Args:
         node_folder: The folder with node.toml, whose rules are read for every message.
@@ -37,6 +39,9 @@ def reply_to(
         app: The Flower App Bundle.
         message: The server's message.
         context: The run's context; changed in place.
+
+    Returns:
+        The ClientApp's reply, an error reply if the app raised an exception, or a refusal.
     """
     task = Task(
         kind, message.metadata.run_id, Bundle(app), context.run_config, _read_overrides(message)
@@ -58,7 +63,11 @@ def reply_to(
 
 
 def _log_decision(node_folder: Path, task: Task, refusal: str | None) -> NotAllowed | None:
-    """Write a decision to the audit log; return a refusal if the log cannot be written."""
+    """Record in the audit log that a task was allowed (`refusal` is None), or why it was refused.
+
+    Returns:
+        None on success. If the log cannot be written, an error with which to refuse the task.
+    """
     try:
         log_task(node_folder, task, refusal)
     except OSError as error:
@@ -76,7 +85,12 @@ def _read_overrides(message: Message) -> str | None:
 
 
 def _decide_admission(node_folder: Path, task: Task) -> Rules | NotAllowed:
-    """Return the site's current rules if they allow the task, otherwise the refusal."""
+    """Check a task against the section [allow] of the site's node.toml, which is read anew.
+
+    Returns:
+        The parsed rules if the task may run; otherwise a `NotAllowed` error, which is not raised.
+        Missing or unreadable rules also refuse the task.
+    """
     try:
         if (rules := load_rules(node_folder)) is None:
             return NotAllowed("", "the rules were removed, and the node has not been restarted")
@@ -89,7 +103,10 @@ def _decide_admission(node_folder: Path, task: Task) -> Rules | NotAllowed:
 
 
 def _report_failure(problem: str, error: Exception) -> NotAllowed:
-    """Print an error locally; return a refusal without its text, which may quote site files."""
+    """Print `error` locally, and return a refusal for the server that names only the `problem`.
+
+    The error's own text is not sent, since it may quote the site's files.
+    """
     print(escape_controls(f"{problem}: {error}"), file=sys.stderr, flush=True)
     return NotAllowed("", f"{problem}; the node's own output gives the reason")
 

@@ -27,14 +27,15 @@ NO_RULES = "none, so any app may run"
 
 @dataclass(frozen=True)
 class Rules:
-    """The apps and settings that may run at a node.
+    """A site's allowlist of apps and settings, from the section [allow] of its node.toml.
 
     Attributes:
         apps: SHA-256 hashes of the allowed apps, in lowercase hexadecimal.
         secure_aggregation: Whether every run must use secure aggregation.
-        scores: Whether the site's own scores may leave it in a run with secure aggregation.
+        scores: Whether the site may send unmasked evaluation scores under secure aggregation.
         settings: Further accepted settings: KEY for any literal value, or KEY=VALUE for one.
-        limits: The rules that the ClientApp applies to the built run and to each request.
+        limits: Privacy restrictions, such as a budget, which the ClientApp enforces on the built
+            run and on each request.
     """
 
     apps: frozenset[str]
@@ -61,7 +62,9 @@ class NotAllowed(Exception):
 
 
 def load_rules(node_folder: Path) -> Rules | None:
-    """Read the rules of a node; None if it has none, and so runs any app.
+    """Read a site's allowlist of apps and settings from the section [allow] of its node.toml.
+
+    Returns None if there is no such section, in which case the node runs any app.
 
     Raises:
         ValueError: The rules are invalid, or seem to be in another part of the file.
@@ -85,7 +88,11 @@ def load_rules(node_folder: Path) -> Rules | None:
 
 
 def _find_misplaced_rules(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
-    """Yield the dotted keys outside the section [allow] of node.toml that look like rules."""
+    """Yield the dotted keys of node.toml that seem meant for its section [allow] but lie outside.
+
+    `table` is the parsed file without that section. In recursive calls it is a nested table, and
+    `prefix` is its dotted path.
+    """
     # An app may have node settings named like the two rules that only permit more.
     rules = (*KEYS[:2], *LIMIT_KEYS) if prefix == "node-config." else KEYS
     for key, value in table.items():
@@ -98,9 +105,15 @@ def _find_misplaced_rules(table: Mapping[str, Any], prefix: str = "") -> Iterato
 
 
 def _can_be_app_setting(key: str, table: Mapping[str, Any]) -> bool:
-    """Return whether a key named like a limit may be a setting of an app for fedlocal 0.5.
+    """Return whether a key that looks like a misplaced privacy limit may belong to a user's app.
 
-    `key` is a dotted key outside [allow], and `table` is the rest of node.toml.
+    Apps written for fedlocal 0.5 may have node settings with names such as `epsilon`. These are
+    tolerated, unless [node-config] has a whole privacy budget: `epsilon`, `delta` and
+    `preparation`.
+
+    Args:
+        key: A dotted key of node.toml outside the section [allow].
+        table: The parsed node.toml without that section.
     """
     is_budget = {"epsilon", "delta", "preparation"} <= {*table.get("node-config", ())}
     return key.rpartition(".")[2].lower().replace("-", "_") in LIMIT_KEYS and not is_budget
@@ -139,7 +152,12 @@ def _parse_rules(section: object, folder: Path) -> Rules:
 def _read_string_list(
     section: Mapping[str, Any], key: str, pattern: re.Pattern[str], expected: str
 ) -> list[str]:
-    """Return a list of strings that all match `pattern`; `expected` describes them in the error."""
+    """Return the list of strings under `key` in the [allow] section; [] if the key is absent.
+
+    Raises:
+        ValueError: The value is not a list of strings that match `pattern`. The message uses
+            `expected` to describe valid entries.
+    """
     values = section.get(key, [])
     is_list = isinstance(values, list)
     for value in values if is_list else [values]:
@@ -149,6 +167,7 @@ def _read_string_list(
 
 
 def _read_flag(section: Mapping[str, Any], key: str) -> bool:
+    """Return the Boolean `section[key]`, False if absent; raise ValueError for another type."""
     if not isinstance(value := section.get(key, False), bool):
         raise ValueError(f"{SECTION}.{key} must be true or false, got {value!r}")
     return value

@@ -31,7 +31,7 @@ class TaskClaim(NamedTuple):
 
 
 class RuntimeApi:
-    """The Runtime API of a SuperNode on this machine."""
+    """HTTP client that claims tasks from the local Flower SuperNode and returns their replies."""
 
     def __init__(self, address: str) -> None:
         """Create a client of the SuperNode at HOST:PORT."""
@@ -76,7 +76,10 @@ class RuntimeApi:
 
 
 def patch_message_polling() -> None:
-    """Patch Flower's client to wait for a task's message, which is stored after the task."""
+    """Patch Flower's `PullMessages` call to retry for up to 30 seconds while it returns nothing.
+
+    A SuperNode stores a task before the task's message, so the first pull may come too early.
+    """
     pull = RuntimeHttpClient.PullMessages
 
     def pull_when_stored(self: RuntimeHttpClient, request: Any) -> Any:

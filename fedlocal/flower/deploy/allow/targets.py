@@ -35,7 +35,11 @@ def is_defined_in_app(target: str, files: Mapping[str, bytes]) -> bool:
 
 
 def _is_shadowed(module: str, files: Mapping[str, bytes]) -> bool:
-    """Return whether another top-level module shadows the app's module of this name."""
+    """Return whether importing the top-level `module` could load code from outside the app.
+
+    That code may be in the standard library, already imported, or installed. `files` maps the app's
+    file paths to their content.
+    """
     if module in sys.stdlib_module_names or module in sys.modules:
         return True
     # An installed package takes precedence over a folder without __init__.py.
@@ -48,7 +52,10 @@ def _get_module_source(module: str, files: Mapping[str, bytes]) -> bytes | None:
 
 
 def _find_last_binding(name: str, module: str, files: Mapping[str, bytes]) -> ast.stmt | None:
-    """Return the last statement of a module that may bind a name."""
+    """Return the last top-level statement that may define, assign or import `name`; or None.
+
+    `module` is a path such as `a/b`. Its source is taken from `files`, the app's files by path.
+    """
     body = ast.parse(_get_module_source(module, files) or b"").body
     bindings = (statement for statement in reversed(body) if _can_bind_name(statement, name))
     return next(bindings, None)
