@@ -127,7 +127,7 @@ class PublicKnowledge:
             self.group,
         )
 
-    def check_rows(self, path: Path, rows: TableRows, made: Preparation) -> None:
+    def check_rows(self, path: Path, rows: TableRows, preparation: Preparation) -> None:
         """Validate rows against the preprocessing; warn of clipped, unknown or imputed values.
 
         Raises:
@@ -138,15 +138,15 @@ class PublicKnowledge:
         combined = rows.sheets[0]._replace(path=path, frame=frame, units=units)
         try:
             with locate_cell_errors(rows.sheets):
-                messages = find_schema_warnings(combined, made)
-                made.target.encode(frame[made.target.name])
+                messages = find_schema_warnings(combined, preparation)
+                preparation.target.encode(frame[preparation.target.name])
         except ValueError as error:
             raise ValueError(f"{error}; correct {self.name}, or these rows") from error
         for line in messages:
             log.warning("%s: %s, according to %s", path, line, self.name)
         filled = {
             column.name: (column.fill, int(frame[column.name].isna().sum()))
-            for column in made.columns
+            for column in preparation.columns
             if isinstance(column, Range)
         }
         if any(count for _, count in filled.values()):

@@ -72,7 +72,11 @@ def build_split_constraints(rows: TableRows) -> Ties | None:
 
 
 def split_at_random(
-    labels: IntArray | None, client_ids: IntArray, ties: Ties | None, fraction: float, seed: int
+    labels: IntArray | None,
+    client_ids: IntArray,
+    ties: Ties | None,
+    test_fraction: float,
+    seed: int,
 ) -> tuple[IntArray, IntArray]:
     """Split at random, stratified by class and client; each client keeps a training example.
 
@@ -81,7 +85,7 @@ def split_at_random(
         client_ids: Client of each example, [n].
         ties: The group (such as the patient) of each example, to keep each group on one side of the
             split; None splits individual examples.
-        fraction: Share to test on.
+        test_fraction: Share to test on.
         seed: Seed of the split.
 
     Returns:
@@ -90,19 +94,19 @@ def split_at_random(
     if ties is not None:
         group_labels = None if labels is None else ties.rarest(labels)
         train_groups, test_groups = split_at_random(
-            group_labels, ties.rarest(client_ids), None, fraction, seed
+            group_labels, ties.rarest(client_ids), None, test_fraction, seed
         )
         train, test = ties.examples(train_groups, test_groups)
         return train, test
     if labels is None:
-        return split_by_position(client_ids, len(client_ids), fraction, seed)
-    train, test = stratified_split(client_ids * (labels.max() + 1) + labels, fraction, seed)
+        return split_by_position(client_ids, len(client_ids), test_fraction, seed)
+    train, test = stratified_split(client_ids * (labels.max() + 1) + labels, test_fraction, seed)
     is_untrained = ~np.isin(client_ids[test], client_ids[train])
     return np.sort(np.concatenate([train, test[is_untrained]])), test[~is_untrained]
 
 
 def split_by_date(
-    rows: TableRows, ties: Ties, fraction: float, start: str | float | None
+    rows: TableRows, ties: Ties, test_fraction: float, start: str | float | None
 ) -> tuple[IntArray, IntArray]:
     """Split a table's rows into a training set and a test set at a cutoff time.
 
@@ -112,7 +116,7 @@ def split_by_date(
     Args:
         rows: The examples.
         ties: The group id and the timestamp of each example.
-        fraction: Share of the groups to test on, where `start` is None.
+        test_fraction: Share of the groups to test on, where `start` is None.
         start: The cutoff time, as given in the `test_from` setting.
 
     Returns:
@@ -122,9 +126,9 @@ def split_by_date(
         ValueError: The training or the test set would be empty.
     """
     assert ties.times is not None
-    check_test_fraction(fraction)
+    check_test_fraction(test_fraction)
     column = rows.frame[rows.roles.split_by]
-    cutoff = ties.cut(fraction)
+    cutoff = ties.cut(test_fraction)
     if start is not None:
         cutoff = parse_split_time(start, parse_time_column(rows.sheets, column.name)[1])
     train = np.flatnonzero(ties.times < cutoff)
@@ -135,7 +139,7 @@ def split_by_date(
         ends = indices[[ties.times[indices].argmin(), ties.times[indices].argmax()]]
         return " to ".join(column_to_strings(column.iloc[ends]))
 
-    if not len(train) or (not len(test) and (fraction or start is not None)):
+    if not len(train) or (not len(test) and (test_fraction or start is not None)):
         subject = "rows" if rows.roles.group is None else f"values of {rows.roles.group} that begin"
         raise ValueError(
             f"split_by={column.name} leaves no {subject} on one side of the split; the column has"
@@ -152,7 +156,7 @@ def split_by_date(
 
 
 def find_test_client_ids(
-    path: Path, sheets: Sequence[Sheet], frame: Frame, rows: TableRows
+    path: Path, sheets: Sequence[Sheet], test_frame: Frame, train_rows: TableRows
 ) -> IntArray | None:
     """Return the client index of each test row; None if no row belongs to a known client.
 
@@ -162,21 +166,21 @@ def find_test_client_ids(
     Args:
         path: The test file or folder.
         sheets: The parsed test files.
-        frame: The concatenated test rows.
-        rows: The training table, which defines the clients.
+        test_frame: The concatenated test rows.
+        train_rows: The training table, which defines the clients.
     """
     import pandas as pd
 
-    if rows.roles.client in frame:
-        column = frame[rows.roles.client]
-    elif path.is_dir() and rows.roles.client is None and rows.client_ids is not None:
+    if train_rows.roles.client in test_frame:
+        column = test_frame[train_rows.roles.client]
+    elif path.is_dir() and train_rows.roles.client is None and train_rows.client_ids is not None:
         names = np.repeat(
             [strip_table_suffixes(each.path) for each in sheets], [len(s.frame) for s in sheets]
         )
-        column = pd.Series(names[frame.index])
+        column = pd.Series(names[test_frame.index])
     else:
         return None
-    codes = encode_categories(column, rows.client_names)
+    codes = encode_categories(column, train_rows.client_names)
     unknown: Column = column[codes < 0]
     if len(unknown_names := column_to_strings(unknown.drop_duplicates().dropna())):
         log.warning(
@@ -186,7 +190,7 @@ def find_test_client_ids(
             (codes < 0).sum(),
             format_name_list(unknown_names),
         )
-    return np.where(codes < 0, len(rows.client_names), codes) if (codes >= 0).any() else None
+    return np.where(codes < 0, len(train_rows.client_names), codes) if (codes >= 0).any() else None
 
 
 def check_groups_disjoint(path: Path, test_groups: Column, train_groups: Column) -> None:

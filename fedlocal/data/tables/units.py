@@ -123,17 +123,19 @@ def convert_units(sheet: Sheet, conversions: Sequence[str], columns: Collection[
     )
 
 
-def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
+def has_unit(sheet: Sheet, conversion: Conversion, columns: Collection[str]) -> bool:
     """Return whether a unit conversion applies to any cell in the given columns of a table.
 
     It applies if a column matches the conversion's name pattern and has values in its source unit.
     """
-    names = [name for name in match_columns(columns, rule.columns) if name in sheet.frame]
+    names = [name for name in match_columns(columns, conversion.columns) if name in sheet.frame]
     decimal = sheet.layout.get("decimal")
     units = (
         _group_by_unit(sheet.frame[name], sheet.units.get(name, ""), decimal) for name in names
     )
-    return any(is_same_unit(rule.source, unit) for column_units in units for unit in column_units)
+    return any(
+        is_same_unit(conversion.source, unit) for column_units in units for unit in column_units
+    )
 
 
 def _group_by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
@@ -224,9 +226,9 @@ def resolve_unit(
     return first_unit
 
 
-def _suggest_conversion(name: str, source: str, unit: str) -> str:
+def _suggest_conversion(column: str, from_unit: str, to_unit: str) -> str:
     """Suggest the `dataset.units` setting that converts a column between two units."""
-    if not unit:
-        source, unit = unit, source
-    equation = " ".join(f"1 {source} = FACTOR {unit}".split())
-    return f"to convert, set 'dataset.units=[\"{name}: {equation}\"]'"
+    if not to_unit:
+        from_unit, to_unit = to_unit, from_unit
+    equation = " ".join(f"1 {from_unit} = FACTOR {to_unit}".split())
+    return f"to convert, set 'dataset.units=[\"{column}: {equation}\"]'"

@@ -238,10 +238,10 @@ def _lock_worker(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _connect_to_worker(folder: Path, worker: WorkerSpec) -> Connection | None:
+def _connect_to_worker(folder: Path, spec: WorkerSpec) -> Connection | None:
     """Connect to the worker process that listens in `folder`.
 
-    Returns None if no worker runs there, or if it was started with parameters other than `worker`;
+    Returns None if no worker runs there, or if it was started with parameters other than `spec`;
     such a worker exits.
     """
     try:
@@ -251,7 +251,7 @@ def _connect_to_worker(folder: Path, worker: WorkerSpec) -> Connection | None:
     except (*DISCONNECT_ERRORS, AuthenticationError):
         return None
     try:
-        connection.send_bytes(worker.ticket)
+        connection.send_bytes(spec.ticket)
         connection.recv_bytes()
         return connection
     except DISCONNECT_ERRORS:
@@ -259,30 +259,30 @@ def _connect_to_worker(folder: Path, worker: WorkerSpec) -> Connection | None:
         return None
 
 
-def _start_worker(folder: Path, worker: WorkerSpec) -> Connection:
+def _start_worker(folder: Path, spec: WorkerSpec) -> Connection:
     """Start a worker with a new authentication key, and return a connection to it."""
     (folder / KEY_FILE).unlink(missing_ok=True)
     (folder / SOCKET_FILE).unlink(missing_ok=True)
     with open(os.open(folder / KEY_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as key:
         key.write(token_bytes(32))
-    _spawn_worker_process(folder, worker)
-    connection = _connect_to_worker(folder, worker)
+    _spawn_worker_process(folder, spec)
+    connection = _connect_to_worker(folder, spec)
     if connection is None:
         raise WorkerError(f"the worker did not start; {folder / LOG_FILE} says why")
     return connection
 
 
-def _spawn_worker_process(folder: Path, worker: WorkerSpec) -> None:
+def _spawn_worker_process(folder: Path, spec: WorkerSpec) -> None:
     """Start the worker process, and wait until it listens or has exited."""
     module = "fedlocal.flower.client.worker_process"
-    env = os.environ | build_huge_pages_env() | {"PYTHONPATH": os.pathsep.join(worker.path)}
+    env = os.environ | build_huge_pages_env() | {"PYTHONPATH": os.pathsep.join(spec.path)}
     read_fd, write_fd = os.pipe()
     with open(read_fd, "rb") as ready_pipe:
         try:
             with open(folder / LOG_FILE, "ab") as log:
                 # The worker leaves this session and forks, so this process ends at once.
                 subprocess.run(
-                    [sys.executable, "-P", "-m", module, str(folder), worker.ticket, str(write_fd)],
+                    [sys.executable, "-P", "-m", module, str(folder), spec.ticket, str(write_fd)],
                     env=env,
                     stdin=subprocess.DEVNULL,
                     stdout=log,

@@ -111,14 +111,14 @@ def derive_public_key(private: bytes) -> bytes:
     )
 
 
-def certificate_to_pem(signed: Credentials) -> bytes:
+def certificate_to_pem(credentials: Credentials) -> bytes:
     """Return the certificate in PEM format."""
-    return signed.certificate.public_bytes(_PEM)
+    return credentials.certificate.public_bytes(_PEM)
 
 
-def key_to_pem(signed: Credentials) -> bytes:
+def key_to_pem(credentials: Credentials) -> bytes:
     """Return the unencrypted private key in PEM format."""
-    return signed.key.private_bytes(
+    return credentials.key.private_bytes(
         _PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 

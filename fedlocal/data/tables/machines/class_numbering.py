@@ -29,14 +29,14 @@ def index_class_names(names: Iterable[object]) -> dict[str, int]:
     return {str(name): number for number, name in enumerate(names)}
 
 
-def is_partial_numbering(numbers: Mapping[str, int], num_classes: int | None) -> bool:
+def is_partial_numbering(class_indices: Mapping[str, int], num_classes: int | None) -> bool:
     """Return whether a mapping from class names to label indices covers only the first classes.
 
     This is the case if its indices are exactly 0..k-1, with 0 < k < `num_classes`. It suggests that
     a loader has numbered only the classes in its local data. An unknown `num_classes` (None) gives
     False.
     """
-    used = {*numbers.values()}
+    used = {*class_indices.values()}
     return 0 < len(used) < (num_classes or 0) and max(used) < len(used)
 
 
@@ -65,9 +65,9 @@ def find_conflict(one: ClassNumbering, other: ClassNumbering) -> str:
     return _find_moved_class(one, other)
 
 
-def _are_indices(numbers: Mapping[str, int]) -> bool:
+def _are_indices(class_indices: Mapping[str, int]) -> bool:
     """Return whether every class is named after its own label index: "0", "1", ..."""
-    return all(name == str(number) for name, number in numbers.items())
+    return all(name == str(number) for name, number in class_indices.items())
 
 
 def _find_moved_class(one: ClassNumbering, other: ClassNumbering) -> str:

@@ -65,19 +65,19 @@ def describe_differences(columns: Mapping[str, Descriptions]) -> list[str]:
     return [*rare, *describe_mismatches(ranges, unshared), *_explain_withheld(columns)]
 
 
-def _find_unshared_categories(parts: Descriptions) -> dict[str, list[str]]:
+def _find_unshared_categories(stats_by_file: Descriptions) -> dict[str, list[str]]:
     """Find a column's categories that some machines lack, and so may spell differently.
 
     Categories that are probably absent by chance are ignored.
 
     Args:
-        parts: Each machine's summary statistics of the column, by file name.
+        stats_by_file: Each machine's summary statistics of the column, by file name.
 
     Returns:
         For each such category, the file names of the machines that have it.
     """
-    categorical = {file: part for file, part in parts.items() if "values" in part}
-    texts = collect_categories(parts)
+    categorical = {file: part for file, part in stats_by_file.items() if "values" in part}
+    texts = collect_categories(stats_by_file)
     # Descriptions have no frequencies, and among many categories some are absent by chance.
     may_be_rare = len(texts) > FEW and all(part["kind"] != CLASSES for part in categorical.values())
     unshared = dict[str, list[str]]()

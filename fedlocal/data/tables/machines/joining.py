@@ -186,16 +186,16 @@ def _merge_notations(descriptions: Descriptions, columns: Mapping[str, Descripti
     )
 
 
-def _resolve_column_kind(name: str, parts: Descriptions) -> str:
+def _resolve_column_kind(name: str, stats: Descriptions) -> str:
     """Return the type that all machines report for a column: "numbers", "texts" or "classes".
 
-    `parts` holds each machine's summary statistics of the column `name`. Machines with too few
+    `stats` holds each machine's summary statistics of the column `name`. Machines with too few
     values to report a type are ignored; the result is "" if none remains.
 
     Raises:
         ValueError: The machines report different types.
     """
-    kinds = {part["kind"]: file for file, part in parts.items() if part["kind"] != TOO_FEW_VALUES}
+    kinds = {part["kind"]: file for file, part in stats.items() if part["kind"] != TOO_FEW_VALUES}
     if len(kinds) > 1:
         (one, first), (other, second), *_ = kinds.items()
         raise ValueError(
@@ -205,25 +205,25 @@ def _resolve_column_kind(name: str, parts: Descriptions) -> str:
     return next(iter(kinds), "")
 
 
-def _merge_target(name: str, parts: Descriptions) -> Target:
+def _merge_target(name: str, stats: Descriptions) -> Target:
     """Merge the machines' statistics of the target column into one `Target`.
 
     The result has the union of their classes, or for regression the pooled mean and standard
-    deviation. `parts` holds each machine's statistics of the column `name`.
+    deviation. `stats` holds each machine's statistics of the column `name`.
 
     Raises:
         ValueError: The machines' types or classes conflict, or they disclose too little.
     """
-    if (kind := _resolve_column_kind(name, parts)) not in (CLASSES, TEXTS):
-        mean, std, _ = _pool_statistics(parts) if kind else (0.0, 0.0, 0.0)
-        if not std and any(map(is_withheld, parts.values())):
+    if (kind := _resolve_column_kind(name, stats)) not in (CLASSES, TEXTS):
+        mean, std, _ = _pool_statistics(stats) if kind else (0.0, 0.0, 0.0)
+        if not std and any(map(is_withheld, stats.values())):
             raise ValueError(
                 f"the target {name} cannot be scaled: too few rows differ from its most common"
                 " value; describe a table with a smaller --least, or give the run public bounds"
                 " with dataset.preparation"
             )
         return Target(name, None, mean, std or 1.0)
-    classes = collect_categories(parts)
+    classes = collect_categories(stats)
     if len(classes) < 2:
         raise ValueError(
             f"the target {name} needs two classes, and the descriptions name"
@@ -231,7 +231,7 @@ def _merge_target(name: str, parts: Descriptions) -> Target:
         )
     check_spelling_variants(name, sorted(classes))
     class_sets = [
-        (file, set(part["values"])) for file, part in parts.items() if len(part["values"]) > 1
+        (file, set(part["values"])) for file, part in stats.items() if len(part["values"]) > 1
     ]
     for file, file_classes in class_sets[1:]:
         if file_classes.isdisjoint(class_sets[0][1]):
@@ -244,23 +244,23 @@ def _merge_target(name: str, parts: Descriptions) -> Target:
     return Target(name, tuple(sorted(classes, key=float if are_numeric else str)))
 
 
-def _merge_column(name: str, parts: Descriptions, num_rows: int) -> RuleOrReason:
+def _merge_column(name: str, stats: Descriptions, num_rows: int) -> RuleOrReason:
     """Derive the preprocessing of one input column from all machines' statistics.
 
     Args:
         name: Name of the column.
-        parts: Each machine's summary statistics of the column, by file name.
+        stats: Each machine's summary statistics of the column, by file name.
         num_rows: Total number of rows on all machines.
 
     Returns:
         The column's one-hot encoding or scaling; or a string that says why it is excluded.
     """
-    kind = _resolve_column_kind(name, parts)
-    missing = num_rows - sum(part["known"] for part in parts.values())
+    kind = _resolve_column_kind(name, stats)
+    missing = num_rows - sum(part["known"] for part in stats.values())
     if kind == TEXTS:
-        texts = sorted(collect_categories(parts))
+        texts = sorted(collect_categories(stats))
         check_spelling_variants(name, texts)
-        num_unlisted = sum(part.get("unnamed", 0) for part in parts.values())
+        num_unlisted = sum(part.get("unnamed", 0) for part in stats.values())
         if not 0 < len(texts) <= MAX_CATEGORIES:
             return f"{len(texts) + num_unlisted} different texts"
         if len(texts) == 1 and not missing and not num_unlisted:
@@ -268,10 +268,10 @@ def _merge_column(name: str, parts: Descriptions, num_rows: int) -> RuleOrReason
         return Category(name, (*texts, *([None] if missing else [])))
     if not kind:
         return TOO_FEW_VALUES
-    mean, std, median = _pool_statistics(parts)
+    mean, std, median = _pool_statistics(stats)
     if not std and not missing:
         return "one value"
-    numeric_parts = [part for part in parts.values() if part["kind"] == NUMBERS]
+    numeric_parts = [part for part in stats.values() if part["kind"] == NUMBERS]
     if all(part["truth"] for part in numeric_parts):
         return Number(name, fill=0.0)
     unique = all(part["unique"] for part in numeric_parts)
@@ -280,14 +280,14 @@ def _merge_column(name: str, parts: Descriptions, num_rows: int) -> RuleOrReason
     return Number(name, median, mean, std or 1.0, missing, unique=unique, usual=typical_range)
 
 
-def _pool_statistics(parts: Descriptions) -> tuple[float, float, float]:
+def _pool_statistics(stats: Descriptions) -> tuple[float, float, float]:
     """Pool the machines' summary statistics of one numeric column.
 
     Returns:
         The mean and the standard deviation over all machines' rows, and the mean of the machines'
         medians, weighted by their numbers of values.
     """
-    known = [part for part in parts.values() if part["kind"] == NUMBERS]
+    known = [part for part in stats.values() if part["kind"] == NUMBERS]
     rows, means, deviations, medians = (
         np.array([part[key] for part in known]) for key in ("known", "mean", "std", "median")
     )

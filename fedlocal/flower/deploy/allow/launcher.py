@@ -32,7 +32,7 @@ _IDLE_SECONDS = 0.5
 _BUSY_SECONDS = 0.1
 
 
-def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
+def launch_tasks(node_folder: Path, address: str, parent_pid: int) -> None:
     """Poll a SuperNode for tasks, and run those that the site's allowlist permits.
 
     Each task is checked and answered in a forked process, one at a time.
@@ -40,19 +40,19 @@ def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
     Args:
         node_folder: The folder whose node.toml has the allowlist, in its section [allow].
         address: HOST:PORT of the SuperNode's Runtime API.
-        parent: Id of the parent process; polling ends when that process exits.
+        parent_pid: Id of the parent process; polling ends when that process exits.
     """
     api = RuntimeApi(address)
-    while os.getppid() == parent:
+    while os.getppid() == parent_pid:
         if (claim := api.acquire()) is None:
             time.sleep(_IDLE_SECONDS)
         elif child_pid := _fork():
-            _wait_for_child(child_pid, parent)
+            _wait_for_child(child_pid, parent_pid)
         else:
             _run_and_exit(partial(api.serve, claim, partial(reply_to, node_folder, claim.kind)))
 
 
-def launch_programs(address: str, parent: int) -> None:
+def launch_programs(address: str, parent_pid: int) -> None:
     """Poll a SuperNode for tasks, and run each unchecked with Flower's standard executable.
 
     This serves a node whose node.toml has no section [allow]. Tasks run concurrently, since one may
@@ -60,12 +60,12 @@ def launch_programs(address: str, parent: int) -> None:
 
     Args:
         address: HOST:PORT of the SuperNode's Runtime API.
-        parent: Id of the parent process; polling ends when that process exits.
+        parent_pid: Id of the parent process; polling ends when that process exits.
     """
     api = RuntimeApi(address)
     children = list[int]()
     client_main = distribution("flwr").entry_points[CLIENT_TASK].load()
-    while os.getppid() == parent:
+    while os.getppid() == parent_pid:
         if claim := api.acquire():
             command = api.build_command(claim)
             children.append(_fork() or _run_program(command, client_main))

@@ -78,14 +78,14 @@ def _parse_setting(text: str, parser: OverridesParser) -> Setting:
     return Setting(text, assignment[1], value)
 
 
-def _is_literal(part: object) -> bool:
+def _is_literal(value: object) -> bool:
     """Return whether an override's value is plain data that Hydra will not evaluate.
 
     Interpolations (`${...}`), sweeps and mappings with a key like `_target_` are not. Nested values
     are not inspected.
     """
-    if isinstance(part, dict):
-        return not any(re.search(r"\b_\w+_\b", str(key)) for key in part)
-    if isinstance(part, str):
-        return "${" not in part
-    return isinstance(part, list | int | float | None)
+    if isinstance(value, dict):
+        return not any(re.search(r"\b_\w+_\b", str(key)) for key in value)
+    if isinstance(value, str):
+        return "${" not in value
+    return isinstance(value, list | int | float | None)

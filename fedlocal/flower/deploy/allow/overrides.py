@@ -13,9 +13,9 @@ from fedlocal.utils.spelling import to_stored_spelling
 _ACCEPTED = read_toml(Path(__file__).with_name("accepted.toml"))
 
 
-def _list_accepted_keys(table: str) -> frozenset[str]:
+def _list_accepted_keys(section: str) -> frozenset[str]:
     """Return the dotted config keys in one section of `accepted.toml`, the override allowlist."""
-    groups = _ACCEPTED[table].items()
+    groups = _ACCEPTED[section].items()
     return frozenset(f"{group}.{key}".lstrip(".") for group, keys in groups for key in keys.split())
 
 
@@ -131,12 +131,12 @@ def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
         raise build_refusal(text, "is not a function or class that this module of the app defines")
 
 
-def _check_value(setting: Setting, last: Setting, is_on_nodes: bool) -> None:
+def _check_value(setting: Setting, final_setting: Setting, is_on_nodes: bool) -> None:
     """Raise NotAllowed unless the allowlist `accepted.toml` permits an override's key and value.
 
     Args:
         setting: The override to check.
-        last: The override that gives the same key its final value.
+        final_setting: The override that gives the same key its final value.
         is_on_nodes: Whether each node reads its own data (`dataset=on_nodes`), and so ignores the
             server's data paths.
     """
@@ -148,8 +148,8 @@ def _check_value(setting: Setting, last: Setting, is_on_nodes: bool) -> None:
     # A mapping would be merged, and so set keys below this one.
     if key not in MAPPINGS and any(isinstance(part, dict) for part in walk_nested(value)):
         raise build_refusal(text, "has a mapping as its value; set each key by itself")
-    if _may_name_file(last, is_on_nodes):
-        raise build_refusal(last.text, f"may name a file or a download; {_ADVICE}")
+    if _may_name_file(final_setting, is_on_nodes):
+        raise build_refusal(final_setting.text, f"may name a file or a download; {_ADVICE}")
 
 
 def _may_name_file(setting: Setting, is_on_nodes: bool) -> bool:
