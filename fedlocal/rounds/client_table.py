@@ -228,9 +228,9 @@ class ClientTable:
         return tree_map(lambda t, like: t.to(like.device), states, self.fresh)
 
 
-def _is_whole_block(sources: list[Block], row: IntArray) -> bool:
+def _is_whole_block(sources: list[Block], row_indices: IntArray) -> bool:
     """Return whether the rows are one whole block in order, which needs no copy."""
-    return len(sources) == 1 and np.array_equal(row, np.arange(sources[0].size))
+    return len(sources) == 1 and np.array_equal(row_indices, np.arange(sources[0].size))
 
 
 def _select_blocks_to_drop(
@@ -259,9 +259,11 @@ def _select_blocks_to_drop(
     return is_dropped
 
 
-def _create_block(parts: Iterable[Tree], size: int, spill: str | None) -> Block:
-    """Concatenate `parts` into a block of `size` rows, on disk if `spill` names a folder."""
-    if spill is not None:
-        return Block(spill_rows(iter(parts), size, Path(spill)), size, spilled=True)
-    first, *others = parts
+def _create_block(stacked_states: Iterable[Tree], size: int, offload_folder: str | None) -> Block:
+    """Concatenate `stacked_states` into a block of `size` rows, on disk if `offload_folder` names a folder."""
+    if offload_folder is not None:
+        return Block(
+            spill_rows(iter(stacked_states), size, Path(offload_folder)), size, spilled=True
+        )
+    first, *others = stacked_states
     return Block(concatenate([first, *others]) if others else first, size, spilled=False)

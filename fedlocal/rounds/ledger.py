@@ -188,16 +188,16 @@ def build_round_columns(records: Sequence[RoundRecord]) -> dict[str, Any]:
 
 
 def _iterate_records(
-    columns: Mapping[str, Array], members: Sequence[Sequence[IntArray]]
+    columns: Mapping[str, Array], client_arrays: Sequence[Sequence[IntArray]]
 ) -> Iterator[RoundRecord]:
-    """Yield the records; `members` holds the per-round arrays of each key in `PER_CLIENT_FIELDS`."""
+    """Yield the records; `client_arrays` holds the per-round arrays of each key in `PER_CLIENT_FIELDS`."""
     rounds = (columns[key].tolist() for key in ("round_index", "overlapped", "lasts"))
     delays = columns.get("delay", np.zeros_like(columns["round_index"])).tolist()
     links: list[RegionRecord | None] = [None] * len(delays)
     if "regions" in columns:
         region_bytes = zip(*(columns[key] for key in REGION_BYTES), strict=True)
         links = [RegionRecord(columns["regions"], up, down) for up, down in region_bytes]
-    rows = zip(*rounds, delays, links, *members, strict=True)
+    rows = zip(*rounds, delays, links, *client_arrays, strict=True)
     for index, overlapped, bounds, delay, regions, *arrays in rows:
         yield RoundRecord(index, *arrays)._replace(
             overlapped=overlapped, duration_bounds=tuple(bounds), delay=delay, regions=regions

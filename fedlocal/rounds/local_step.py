@@ -213,11 +213,13 @@ def _reject_extra_gradient(point: Tensor) -> Tensor:
     )
 
 
-def _accumulate_gradient(before: MeanGradient, gradient: Tensor, targets: Tensor) -> MeanGradient:
-    """Add one batch's gradient [P] to the mean gradient, weighted by its `targets` []."""
-    total = before.targets + targets
-    mean = before.gradient + targets / total * (gradient - before.gradient)
-    return MeanGradient(torch.where(targets > 0, mean, before.gradient), total)
+def _accumulate_gradient(
+    before: MeanGradient, gradient: Tensor, num_targets: Tensor
+) -> MeanGradient:
+    """Add one batch's gradient [P] to the mean gradient, weighted by its `num_targets` []."""
+    total = before.targets + num_targets
+    mean = before.gradient + num_targets / total * (gradient - before.gradient)
+    return MeanGradient(torch.where(num_targets > 0, mean, before.gradient), total)
 
 
 def _advance_sent_model(before: SentModel, x: Tensor) -> SentModel:

@@ -176,14 +176,14 @@ class MinMax(UpdateAttack):
         return (mean + _find_largest_gamma(honest, mean, p) * p).unsqueeze(0), state
 
 
-def _find_largest_gamma(honest: Tensor, mean: Tensor, p: Tensor) -> Tensor:
+def _find_largest_gamma(honest_updates: Tensor, mean: Tensor, p: Tensor) -> Tensor:
     """Return the largest step gamma >= 0 of the min-max attack along the unit vector p [P].
 
     The distance of mean + gamma p to each of the honest updates [n, P] must not exceed the largest
     distance between two of them. Each update bounds gamma by the larger root of a quadratic.
     """
-    squared_diameter = compute_squared_distances(honest).max().to(honest)
-    offsets = mean - honest
+    squared_diameter = compute_squared_distances(honest_updates).max().to(honest_updates)
+    offsets = mean - honest_updates
     projections = offsets @ p
     roots = (projections.square() + squared_diameter - offsets.square().sum(1)).clamp(min=0).sqrt()
     return (roots - projections).min().clamp(min=0)
@@ -244,15 +244,15 @@ class Mimic(UpdateAttack):
         return row, state._replace(rounds=state.rounds + 1, target=target)
 
 
-def _step_power_iteration(state: MimicState, known: Overheard) -> MimicState:
+def _step_power_iteration(state: MimicState, overheard: Overheard) -> MimicState:
     """Update the running mean and the direction of greatest variance of the honest updates."""
     t = state.rounds
-    mean = (t * state.mean + known.honest.mean(0)) / (t + 1)
+    mean = (t * state.mean + overheard.honest.mean(0)) / (t + 1)
     previous_direction = state.direction
     if t == 0:
-        rng = create_generator(known.seed, Purpose.ATTACK, round_index=known.round_index)
+        rng = create_generator(overheard.seed, Purpose.ATTACK, round_index=overheard.round_index)
         previous_direction = torch.as_tensor(rng.standard_normal(len(mean))).to(mean)
-    centered = known.honest - mean
+    centered = overheard.honest - mean
     step = centered.T @ (centered @ previous_direction)
     # Equal clients differ in no direction.
     step = step / l2_norm(step).clamp(min=torch.finfo(step.dtype).tiny)

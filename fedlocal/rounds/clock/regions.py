@@ -60,7 +60,7 @@ def compute_region_transfer(clock: Clock, nbytes: IntArray) -> FloatArray:
 
 
 def compute_region_end_times(
-    clock: Clock, record: RoundRecord, seed: int, begins: FloatArray | float
+    clock: Clock, record: RoundRecord, seed: int, start_times: FloatArray | float
 ) -> FloatArray:
     """Return the second at which each region ends a synchronous round, [G].
 
@@ -70,13 +70,13 @@ def compute_region_end_times(
         clock: Clock of the run.
         record: A round with regions.
         seed: Seed of the run.
-        begins: Second at which each region begins the round, [G].
+        start_times: Second at which each region begins the round, [G].
     """
     assert record.regions is not None
     client_regions, up, down = record.regions
     min_seconds, max_seconds = record.duration_bounds
     slowest = np.full(len(up), min_seconds)
     np.maximum.at(slowest, client_regions[record.clients], clock.client_seconds(record, seed))
-    ends = begins + np.minimum(slowest, max_seconds)
+    ends = start_times + np.minimum(slowest, max_seconds)
     arrived = (ends + compute_region_transfer(clock, up)).max(where=up > 0, initial=0.0)
     return np.where(down > 0, arrived + compute_region_transfer(clock, down), ends)

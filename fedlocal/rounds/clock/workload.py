@@ -111,18 +111,20 @@ def count_load(workload: Workload, record: RoundRecord, runtime: str, processes:
     return RoundLoad(exchanges, steps, encodings, early_bytes=early, late_bytes=late)
 
 
-def _count_rank_bytes(workload: Workload, uploads: FloatArray, ranks: int) -> tuple[float, float]:
+def _count_rank_bytes(
+    workload: Workload, upload_bytes: FloatArray, num_ranks: int
+) -> tuple[float, float]:
     """Return the bytes that ranks exchange during the local steps, and all their other bytes.
 
-    `uploads` are the bytes of each client's upload. Among N ranks a message travels N - 1 times,
+    `upload_bytes` are the bytes of each client's upload. Among N ranks a message travels N - 1 times,
     and a sum twice as often.
     """
-    omitted = workload.upload_range[1] - uploads
+    omitted = workload.upload_range[1] - upload_bytes
     shortest, longest = workload.message_range
     updates = float(np.maximum(longest - omitted, shortest).sum()) + 2 * workload.sum_bytes
-    reports = workload.report_bytes * (2 if workload.sums_reports else len(uploads))
-    total = (ranks - 1) * (updates + reports + 2 * workload.gradient_bytes)
-    early = (ranks - 1) * updates if workload.overlaps else 0.0
+    reports = workload.report_bytes * (2 if workload.sums_reports else len(upload_bytes))
+    total = (num_ranks - 1) * (updates + reports + 2 * workload.gradient_bytes)
+    early = (num_ranks - 1) * updates if workload.overlaps else 0.0
     return early, total - early
 
 

@@ -19,9 +19,9 @@ MAX_OUTPUT_ELEMENTS = 1 << 24
 _warned = WeakSet[object]()
 
 
-def compute_max_batch_size(logits: int) -> int:
+def compute_max_batch_size(logits_per_example: int) -> int:
     """Return how many examples with this number of logits each fit into one batch."""
-    return max(1, MAX_OUTPUT_ELEMENTS // max(1, logits))
+    return max(1, MAX_OUTPUT_ELEMENTS // max(1, logits_per_example))
 
 
 def split_evaluation_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBatches:

@@ -11,23 +11,23 @@ from fedlocal.rounds.simulation import Simulation
 
 
 def choose_best_models(
-    sim: Simulation, anchor: Tensor, plan: RoundPlan, parts: LocalParts
+    sim: Simulation, global_models: Tensor, plan: RoundPlan, parts: LocalParts
 ) -> Tensor:
     """Return which of the server's models has the smallest loss for each member, [S].
 
     Args:
         sim: The run.
-        anchor: The global models, [J, P]. Ties go to the first model.
+        global_models: The global models, [J, P]. Ties go to the first model.
         plan: Plan with the members.
         parts: Personal parameters and buffers of the members, every tensor [S, ...].
     """
     count = len(plan.members)
-    losses = [compute_training_losses(sim, plan, x.expand(count, -1), parts) for x in anchor]
+    losses = [compute_training_losses(sim, plan, x.expand(count, -1), parts) for x in global_models]
     # A model without a finite loss is the last choice.
     best = np.nan_to_num(np.stack(losses), nan=np.inf).argmin(0)
-    return torch.from_numpy(best).to(anchor.device)
+    return torch.from_numpy(best).to(global_models.device)
 
 
-def find_model_index(anchor: Tensor, model: Tensor) -> int:
+def find_model_index(global_models: Tensor, model: Tensor) -> int:
     """Return which of the server's models [J, P] a client has chosen, given its choice [P]."""
-    return int((anchor == model).all(1).int().argmax())
+    return int((global_models == model).all(1).int().argmax())

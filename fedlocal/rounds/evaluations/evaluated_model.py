@@ -115,11 +115,15 @@ def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
 
 
 def _derive_models_from_table(
-    strategy: Strategy, table: ClientTable, anchor: Tensor, model_indices: Tensor, ids: IntArray
+    strategy: Strategy,
+    table: ClientTable,
+    global_models: Tensor,
+    model_indices: Tensor,
+    ids: IntArray,
 ) -> Tensor:
     """Derive the models of the clients `ids` from their stored states and the global models."""
     return derive_client_models(
-        strategy, table.take(ids), select_global_models(anchor, model_indices[ids])
+        strategy, table.take(ids), select_global_models(global_models, model_indices[ids])
     )
 
 

@@ -17,7 +17,7 @@ from fedlocal.vectors.global_rng import seed_globals
 
 def compute_model_metrics(
     metrics: CustomMetrics,
-    load: Callable[[], nn.Module],
+    load_model: Callable[[], nn.Module],
     batches: Iterable[Any],
     seed: int,
     device: torch.device,
@@ -27,7 +27,7 @@ def compute_model_metrics(
 
     Args:
         metrics: The run's metrics.
-        load: Returns the model in eval mode, without the changes of an earlier metric.
+        load_model: Returns the model in eval mode, without the changes of an earlier metric.
         batches: The batches of the set.
         seed: The run's seed. All methods and rounds are scored with the same random numbers.
         device: The model's device.
@@ -37,7 +37,7 @@ def compute_model_metrics(
     seed %= 1 << 32
     for name in metrics.model_metrics:
         used_names = {*metrics, *metrics.model_metrics, *scores}
-        model = load()
+        model = load_model()
         with torch.no_grad(), seed_globals(seed), seed_generators(torch.tensor(seed), device):
             scores |= _run_model_metric(metrics, name, model, batches, used_names, place)
         # Two copies of a large model may not fit into memory.

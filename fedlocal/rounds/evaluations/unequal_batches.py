@@ -67,10 +67,10 @@ class UnequalBatches:
         return TORCH_IGNORE_INDEX if rule.ignored is None else rule.ignored
 
 
-def _try_metric(function: Callable[[Evaluated], float], part: Evaluated) -> float | None:
+def _try_metric(function: Callable[[Evaluated], float], batch: Evaluated) -> float | None:
     """Return a metric's value on a batch; None if it raises an error or returns NaN."""
     try:
-        value = function(part)
+        value = function(batch)
     except Exception:  # Functions of users may raise anything.
         return None
     return None if isnan(value) else value
@@ -86,9 +86,9 @@ def _pad_and_concatenate(tensors: list[Tensor], value: int) -> Tensor:
     return padded
 
 
-def _flatten_batch(part: Evaluated) -> Evaluated:
+def _flatten_batch(batch: Evaluated) -> Evaluated:
     """Reshape a batch's outputs and targets to one row per target."""
-    output, targets, rule = part
+    output, targets, rule = batch
     if rule is not None and rule.axis is not None:
         if targets.shape == output.shape:
             targets = read_labels(output, targets, rule)
@@ -100,9 +100,11 @@ def _flatten_batch(part: Evaluated) -> Evaluated:
             " let forward return the loss, and compute other scores in a fedlocal.ModelMetric"
         )
     output = output.reshape(targets.numel(), -1).squeeze(1)
-    return part._replace(outputs=output, targets=targets.flatten(), rule=rule)
+    return batch._replace(outputs=output, targets=targets.flatten(), rule=rule)
 
 
-def _concatenate_batches(parts: list[Evaluated]) -> Evaluated:
-    outputs = torch.cat([part.outputs for part in parts])
-    return parts[-1]._replace(outputs=outputs, targets=torch.cat([part.targets for part in parts]))
+def _concatenate_batches(batches: list[Evaluated]) -> Evaluated:
+    outputs = torch.cat([batch.outputs for batch in batches])
+    return batches[-1]._replace(
+        outputs=outputs, targets=torch.cat([batch.targets for batch in batches])
+    )

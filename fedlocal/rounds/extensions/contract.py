@@ -27,14 +27,16 @@ def collect_round_hooks(sim: Simulation) -> RoundHooks:
     return RoundHooks._make(_collect_overrides(sim, point) for point in RoundHooks._fields)
 
 
-def _collect_overrides(sim: Simulation, point: str) -> tuple[Callable[..., Any], ...]:
-    """Return the extensions' methods that override the hook named `point`, in calling order."""
+def _collect_overrides(sim: Simulation, hook_name: str) -> tuple[Callable[..., Any], ...]:
+    """Return the extensions' methods that override the hook named `hook_name`, in calling order."""
     hooks = []
     for extension in sim.extensions:
-        if list_overridden_hooks(extension, point):
-            hook = getattr(extension, point)
+        if list_overridden_hooks(extension, hook_name):
+            hook = getattr(extension, hook_name)
             is_built_in = hook.__module__.startswith("fedlocal.")
-            hooks.append(hook if is_built_in else getattr(CheckedHook(extension, point), point))
+            hooks.append(
+                hook if is_built_in else getattr(CheckedHook(extension, hook_name), hook_name)
+            )
     return tuple(hooks)
 
 

@@ -18,15 +18,15 @@ from fedlocal.vectors.trees import is_present, repeat
 
 
 def split_root_dataset(
-    count: int, valid: Examples | None, seed: int
+    count: int, validation_set: Examples | None, seed: int
 ) -> tuple[Examples, Examples | None]:
     """Return examples for the server, drawn from the validation set, and the rest of that set.
 
     Raises:
         ValueError: The validation set has too few examples.
     """
-    num_valid = 0 if valid is None else len(valid.x)
-    if valid is None or num_valid < count:
+    num_valid = 0 if validation_set is None else len(validation_set.x)
+    if validation_set is None or num_valid < count:
         raise ValueError(
             f"mixing.root_examples={count} takes the server's clean examples from the validation"
             f" set, which has {num_valid}; give dataset.validation_fraction=0.1 or more, or fewer"
@@ -34,7 +34,7 @@ def split_root_dataset(
         )
     order = create_generator(seed, Purpose.MIXING, client=1).permutation(num_valid)
     root, rest = (
-        Examples(*(t[torch.from_numpy(rows).to(t.device)] for t in valid))
+        Examples(*(t[torch.from_numpy(rows).to(t.device)] for t in validation_set))
         for rows in (order[:count], np.sort(order[count:]))
     )
     return root, rest if num_valid > count else None
