@@ -12,7 +12,7 @@ from .partition import IntArray
 def split_evenly(total: int | IntArray, parts: int) -> IntArray:
     """Return `parts` whole numbers that sum to `total` and differ by at most one, largest first.
 
-    Totals [K, 1] give a row for each, [K, parts].
+    If `total` is an array [K, 1], each of its entries is split, and the result is [K, parts].
 
     >>> split_evenly(7, 3).tolist()
     [3, 2, 2]
@@ -22,6 +22,9 @@ def split_evenly(total: int | IntArray, parts: int) -> IntArray:
 
 def split_proportionally(totals: ArrayLike, shares: NDArray[np.float64]) -> IntArray:
     """Split each total by the shares along the last axis, cutting at their cumulative sum.
+
+    The results [..., K] are integers that are about proportional to `shares` [..., K], and that sum
+    exactly to `totals` [...]. The shares do not need to sum to 1.
 
     >>> split_proportionally(10, np.array([0.25, 0.5, 0.25])).tolist()
     [2, 6, 2]

@@ -13,7 +13,10 @@ BLOCK = 1 << 18
 
 
 def iter_block_slices(count: int) -> Iterator[slice]:
-    """Yield consecutive slices of `BLOCK` indices that cover 0..count-1."""
+    """Yield consecutive slices of `BLOCK` indices that cover 0..count-1.
+
+    Processing a long array in such blocks bounds the memory of temporary arrays.
+    """
     return (slice(first, first + BLOCK) for first in range(0, count, BLOCK))
 
 
@@ -37,6 +40,9 @@ def count_distinct(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
 def encode_classes(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     """Return each example's class as 0..C-1 in a small type, [n], and the classes' sizes, [C].
 
+    `column` holds the labels of n examples. Its C distinct values are numbered in increasing order,
+    and these numbers are stored in a narrow unsigned dtype to save memory.
+
     >>> [each.tolist() for each in encode_classes(np.array([7, 5, 7]))]
     [[1, 0, 1], [1, 2]]
     """
@@ -55,5 +61,8 @@ def draw_permutation(count: int, rng: np.random.Generator) -> NDArray[Any]:
 
 
 def build_client_ids(num_clients: int) -> NDArray[Any]:
-    """Return 0..num_clients-1 in a small integer type, for arrays with one entry per example."""
+    """Return 0..num_clients-1 in a small integer type, for arrays with one entry per example.
+
+    The narrow dtype saves memory when the ids are repeated to give the client of every example.
+    """
     return np.arange(num_clients, dtype=np.min_scalar_type(-int(num_clients)))

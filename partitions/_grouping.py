@@ -12,6 +12,9 @@ from .partition import IntArray
 def shuffle_within_groups(keys: NDArray[Any], rng: np.random.Generator) -> IntArray:
     """Return all positions grouped by increasing key, in random order within a key.
 
+    This is `argsort(keys)` with ties broken at random. `keys` holds one value per example, such as
+    its class or its client.
+
     >>> shuffle_within_groups(np.array([1, 0, 1, 0]), np.random.default_rng(0)).tolist()
     [1, 3, 2, 0]
     """

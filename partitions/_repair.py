@@ -50,7 +50,17 @@ def enforce_min_size(
 def _draw_surplus_examples(
     owners: IntArray, sizes: IntArray, new_sizes: IntArray, rng: np.random.Generator
 ) -> IntArray:
-    """Draw the examples to remove, so that clients shrink from `sizes` [K] to `new_sizes` [K]."""
+    """Randomly choose the examples that large clients give up to clients that are too small.
+
+    Args:
+        owners: Client of each example.
+        sizes: Current number of examples of each client.
+        new_sizes: Number of these examples that each client keeps.
+        rng: Generator that chooses the examples.
+
+    Returns:
+        The dataset indices of the chosen examples.
+    """
     order = shuffle_within_groups(owners, rng)
     run_lengths = np.c_[new_sizes, sizes - new_sizes].ravel()
     is_surplus = np.repeat(np.tile([False, True], len(sizes)), run_lengths)

@@ -13,6 +13,8 @@ def check_arguments(
 ) -> tuple[NDArray[Any], np.random.Generator]:
     """Check the arguments that every scheme takes.
 
+    A scheme is a function that partitions a dataset over clients, such as `partitions.iid`.
+
     Args:
         labels: One value per example, [n].
         num_clients: Number of clients, 1 to n.
@@ -23,7 +25,7 @@ def check_arguments(
         The labels as an array, and a generator that depends only on the seed.
 
     Raises:
-        ValueError: Any of the three is not as described.
+        ValueError: `labels`, `num_clients` or `seed` is not as described.
     """
     column = np.asarray(labels)
     if column.ndim != 1:

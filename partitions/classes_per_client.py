@@ -96,7 +96,14 @@ def _explain_class_mismatch(assignment: NDArray[np.bool_], classes: int, min_siz
 def _assign_classes(
     class_sizes: IntArray, num_clients: int, classes: int, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
-    """Assign about `classes` random classes to each client; return a class-client mask [C, K]."""
+    """Randomly choose which classes each client holds, aiming at `classes` classes per client.
+
+    Every class goes to at least one client, and to at most as many clients as it has examples
+    (`class_sizes`). These limits can give a client more or fewer classes.
+
+    Returns:
+        A mask [number of classes, num_clients] that is True where a client holds a class.
+    """
     max_holders = np.minimum(class_sizes, num_clients)
     total = min(max(num_clients * classes, len(max_holders)), int(max_holders.sum()))
     order = rng.permutation(len(max_holders))

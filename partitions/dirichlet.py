@@ -76,10 +76,11 @@ def _draw_class_counts(
 def _draw_self_balanced_counts(
     class_sizes: IntArray, alphas: NDArray[np.float64], rng: np.random.Generator
 ) -> IntArray:
-    """Draw the number of examples of each class at each client, [C, K], with self-balancing.
+    """Draw the number of examples of each of C classes at each of K clients, [C, K].
 
-    The classes are split one after another as in `_draw_class_counts`, each among
-    only the clients that are still below the mean size.
+    One after another, the `class_sizes` [C] are split in Dirichlet shares with the concentrations
+    `alphas` [K]. To balance the sizes, a client that already holds 1 / K of the dataset receives
+    nothing from the remaining classes.
     """
     counts = np.zeros((len(class_sizes), len(alphas)), dtype=np.int64)
     client_sizes = np.zeros(len(alphas), dtype=np.int64)

@@ -18,6 +18,8 @@ def niid_bench(
 ) -> Partition:
     """Divide each class in Dirichlet shares among the clients that are below the mean size.
 
+    This reproduces the label-skew split of the NIID-Bench benchmark, with the same random numbers.
+
     Args:
         labels: Class of each example, [n].
         num_clients: Number of clients.
@@ -30,7 +32,8 @@ def niid_bench(
         The partition; disjoint and covering 0..n-1.
 
     Raises:
-        ValueError: As `dirichlet`.
+        ValueError: alpha is not positive and finite, more clients than examples, or labels that
+            are not a 1-D integer array.
 
     Reference: Li, Diao, Chen, He. Federated Learning on Non-IID Data Silos: An Experimental Study.
     2022. https://arxiv.org/abs/2102.02079

@@ -17,13 +17,14 @@ IntArray = NDArray[np.int64]
 
 
 class Partition(tuple[IntArray, ...]):
-    """Tuple of one sorted int64 index array per client.
+    """A split of a dataset: a tuple with one sorted int64 array of example indices per client.
 
     Treat the arrays as read-only: clients that hold the same chunk share its array.
 
     Attributes:
-        chunks: For each client the groups of indices that a mini-batch is drawn from in
-            proportion to their sizes. They are disjoint and together they are the client's array.
+        chunks: For each client, its indices divided into disjoint arrays (chunks). Each mini-batch
+            is drawn from all chunks in proportion to their sizes. A client usually has one chunk;
+            with `partitions.redundant`, copies of other clients' data are further chunks.
 
     >>> Partition([[0, 2], [1, 3, 4]])
     Partition(2 clients, sizes 2 to 3)
@@ -144,7 +145,12 @@ def _check_increasing(indices: ArrayLike) -> IntArray:
 
 
 def _sort_indices(indices: ArrayLike, client: int) -> IntArray:
-    """Return a client's indices as sorted int64; raise ValueError unless distinct integers [n]."""
+    """Validate one client's example indices, and return them as a sorted int64 array.
+
+    Raises:
+        ValueError: The indices are not a 1-D array of distinct integers. The message names
+            `client`.
+    """
     array = np.asarray(indices)
     if array.ndim == 0:
         raise ValueError(
@@ -189,10 +195,10 @@ def _check_clients_and_indices(split: Partition, num_clients: int, num_examples:
 
 
 def _merge_client_chunks(client_chunks: tuple[tuple[IntArray, ...], ...]) -> Iterator[IntArray]:
-    """Yield the sorted union of each client's groups, which are disjoint.
+    """For each client, merge its disjoint arrays of example indices (chunks) into a sorted array.
 
-    Small unions are sorted. Sorting large ones would take longer than the whole scheme. Consecutive
-    clients share most arrays, so a membership mask is updated with only the differences.
+    Sorting large unions would take longer than computing the partition. They are therefore read
+    from a membership mask, which is cheap to update because consecutive clients share most chunks.
     """
     chunks = {id(group): group for groups in client_chunks for group in groups}.values()
     mask = np.zeros(1 + max((group.max(initial=-1) for group in chunks), default=-1), dtype=bool)

@@ -56,7 +56,12 @@ def quantity(
 def _draw_relative_sizes(
     law: str, alpha: float, sigma: float, num_clients: int, rng: np.random.Generator
 ) -> NDArray[np.float64]:
-    """Draw the clients' relative sizes [K] from a Dirichlet or lognormal distribution."""
+    """Draw the clients' relative sizes [K] from a Dirichlet or lognormal distribution.
+
+    `law` is "dirichlet", with the concentration `alpha`, or "lognormal", with the standard
+    deviation `sigma` of the logarithm. The sizes need not sum to 1. Invalid arguments raise
+    ValueError.
+    """
     check_alpha(alpha)
     if not (sigma >= 0 and math.isfinite(sigma)):
         raise ValueError(f"sigma must be finite and not negative, got {sigma}; 0 means equal sizes")

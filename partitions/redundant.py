@@ -39,10 +39,14 @@ def redundant(
 ) -> Partition:
     """Add to each client of `base` the following chunks, up to a fraction mu of the dataset.
 
-    Client j takes whole chunks j+1, j+2, ... cyclically and a random part of the last one:
-    round(mu * n) extra examples in total, at most those it does not own, or as many as are needed
-    to copy every example floor(mu * num_clients) times. If `base` is uneven, some are exchanged so
-    that every example has its copies. The result stores about num_clients * mu * n indices.
+    This builds the overlapping partition of RI-SGD, in which clients also store copies of other
+    clients' data. Chunk j is the set of examples that the disjoint scheme `base` gives to client j.
+
+    Client j copies the whole chunks j+1, j+2, ... cyclically, and a random subset of the last chunk
+    that it needs. It copies round(mu * n) of the n examples, or more if that is necessary to copy
+    every example floor(mu * num_clients) times, but at most all examples of the other clients. If
+    the chunks differ in size, copies of over-replicated examples are replaced with copies of
+    under-replicated examples. The result stores about num_clients * mu * n indices.
 
     Args:
         labels: Class of each example, [n], or another column that `base` takes.
@@ -95,9 +99,10 @@ def redundant(
 
 
 def _count_extra_examples(base_partition: Partition, mu: float, copies: int) -> int:
-    """Return the number of redundant examples that each client should store.
+    """Return how many of the other clients' examples each client should store as copies.
 
-    The number is not yet capped at the examples that a client does not own.
+    This is the fraction `mu` of the dataset, or more if `copies` requires that. The result may
+    exceed the number of examples that are available to a large client.
 
     Args:
         base_partition: The disjoint partition before any copies are added.
@@ -112,7 +117,18 @@ def _count_extra_examples(base_partition: Partition, mu: float, copies: int) -> 
 def _collect_client_chunks(
     base_partition: Partition, client: int, extra: int, rng: np.random.Generator
 ) -> list[IntArray]:
-    """Return a client's chunk and up to `extra` examples from the following clients' chunks."""
+    """List a client's original examples and the examples that it copies from the next clients.
+
+    Args:
+        base_partition: The disjoint partition before any copies are added.
+        client: Id of the client, which copies from client + 1, client + 2, ... cyclically.
+        extra: Maximum total number of examples to copy.
+        rng: Generator that subsamples the last source client if not all of its examples fit.
+
+    Returns:
+        One array of example indices per source client, starting with the client's original
+        examples.
+    """
     chunks = [base_partition[client]]
     for other in range(client + 1, client + len(base_partition)):
         if extra == 0:
@@ -132,15 +148,24 @@ def _balance_copies(
     copies: int,
     rng: np.random.Generator,
 ) -> list[list[IntArray]]:
-    """Return each client's chunks, changed so that all examples have `copies` copies or more.
+    """Replace surplus copies of examples so that every example is copied at least `copies` times.
 
-    One pass is enough. After it a client has no surplus copy, or holds all examples that lack one.
-    An example with a surplus copy is held by more clients, its owner included, than one that lacks
-    a copy. So one of these clients does not hold the latter, and could have exchanged.
+    Args:
+        client_chunks: For each client, arrays of example indices: first its original examples, then
+            its copies of other clients' examples.
+        base_partition: The disjoint partition before any copies were added.
+        copies: Minimum number of copies of each example, not counting the original.
+        rng: Generator that chooses the examples to replace.
+
+    Returns:
+        The new `client_chunks`. Every client keeps its size and its original examples.
     """
     counts = _count_copies(client_chunks, base_partition)
     lacking = np.flatnonzero(counts < copies)
     balanced_chunks = []
+    # One pass is enough. After it, a client has no surplus copy or holds all examples that lack a
+    # copy. An example with a surplus copy is held by more clients, its owner included, than an
+    # example that lacks a copy. So one of these clients lacks the latter, and could have swapped.
     for groups in client_chunks:
         balanced_chunks.append(_replace_surplus_copies(groups, lacking, counts, copies, rng))
         lacking = lacking[counts[lacking] < copies]
@@ -148,7 +173,13 @@ def _balance_copies(
 
 
 def _count_copies(clients: list[list[IntArray]], base_partition: Partition) -> IntArray:
-    """Return the number of clients besides its owner that hold each example, [n]."""
+    """Count, for each example, the clients that hold a copy in addition to the original owner.
+
+    Args:
+        clients: For each client, arrays of example indices: first its original examples, then its
+            copies of other clients' examples.
+        base_partition: The disjoint partition before any copies were added.
+    """
     counts = np.zeros(sum(map(len, base_partition)), dtype=np.min_scalar_type(len(base_partition)))
     # Whole chunks are shared arrays, so each is counted once.
     copies_by_chunk = Counter(id(group) for groups in clients for group in groups[1:])
@@ -170,7 +201,8 @@ def _replace_surplus_copies(
     """Replace one client's copies of over-replicated examples with under-replicated examples.
 
     Args:
-        groups: The client's chunks. The first holds its original examples, and does not change.
+        groups: The client's arrays of example indices (chunks). The first holds its
+            original examples, and does not change.
         lacking: Indices of the examples that have too few copies.
         counts: Number of copies of each example, [n]; updated in place.
         copies: Minimum number of copies of each example.
@@ -204,9 +236,16 @@ def _replace_surplus_copies(
 def _merge_small_last_chunk(
     groups: list[IntArray], num_examples: int, num_clients: int
 ) -> list[IntArray]:
-    """Merge a client's last two copied chunks if the last is smaller than half a mean chunk.
+    """Merge a client's last array of copied examples into the previous array if it is too small.
 
-    A mini-batch holds examples from every chunk: a chunk of one would be in every mini-batch.
+    A mini-batch draws from every array (chunk), so the examples of a tiny chunk would be in every
+    mini-batch. A chunk is too small below half of `num_examples / num_clients`.
+
+    Args:
+        groups: The client's arrays of example indices. The first holds its original examples, and
+            is never merged.
+        num_examples: Size of the whole dataset.
+        num_clients: Number of clients.
     """
     if len(groups) < 3 or 2 * num_clients * len(groups[-1]) >= num_examples:
         return groups

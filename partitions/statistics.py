@@ -57,7 +57,8 @@ def label_histogram(partition: Partition, labels: ArrayLike) -> IntArray:
 def earth_movers_distance(partition: Partition, labels: ArrayLike) -> NDArray[np.float64]:
     """Return sum_y |p_i(y) - p(y)| for each client i, [K].
 
-    p is the class distribution of all labels. 0 means the same distribution, 2 is never
+    This measures label skew: p_i is the class distribution of client i, and p is the class
+    distribution of all labels. 0 means the same distribution, and 2 is never
     reached; a client without examples gets nan.
 
     Reference: Zhao, Li, Lai, Suda, Civin, Chandra. Federated Learning with Non-IID Data. 2018.
@@ -70,7 +71,11 @@ def earth_movers_distance(partition: Partition, labels: ArrayLike) -> NDArray[np
 
 
 def compute_histogram_distances(counts: IntArray, labels: ArrayLike) -> NDArray[np.float64]:
-    """Return each client's `earth_movers_distance` [K] from the label histogram `counts` [K, C]."""
+    """Return each client's `earth_movers_distance` [K] from the label histogram `counts` [K, C].
+
+    This is the L1 distance between a client's class distribution and that of `labels`, the labels
+    of the whole dataset. There are K clients and C classes. A client without examples gets nan.
+    """
     _, class_sizes = count_distinct(np.asarray(labels))
     totals = counts.sum(axis=1, keepdims=True)
     class_shares = class_sizes / class_sizes.sum()
@@ -155,6 +160,8 @@ def _count_overlap_by_pairs(shared: list[NDArray[Any]], holders: IntArray) -> In
 def multiplicity(partition: Partition) -> IntArray:
     """Return the number of clients that hold each example, up to the last example held.
 
+    The result is indexed by example, and its length is the largest index in the partition plus 1.
+
     >>> multiplicity(Partition([[0, 1, 2], [2, 3]])).tolist()
     [1, 1, 2, 1]
     """
@@ -190,10 +197,10 @@ def _infer_dataset_size(partition: Partition) -> int:
 
 
 def _iter_example_blocks(partition: Partition) -> Iterator[tuple[IntArray, IntArray]]:
-    """Yield the clients' examples in blocks, as pairs of client ids [m] and indices [m].
+    """Yield all (client, example) assignments of a partition in blocks of bounded size.
 
-    One client at a time would be slow for a million of them. All at once, or all of a large client,
-    would take much memory.
+    A block is two arrays of equal length: client ids, and the matching example indices. A loop over
+    single clients would be slow for a million clients, and a single block would take much memory.
     """
     client_sizes = sizes(partition)
     part = np.cumsum(client_sizes) // BLOCK

@@ -29,6 +29,9 @@ _MAX_CLIENTS_FOR_DIAGONAL_OVERLAP = 1000
 def digest(partition: Partition) -> str:
     """Return the SHA-256 of clients, chunks and indices as a hex string, equal on all platforms.
 
+    The hash shows whether two runs use the same split. It covers each client's example indices and
+    their division into chunks, the groups by which mini-batches are stratified.
+
     >>> digest(Partition([[0], [1]])) == digest(Partition([[1], [0]]))
     False
     """
@@ -88,7 +91,11 @@ def load_npz(path: str | PathLike[str]) -> Partition:
 
 
 def _compute_statistics(partition: Partition, labels: ArrayLike) -> dict[str, Any]:
-    """Compute the statistics that `save_npz` stores with a partition."""
+    """Compute a partition's client sizes, label histogram, label skew and overlap matrix.
+
+    The keys are the array names in the .npz file. The overlap matrix is omitted if there are more
+    than 1000 clients and they share no example.
+    """
     counts = label_histogram(partition, labels)
     statistics: dict[str, Any] = {
         "sizes": sizes(partition),
@@ -109,12 +116,17 @@ def _list_chunks(partition: Partition) -> list[IntArray]:
 
 
 def _measure_chunks(partition: Partition) -> tuple[IntArray, IntArray]:
-    """Return the number of chunks of each client, and of examples of each chunk."""
+    """Count a partition's chunks, the index arrays into which each client's examples are divided.
+
+    Returns:
+        The number of chunks of each client, and the number of examples in each chunk in client
+        order.
+    """
     chunk_counts = [len(chunks) for chunks in partition.chunks]
     chunk_sizes = [len(chunk) for chunk in _list_chunks(partition)]
     return np.array(chunk_counts, dtype=np.int64), np.array(chunk_sizes, dtype=np.int64)
 
 
 def _compute_offsets(lengths: IntArray) -> IntArray:
-    """Return the start of each of the consecutive segments of these lengths, and the total."""
+    """Return the cumulative sum of `lengths` with a leading zero: [2, 3] -> [0, 2, 5]."""
     return np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(lengths)])

@@ -27,7 +27,22 @@ def ri_sgd(
     buffers: Buffers,
     weights: Weights,
 ) -> Strategy:
-    """Return `local_sgd` with these arguments, and check `mu`, which the partition reads."""
+    """Return `local_sgd` with these arguments, and check `mu`, which the partition reads.
+
+    This implements `strategy=ri_sgd` (redundancy-infused SGD): local SGD in which each client also
+    stores copies of other clients' examples. The copies are added when the data are partitioned, so
+    the returned strategy does not depend on `mu`.
+
+    Args:
+        lr: Learning rate of the clients, or a schedule of it.
+        period: Number of local steps per round, or a schedule of them.
+        mu: Fraction of the whole dataset that each client copies, in [0, 1).
+        momentum: Momentum of the clients' SGD.
+        nesterov: Whether the clients use Nesterov momentum.
+        weight_decay: Weight decay of the clients' optimizer.
+        buffers: Whether to "keep", "reset" or "average" the momentum buffers after each round.
+        weights: Aggregation weights: "uniform", or by "examples" or "batch_size".
+    """
     check_number("mu", mu)
     if not 0 <= mu < 1:
         raise ValueError(f"mu must be in [0, 1), got {mu}; it is the copied fraction of the data")

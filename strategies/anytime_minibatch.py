@@ -40,10 +40,13 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class GradientAtStart(Correction):
-    """Step along the mini-batch gradient at the round's start instead of at the current model.
+    """A gradient correction that evaluates every mini-batch gradient at the round's initial model.
 
-    In a chain with other corrections, put the weight decay in a `WeightDecay` before all of the
-    corrections, instead of in `weight_decay`.
+    A client's local steps then accumulate gradients at the global model, as one large batch would.
+
+    Attributes:
+        weight_decay: L2 penalty, also taken at the round's initial model. When this correction is
+            chained with others, leave it at 0 and start the chain with a `WeightDecay` instead.
     """
 
     weight_decay: float = 0.0
@@ -88,6 +91,8 @@ class MeanGradient(Mixing, ReadsSums):
 
 class DualState(NamedTuple):
     """State of the server optimizer `DualAveraging`.
+
+    The shape [A, P] stands for A server models (usually one) of P parameters each.
 
     Attributes:
         dual: Sum of the mean gradients of all rounds so far (z), [A, P].

@@ -36,7 +36,7 @@ PLAIN_SGD = SGD(1.0)
 
 
 class InterpolationState(NamedTuple):
-    """Per-client state of `Mixture`: the local model and its interpolation weight.
+    """An APFL client's local model, and the weight with which it is blended with the global model.
 
     Attributes:
         own: The client's local model, [P].

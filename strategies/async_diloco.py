@@ -54,6 +54,9 @@ class EachArrival(WeightedMean):
 class DelayedNesterovState(NamedTuple):
     """State of the server optimizer `DelayedNesterov`.
 
+    A pseudo-gradient is a negated model update from the clients. The shape [A, P] stands for A
+    server models (usually one) of P parameters each.
+
     Attributes:
         velocity: The momentum buffer m, [A, P].
         total: Sum of the pseudo-gradients since m last changed, [A, P].
@@ -69,11 +72,17 @@ class DelayedNesterovState(NamedTuple):
 class DelayedNesterov(OuterOptimiser):
     """A server optimizer with Nesterov momentum whose buffer is updated only every N steps.
 
-    For a pseudo-gradient d, the model moves by -lr (d / N + share * momentum * m). At every N-th
-    step, first m <- momentum * m + the mean of the last N pseudo-gradients.
+    Asynchronous DiLoCo takes one step per arriving update. For the negated update d and the
+    momentum buffer m, the model moves by -lr (d / N + c * momentum * m), where c is `activation`.
+    Every N-th step first sets m <- momentum * m + the mean of the last N values of d, and uses
+    c = 1 - (N - 1) * activation.
 
-    The share is `activation`, except at every N-th step, where it is 1 - (N - 1) * activation. N is
-    `size`; None uses the number of clients K.
+    Attributes:
+        lr: Learning rate of the server.
+        momentum: Decay of the momentum buffer, in [0, 1).
+        size: The interval N; None uses the number of clients.
+        activation: Fraction of the momentum applied in each step between buffer updates, at most
+            1 / N.
     """
 
     lr: float

@@ -29,7 +29,11 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 @dataclass(frozen=True)
 class OnArrival(Mixing):
-    """Asynchronous averaging: S clients move the global model by S / K of their mean update."""
+    """An asynchronous aggregation rule that adds each update to the global model when it arrives.
+
+    If S of all K clients arrive, the model moves by S / K times their mean update. Stale updates
+    are not down-weighted.
+    """
 
     @property
     def requires(self) -> frozenset[Guarantee]:

@@ -49,7 +49,10 @@ DEFAULT_UPLINK = ScaledSign()
 
 
 class PublicCopyState(NamedTuple):
-    """Public copies of the clients' vectors, as their neighbors reconstruct them from messages.
+    """The approximations of the clients' models or gradient estimates that their neighbors hold.
+
+    Such an approximation, called a public copy, is the sum of all compressed differences that a
+    client has sent so far. The client and its neighbors both know it.
 
     Attributes:
         values: One public copy per client, [K, P].
@@ -63,10 +66,14 @@ class PublicCopyState(NamedTuple):
 class TrackingState(NamedTuple):
     """State of BEER's gradient tracking (`CompressedTracking`) for all clients.
 
+    A public copy is the approximation of a client's vector that its neighbors have reconstructed
+    from compressed messages. Each client's gradient estimate tracks the mean gradient of all
+    clients.
+
     Attributes:
         models: H, the public copies of the clients' models.
         trackers: G, the public copies of the clients' gradient estimates.
-        correction: The next gradient estimates V minus the next gradients, [K, P].
+        correction: Term that each client adds to its next gradient to get its estimate V, [K, P].
     """
 
     models: PublicCopyState
@@ -83,6 +90,9 @@ class CompressedTracking(EncodedOnGraph):
 
         V <- V + step (W - I) G + g - previous g
         X <- X + step (W - I) H - lr V
+
+    A public copy is the approximation of a client's vector that its neighbors have reconstructed
+    from compressed messages.
 
     Attributes:
         step: Consensus step size, in (0, 1].
@@ -144,10 +154,10 @@ class CompressedTracking(EncodedOnGraph):
 
 @dataclass(frozen=True)
 class _DifferencePair(Compressor):
-    """A compressor of a client's model and gradient estimate, stacked as [2, P].
+    """A compressor of a BEER client's model and gradient estimate, stacked as [2, P].
 
-    Each vector is sent as the compressed difference from its public copy. Decoding returns the two
-    differences concatenated, [2 P].
+    For each vector, `compressor` encodes the difference from the value that the receivers have
+    reconstructed from earlier messages. Decoding returns the two differences concatenated, [2 P].
     """
 
     compressor: Compressor
@@ -181,10 +191,11 @@ class _DifferencePair(Compressor):
 
 @dataclass(frozen=True)
 class TrackingOnClients(OnClients):
-    """BEER with the model updates and the compression computed on the clients.
+    """BEER (compressed gradient tracking) in which clients update and compress their own models.
 
-    The server sends each client its gossip term, step (W - I) H in `CompressedTracking`, and the
-    gradient correction for its next step.
+    This implements `on_clients=True`: clients upload only compressed differences. From these, the
+    server computes and returns each client's step toward its neighbors' models, and the correction
+    to add to its next gradient.
 
     Attributes:
         rule: The equivalent server-side rule, which holds the hyperparameters.
@@ -254,8 +265,9 @@ def beer(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        on_clients: Whether the clients compute the rule, so that a deployment uploads only the
-            messages that the ledger counts. Otherwise the server computes it from whole updates.
+        on_clients: Whether the clients compute their gossip messages, so that a deployment uploads
+            only the bytes that the run reports. Otherwise the clients upload whole updates, from
+            which the server simulates the gossip.
     """
     strategy = Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),

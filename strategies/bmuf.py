@@ -38,6 +38,8 @@ from fedlocal.utils.checks import check_number
 class BlockState(NamedTuple):
     """State of the server optimizer `BlockMomentum`.
 
+    The shape [A, P] stands for A server models (usually one) of P parameters each.
+
     Attributes:
         update: Momentum buffer: the filtered model update of the last round (Delta_t), [A, P].
     """

@@ -54,9 +54,10 @@ class LastLocalUpdate(NamedTuple):
 
 @dataclass(frozen=True)
 class MeanOfStarts(OwnModels, ReadsSums, SendsStartModel):
-    """Delayed averaging of the models from which the clients started the last round.
+    """CoCoD-SGD's aggregation rule, which averages the models from which clients started a round.
 
-    x_i <- mean_j (x_j at the last round's start) + update of client i.
+    The averaging can therefore overlap with the local steps. Each client starts the next round from
+    this mean plus its own local update.
     """
 
     switches: ClassVar[Switches] = Switches(waits=False)

@@ -49,7 +49,11 @@ class LocalError(NamedTuple):
 
 @dataclass(frozen=True)
 class Bifurcated(WeightedMean):
-    """A mean of updates after which each client adds its compression error to the global model."""
+    """CSER's aggregation rule, in which each client keeps its compression error in its model.
+
+    The server averages the compressed updates. Each client starts the next round from the global
+    model plus the accumulated part of its own updates that compression has dropped.
+    """
 
     @property
     def requires(self) -> frozenset[Guarantee]:

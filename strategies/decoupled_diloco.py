@@ -45,6 +45,8 @@ from .streaming_diloco import streaming_diloco
 class StepsSinceMerge(NamedTuple):
     """Server state of `MeanByTokens`: the step counts behind the aggregation weights.
 
+    A fragment is a subset of the model's parameters. Each round aggregates (merges) one fragment.
+
     Attributes:
         steps: Local steps of each client since each fragment was last merged, [fragments, K].
     """
@@ -54,9 +56,11 @@ class StepsSinceMerge(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class MeanByTokens(PartialMean, ReadsSums):
-    """A weighted mean of the clients' updates to a fragment, with weights by token count.
+    """Decoupled DiLoCo's aggregation rule, which weights clients by the tokens they processed.
 
-    A client's weight is tokens^2 / steps, computed as steps * (batch size)^2.
+    Each round averages one subset (fragment) of the parameters. A client's weight is
+    tokens^2 / steps, counted since the fragment was last averaged. All examples have the same
+    length, so the weight is computed as steps * (batch size)^2.
 
     Attributes:
         mask: Split of the parameters into fragments, one of which is aggregated per round.

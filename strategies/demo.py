@@ -43,7 +43,7 @@ DEFAULT_UPLINK = DCT(ChunkedTopK(k=32))
 
 @dataclass(frozen=True)
 class SignOfMean(Mixing, ReadsSums):
-    """An aggregation rule that moves the global model along the sign of the mean message.
+    """DeMo's aggregation rule, which steps along the sign of the clients' mean decoded update.
 
     Every coordinate moves by the learning rate, and decoupled weight decay is applied.
     """
@@ -68,9 +68,13 @@ class SignOfMean(Mixing, ReadsSums):
 
 @dataclass(frozen=True, kw_only=True)
 class SignOfSendersMean(SignOfMean):
-    """A `SignOfMean` that averages each DCT coefficient over only the clients that sent it.
+    """A variant of DeMo's sign descent that averages each coefficient over only its senders.
 
-    `transform` is the DCT that defines the coefficients.
+    Each client uploads a few coefficients of a discrete cosine transform (DCT). The server averages
+    each coefficient over the clients that sent it, inverts the DCT, and steps along the sign.
+
+    Attributes:
+        transform: The DCT compressor that the clients use.
     """
 
     transform: DCT

@@ -45,7 +45,7 @@ class LocalModel(NamedTuple):
 
 
 class ElasticState(NamedTuple):
-    """Server state of `ElasticAveraging`.
+    """Server state of elastic averaging: the clients' models, and the center that attracts them.
 
     Attributes:
         own: Each client's model at its last upload, [K, P].

@@ -31,7 +31,7 @@ from fedlocal.vectors.trees import weighted_mean
 
 
 class ServerMomentum(NamedTuple):
-    """Server state of `MeanAhead`.
+    """The momentum with which FedACG's server extrapolates the model that it broadcasts.
 
     Attributes:
         velocity: Momentum buffer m: the last change of the server's model theta, [P].

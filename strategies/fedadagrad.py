@@ -26,6 +26,8 @@ def fedadagrad(
 ) -> Strategy:
     """Return FedAdagrad, which is `fedopt` with `optimizer="adagrad"`.
 
+    The clients run local SGD, and the server applies their mean update with Adagrad.
+
     Args:
         lr: Learning rate of the clients, or a schedule of it.
         period: Number of local steps per round, or a schedule of them.

@@ -28,6 +28,8 @@ def fedadam(
 ) -> Strategy:
     """Return FedAdam, which is `fedopt` with `optimizer="adam"`.
 
+    The clients run local SGD, and the server applies their mean update with Adam.
+
     Args:
         lr: Learning rate of the clients, or a schedule of it.
         period: Number of local steps per round, or a schedule of them.

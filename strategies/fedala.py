@@ -62,9 +62,10 @@ class LearnedStartState(NamedTuple):
 
 @dataclass(frozen=True)
 class LearnedStart(Companion):
-    """A learned element-wise blend of the global model and the client's last local model.
+    """FedALA's initialization of a client: a blend of the global model and its last local model.
 
-    The blending weights are trained to reduce the client's loss.
+    The element-wise blending weights are trained to reduce the client's loss. The client starts its
+    local steps from the blend, and also uses the blend as its personalized model.
 
     Attributes:
         lr: Learning rate of the blending weights.
@@ -122,7 +123,10 @@ class LearnedStart(Companion):
 
 
 class BlendState(NamedTuple):
-    """Per-client state of `MiniBatchStart`.
+    """The state from which a FedALA client learns, on mini-batches, its initial model of a round.
+
+    The blending weights are not trained in the client's first round, are trained to convergence in
+    its second round, and are trained for one pass in later rounds.
 
     Attributes:
         last: The client's model after its last local steps, [P].
@@ -137,7 +141,12 @@ class BlendState(NamedTuple):
 
 @dataclass(frozen=True)
 class MiniBatchStart(LearnedStart, LearnsOnReceipt, ReplacesDefault):
-    """A `LearnedStart` whose blending weights are learned by passes over mini-batches."""
+    """FedALA's blend of the global and the last local model, with weights learned on mini-batches.
+
+    A client starts its local steps from this element-wise blend. It trains the blending weights on
+    a random 80% of its examples: until convergence (at most 100 passes) in its second round, and
+    for one pass in later rounds.
+    """
 
     steps: int = 0
 
@@ -173,7 +182,11 @@ class MiniBatchStart(LearnedStart, LearnsOnReceipt, ReplacesDefault):
 
 
 def _has_converged(losses: list[float]) -> bool:
-    """Return whether the standard deviation of the most recent losses is below the tolerance."""
+    """Return whether the training of FedALA's blending weights has converged.
+
+    `losses` has one entry per pass over the data. Convergence takes more than `_LOSS_WINDOW`
+    passes, and a standard deviation of the last `_LOSS_WINDOW` losses below `_LOSS_TOLERANCE`.
+    """
     return len(losses) > _LOSS_WINDOW and pstdev(losses[-_LOSS_WINDOW:]) < _LOSS_TOLERANCE
 
 

@@ -31,6 +31,9 @@ from fedlocal.utils.checks import check_number
 class Moments(NamedTuple):
     """State of the server optimizer `AMSGrad`.
 
+    A pseudo-gradient is a negated model update from the clients. The shape [A, P] stands for A
+    server models (usually one) of P parameters each.
+
     Attributes:
         mean: Running first moment of the pseudo-gradients (m_t), [A, P].
         square: Running second moment of the pseudo-gradients (v_t), [A, P].

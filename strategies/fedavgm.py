@@ -24,6 +24,8 @@ def fedavgm(
 ) -> Strategy:
     """Return FedAvgM, which is `fedopt` with `optimizer="sgd"`.
 
+    The clients run local SGD, and the server applies their mean update with momentum.
+
     Args:
         lr: Learning rate of the clients, or a schedule of it.
         period: Number of local steps per round, or a schedule of them.

@@ -47,7 +47,11 @@ class UpdateBuffer(NamedTuple):
 
 @dataclass(frozen=True)
 class BufferedMean(Mixing):
-    """Buffer `size` updates, then apply their mean, each weighted by 1 / sqrt(1 + staleness)."""
+    """FedBuff's aggregation rule, which collects `size` client updates and applies their mean.
+
+    Each update is scaled by 1 / sqrt(1 + staleness), where the staleness is the number of server
+    steps since the client read the global model.
+    """
 
     size: int
 

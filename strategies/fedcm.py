@@ -36,7 +36,8 @@ class ServerDirection(NamedTuple):
     """The server's last update direction, which FedCM broadcasts with the model.
 
     Attributes:
-        direction: Delta, the negated last change of the model divided by the learning rate, [P].
+        direction: Delta, the mean of the last round's negated client updates, each divided by the
+            sum of the client's local learning rates, [P].
     """
 
     direction: Tensor

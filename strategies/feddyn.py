@@ -36,7 +36,7 @@ from fedlocal.vectors.trees import Tree
 
 
 class ClientState(NamedTuple):
-    """State of `DynamicRegulariser`, one per client.
+    """The gradient estimate that a FedDyn client keeps and subtracts from its local gradients.
 
     Attributes:
         own: The client's gradient estimate g_k, the linear term of its regularizer, [P]. Its plain
@@ -47,10 +47,13 @@ class ClientState(NamedTuple):
 
 
 class ServerState(NamedTuple):
-    """State of FedDyn's server optimizer, `CorrectedMean`.
+    """The correction that FedDyn's server subtracts from the mean of the clients' models.
+
+    The shape [A, P] stands for A server models (usually one) of P parameters each.
 
     Attributes:
-        scaled_h: h / alpha, the negated sum of all clients' changes so far divided by K, [A, P].
+        scaled_h: Negated sum of all client updates so far, divided by the total number of clients,
+            [A, P]. It is h / alpha in the paper.
     """
 
     scaled_h: Tensor
@@ -96,10 +99,11 @@ class DynamicRegulariser(Correction):
 
 @dataclass(frozen=True)
 class CorrectedMean(OuterOptimiser):
-    """FedDyn's server optimizer, which corrects the mean of the clients' models by the state h.
+    """FedDyn's server optimizer, which adds the accumulated past updates to the mean client model.
 
-    h / alpha <- h / alpha - (sum of the cohort's updates) / K, where K is the number of clients.
-    The global model then becomes mean theta_k - h / alpha.
+    The new global model is the mean of the participating clients' models plus a correction. The
+    correction (-h / alpha in the paper) is the sum of all client updates so far, including this
+    round's, divided by the total number of clients.
     """
 
     def init(self, anchor: Tensor) -> ServerState:

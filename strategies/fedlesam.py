@@ -38,6 +38,9 @@ from fedlocal.vectors.trees import Tree
 class LastReceivedModel(NamedTuple):
     """The previous global model that a client received, which defines its SAM perturbation.
 
+    FedLESAM's sharpness-aware minimization (SAM) takes gradients at a model that is shifted in the
+    direction from the current global model to this previous model.
+
     Attributes:
         last: Model from which the client's last round started, [P]; at first the initial model.
     """

@@ -47,11 +47,12 @@ from fedlocal.vectors.trees import Tree, is_absent
 class NormalisedMean(WeightedMean, ReadsSums):
     """FedNova's aggregation rule, which normalizes each update by the client's local work.
 
-    The result is the weighted mean of the normalized updates, times the cohort's mean local work.
+    This keeps clients with more local steps from dominating. The result is the weighted mean of the
+    normalized updates, times the clients' mean local work.
+
     A client's local work (`Round.lengths`) is the distance that its steps would move along a
-    constant gradient of 1: |a_i|_1 times its learning rates, which is exact under any schedule.
-    With the proximal term it uses the mean learning rate, which is exact if the learning rate
-    changes only between rounds.
+    constant gradient of 1. For plain SGD, this is the sum of the steps' learning rates. It is exact
+    under any schedule, except that with the proximal term the round's mean learning rate is used.
 
     Attributes:
         momentum: Momentum of the local steps, whose state is reset every round.
@@ -113,6 +114,9 @@ class ConvexNormalizedMean(NormalisedMean, ReadsSums):
     """Flower's variant of FedNova, a convex combination of the clients' updates.
 
     Each client's weight is divided by its local work, and the results are scaled to sum to 1.
+
+    Local work is the distance that the client's steps would move along a constant gradient of 1;
+    for plain SGD, the sum of the steps' learning rates.
     """
 
     def mix(

@@ -43,6 +43,9 @@ DEFAULT_SERVER_LR = {"sgd": 1.0, "adam": 0.03, "yogi": 0.03, "adagrad": 0.1}
 class AdaptiveState(NamedTuple):
     """State of the server optimizer `Adaptive`: the first and second moment estimates.
 
+    A pseudo-gradient is a negated model update from the clients. The shape [A, P] stands for A
+    server models (usually one) of P parameters each.
+
     Attributes:
         mean: m_t, the running mean of pseudo-gradients, [A, P].
         square: v_t, their accumulated squares, [A, P].
@@ -100,7 +103,10 @@ class Adaptive(OuterOptimiser):
 
 
 class BiasCorrectedState(NamedTuple):
-    """State of `BiasCorrectedAdaptive` after t steps.
+    """State of the server's bias-corrected Adam or Yogi optimizer after t steps.
+
+    A pseudo-gradient is a negated model update from the clients. The shape [A, P] stands for A
+    server models (usually one) of P parameters each.
 
     Attributes:
         mean: Running mean of the pseudo-gradients, [A, P].

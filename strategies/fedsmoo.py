@@ -36,17 +36,23 @@ from .feddyn import CorrectedMean, DynamicRegulariser
 
 
 class DualVariable(NamedTuple):
-    """A client's dual variable for its SAM perturbation, which it keeps and also uploads.
+    """A FedSMOO client's accumulated deviation from the server's sharpness-aware perturbation.
+
+    The client keeps this dual variable between rounds, and uploads it with its update.
 
     Attributes:
-        dual: mu_i, the sum of the client's perturbations so far minus the server's, [P].
+        dual: mu_i, the sum over all local steps of the client's weight perturbation minus the
+            server's perturbation, [P].
     """
 
     dual: Tensor
 
 
 class Perturbation(NamedTuple):
-    """The global SAM perturbation that FedSMOO's server broadcasts.
+    """The global weight perturbation that FedSMOO's server broadcasts for sharpness-aware steps.
+
+    Each client uploads a dual variable, the accumulated deviation of its own perturbations from the
+    global perturbation. The server derives the next perturbation from these uploads.
 
     Attributes:
         shared: The perturbation s, of norm rho along the cohort's mean dual variable mu_i, [P].

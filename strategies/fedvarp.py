@@ -44,11 +44,14 @@ class LastUpdates(NamedTuple):
 
 @dataclass(frozen=True)
 class RememberedMean(Mixing):
-    """The mean of all clients' last updates, each rescaled to the current learning rate.
+    """An aggregation rule that averages the latest update of every client, even of absent clients.
+
+    The server stores these updates, and rescales them to the current learning rate.
 
     Attributes:
-        unbiased: Whether the differences between the cohort's new and stored updates serve as an
-            estimate for all clients. Otherwise they count only for the sampled clients.
+        unbiased: If True (FedVARP), the step is the mean of all previously stored updates plus the
+            participants' mean difference between new and stored update, as in SAGA. If False
+            (MIFA), the step is the mean of all stored updates after the new ones are stored.
     """
 
     unbiased: bool

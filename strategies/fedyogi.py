@@ -28,6 +28,9 @@ def fedyogi(
 ) -> Strategy:
     """Return FedYogi, which is `fedopt` with `optimizer="yogi"`.
 
+    The clients run local SGD, and the server applies their mean update with Yogi, a variant of
+    Adam.
+
     Args:
         lr: Learning rate of the clients, or a schedule of it.
         period: Number of local steps per round, or a schedule of them.

@@ -33,7 +33,11 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 @dataclass(frozen=True)
 class BestFactors(MeanOfProducts):
-    """Aggregate into the LoRA factors that best approximate the weighted mean of the products."""
+    """FlexLoRA's aggregation rule, which averages the clients' LoRA products B A.
+
+    The new global factors A and B are the truncated SVD of the weighted mean, which is its best
+    approximation at the adapters' rank.
+    """
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
@@ -61,7 +65,8 @@ class BestFactors(MeanOfProducts):
 def _fit_low_rank_factors(a: Tensor, b: Tensor) -> tuple[Tensor, Tensor]:
     """Compute the best rank-r approximation B A of the sum of S products b @ a, by SVD.
 
-    Two QR decompositions leave a core of at most S r rows, however wide the layer is.
+    S is the number of clients. After two QR decompositions, the SVD runs on a matrix of at most
+    S * r rows, however wide the layer is.
 
     Args:
         a: The clients' LoRA factors A, [S, r, inputs].

@@ -46,7 +46,11 @@ from .diloco import diloco
 
 
 class RegionServer(NamedTuple):
-    """State of a regional server, except for the regional model.
+    """State of a HALoS regional server, which sits between some clients and the global server.
+
+    The regional server periodically sends its negated model change (pseudo-gradient) to the global
+    server, and merges the global model of the reply into its own model. The current regional model
+    is stored elsewhere.
 
     Attributes:
         momentum: State of the regional optimizer.

@@ -38,14 +38,15 @@ from .fedavg import fedavg
 
 
 class RegionsState(NamedTuple):
-    """Server state of `MeansOfRegions`, for K clients in G regions.
+    """Server state of hierarchical FedAvg, for K clients that are grouped into G regions.
 
     Attributes:
         regions: Region of each client, [K].
-        rows: For each region, a row of `anchor` that holds its model, [G].
-        weights: Sum of each region's weights in the rounds since the last global mean, [G].
-        rounds: Rounds with updates so far, [].
-        model: The last global mean, [P].
+        rows: Index of each region's first client, by which the region's model is looked up, [G].
+        weights: Total aggregation weight of each region's participants since the last average
+            across regions, [G].
+        rounds: Number of rounds so far in which updates arrived, [].
+        model: Global model from the last average across regions, [P].
     """
 
     regions: Tensor
@@ -113,7 +114,11 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
 
 
 def _split_weights_by_region(state: RegionsState, clients: Tensor, info: Round) -> Tensor:
-    """Return each sampled client's weight per region, [G, S]; 0 outside the client's region."""
+    """Arrange the round's aggregation weights as a matrix [regions, sampled clients].
+
+    Entry (g, s) is `info.weights[s]` if the client `clients[s]` belongs to region g, and otherwise
+    0.
+    """
     return (state.regions[clients] == state.regions[state.rows][:, None]) * info.weights
 
 

@@ -142,7 +142,10 @@ class ClusterMeans(WeightedMean, ReadsSums):
 
 
 def _build_cluster_mask(choices: Tensor, num_models: int) -> Tensor:
-    """Return a mask [J, S] that is True where client s chose model j of the `num_models` models."""
+    """Return a mask [num_models, clients] that is True where a client chose a cluster's model.
+
+    `choices` holds the index of the model that each client chose.
+    """
     return choices == torch.arange(num_models, device=choices.device)[:, None]
 
 

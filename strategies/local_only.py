@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 class Alone(Mixing):
     """An aggregation rule that averages nothing, so that every client trains alone.
 
-    Row k of `anchor` [K, P] is the model of client k, and receives only that client's updates.
+    The server stores one model per client, and adds only that client's updates to it.
     """
 
     suits_clients: ClassVar[bool] = True

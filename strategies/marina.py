@@ -47,11 +47,11 @@ from fedlocal.vectors.trees import ParamSpec, Tree, select, tree_map
 
 @dataclass(frozen=True)
 class FullOrCompressed(Steered):
-    """A compressor that sends an uncompressed or a compressed message, as a coin flip decides.
+    """MARINA's upload compressor, which sends a full gradient or a compressed gradient difference.
 
-    If the coin flip is 1, the message is v - h, uncompressed, where h is the sum of the client's
-    earlier messages. Otherwise the message is C(v). v is the client's step direction, and C is the
-    wrapped compressor.
+    A coin flip that the server broadcasts selects the kind of round. In a full-gradient round, the
+    client sends its gradient minus the sum of its earlier messages, uncompressed. In other rounds,
+    it sends the change of its gradient since the previous model through the wrapped compressor.
     """
 
     # Another correction would act on differences of gradients.

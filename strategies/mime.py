@@ -45,7 +45,8 @@ class ServerStatistics(NamedTuple):
 
     Attributes:
         momentum: The server's momentum buffer s, [P].
-        mean: The cohort's mean gradient c, [P]; () in MimeLite.
+        mean: c, the participating clients' mean full-batch gradient at the global model, [P].
+            It is the empty tuple in MimeLite, which does not use it.
     """
 
     momentum: Tensor

@@ -142,10 +142,11 @@ class _LowBits(Compressor, SharesNoise):
 
 @dataclass(frozen=True)
 class ModuloOnClients(OnClients):
-    """Moniqua with the quantization computed on the clients.
+    """Moniqua (gossip of modulo-quantized models) in which the clients quantize their own models.
 
-    To compute a client's gossip term, the server decodes each neighbor's message relative to that
-    client's message.
+    This implements `on_clients=True`: clients upload only the low bits of their models. The server
+    recovers the differences between neighbors from these bits, and returns to each client its step
+    toward its neighbors' models.
 
     Attributes:
         rule: The equivalent server-side rule, which holds the hyperparameters.
@@ -188,7 +189,15 @@ class ModuloOnClients(OnClients):
 
 
 def _list_neighbors(graph: Graph, info: Round, rows: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield each client's neighbors and their weights; `rows` [K, P] gives dtype and device."""
+    """Yield, for each client in order, its neighbors' ids and their gossip weights in this round.
+
+    Each pair is a row of the sparse mixing matrix, so it may include the client itself.
+
+    Args:
+        graph: Communication graph.
+        info: The current round, whose index selects the mixing matrix.
+        rows: Tensor with one row per client. Only its length, dtype and device are used.
+    """
     matrix = get_sparse_matrix(graph, info.round_index, len(rows))
     nodes = torch.from_numpy(matrix.indices).to(rows.device, torch.int64)
     weights = torch.from_numpy(matrix.data).to(rows)
@@ -227,8 +236,9 @@ def moniqua(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        on_clients: Whether the clients compute the rule, so that a deployment uploads only the
-            messages that the ledger counts. Otherwise the server computes it from whole updates.
+        on_clients: Whether the clients compute their gossip messages, so that a deployment uploads
+            only the bytes that the run reports. Otherwise the clients upload whole updates, from
+            which the server simulates the gossip.
     """
     strategy = Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),

@@ -82,10 +82,11 @@ class GossipMomentum(OnGraph):
 
 @dataclass(frozen=True)
 class MomentumOnClients(OnClients):
-    """NoLoCo with the outer momentum step computed on the clients.
+    """NoLoCo (DiLoCo in random pairs) in which each client takes its own outer momentum step.
 
-    The server sends each client the gossip term of its momentum update, and a flag that says
-    whether the client has a partner in the round.
+    This implements `on_clients=True`. Each client uploads one vector, a weighted sum of its update
+    and its model. The server returns the pair's mean vector minus the client's vector, which the
+    client adds to its momentum. A flag tells a client without a partner to send nothing.
 
     Attributes:
         rule: The equivalent server-side rule, which holds the hyperparameters.
@@ -152,8 +153,9 @@ def noloco(
         nesterov: Must be False: the clients use AdamW.
         decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
             biases and normalization gains.
-        on_clients: Whether the clients compute the rule, so that a deployment uploads only the
-            messages that the ledger counts. Otherwise the server computes it from whole updates.
+        on_clients: Whether the clients compute their gossip messages, so that a deployment uploads
+            only the bytes that the run reports. Otherwise the clients upload whole updates, from
+            which the server simulates the gossip.
     """
     reason = (
         "AdamW's momentum is the first of betas, the outer momentum is outer_momentum. Set one of"

@@ -47,7 +47,8 @@ class ModelAndPublicCopy(NamedTuple):
     Attributes:
         own: The client's model x_i at the end of the last round, before it is pulled toward the
             global model, [P].
-        public_copy: The server's copy of x_i, [P].
+        public_copy: The client's model as the server has reconstructed it from the possibly
+            compressed uploads, [P]. The next upload encodes the difference from this copy.
     """
 
     own: Tensor
@@ -55,7 +56,7 @@ class ModelAndPublicCopy(NamedTuple):
 
 
 class AnchorState(NamedTuple):
-    """Server state of `LateAnchor`.
+    """Server state of Overlap Local-SGD, from which the global (anchor) model is updated.
 
     Attributes:
         public_copies: The server's copies of all clients' models, [K, P].

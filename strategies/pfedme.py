@@ -40,10 +40,17 @@ from .fedavg import fedavg
 
 @dataclass(frozen=True)
 class NearbyModel(Companion):
-    """A personalized model theta that minimizes the client's loss + pull / 2 |theta - x|^2.
+    """pFedMe's personalized model, which fits a client's data while staying near the global model.
 
-    The minimization takes `steps` steps with learning rate `lr`. With `lr=None`, the learning rate
-    is 1 / (pull + 1 / learning rate of the global model).
+    In each local step, the personalized model theta approximately minimizes the mini-batch loss +
+    pull / 2 |theta - x|^2, where x is the client's copy of the global model. Then x takes a step
+    toward theta.
+
+    Attributes:
+        pull: Weight of the proximal term.
+        steps: Number of gradient steps on theta per local step.
+        lr: Learning rate of theta. None uses 1 / (pull + 1 / learning rate of x).
+        weight_decay: L2 penalty on theta.
     """
 
     pull: float = 15.0

@@ -58,7 +58,15 @@ class SkipState(NamedTuple):
 
 @dataclass(frozen=True)
 class SkipCorrection(DriftCorrection):
-    """VRL-SGD's drift correction, computed as if every round had taken `period` local steps."""
+    """Scaffnew's gradient correction, which subtracts a control variate from each local gradient.
+
+    After a round, the client's control variate grows by (global model - local
+    model) / (lr * period). Unlike in VRL-SGD, the divisor does not depend on the random length of
+    the round.
+
+    Attributes:
+        period: Expected number of local steps per round.
+    """
 
     period: float
     updates_state: ClassVar[bool] = True

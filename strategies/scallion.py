@@ -37,10 +37,12 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Increments(Steered):
-    """A compressor that sends the increment of the client's control variate.
+    """SCALLION's upload compressor, which sends the change of the client's control variate.
 
-    The message is the negated increment, -d_i. `rate` (the paper's alpha) scales it before the
-    compression. The shift is the server's control variate c, which the server broadcasts.
+    The message is C(alpha (c_i - g)), the negated change. C is the wrapped compressor, alpha is
+    `rate`, c_i is the client's control variate, and g is its mean gradient over the round. The
+    difference c_i - g is recovered from the model update and the server's broadcast control
+    variate.
     """
 
     @property

@@ -42,7 +42,10 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class MajorityVote(Mixing):
-    """Majority vote: every coordinate moves by lr in the direction of most messages' sign."""
+    """signSGD's aggregation rule, a majority vote on the signs of the clients' updates.
+
+    Each parameter moves by the learning rate in the winning direction; a tie leaves it unchanged.
+    """
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

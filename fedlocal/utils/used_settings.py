@@ -8,10 +8,15 @@ STRATEGIES_WITH_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 
 def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the effective value of each setting that a run overrode; None if it used no value.
+    """Return the settings for which a run did not use the configured top-level value.
+
+    For example, a strategy may have its own learning rate, which takes precedence over `lr`.
 
     Args:
-        metadata: Metadata from the run's folder: the summary, or the origin.
+        metadata: Contents of the run's `summary.json` or `origin.json`.
+
+    Returns:
+        The value that the run actually used, by config key. None marks a setting that was ignored.
 
     >>> strategy = {"_target_": "strategies.diloco", "lr": 0.001}
     >>> read_used_settings({"config": {"lr": 0.3, "strategy": strategy}})
@@ -26,7 +31,12 @@ def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def apply_used_settings(overrides: Sequence[str], used: Mapping[str, Any]) -> list[str]:
-    """Return overrides with the values that were used, and without overrides that had no effect.
+    """Rewrite a run's command-line overrides to show the values that the run actually used.
+
+    Args:
+        overrides: Hydra overrides of the form "key=value".
+        used: Actual values by config key. None marks an ignored setting, whose override is dropped.
+            Overrides of keys that are not listed stay unchanged.
 
     >>> apply_used_settings(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
     ['strategy=diloco', 'lr=0.001']

@@ -22,17 +22,21 @@ _method_packages = set[str]()
 
 
 def register_method_package(module: str) -> None:
-    """Treat the package of a module that defines a `fedlocal.Method` as user code."""
+    """Mark the top-level package of the module named `module` as user code, even if installed.
+
+    This is called whenever a module defines a subclass of `fedlocal.Method`. Other packages in
+    site-packages count as libraries.
+    """
     _method_packages.add(get_package(module))
 
 
 def is_user_file(file: str | Path, packages: Collection[str] | None = None) -> bool:
-    """Return whether a source file is the user's.
+    """Return whether a source file is user code, not part of fedlocal, Python or a library.
 
     Args:
         file: Path of the file.
-        packages: Top-level packages that are the user's even if they are installed. By default,
-            these are the packages of all methods that this process has imported.
+        packages: Top-level packages that count as user code even if they are in site-packages. None
+            means the imported packages that define a subclass of `fedlocal.Method`.
     """
     if str(file).startswith((*FEDLOCAL_FOLDERS, "<frozen")):
         return False
@@ -45,9 +49,14 @@ def is_user_file(file: str | Path, packages: Collection[str] | None = None) -> b
 
 
 def is_user_module(name: str, packages: Collection[str] | None = None) -> bool:
-    """Return whether a loaded module is user code, as scripts and notebooks always are.
+    """Return whether an imported module is user code, not part of fedlocal, Python or a library.
 
-    `packages` are installed packages that count as user code; see `is_user_file`.
+    The running script or notebook is always user code.
+
+    Args:
+        name: Dotted name of the module.
+        packages: Top-level packages that count as user code even if they are in site-packages. None
+            means the imported packages that define a subclass of `fedlocal.Method`.
     """
     if name in SCRIPT_NAMES:
         return True
@@ -60,7 +69,10 @@ def is_user_module(name: str, packages: Collection[str] | None = None) -> bool:
 
 
 def is_core_library(module: str) -> bool:
-    """Return whether a module belongs to fedlocal or to a library that is never the user's."""
+    """Return whether a module is in fedlocal, NumPy, PyTorch, torchvision or transformers.
+
+    These libraries do not count as user code, even if they run from a source checkout.
+    """
     return get_package(module) in _LIBRARIES
 
 
@@ -70,7 +82,10 @@ def is_fedlocal_module(name: str) -> bool:
 
 
 def get_module_file(name: str) -> str | None:
-    """Return the file of a loaded module, without loading a lazy module's contents."""
+    """Return the source path of an imported module, without triggering its lazy imports.
+
+    The result is None if the module has not been imported or has no file.
+    """
     file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
     return file if isinstance(file, str) else None
 

@@ -18,12 +18,15 @@ UNREADABLE_MESSAGE = f"earlier warnings are unknown, because {WARNINGS} could no
 
 
 def store_warnings(folder: Path, is_private: bool, keeps_earlier: bool) -> None:
-    """Write the current log to a folder, now and after each new warning, since a run may be killed.
+    """Start saving the collected warnings to `warnings.json` in a run's folder.
+
+    The file is written now and again after each new warning, because the run may be killed.
 
     Args:
-        folder: Folder of the run.
+        folder: Output folder of the run.
         is_private: Whether only the owner may read the file.
-        keeps_earlier: Whether the warnings in the folder belong to this run.
+        keeps_earlier: Whether to keep the warnings that the file already holds, as a resumed run
+            does. Otherwise they are discarded.
     """
     collected = get_warning_log()
     earlier = read_warnings(folder) if keeps_earlier else {}
@@ -37,13 +40,26 @@ def store_warnings(folder: Path, is_private: bool, keeps_earlier: bool) -> None:
 
 
 def _try_write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
+    """Overwrite the folder's `warnings.json`, and silently ignore any OSError.
+
+    Args:
+        folder: Output folder of the run.
+        messages: Mapping from the text of each warning to the name of its category.
+        is_private: Whether only the owner may read the file.
+    """
     # Code that warns expects no error. The run's next file reports a full disk.
     with suppress(OSError):
         write_warnings(folder, messages, is_private)
 
 
 def write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
-    """Replace the warnings in a folder; a run without warnings has no file."""
+    """Overwrite the folder's `warnings.json`, or delete the file if `messages` is empty.
+
+    Args:
+        folder: Output folder of the run.
+        messages: Mapping from the text of each warning to the name of its category.
+        is_private: Whether only the owner may read the file.
+    """
     path = folder / WARNINGS
     if messages:
         general = {_omit_folder(text, folder): category for text, category in messages.items()}
@@ -55,7 +71,10 @@ def write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) 
 
 
 def _omit_folder(message: str, folder: Path) -> str:
-    """Replace a message's leading run folder by "the run", so that sweep jobs share the text."""
+    """Replace the path of the run's folder at the start of a warning with the words "the run".
+
+    The same warning then has the same text in all jobs of a sweep.
+    """
     absolute = str(folder.absolute())
     for name in (absolute, absolute.removeprefix(os.getcwd() + os.sep)):
         if message.startswith((f"{name} ", f"{name}:")):
@@ -64,7 +83,11 @@ def _omit_folder(message: str, folder: Path) -> str:
 
 
 def read_warnings(folder: Path) -> dict[str, str]:
-    """Return the category of each stored message. A damaged file is itself a warning."""
+    """Read a run folder's `warnings.json` as a mapping from warning text to category name.
+
+    A missing file gives an empty mapping. An unreadable or malformed file gives a single warning,
+    which says that the earlier warnings are unknown.
+    """
     if not (folder / WARNINGS).exists():
         return {}
     try:
@@ -75,7 +98,15 @@ def read_warnings(folder: Path) -> dict[str, str]:
 
 
 def append_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
-    """Add messages to the warnings that another process has stored."""
+    """Add warnings to the folder's `warnings.json`, which another process may have written.
+
+    An OSError while writing the file is silently ignored.
+
+    Args:
+        folder: Output folder of the run.
+        messages: Mapping from the text of each warning to the name of its category.
+        is_private: Whether only the owner may read the file.
+    """
     stored = WarningLog(read_warnings(folder))
     stored.on_change = partial(_try_write_warnings, folder, stored.messages, is_private)
     stored.extend({_omit_folder(text, folder): category for text, category in messages.items()})

@@ -18,7 +18,9 @@ Words = NDArray[np.uint64]
 
 
 def pack_bits(values: NDArray[np.int64], bits: int) -> NDArray[np.uint8]:
-    """Pack the lowest bits of integers [n] into ceil(n bits / 8) bytes, 1 <= bits <= 63.
+    """Pack n integers into ceil(n * bits / 8) bytes, with `bits` bits (1 to 63) per integer.
+
+    The least significant bit comes first. Higher bits of an integer are discarded.
 
     >>> pack_bits(np.array([1, 2, 3]), bits=4).tolist()
     [33, 3]
@@ -37,7 +39,7 @@ def pack_bits(values: NDArray[np.int64], bits: int) -> NDArray[np.uint8]:
 
 
 def unpack_bits(data: bytes, bits: int, length: int) -> NDArray[np.int64]:
-    """Return the integers [length] that `pack_bits` packed into these bytes.
+    """Decode `length` unsigned integers of `bits` bits each; the inverse of `pack_bits`.
 
     >>> unpack_bits(bytes([33, 3]), bits=4, length=3).tolist()
     [1, 2, 3]
@@ -54,7 +56,10 @@ def unpack_bits(data: bytes, bits: int, length: int) -> NDArray[np.int64]:
 
 
 class _Layout(NamedTuple):
-    """Layout of integers in words of 64 bits without gaps.
+    """The sizes that are needed to bit-pack small integers into 64-bit words without gaps.
+
+    Before packing, each integer occupies a lane: an 8, 16, 32 or 64-bit field of a word. For
+    example, 3-bit integers have lane=8 and width=24, and a group of 64 integers fills 3 words.
 
     Attributes:
         lane: Bits of the smallest unsigned type that holds one unpacked integer.
@@ -83,19 +88,38 @@ def _compute_layout(bits: int) -> _Layout:
 
 
 def _iter_block_ranges(groups: int, layout: _Layout) -> Iterator[tuple[int, int]]:
-    """Yield (first, end) ranges of groups that hold up to `BLOCK` integers."""
+    """Split the integers to pack or unpack into blocks that fit in the CPU cache.
+
+    Args:
+        groups: Total number of groups, each of which consists of `layout.integers` integers.
+        layout: Sizes for bit-packing the integers.
+
+    Returns:
+        The half-open range (start, stop) of the group indices in each block.
+    """
     step = BLOCK // layout.integers
     return ((first, min(first + step, groups)) for first in range(0, groups, step))
 
 
 @cache
 def _make_lane_mask(bits: int, lane: int) -> np.uint64:
-    """Return a mask of the lowest bits of every lane of a word."""
+    """Return a 64-bit mask with the lowest `bits` bits set in every field of `lane` bits.
+
+    For example, bits=4 and lane=16 give 0x000F000F000F000F.
+    """
     return np.uint64(sum(((1 << bits) - 1) << start for start in range(0, 64, lane)))
 
 
 def _pack_lanes(words: Words, lane: int, bits: int) -> Words:
-    """Pack the integers of each word, joining two lanes, then four, then eight."""
+    """Move the small integers within each 64-bit word together at the word's low end.
+
+    Neighboring fields are joined in pairs, then in fours, then in eights, until no gap remains.
+
+    Args:
+        words: Words that hold one integer in each field of `lane` bits.
+        lane: Bits per integer before packing: 8, 16, 32 or 64.
+        bits: Bits per integer after packing. Higher bits are discarded.
+    """
     words = words & _make_lane_mask(bits, lane)
     while lane < 64:
         mask = _make_lane_mask(bits, 2 * lane)
@@ -107,7 +131,13 @@ def _pack_lanes(words: Words, lane: int, bits: int) -> Words:
 
 
 def _unpack_lanes(words: Words, lane: int, bits: int) -> Words:
-    """Unpack the integers that `_pack_lanes` packed, back into their lanes."""
+    """Spread the small integers within each 64-bit word out into zero-padded fields (lanes).
+
+    Args:
+        words: Words that each hold 64 / `lane` integers, without gaps, at their low end.
+        lane: Bits per integer after unpacking: 8, 16, 32 or 64.
+        bits: Bits per integer before unpacking.
+    """
     if lane == 64:
         return words
     words = _unpack_lanes(words, 2 * lane, 2 * bits)
@@ -116,7 +146,13 @@ def _unpack_lanes(words: Words, lane: int, bits: int) -> Words:
 
 
 def _write_words(packed: Words, joined: Words, layout: _Layout) -> None:
-    """Write numbers of `width` bits [g, n] into words [g, words] of zeros."""
+    """Concatenate bit fields into 64-bit words in place; a field may span two words.
+
+    Args:
+        packed: Zero-filled output, [groups, layout.words].
+        joined: Values of `layout.width` bits each, [groups, fields per group].
+        layout: Sizes for bit-packing.
+    """
     for place in range(joined.shape[1]):
         word, shift = divmod(place * layout.width, 64)
         packed[:, word] |= joined[:, place] << np.uint64(shift)
@@ -125,7 +161,10 @@ def _write_words(packed: Words, joined: Words, layout: _Layout) -> None:
 
 
 def _read_words(packed: Words, layout: _Layout) -> Words:
-    """Read the numbers of `width` bits from words [g, words], [g n]."""
+    """Split a bit stream of 64-bit words into consecutive fields of `layout.width` bits.
+
+    `packed` has the shape [groups, layout.words]. The result is flat, with one uint64 per field.
+    """
     joined = np.empty((len(packed), layout.integers * layout.lane // 64), np.uint64)
     for place in range(joined.shape[1]):
         word, shift = divmod(place * layout.width, 64)

@@ -16,7 +16,10 @@ _seed_numpy = np.random.seed
 
 @contextmanager
 def seed_globals(seed: int) -> Iterator[None]:
-    """Seed the generators on the CPU with a number below 2^32, and restore them afterwards."""
+    """Seed the global random generators of Python, NumPy and PyTorch (CPU) for a `with` block.
+
+    `seed` must be below 2^32. The generators' previous states are restored on exit.
+    """
     states = get_global_states()
     try:
         set_global_seeds(seed)
@@ -27,7 +30,11 @@ def seed_globals(seed: int) -> Iterator[None]:
 
 @contextmanager
 def follow_torch_seed() -> Iterator[None]:
-    """Give Python and NumPy the seed that PyTorch has, and restore their generators afterwards."""
+    """Seed Python's and NumPy's global generators with `torch.initial_seed()` for a `with` block.
+
+    This makes user code that draws from these generators reproducible. Their previous states are
+    restored on exit.
+    """
     python_state = random.getstate()
     numpy_state = np.random.get_state()
     seed = torch.initial_seed()
@@ -41,7 +48,7 @@ def follow_torch_seed() -> Iterator[None]:
 
 
 def set_global_seeds(seed: int) -> None:
-    """Seed the generators on the CPU with a number below 2^32."""
+    """Seed the global random generators of Python, NumPy and PyTorch (CPU); `seed` < 2^32."""
     _seed_python(seed)
     _seed_numpy(seed)
     # `torch.manual_seed` also visits all devices, which takes half a millisecond.
@@ -49,7 +56,7 @@ def set_global_seeds(seed: int) -> None:
 
 
 def get_global_states() -> dict[str, Any]:
-    """Return the states of the generators on the CPU, by the names of their libraries."""
+    """Return the global CPU random generators' states, keyed by "python", "numpy" and "torch"."""
     return {
         "python": random.getstate(),
         "numpy": np.random.get_state(),
@@ -58,7 +65,10 @@ def get_global_states() -> dict[str, Any]:
 
 
 def set_global_states(states: Mapping[str, Any]) -> None:
-    """Set some or all of the states that `get_global_states` has returned."""
+    """Restore global random generators from states keyed by "python", "numpy" or "torch".
+
+    A generator whose key is missing is left unchanged.
+    """
     setters = {
         "python": random.setstate,
         "numpy": np.random.set_state,
@@ -69,7 +79,11 @@ def set_global_states(states: Mapping[str, Any]) -> None:
 
 
 def select_changed_states(earlier: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the current state of each generator that differs from its `earlier` state."""
+    """Return the current states of the global random generators that changed since a snapshot.
+
+    The snapshot `earlier` and the result are keyed by "python", "numpy" or "torch". Only the
+    generators in the snapshot are compared.
+    """
     current = get_global_states()
     return {
         name: current[name]

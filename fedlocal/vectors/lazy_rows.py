@@ -13,11 +13,14 @@ from fedlocal.vectors.trees import Tree, take
 
 @dataclass(frozen=True, eq=False)
 class LazyRows:
-    """A stand-in for a tree of tensors [S, ...], whose rows `trees.take` computes on demand.
+    """A substitute for stacked tensors [S, ...] that computes rows only when they are indexed.
+
+    It avoids holding one row per client, such as a whole model, for all S clients at once.
 
     Attributes:
-        ids: What identifies each row, [S].
-        make: Returns the rows with some of these ids, every tensor [n, ...].
+        ids: Identifier of each row, such as a client id, [S].
+        make: Function from n identifiers to their rows: a tensor [n, ...] or a tuple of such
+            tensors.
 
     >>> import torch
     >>> squares = LazyRows(np.array([2, 3, 4]), lambda ids: torch.from_numpy(ids**2))
@@ -40,7 +43,7 @@ class LazyRows:
 
 
 def materialize_rows(rows: Tree) -> Tree:
-    """Return the full stack of a `LazyRows`; return any other value unchanged."""
+    """Compute and stack all rows of a `LazyRows`; return any other value unchanged."""
     if not isinstance(rows, LazyRows):
         return rows
     indices = (np.array([place]) for place in range(len(rows)))
@@ -49,7 +52,15 @@ def materialize_rows(rows: Tree) -> Tree:
 
 @dataclass(frozen=True)
 class LazyAttribute:
-    """Descriptor that materializes a lazy value with `make` when it is first read."""
+    """A descriptor that delays an expensive conversion of an attribute until it is read.
+
+    For example, a run's result stacks the clients' parameters only if the user accesses them.
+
+    Attributes:
+        name: Key under which the value is stored in the instance's `__dict__`.
+        make: Conversion whose result replaces the stored value. It is called on every read, so it
+            must return an already converted value unchanged.
+    """
 
     name: str
     make: Callable[[Tree], Tree]

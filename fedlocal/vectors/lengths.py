@@ -16,9 +16,9 @@ _norm = partial(torch.linalg.vector_norm, dim=-1)
 def l2_norm(x: Rows) -> Tensor:
     """Return the Euclidean norm of each vector, [..., P] -> [...].
 
-    On a CPU torch's norm loses terms that are small compared with the running sum: for 11 million
-    entries in float32 the norm is 0.04 % too small, and for 124 million 1.5 %. Norms of pieces lose
-    nothing.
+    Long vectors are processed in chunks for accuracy. On a CPU, torch's norm loses terms that are
+    small compared with the running sum: in float32 it is 0.04 % too small for 11 million entries,
+    and 1.5 % for 124 million. For a `RunningSums`, the recorded norms of its rows are returned.
 
     >>> l2_norm(torch.tensor([[3.0, 4.0], [0.0, 1.0]]))
     tensor([5., 1.])

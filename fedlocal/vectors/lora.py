@@ -16,7 +16,8 @@ class Adapter(NamedTuple):
         base: Name of W.
         scale: Factor of B A, usually alpha / r.
         transposed: Whether W is kept as [inputs, outputs], as in GPT-2.
-        merged: Whether W is in the shared vector; the server changes it, and local steps do not.
+        merged: Whether the server merges the adapters into W, as in FLoRA. W is then part of the
+            federated parameters, but local steps do not change it.
     """
 
     layer: str
@@ -33,7 +34,7 @@ class Adapter(NamedTuple):
 
 
 def find_adapters(model: nn.Module) -> tuple[Adapter, ...]:
-    """Return the adapters of which A or B is trained.
+    """Describe each peft LoRA adapter of the model that has a trainable factor A or B.
 
     Raises:
         ValueError: The model trains no adapter, or an adapter is not a plain product of two
@@ -54,14 +55,20 @@ def find_adapters(model: nn.Module) -> tuple[Adapter, ...]:
 
 
 def find_tied_names(model: nn.Module) -> set[str]:
-    """Return all names of the parameters that several modules hold."""
+    """Return all names of the model's tied parameters, which several modules share."""
     parameters = [p for module in model.modules() for p in module.parameters(recurse=False)]
     holders = Counter(map(id, parameters))
     return {n for n, p in model.named_parameters(remove_duplicate=False) if holders[id(p)] > 1}
 
 
 def _read_adapter(name: str, module: Any) -> Adapter:
-    """Describe the adapter of a peft layer; raise ValueError unless it is plain LoRA."""
+    """Return the parameter names and scale of the LoRA adapter in the peft layer `module`.
+
+    `name` is the layer's dotted name in the model.
+
+    Raises:
+        ValueError: The layer has several adapters, is not linear, or uses a variant such as DoRA.
+    """
     if reason := _explain_unsupported_lora(module):
         raise ValueError(
             f"this method combines one product B A for each linear layer, and {name} {reason};"
@@ -74,7 +81,11 @@ def _read_adapter(name: str, module: Any) -> Adapter:
 
 
 def _explain_unsupported_lora(module: Any) -> str:
-    """Return why a layer's adapter is not a single plain product B A; "" if it is."""
+    """Return a phrase for an error message that says why a peft LoRA layer is unsupported.
+
+    The result is "" for a supported layer: one with a single linear adapter B A, without a bias or
+    a variant such as DoRA.
+    """
     if len(module.lora_A) > 1:
         return "has several adapters"
     factors = [*module.lora_A.values(), *module.lora_B.values()]

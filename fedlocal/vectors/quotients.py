@@ -10,13 +10,17 @@ from fedlocal.vectors.trees import weighted_mean
 
 
 class QuotientWeights(NamedTuple):
-    """Weights that compute the sum of w_i * row_i / d_i; a row with d_i = 0 counts as zero.
+    """Overflow-safe coefficients of the weighted sum of w_i * row_i / d_i over S rows.
+
+    Typically row_i is the update of client i, w_i is its aggregation weight, and the divisor d_i is
+    the sum of its local learning rates. A row with d_i = 0 counts as zero.
 
     Attributes:
         weights: w_i / d_i times the smallest divisor, [S]; 1 / d_i would overflow in float16.
         min_divisor: The smallest positive d_i, [].
 
-    >>> QuotientWeights.from_divisors(torch.ones(3), torch.tensor([2.0, 0.0, 4.0])).sum(torch.ones(3, 1))
+    >>> divisors = torch.tensor([2.0, 0.0, 4.0])
+    >>> QuotientWeights.from_divisors(torch.ones(3), divisors).sum(torch.ones(3, 1))
     tensor([0.7500])
     """
 

@@ -14,7 +14,11 @@ UINT64_MASK = (1 << 64) - 1
 
 
 class Purpose(IntEnum):
-    """Purpose of a random stream. The values determine a run's numbers, so only append."""
+    """An identifier that gives each use of randomness, such as client sampling, its own stream.
+
+    The integer values enter the seeding, so changing one changes the results of runs. Add new
+    members only at the end.
+    """
 
     BATCHES = 1
     SAMPLING = 2
@@ -44,12 +48,18 @@ class Purpose(IntEnum):
 def create_generator(
     seed: int, purpose: Purpose, client: int = 0, round_index: int = 0, skip: int = 0
 ) -> np.random.Generator:
-    """Return the generator for (seed, purpose, client, round), the same on every machine.
-
-    `skip` skips that many blocks of 32 bytes: 8 uniforms of float32, 4 of float64.
+    """Create the random generator for a seed, purpose, client and round, equal on all machines.
 
     Philox is counter based. The four numbers are its key and the upper half of its counter, so no
     two generators share a stream, and creating one takes microseconds.
+
+    Args:
+        seed: Base seed, usually the run's.
+        purpose: What the random numbers are used for, such as mini-batches or client sampling.
+        client: Id of the client.
+        round_index: Index of the round.
+        skip: Number of 32-byte blocks to skip at the start of the stream. A block gives 8 uniform
+            numbers in float32, or 4 in float64.
     """
     bits = np.random.Philox(
         key=np.array([int(seed) & UINT64_MASK, client], dtype=np.uint64),
@@ -61,9 +71,10 @@ def create_generator(
 def iter_client_generators(
     seed: int, purpose: Purpose, clients: Iterable[int], round_index: int
 ) -> Iterator[np.random.Generator]:
-    """Yield the `create_generator` of each client; it is valid until the next one is requested.
+    """Yield each client's deterministic random generator for this seed, purpose and round.
 
-    All are one object whose state is reset, which is ten times as fast as creating one.
+    The streams equal those of `create_generator`, but one object is reseeded for every client,
+    which is ten times as fast. Finish using a generator before advancing the iterator.
     """
     rng = create_generator(seed, purpose, 0, round_index)
     state = rng.bit_generator.state
@@ -76,10 +87,10 @@ def iter_client_generators(
 def derive_client_keys(
     seed: int, purpose: Purpose, clients: NDArray[np.int64], round_index: int
 ) -> NDArray[np.uint64]:
-    """Return one pseudo-random 64-bit key per client id, [len(clients)].
+    """Hash (seed, purpose, client id, round) to one pseudo-random 64-bit integer per client.
 
-    It is splitmix64 over the four numbers, so that sampling 1 % of 10,000 clients does not create
-    10,000 generators.
+    The hash is SplitMix64. It is vectorized, so that sampling 1 % of 10,000 clients does not create
+    10,000 random generators.
     """
     with np.errstate(over="ignore"):
         # Hash before the round is added, or client i of round t would equal i + 1 of round t - 1.
@@ -97,13 +108,17 @@ def map_to_unit_interval(keys: NDArray[np.uint64]) -> NDArray[np.float64]:
 def derive_step_keys(
     seed: int, purpose: Purpose, clients: NDArray[np.int64], round_index: int, steps: int
 ) -> NDArray[np.int64]:
-    """Return one pseudo-random key per client and step, [S, steps]."""
+    """Derive a pseudo-random 64-bit seed for each client's local steps, [len(clients), steps].
+
+    Each value is a deterministic hash of the seed, purpose, client id, round and step index.
+    """
     with np.errstate(over="ignore"):
         client_keys = derive_client_keys(seed, purpose, clients, round_index)[:, None]
         return _splitmix64(client_keys + np.arange(steps, dtype=np.uint64)).view(np.int64)
 
 
 def _splitmix64(state: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """Hash each 64-bit integer with one step of the SplitMix64 random generator."""
     z = state + np.uint64(0x9E3779B97F4A7C15)
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)

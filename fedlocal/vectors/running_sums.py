@@ -16,17 +16,25 @@ PROPORTIONALITY_ULPS = 8
 
 
 def is_too_large_to_stack(count: int, size: int) -> bool:
-    """Return whether `count` rows of `size` numbers are too many to be held as one stack."""
+    """Return whether a tensor [count, size] would exceed the memory limit `MAX_STACK_ELEMENTS`.
+
+    Above this limit, vectors such as client updates are processed in blocks instead of stacked.
+    """
     return count * size > MAX_STACK_ELEMENTS
 
 
 def count_rows_per_block(size: int) -> int:
-    """Return how many rows of `size` numbers are added at once."""
+    """Return how many vectors of length `size` to process at once when summing in blocks.
+
+    To bound memory, a block has at most `BLOCK` elements, but always at least one vector.
+    """
     return max(1, BLOCK // max(size, 1))
 
 
 def split_row_indices(count: int, size: int) -> list[NDArray[np.int64]]:
-    """Split the indices of `count` rows of `size` numbers into blocks; one unless `is_too_large_to_stack`.
+    """Split the row indices of a matrix [count, size] into consecutive blocks to bound memory.
+
+    A matrix of at most `MAX_STACK_ELEMENTS` elements gives a single block.
 
     >>> [block.tolist() for block in split_row_indices(3, MAX_STACK_ELEMENTS // 2)]
     [[0], [1], [2]]
@@ -41,9 +49,12 @@ def split_row_indices(count: int, size: int) -> list[NDArray[np.int64]]:
 
 
 def drop_proportional_weights(weights: Sequence[Tensor]) -> list[Tensor]:
-    """Return the vectors [S] that are not multiples of an earlier vector.
+    """Return the weight vectors without those that are positive multiples of an earlier vector.
 
-    >>> drop_proportional_weights([torch.tensor([0.5, 0.5]), torch.ones(2), torch.tensor([0.2, 0.8])])
+    Proportional weights give the same weighted sum up to a factor, so only one sum is needed.
+
+    >>> weights = [torch.tensor([0.5, 0.5]), torch.ones(2), torch.tensor([0.2, 0.8])]
+    >>> drop_proportional_weights(weights)
     [tensor([0.5000, 0.5000]), tensor([0.2000, 0.8000])]
     """
     unique: list[Tensor] = []
@@ -54,11 +65,14 @@ def drop_proportional_weights(weights: Sequence[Tensor]) -> list[Tensor]:
 
 
 class RunningSums:
-    """A stand-in for a stack [S, ...] that keeps only weighted sums and the rows' norms.
+    """An accumulator of weighted sums of S rows, such as client updates, that stores no rows.
 
-    `trees.weighted_mean`, `lengths.length`, `len` and `mean(0)` read it as they read the stack.
-    Rows are added with weights whose largest is 1, and a sum is normalized when it is read.
-    Rounding depends on the order and the blocks in which rows are added.
+    To save memory, aggregation rules receive it in place of the stacked tensor [S, ...]. It
+    supports `trees.weighted_mean`, `lengths.l2_norm`, `len` and `mean(0)`, provided that the
+    requested weights are proportional to a weight vector that was given in advance.
+
+    Each weight vector is scaled to a maximum of 1 while rows are added, and a sum is rescaled when
+    it is read. Rounding depends on the order and the blocks in which rows are added.
 
     Attributes:
         lengths: Euclidean norm of each row that was added, [S].
@@ -181,12 +195,13 @@ Rows = Tensor | RunningSums
 
 
 def _compute_max_magnitude(weights: Tensor) -> Tensor:
-    """Return the largest magnitude, []; 1 if all are zero."""
+    """Return the largest absolute weight as a scalar, or 1 if all are zero, for safe division."""
     largest = weights.abs().max()
     return torch.where(largest == 0, 1.0, largest)
 
 
 def _normalize_by_max(weights: Tensor) -> Tensor:
+    """Divide the weights by their largest absolute value; all-zero weights stay zero."""
     return weights / _compute_max_magnitude(weights)
 
 

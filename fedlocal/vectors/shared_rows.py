@@ -9,11 +9,14 @@ from fedlocal.vectors.trees import Tree, tree_map
 
 @dataclass(frozen=True, eq=False)
 class SharedRows:
-    """A stand-in for the stack `distinct[index]`, [K, ...], which builds rows on demand.
+    """A deduplicated form of a tensor [K, ...] whose K rows have only G distinct values.
+
+    It saves memory when many clients have the same model. Indexing it gives the same rows as
+    indexing the full tensor, `distinct[index]`.
 
     Attributes:
-        distinct: The rows that are stored, [G, ...].
-        index: The stored row for each row of the stack, [K].
+        distinct: The distinct rows, each stored once, [G, ...].
+        index: For each row of the full tensor, its position in `distinct`, [K].
 
     >>> import torch
     >>> rows = SharedRows(torch.tensor([[1.0], [2.0]]), torch.tensor([0, 0, 1]))
@@ -35,10 +38,16 @@ class SharedRows:
 
 
 def get_distinct_rows(tree: Tree) -> Tree:
-    """Return a tree with the stored rows [G, ...] in place of each `SharedRows`."""
+    """Replace each deduplicated tensor (`SharedRows`) in a nested tuple with its distinct rows.
+
+    All other leaves are returned unchanged.
+    """
     return tree_map(lambda leaf: leaf.distinct if isinstance(leaf, SharedRows) else leaf, tree)
 
 
 def materialize_shared_rows(tree: Tree) -> Tree:
-    """Return a tree with the whole stack [K, ...] in place of each `SharedRows`."""
+    """Expand each deduplicated tensor (`SharedRows`) in a nested tuple to the full tensor.
+
+    All other leaves are returned unchanged.
+    """
     return tree_map(lambda leaf: leaf[:] if isinstance(leaf, SharedRows) else leaf, tree)

@@ -17,14 +17,17 @@ RowIndices = NDArray[np.int64]
 
 
 class StackBuilder:
-    """A tree of tensors [S, ...] that is filled a few rows at a time.
+    """A builder of stacked tensors whose rows arrive a few at a time and in any order.
+
+    It allocates the result once, so it needs less memory than concatenating all rows at the end.
 
     Attributes:
-        rows: The tree; complete once every row was put.
+        rows: The result, a tensor [count, ...] or a nested tuple of such tensors. It is None at
+            first, and is complete once `put` has received every row.
     """
 
     def __init__(self, count: int) -> None:
-        """Expect S rows."""
+        """Prepare for `count` rows in total."""
         self._count = count
         self.rows: Tree = None
 
@@ -41,7 +44,12 @@ class StackBuilder:
 
 
 def assemble_rows(parts: Iterable[tuple[RowIndices, Tree]], count: int) -> Tree:
-    """Assemble (indices [n], rows) parts into one tree of `count` rows.
+    """Stack batches of rows, which may come in any order, into tensors [count, ...].
+
+    Args:
+        parts: Pairs of n positions in the result and the rows for these positions. The rows are a
+            tensor [n, ...] or a nested tuple of such tensors.
+        count: Total number of rows. Together, the pairs must cover every position.
 
     >>> assemble_rows([(np.array([1]), torch.tensor([5])), (np.array([0]), torch.tensor([7]))], 2)
     tensor([7, 5])
@@ -55,7 +63,12 @@ def assemble_rows(parts: Iterable[tuple[RowIndices, Tree]], count: int) -> Tree:
 
 
 def accumulate_rows(parts: Iterable[tuple[RowIndices, Tensor]], weights: Tensor) -> RunningSums:
-    """Accumulate (indices [n], rows) parts into a running sum with one weight per row, [S]."""
+    """Accumulate the weighted sum of rows that come in batches, without stacking all rows.
+
+    Args:
+        parts: Pairs of n indices into `weights` and the corresponding rows [n, ...].
+        weights: One weight for each row of all batches.
+    """
     sums = RunningSums([weights])
     for indices, rows in parts:
         add_rows(sums, torch.from_numpy(indices).to(rows.device), rows)
@@ -63,12 +76,18 @@ def accumulate_rows(parts: Iterable[tuple[RowIndices, Tensor]], weights: Tensor)
 
 
 def add_rows(sums: RunningSums, indices: Tensor, rows: Tensor) -> None:
-    """Add rows [n, ...] with the indices [n] to running sums, and record their norms."""
+    """Add n rows, such as client updates, to weighted sums in place, and record their L2 norms.
+
+    `indices` [n] are the positions of `rows` [n, ...] among all rows, and select their weights.
+    """
     sums.add(indices, rows, l2_norm(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
 
 
 class BlockAssembler:
-    """Regroups rows that arrive in any order into consecutive blocks of a fixed order.
+    """A reorder buffer that takes tensor rows in any order and releases them in fixed blocks.
+
+    The blocks are consecutive runs of `width` row indices from `order`. A block is released once it
+    and all earlier blocks are complete, so sums over blocks do not depend on the arrival order.
 
     >>> blocks = BlockAssembler(order=np.array([2, 0, 1]), width=2)
     >>> [*blocks.add_and_pop_blocks(np.array([0, 1]), torch.tensor([10, 11]))]
@@ -118,7 +137,10 @@ class BlockAssembler:
 
 
 def pick_rows(rows: Tree, indices: RowIndices) -> Tree:
-    """Return some rows of every tensor; consecutive rows as a view."""
+    """Index every tensor of a nested tuple along its first axis with the non-empty `indices`.
+
+    Consecutive increasing indices give views; other indices give copies.
+    """
     if (np.diff(indices) == 1).all():
         return take(rows, slice(int(indices[0]), int(indices[-1]) + 1))
     return take(rows, torch.from_numpy(indices))

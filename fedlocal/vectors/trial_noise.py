@@ -9,7 +9,16 @@ _PERIOD = 262_139
 
 
 def draw_noise(like: Tensor, generator: torch.Generator, is_uniform: bool = False) -> Tensor:
-    """Return standard normal noise, or uniform noise in [-1, 1), for a tensor."""
+    """Draw random values with which fedlocal's checks of a model perturb parameters or inputs.
+
+    For speed, the values repeat after `_PERIOD` elements, so they are unfit for training or
+    privacy.
+
+    Args:
+        like: Tensor whose shape, dtype and device the result has.
+        generator: Random generator on the CPU.
+        is_uniform: Whether the values are uniform in [-1, 1) instead of standard normal.
+    """
     block = torch.empty(min(like.numel(), _PERIOD), device="cpu")
     if is_uniform:
         block.uniform_(-1, 1, generator=generator)
