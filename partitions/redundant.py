@@ -98,31 +98,33 @@ def redundant(
     )
 
 
-def _count_extra_examples(base_partition: Partition, mu: float, copies: int) -> int:
+def _count_extra_examples(base_partition: Partition, mu: float, min_copies: int) -> int:
     """Return how many of the other clients' examples each client should store as copies.
 
-    This is the fraction `mu` of the dataset, or more if `copies` requires that. The result may
+    This is the fraction `mu` of the dataset, or more if `min_copies` requires that. The result may
     exceed the number of examples that are available to a large client.
 
     Args:
         base_partition: The disjoint partition before any copies are added.
         mu: Redundant fraction of the whole dataset.
-        copies: Minimum number of copies of each example, not counting the original.
+        min_copies: Minimum number of copies of each example, not counting the original.
     """
     sizes = np.array([len(chunk) for chunk in base_partition], dtype=np.int64)
     total = int(sizes.sum())
-    return max(round(mu * total), int(split_evenly_with_caps(total - sizes, copies * total).max()))
+    return max(
+        round(mu * total), int(split_evenly_with_caps(total - sizes, min_copies * total).max())
+    )
 
 
 def _collect_client_chunks(
-    base_partition: Partition, client: int, extra: int, rng: np.random.Generator
+    base_partition: Partition, client: int, num_to_copy: int, rng: np.random.Generator
 ) -> list[IntArray]:
     """List a client's original examples and the examples that it copies from the next clients.
 
     Args:
         base_partition: The disjoint partition before any copies are added.
         client: Id of the client, which copies from client + 1, client + 2, ... cyclically.
-        extra: Maximum total number of examples to copy.
+        num_to_copy: Maximum total number of examples to copy.
         rng: Generator that subsamples the last source client if not all of its examples fit.
 
     Returns:
@@ -131,110 +133,114 @@ def _collect_client_chunks(
     """
     chunks = [base_partition[client]]
     for other in range(client + 1, client + len(base_partition)):
-        if extra == 0:
+        if num_to_copy == 0:
             break
         chunk = base_partition[other % len(base_partition)]
-        if len(chunk) > extra:
-            chunk = np.sort(rng.choice(chunk, extra, replace=False))
+        if len(chunk) > num_to_copy:
+            chunk = np.sort(rng.choice(chunk, num_to_copy, replace=False))
         if len(chunk):
             chunks.append(chunk)
-            extra -= len(chunk)
+            num_to_copy -= len(chunk)
     return chunks
 
 
 def _balance_copies(
     client_chunks: list[list[IntArray]],
     base_partition: Partition,
-    copies: int,
+    min_copies: int,
     rng: np.random.Generator,
 ) -> list[list[IntArray]]:
-    """Replace surplus copies of examples so that every example is copied at least `copies` times.
+    """Replace surplus copies of examples so that every example has at least `min_copies` copies.
 
     Args:
         client_chunks: For each client, arrays of example indices: first its original examples, then
             its copies of other clients' examples.
         base_partition: The disjoint partition before any copies were added.
-        copies: Minimum number of copies of each example, not counting the original.
+        min_copies: Minimum number of copies of each example, not counting the original.
         rng: Generator that chooses the examples to replace.
 
     Returns:
         The new `client_chunks`. Every client keeps its size and its original examples.
     """
     counts = _count_copies(client_chunks, base_partition)
-    lacking = np.flatnonzero(counts < copies)
+    lacking = np.flatnonzero(counts < min_copies)
     balanced_chunks = []
     # One pass is enough. After it, a client has no surplus copy or holds all examples that lack a
     # copy. An example with a surplus copy is held by more clients, its owner included, than an
     # example that lacks a copy. So one of these clients lacks the latter, and could have swapped.
     for groups in client_chunks:
-        balanced_chunks.append(_replace_surplus_copies(groups, lacking, counts, copies, rng))
-        lacking = lacking[counts[lacking] < copies]
+        balanced_chunks.append(_replace_surplus_copies(groups, lacking, counts, min_copies, rng))
+        lacking = lacking[counts[lacking] < min_copies]
     return balanced_chunks
 
 
-def _count_copies(clients: list[list[IntArray]], base_partition: Partition) -> IntArray:
+def _count_copies(client_chunks: list[list[IntArray]], base_partition: Partition) -> IntArray:
     """Count, for each example, the clients that hold a copy in addition to the original owner.
 
     Args:
-        clients: For each client, arrays of example indices: first its original examples, then its
-            copies of other clients' examples.
+        client_chunks: For each client, arrays of example indices: first its original examples, then
+            its copies of other clients' examples.
         base_partition: The disjoint partition before any copies were added.
     """
     counts = np.zeros(sum(map(len, base_partition)), dtype=np.min_scalar_type(len(base_partition)))
     # Whole chunks are shared arrays, so each is counted once.
-    copies_by_chunk = Counter(id(group) for groups in clients for group in groups[1:])
+    copies_by_chunk = Counter(id(group) for groups in client_chunks for group in groups[1:])
     for chunk in base_partition:
         counts[chunk] = copies_by_chunk[id(chunk)]
     base_ids = set(map(id, base_partition))
-    for group in (group for groups in clients for group in groups if id(group) not in base_ids):
+    for group in (
+        group for groups in client_chunks for group in groups if id(group) not in base_ids
+    ):
         counts[group] += 1
     return counts
 
 
 def _replace_surplus_copies(
-    groups: list[IntArray],
+    chunks: list[IntArray],
     lacking: IntArray,
-    counts: IntArray,
-    copies: int,
+    copy_counts: IntArray,
+    min_copies: int,
     rng: np.random.Generator,
 ) -> list[IntArray]:
     """Replace one client's copies of over-replicated examples with under-replicated examples.
 
     Args:
-        groups: The client's arrays of example indices (chunks). The first holds its
+        chunks: The client's arrays of example indices (chunks). The first holds its
             original examples, and does not change.
         lacking: Indices of the examples that have too few copies.
-        counts: Number of copies of each example, [n]; updated in place.
-        copies: Minimum number of copies of each example.
+        copy_counts: Number of copies of each example, [n]; updated in place.
+        min_copies: Minimum number of copies of each example.
         rng: Generator that chooses the examples.
 
     Returns:
         The client's new chunks: first those that stay whole, then all other examples as one.
     """
     if not len(lacking):
-        return groups
-    is_held = np.zeros(len(counts), dtype=bool)
-    is_held[np.concatenate(groups)] = True
+        return chunks
+    is_held = np.zeros(len(copy_counts), dtype=bool)
+    is_held[np.concatenate(chunks)] = True
     candidates = lacking[~is_held[lacking]]
     # Drop from the last groups, so that most of the others stay whole.
-    surplus_by_chunk = [rng.permutation(group[counts[group] > copies]) for group in groups[1:]]
+    surplus_by_chunk = [
+        rng.permutation(group[copy_counts[group] > min_copies]) for group in chunks[1:]
+    ]
     surplus = np.concatenate([*surplus_by_chunk, np.empty(0, dtype=np.int64)])
     num_swaps = min(len(surplus), len(candidates))
     if num_swaps == 0:
-        return groups
+        return chunks
     dropped = surplus[len(surplus) - num_swaps :]
     added = rng.choice(candidates, num_swaps, replace=False)
-    counts[dropped] -= 1
-    counts[added] += 1
+    copy_counts[dropped] -= 1
+    copy_counts[added] += 1
     is_held[dropped] = False
-    whole_chunks = [group for group in groups[1:-1] if is_held[group].all()]
+    whole_chunks = [group for group in chunks[1:-1] if is_held[group].all()]
     is_held[added] = True
-    is_held[np.concatenate([groups[0], *whole_chunks])] = False
-    return [groups[0], *whole_chunks, np.flatnonzero(is_held)]
+    is_held[np.concatenate([chunks[0], *whole_chunks])] = False
+    return [chunks[0], *whole_chunks, np.flatnonzero(is_held)]
 
 
 def _merge_small_last_chunk(
-    groups: list[IntArray], num_examples: int, num_clients: int
+    chunks: list[IntArray], num_examples: int, num_clients: int
 ) -> list[IntArray]:
     """Merge a client's last array of copied examples into the previous array if it is too small.
 
@@ -242,11 +248,11 @@ def _merge_small_last_chunk(
     mini-batch. A chunk is too small below half of `num_examples / num_clients`.
 
     Args:
-        groups: The client's arrays of example indices. The first holds its original examples, and
+        chunks: The client's arrays of example indices. The first holds its original examples, and
             is never merged.
         num_examples: Size of the whole dataset.
         num_clients: Number of clients.
     """
-    if len(groups) < 3 or 2 * num_clients * len(groups[-1]) >= num_examples:
-        return groups
-    return [*groups[:-2], np.sort(np.concatenate(groups[-2:]))]
+    if len(chunks) < 3 or 2 * num_clients * len(chunks[-1]) >= num_examples:
+        return chunks
+    return [*chunks[:-2], np.sort(np.concatenate(chunks[-2:]))]

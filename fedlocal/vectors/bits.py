@@ -87,18 +87,18 @@ def _compute_layout(bits: int) -> _Layout:
     return _Layout(lane, width, 64 // lane * (64 // common), width // common)
 
 
-def _iter_block_ranges(groups: int, layout: _Layout) -> Iterator[tuple[int, int]]:
+def _iter_block_ranges(num_groups: int, layout: _Layout) -> Iterator[tuple[int, int]]:
     """Split the integers to pack or unpack into blocks that fit in the CPU cache.
 
     Args:
-        groups: Total number of groups, each of which consists of `layout.integers` integers.
+        num_groups: Total number of groups, each of which consists of `layout.integers` integers.
         layout: Sizes for bit-packing the integers.
 
     Returns:
         The half-open range (start, stop) of the group indices in each block.
     """
     step = BLOCK // layout.integers
-    return ((first, min(first + step, groups)) for first in range(0, groups, step))
+    return ((first, min(first + step, num_groups)) for first in range(0, num_groups, step))
 
 
 @cache
@@ -145,19 +145,19 @@ def _unpack_lanes(words: Words, lane: int, bits: int) -> Words:
     return (words & _make_lane_mask(bits, 2 * lane)) | (upper << np.uint64(lane - bits))
 
 
-def _write_words(packed: Words, joined: Words, layout: _Layout) -> None:
+def _write_words(packed: Words, fields: Words, layout: _Layout) -> None:
     """Concatenate bit fields into 64-bit words in place; a field may span two words.
 
     Args:
         packed: Zero-filled output, [groups, layout.words].
-        joined: Values of `layout.width` bits each, [groups, fields per group].
+        fields: Values of `layout.width` bits each, [groups, fields per group].
         layout: Sizes for bit-packing.
     """
-    for place in range(joined.shape[1]):
+    for place in range(fields.shape[1]):
         word, shift = divmod(place * layout.width, 64)
-        packed[:, word] |= joined[:, place] << np.uint64(shift)
+        packed[:, word] |= fields[:, place] << np.uint64(shift)
         if shift + layout.width > 64:
-            packed[:, word + 1] |= joined[:, place] >> np.uint64(64 - shift)
+            packed[:, word + 1] |= fields[:, place] >> np.uint64(64 - shift)
 
 
 def _read_words(packed: Words, layout: _Layout) -> Words:
