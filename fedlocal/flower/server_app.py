@@ -27,7 +27,11 @@ app = ServerApp()
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Run every line of overrides, one after the other, each in its own folder."""
+    """Run the ServerApp: execute the training jobs of Flower's run config one after the other.
+
+    Each line of the config's `overrides` holds the Hydra overrides of one job, which gets its own
+    output folder.
+    """
     _install_warning_handler()
     # Elsewhere the process may belong to a user's program.
     if MARKER_VARIABLE in os.environ:
@@ -76,7 +80,7 @@ def _serve_jobs(grid: Grid, config: UserConfig) -> None:
 
 
 def _install_warning_handler() -> None:
-    """Print warnings with a level, as Flower does, in a process without handlers."""
+    """Add a handler that prints fedlocal's log in Flower's format, unless one already prints it."""
     logger = logging.getLogger("fedlocal")
     if not has_output_handler(logger):
         handler = logging.StreamHandler()

@@ -15,7 +15,11 @@ log = get_logger(__name__)
 
 
 def encode_inferred_scoring(sim: AnySimulation) -> dict[str, Any]:
-    """Return the scoring settings that a site has inferred, for its handshake; {} if undecided."""
+    """Return the scoring settings that a site has inferred, as a JSON entry for its handshake.
+
+    The settings say how model outputs are scored: the task, the kind of output and the ignored
+    target. The result is {} if there was no model output to infer them from.
+    """
     decision = get_decision(sim)
     if decision.is_open:
         return {}
@@ -23,7 +27,9 @@ def encode_inferred_scoring(sim: AnySimulation) -> dict[str, Any]:
 
 
 def decode_inferred_scoring(outline: str) -> Decision | None:
-    """Return the inferred scoring settings in a site's handshake JSON; None if there are none.
+    """Read the scoring settings, such as the task, that a site has inferred from its data.
+
+    `outline` is the JSON data summary in the site's handshake. Return None if it has no settings.
 
     Raises:
         ValueError: The entry is invalid.
@@ -39,7 +45,9 @@ def decode_inferred_scoring(outline: str) -> Decision | None:
 def check_site_scoring(
     sim: AnySimulation, configured: Scoring, outlines: Mapping[str, str]
 ) -> None:
-    """Warn if the machines infer different values for a scoring setting that the user left open.
+    """Warn if the sites or the server infer different values for an unset scoring setting.
+
+    For example, one site's labels may suggest classification and another's regression.
 
     Args:
         sim: The server's run.
@@ -70,7 +78,15 @@ def check_site_scoring(
 def adopt_site_scoring(
     sim: AnySimulation, configured: Scoring, outlines: Mapping[str, str]
 ) -> AnySimulation:
-    """Return the run with the scoring that its sites infer, if the server has no evaluation set."""
+    """Return the simulation with the scoring settings, such as the task, that its sites inferred.
+
+    It is unchanged if the server has an evaluation set from which to infer them itself.
+
+    Args:
+        sim: The server's run.
+        configured: The user's scoring settings; sites that contradict them are ignored.
+        outlines: The JSON data summary from each site's handshake, by site name.
+    """
     decisions = _collect_inferred_scoring(sim, outlines).values()
     agreeing = [one for one in decisions if _has_configured_values(one.scoring, configured)]
     if _has_evaluation_set(sim) or not agreeing:
@@ -80,18 +96,26 @@ def adopt_site_scoring(
 
 
 def _has_configured_values(scoring: Scoring, configured: Scoring) -> bool:
-    """Return whether `scoring` has all configured values; an absent site's may be out of date."""
+    """Return whether `scoring` agrees with every setting that is not None in `configured`.
+
+    The stored settings of a disconnected site may predate a change of the configuration.
+    """
     return all(value in (None, getattr(scoring, key)) for key, value in asdict(configured).items())
 
 
 def _has_evaluation_set(sim: AnySimulation) -> bool:
+    """Return whether the server has a test set or a validation set."""
     return sim.test is not None or sim.validation is not None
 
 
 def _collect_inferred_scoring(
     sim: AnySimulation, outlines: Mapping[str, str]
 ) -> dict[str, Decision]:
-    """Return the scoring settings inferred by each site and by the server, by display name."""
+    """Return the scoring settings, such as the task, that each machine inferred from its data.
+
+    `outlines` holds each site's JSON data summary by name. The result's keys are "site <name>" and
+    "the server"; machines that inferred nothing are omitted.
+    """
     decisions = {
         f"site {name}": decode_inferred_scoring(outline) for name, outline in outlines.items()
     }

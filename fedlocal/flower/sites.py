@@ -30,14 +30,14 @@ class Stopped(Exception):
 
 @dataclass
 class Site:
-    """One site of a run.
+    """The server's record of one participating machine of a Flower run, as stored in sites.json.
 
     Attributes:
         name: Its name; by default its partition id.
         examples: Number of its own examples that the run uses; 0 if it has none or is yet to join.
         data_version: Which version of its data the run uses; see `fedlocal.flower.node_data`.
         data_changes: For each change of its data, `after_round`, `rows_before` and `rows_after`.
-        outline: How it reads its examples; see `fedlocal.data.tables.machines.agreement`.
+        outline: JSON summary of its data's columns, classes and scaling.
         version: Its version of fedlocal; "" if it has never answered.
         device: The device that it trains on.
         last_answer: Time of its last usable answer, in ISO format; "" for none.
@@ -85,8 +85,10 @@ class PayloadCount:
 def format_site_names(sites: Iterable[Site], most: int = 10) -> str:
     """Format the names of sites for a log or error message.
 
-    >>> format_site_names([Site("north")]), format_site_names([Site("0"), Site("1"), Site("2")], most=2)
-    ('site north', 'sites 0, 1 and 1 more')
+    >>> format_site_names([Site("north")])
+    'site north'
+    >>> format_site_names([Site("0"), Site("1"), Site("2")], most=2)
+    'sites 0, 1 and 1 more'
     """
     names = [site.name for site in sites]
     more = f" and {len(names) - most} more" if len(names) > most else ""
@@ -108,7 +110,7 @@ def save_sites(folder: Path, sites: Sequence[Site], exchanged: PayloadCount | No
 
 
 def load_sites(folder: Path) -> list[Site]:
-    """Read the sites from a run's folder; none if it has no such file.
+    """Read the sites from sites.json in a run's folder; return [] if the file does not exist.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.
@@ -123,7 +125,9 @@ def load_sites(folder: Path) -> list[Site]:
 
 
 def load_payload_count(folder: Path, done: int) -> PayloadCount:
-    """Load the byte counts of a run after `done` rounds; start at zero if none are stored.
+    """Load the counts of bytes exchanged with the sites from sites.json in a run's folder.
+
+    If none are stored, return zero counts that start after the `done` completed rounds.
 
     Raises:
         FileRefused: The file is damaged.

@@ -17,13 +17,17 @@ TOO_FEW = "too few rows"
 
 
 def add_split_status(outline: str, status: str) -> str:
-    """Add the status of a site's train/test split to its handshake's JSON `outline`."""
+    """Return a site's JSON data summary `outline` with the status of its train/test split added.
+
+    The status, such as `RECORDED`, tells the server whether the site still holds out the same rows.
+    """
     return json.dumps(json.loads(outline or "{}") | {SPLIT: status})
 
 
 def read_split_status(outline: str) -> str:
-    """Return the status of a site's train/test split from its handshake's JSON `outline`.
+    """Return the status of a site's train/test split from its JSON data summary `outline`.
 
-    The status is "" in a run that scores no clients, and in outlines from before version 0.8.
+    The status, such as `RECORDED`, says whether the site still holds out the same rows. It is "" if
+    the run does not evaluate on the clients, or if the summary is from before version 0.8.
     """
     return str(json.loads(outline or "{}").get(SPLIT, ""))

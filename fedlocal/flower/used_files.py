@@ -27,11 +27,14 @@ UNUSED = -1
 
 
 class UsedFileTracker:
-    """Tracker of the data files that a site has read through its streamed tensors.
+    """Tracks which files of a streamed dataset a site has read, to detect later changes to them.
+
+    A file that was never read may still be replaced during a run, for example to repair it.
 
     Attributes:
-        files: The file of each example of the streams, [n]; "" where a set lists none.
-        digest: A digest of the tensors that leaves out the stamps (per-example fingerprints).
+        files: The path of each example's file, [n]; "" if it is unknown.
+        digest: A hash of the dataset without the per-example file sizes and hashes, which are
+            compared separately, and only for examples that were read.
     """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
@@ -70,7 +73,10 @@ _TRACKERS = WeakKeyDictionary[AnySimulation, UsedFileTracker]()
 
 
 def track_files(sim: AnySimulation) -> UsedFileTracker | None:
-    """Return a run's file tracker, which the first call starts; None for in-memory data."""
+    """Return the tracker of the data files that a run has read, creating it on the first call.
+
+    Return None if the data are held in memory instead of streamed from files.
+    """
     tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
     tensors = sim.clients.x, sim.clients.y, *tests
     if sim not in _TRACKERS and any(isinstance(one, StreamedInputs) for one in tensors):

@@ -5,7 +5,7 @@ SUPERLINK_NODE_ID = 1
 
 
 class ErrorCode:
-    """Values of `message.error.code`."""
+    """Flower's numeric codes for why a message failed, as found in `message.error.code`."""
 
     LOAD_CLIENT_APP_EXCEPTION = 1
     CLIENT_APP_RAISED_EXCEPTION = 2

@@ -16,7 +16,15 @@ from fedlocal.utils.used_settings import apply_used_settings
 
 
 def format_log_name(folder: Path, metadata: dict[str, Any], sweep: str | None) -> str:
-    """Return the name of a run in the log; in a sweep, what distinguishes it from other jobs."""
+    """Return the label of a run in log lines.
+
+    A single run is labeled by its name, and a job of a sweep by the overrides that vary across it.
+
+    Args:
+        folder: The run's output folder, whose parent is the sweep's folder.
+        metadata: The run's name, overrides, effective settings and configuration.
+        sweep: The sweep's name; None for a single run.
+    """
     if sweep is None:
         return metadata["name"]
     used = {key: value if key == "lr" else None for key, value in metadata["used"].items()}
@@ -31,7 +39,11 @@ def format_log_name(folder: Path, metadata: dict[str, Any], sweep: str | None) -
 
 
 def format_varying_settings(sweep: str, overrides: Sequence[str]) -> str:
-    """Return the settings of a job that other jobs of its sweep may not have."""
+    """Return those of a job's overrides that vary across its sweep, as in "lr=0.1 seed=2".
+
+    `sweep` is the path of the sweep's folder. If that has no record of the sweep, no override
+    counts as shared.
+    """
     file = (Path(sweep) / SWEEP).absolute()
     # A search has no such file.
     shared = _read_shared_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
@@ -44,7 +56,11 @@ def format_varying_settings(sweep: str, overrides: Sequence[str]) -> str:
 
 @lru_cache(1)
 def _read_shared_keys(file: Path, mtime_ns: int) -> set[str]:
-    """Return the override keys that all jobs of a sweep share; `mtime_ns` invalidates the cache."""
+    """Return the override keys that have the same value in all jobs of a sweep.
+
+    `file` is Hydra's record of the sweep. Its modification time `mtime_ns` is only part of the
+    cache key, so that a changed file is read again.
+    """
     record: Any = OmegaConf.to_container(OmegaConf.load(file))
     parsed = OverridesParser.create().parse_overrides(record["hydra"]["overrides"]["task"])
     swept = {one.get_key_element() for one in parsed if not _has_one_value(one)}

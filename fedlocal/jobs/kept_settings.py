@@ -64,16 +64,17 @@ _VARYING_REFERENCE = re.compile(r"\$\{(rounds\}|steps\}|now:|hydra:)")
 def restore_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
     """Restore in `cfg` the defaults that a resumed run began with; return them as overrides.
 
-    A default may follow from the length of the run, or change in a later version.
+    Without this, extending a run or upgrading fedlocal could change a default in mid-run.
 
     Args:
         cfg: Configuration of the run; changed in place.
-        overrides: Its overrides.
-        folder: Folder of the run. If it holds no run with the same overrides, only the clients
-            and the `dataset.reading` of an earlier version or of the run's sweep are kept.
+        overrides: The Hydra overrides of the current command.
+        folder: The run's folder. If it holds no run of the same command, only the data-related
+            defaults of the earlier fedlocal version that began the folder or its sweep are
+            restored.
 
     Raises:
-        ConfigError: The origin of the run in the folder cannot be read.
+        ConfigError: The folder's origin.json, which has the stored settings, cannot be read.
     """
     stored = _read_origin(folder) if (folder / ORIGIN).is_file() else None
     is_in_sweep = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
@@ -112,9 +113,10 @@ def restore_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) ->
 def find_stored_preprocessing(
     cfg: DictConfig, overrides: Sequence[str], folder: Path
 ) -> Path | None:
-    """Return the file that records how a resumed run read its table; None if there is none.
+    """Return the path of the CSV preprocessing that a resumed run has saved and should reuse.
 
-    A run without a checkpoint reads the table from scratch, as does a run stored in format 3.
+    Return None if the preprocessing must be inferred anew: `folder` has no checkpoint of the same
+    command, or the file is missing or in the legacy format 3. Other datasets also give None.
     """
     # Help and completion import this file, and need no torch.
     from fedlocal.data.tables.preparation import read_preparation
@@ -143,7 +145,13 @@ def _find_absent_groups(stored: Origin, cfg: DictConfig) -> dict[str, str]:
 
 
 def _warn_of_mixed_jobs(cfg: DictConfig, stored_settings: Mapping[str, Any], sweep: Path) -> None:
-    """Warn if new jobs of a sweep get other settings than a resumed job began with."""
+    """Warn that a sweep mixes settings, because the config files changed after its first jobs.
+
+    Args:
+        cfg: The current configuration, which new jobs get.
+        stored_settings: The differing values that a resumed job began with, by dotted key.
+        sweep: The sweep's folder.
+    """
     present = _flatten_unresolved(cfg)
     changes = [
         f"{key}: {value} -> {OmegaConf.select(cfg, key, throw_on_resolution_failure=False)}"
@@ -169,11 +177,15 @@ def _restore_data_settings(
 ) -> list[str]:
     """Restore the data-related defaults that a run or sweep began with; return them as overrides.
 
+    Jobs that start after an upgrade of fedlocal thus load and partition the data as earlier jobs
+    did. Nothing changes if fedlocal's code is the same.
+
     Args:
         cfg: Configuration of the run; changed in place.
         overrides: The run's overrides, which take precedence.
         folder: Folder of the run.
-        first: Origin of the run in the folder, or else of the first job of its sweep.
+        first: The stored settings and versions of the run in the folder, or else of the first job
+            of its sweep.
         first_version: Version that began the sweep; None unless fedlocal's code has changed.
     """
     if first_version is None and not _has_code_changed(first):
@@ -209,7 +221,11 @@ def _restore_data_settings(
 
 
 def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
-    """Return the legacy default of each of the `CHANGED_SETTINGS` that is not overridden."""
+    """Return the old default, by dotted key, of each setting whose default a release has changed.
+
+    `CHANGED_SETTINGS` lists them. Only those that have the new default in `cfg`, and that are not
+    set in `overrides`, are returned.
+    """
     settings = _flatten_unresolved(cfg)
     overridden = set(map(override_key, overrides))
     return {
@@ -222,7 +238,14 @@ def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, 
 
 
 def _restore_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
-    """Restore keys that fedlocal added to a custom component in the first job; return overrides."""
+    """Copy into `cfg` the settings that an earlier job passed to the same user-defined component.
+
+    This covers only keys that a release added to a built-in config option, such as `model.padding`,
+    and that `cfg` lacks. `first` is the earlier job's stored provenance; its overrides are skipped.
+
+    Returns:
+        The copied settings as "key=value" overrides.
+    """
     stored = flatten(first.config)
     present = _flatten_unresolved(cfg)
     overridden = set(map(override_key, first.overrides))
@@ -239,11 +262,17 @@ def _restore_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
 
 
 def _pin_partition(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
-    """Pin the partition and `K`, so they are not inferred from the data again; return overrides.
+    """Fix the data partition and the number of clients, `K`, to those that a run began with.
+
+    Otherwise both could be inferred from the data again, with another result.
 
     Args:
         cfg: Configuration of the run; changed in place.
-        stored: Settings that the run began with; if empty, the defaults stay, as up to version 0.4.
+        stored: The run's stored settings by dotted key. If empty, the configured defaults are
+            fixed, as versions up to 0.4 used them.
+
+    Returns:
+        The "key=value" overrides that reproduce this choice.
     """
     open_keys = pop_data_derived_settings(cfg)
     scheme = f"partition.{TARGET}"
@@ -259,15 +288,19 @@ def _pin_partition(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
 
 
 def find_legacy_version(sweep: Path) -> str | None:
-    """Return the version that began a sweep if it is before 0.5; otherwise None."""
+    """Return the fedlocal version that began a sweep if it is older than 0.5; otherwise None.
+
+    As a side effect, any earlier version is saved in the sweep's folder, `sweep`.
+    """
     version = record_first_version(sweep)
     return version if version is not None and _is_legacy_version(version) else None
 
 
 def record_first_version(sweep: Path) -> str | None:
-    """Store and return the fedlocal version that began a sweep; None if it is the current code.
+    """Return the fedlocal version that began a sweep, and save it in the sweep's folder.
 
-    A job that resumes stores the present version, so the sweep's folder keeps the first one.
+    It needs a file of its own, because a resumed job overwrites the version that it has stored.
+    Return None and save nothing if the sweep has no jobs yet, or began with the current code.
     """
     if (sweep / BEGAN).is_file():
         with explain_parse_errors(sweep / BEGAN, "the version that began a sweep"):
@@ -296,7 +329,11 @@ def _has_code_changed(origin: Origin) -> bool:
 
 
 def _load_first_origin(sweep: Path) -> Origin | None:
-    """Return the origin of the first job that has a readable one."""
+    """Load the stored settings and versions (origin.json) of the first job in a sweep's folder.
+
+    This is job 0 if it has that file, and otherwise the first job with a readable one. Return None
+    if that fails; damaged files raise no error here.
+    """
     first_job = [sweep / "0"] if (sweep / "0" / ORIGIN).is_file() else []
     for folder in first_job or sorted(path.parent for path in sweep.glob(f"*/{ORIGIN}")):
         # A job reports its own damaged file.
@@ -306,7 +343,17 @@ def _load_first_origin(sweep: Path) -> Origin | None:
 
 
 def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
-    """Return the `dataset.reading` (parser revision) that `version` gave the run `first`."""
+    """Return the revision of the data loader, `dataset.reading`, that a new job should inherit.
+
+    Args:
+        cfg: The new job's configuration.
+        first: The stored provenance of the earlier job. Its revision is used if it has the same
+            dataset and did not override the setting.
+        version: The fedlocal version whose default revision is used otherwise.
+
+    Returns:
+        The revision; None if the dataset has no such setting.
+    """
     current = OmegaConf.select(cfg, LOADER_VERSION_KEY)
     target = OmegaConf.select(cfg, f"dataset.{TARGET}")
     if current is None:
@@ -320,7 +367,7 @@ def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int |
 
 
 def _read_origin(folder: Path) -> Origin:
-    """Return `load_origin(folder)`, and raise its errors as `ConfigError`."""
+    """Load a run's stored settings and versions (origin.json); raise ConfigError on failure."""
     try:
         return load_origin(folder)
     except ValueError as error:
@@ -328,7 +375,11 @@ def _read_origin(folder: Path) -> Origin:
 
 
 def _select_stored_defaults(stored: Origin, overrides: Sequence[str]) -> dict[str, Any]:
-    """Return the stored settings that neither the original nor the current command overrides."""
+    """Return the default values that a stored run used and should keep on resume, by dotted key.
+
+    These are its settings that neither its own command nor the current `overrides` set. Settings
+    that may change on resume are included only if the requested run length is the same.
+    """
     excluded = {*map(override_key, [*stored.overrides, *overrides]), "checkpoint.keep", "baselines"}
     if stored.config.get("dataset", {}).get(TARGET) == ON_NODES:
         excluded |= {*SITE_REPORTED_KEYS}
@@ -345,9 +396,10 @@ def _select_stored_defaults(stored: Origin, overrides: Sequence[str]) -> dict[st
 def _backfill_added_settings(
     stored: Origin, cfg: DictConfig, overrides: Sequence[str]
 ) -> dict[str, Any]:
-    """Return, for each setting added since a run began, the value that keeps the old behavior.
+    """Return values that keep a stored run's behavior for settings that fedlocal added later.
 
-    The run's version is not enough: a later commit of that version may have added the setting.
+    The result covers keys that `cfg` has, the stored run lacks, and `overrides` do not set. Keys
+    are compared instead of versions, since a later commit of one version may add a setting.
     """
     if not _has_code_changed(stored):
         return {}
@@ -368,9 +420,10 @@ def _select_length_overrides(overrides: Sequence[str]) -> dict[str, str]:
 
 
 def _is_direct_key(cfg: DictConfig, key: str) -> bool:
-    """Return whether a key is in the configuration itself, not reached through an interpolation.
+    """Return whether a dotted key is in `cfg` itself, not only reachable through an interpolation.
 
-    Settings added in a later version also count, although a user's option may lack them.
+    A key that a later fedlocal version introduced also counts if its parent group exists, since a
+    user's config file may lack such a key.
     """
     settings = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")

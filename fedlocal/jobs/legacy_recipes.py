@@ -34,9 +34,11 @@ _REPAIRED_IN = (0, 5)
 
 
 def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]:
-    """Return the arguments, selecting a recipe's legacy version if the stored runs began with it.
+    """Rewrite command-line arguments so that an old run resumes with its original recipe.
 
-    The arguments may name the recipe, or select a file of the user that extends it.
+    A recipe is a built-in experiment config. Version 0.5 corrected some recipes and kept their
+    legacy versions, which are selected, with a warning, if the runs in an output folder began with
+    them. The arguments may name the recipe, or a user's config file that extends it.
 
     Args:
         arguments: The arguments of a command.
@@ -63,7 +65,11 @@ def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]
 
 
 def _read_origins(folder: Path) -> Iterator[Origin]:
-    """Yield the origin of the run in a folder, or of each job of a sweep."""
+    """Yield the stored settings and versions (origin.json) of each run in a folder.
+
+    This covers the folder itself and its direct subfolders, which hold the jobs of a sweep. Damaged
+    files are skipped silently, since each run reports its own.
+    """
     for path in (*folder.glob(ORIGIN), *sorted(folder.glob(f"*/{ORIGIN}"))):
         # A run reports its own damaged file.
         with suppress(ValueError):
@@ -71,12 +77,15 @@ def _read_origins(folder: Path) -> Iterator[Origin]:
 
 
 def _has_legacy_recipe(origin: Origin) -> bool:
-    """Return whether a stored run selected the legacy version of an experiment recipe."""
+    """Return whether a stored run selected the pre-0.5 version of a built-in experiment config."""
     return any(map(is_legacy_override, origin.overrides))
 
 
 def _insert_override(arguments: list[str], override: str) -> list[str]:
-    """Insert an override after the others, since Hydra accepts no flag between overrides."""
+    """Return command-line arguments with `override` after the last "key=value", unless present.
+
+    It is not simply appended, because Hydra accepts no flag between two overrides.
+    """
     if override in arguments:
         return arguments
     positions = [
@@ -87,7 +96,11 @@ def _insert_override(arguments: list[str], override: str) -> list[str]:
 
 
 def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
-    """Yield the legacy name of each corrected recipe that the command's config files include."""
+    """Find the experiment configs that a command uses and that version 0.5 has corrected.
+
+    For each, yield the name under which its uncorrected version is kept. Configs that are included
+    through Hydra's defaults lists count too. Invalid arguments end the search silently.
+    """
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--config-dir", "-cd")
     parser.add_argument("--config-name", "-cn", default="config")
@@ -107,7 +120,11 @@ def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
 
 
 def _expand_group_sweeps(overrides: list[str], loader: Any) -> Iterator[list[str]]:
-    """Yield the unswept overrides alone, then with each swept choice of a config group added."""
+    """Yield lists of overrides that together select every config group option of a sweep.
+
+    The first list has only the overrides that are not swept. Each further list adds one swept
+    option, such as `model=a` of `model=a,b`. `loader` is Hydra's config loader.
+    """
     parsed = OverridesParser.create(loader).parse_overrides(overrides)
     fixed = [
         text for text, one in zip(overrides, parsed, strict=True) if not one.is_sweep_override()

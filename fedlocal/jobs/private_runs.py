@@ -45,14 +45,23 @@ NO_PRIVACY_TARGET = "fedlocal.config.components.nothing"
 def find_lost_attempt(
     folder: Path, job: Job, origin: Origin, record: RunRecord, unread: Collection[str]
 ) -> str | None:
-    """Return the fedlocal version of an earlier private attempt without a checkpoint, or None.
+    """Detect an earlier attempt at a DP run that was interrupted before its first checkpoint.
 
-    A private run may have computed rounds before its first checkpoint was due. A run with its seed
-    would draw the same noise, so after an upgrade it must be that run. The settings that are
-    `unread` may differ.
+    That attempt may have spent privacy budget. After an upgrade of fedlocal, a job with the same
+    seed would draw the same DP noise, and so must have the same settings.
+
+    Args:
+        folder: The run's folder, which has no checkpoint.
+        job: The job that is about to start.
+        origin: Its settings, code hashes and versions.
+        record: The description of its data, model layers and user code.
+        unread: Settings that the run does not use, which may differ.
+
+    Returns:
+        The fedlocal version of the attempt; None if the folder held no DP run with these settings.
 
     Raises:
-        ConfigError: These rounds cannot be accounted for.
+        ConfigError: The job differs from the attempt, whose rounds thus cannot be accounted for.
     """
     if not (folder / ORIGIN).is_file() or not _is_private(load_origin(folder)):
         return None
@@ -82,9 +91,17 @@ def _is_private(origin: Origin) -> bool:
 def list_round_bounds(
     folder: Path, sim: Simulation, previous: Origin, current: Origin, progress: Progress
 ) -> Iterator[int]:
-    """Yield upper bounds on the last round that each earlier attempt of the run reached.
+    """Yield estimates of the last round that an interrupted DP run may have computed.
 
-    A command that passed a checkpoint would have replaced the present one.
+    Their maximum is the upper bound that privacy accounting uses. They come from the run's logs and
+    checkpoint intervals: an attempt that had passed its next checkpoint would have saved it.
+
+    Args:
+        folder: The run's folder.
+        sim: The run.
+        previous: The stored settings of the interrupted command.
+        current: The settings of the command that resumes it.
+        progress: The progress in the latest checkpoint.
     """
     saved_rounds = len(progress.history)
     metric_rounds = count_rounds_in_metrics(folder)
@@ -114,15 +131,19 @@ def list_round_bounds(
 
 
 def _get_original_rounds(origin: Origin) -> int:
-    """Return the rounds of the run's first command, which `privacy.rounds` keeps."""
+    """Return the number of rounds that a DP run was first started with, before any extension.
+
+    The stored `privacy.rounds` keeps it. If that is unset or overridden, `rounds` is returned.
+    """
     is_given = "privacy.rounds" in map(override_key, origin.overrides)
     return (not is_given and origin.config["privacy"].get("rounds")) or origin.config["rounds"]
 
 
 def _list_earlier_intervals(origin: Origin) -> list[int]:
-    """Return the values of `checkpoint.every` that commands before the last one may have had.
+    """Return the checkpoint intervals, in rounds, that a run may have had before its last resume.
 
-    `resume=` appends its overrides to those of the command before.
+    They are read from its stored overrides, to which every resume appends. If the run's length has
+    changed, the default interval of its original length is included.
     """
     texts = [one for one in origin.overrides if override_key(one) == "checkpoint.every"]
     intervals = [int(text) for one in texts if (text := one.partition("=")[2]).isdecimal()]
@@ -132,7 +153,11 @@ def _list_earlier_intervals(origin: Origin) -> list[int]:
 
 
 def apply_recorded_restarts(folder: Path, job: Job) -> AnySimulation:
-    """Charge a finished private run's restarts to its budget; return the adjusted simulation."""
+    """Return the job's simulation with the privacy cost of a finished run's restarts added.
+
+    The restarts are read from summary.json in `folder`, and may reduce the rounds that the budget
+    allows. A simulation without differential privacy is returned unchanged.
+    """
     if job.simulation.account is None:
         return job.simulation
     report = read_json(folder / SUMMARY).get("privacy") or {}

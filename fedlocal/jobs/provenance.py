@@ -98,13 +98,13 @@ def create_origin(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin
 
 @cache
 def _read_versions() -> dict[str, str]:
-    """Return the versions of fedlocal, Python and the packages that numbers depend on."""
+    """Return the installed versions of fedlocal, Python, torch, NumPy and Hydra, by name."""
     versions = {"fedlocal": __version__} | {name: version(name) for name in PACKAGES}
     return versions | {"python": platform.python_version()}
 
 
 def save_origin(folder: Path, origin: Origin) -> None:
-    """Write the origin into a run's folder, with a checksum."""
+    """Write a run's settings, code hashes and versions to origin.json, with a checksum."""
     content = {"format": FORMAT} | origin._asdict()
     text = json.dumps({CHECKSUM: _compute_checksum(content)} | content, indent=1)
     write_atomically(
@@ -113,7 +113,9 @@ def save_origin(folder: Path, origin: Origin) -> None:
 
 
 def load_origin(folder: Path) -> Origin:
-    """Read the origin of the run in this folder, of any format.
+    """Load a run's settings, code hashes and versions from origin.json in its folder.
+
+    Settings and overrides that an earlier version has written are converted to the current form.
 
     Raises:
         ValueError: The file is missing, damaged, or of a later version.
@@ -158,13 +160,13 @@ def _compute_checksum(content: Mapping[str, Any]) -> str:
 def check_same_run(
     folder: Path, before: Origin, now: Origin, strict: bool, unread: Collection[str] = ()
 ) -> None:
-    """Refuse to resume a folder that holds a different run.
+    """Check that a job has the same settings, initial weights and code as the run it would resume.
 
     Args:
         folder: Folder of the run.
-        before: Origin of the run in it.
-        now: Origin of the run that would resume it.
-        strict: Whether other code is refused; otherwise it warns.
+        before: The provenance stored in the folder.
+        now: The provenance of the job that would resume it.
+        strict: Whether changed code is an error instead of a warning.
         unread: Top-level settings that the run does not read, which may differ.
 
     Raises:
@@ -191,7 +193,10 @@ def check_same_run(
 
 
 def refuse_changed_code(folder: Path, differences: list[str]) -> NoReturn:
-    """Raise the ConfigError for a resume with these changed files or packages."""
+    """Raise a ConfigError saying that the run in `folder` cannot resume with changed code.
+
+    `differences` describes each changed source file or package version, for the message.
+    """
     raise ConfigError(
         f"{folder} holds a run of other code: {join_differences(differences)}; set"
         " checkpoint.strict=false to resume it anyway"
@@ -199,7 +204,10 @@ def refuse_changed_code(folder: Path, differences: list[str]) -> NoReturn:
 
 
 def omit_user_code(stored: Origin, current: Origin) -> tuple[Origin, Origin]:
-    """Return two origins without the user's files and the version of Python."""
+    """Return both provenance records without the user's file hashes and the Python version.
+
+    This is used before comparing them, if the run's `RunRecord` checks the user's code instead.
+    """
     builtin_files = hash_fedlocal_sources().keys() - _find_shadowing_files(current)
 
     def select(origin: Origin) -> Origin:
@@ -230,7 +238,11 @@ def _is_in_builtin_package(name: str) -> bool:
 
 
 def _find_shadowing_files(origin: Origin) -> set[str]:
-    """Return the files of a user package that shadows `strategies` or `partitions`."""
+    """Return the source files of a run that come from a user's package named like a built-in one.
+
+    Such a package shadows `strategies` or `partitions`. Its files are recognized by hashes that
+    differ from those of the files that fedlocal ships.
+    """
     builtin_hashes = hash_fedlocal_sources()
     return {
         name
@@ -240,11 +252,14 @@ def _find_shadowing_files(origin: Origin) -> set[str]:
 
 
 def _select_comparable_parts(stored: Origin, current: Origin) -> tuple[Origin, Origin]:
-    """Return the parts of two origins that must agree across an upgrade.
+    """Reduce two provenance records to what must match when a run resumes after an upgrade.
 
-    A setting that the earlier code lacked counts only if it is given or in `LATER_DEFAULTS`:
-    otherwise it has the value that gives the earlier behavior. Of the code, the user's own files
-    count, and within one version also the uncommitted edits of fedlocal's files.
+    Package versions are dropped. So are settings that the stored run lacks, whose values keep the
+    earlier behavior, unless they are overridden or in `LATER_DEFAULTS`. Only the user's source
+    files are kept and, if the version is the same, fedlocal's files with uncommitted edits.
+
+    Returns:
+        The reduced `stored` and `current`.
     """
     known = {*flatten(stored.config), *map(override_key, current.overrides), *LATER_DEFAULTS}
     config = {key: value for key, value in flatten(current.config).items() if key in known}
@@ -268,7 +283,10 @@ def is_fixed_on_resume(key: str) -> bool:
 
 
 def is_changeable_key(key: str) -> bool:
-    """Return whether a key or its group is listed in `CHANGEABLE_KEYS`, the keys that may change on resume."""
+    """Return whether `CHANGEABLE_KEYS` lists a dotted config key or its top-level group.
+
+    These settings may change on resume, apart from exceptions that `is_fixed_on_resume` applies.
+    """
     return key in CHANGEABLE_KEYS or key.partition(".")[0] in CHANGEABLE_KEYS
 
 
@@ -289,7 +307,10 @@ def compute_code_sha256(origin: Origin) -> str:
 
 
 def list_setting_changes(before: Origin, now: Origin, unread: Collection[str] = ()) -> list[str]:
-    """Return "key: old -> new" for each change that prevents a resume, except of `unread` keys."""
+    """Return "key: old -> new" for each changed setting that prevents resuming a stored run.
+
+    The keys in `unread`, which the run does not use, and the choice of GPU are ignored.
+    """
     changes = _list_changes(
         _select_fixed_settings(before.config), _select_fixed_settings(now.config)
     )
@@ -324,7 +345,11 @@ def _select_fixed_settings(config: Mapping[str, Any]) -> dict[str, Any]:
 def _list_changes(
     stored: Mapping[str, Any], current: Mapping[str, Any]
 ) -> list[tuple[str, Any, Any]]:
-    """Return (key, old, new) for each differing value, except for a `_target_` that only moved."""
+    """Return (key, old value, new value) for each key at which two flat mappings differ.
+
+    A missing value is given as "none". Two Hydra `_target_` paths count as equal if they resolve to
+    the same class or function.
+    """
     keys = dict.fromkeys([*stored, *current])
     pairs = [(key, stored.get(key, "none"), current.get(key, "none")) for key in keys]
     # Compared as text, since nan != nan and 1 == True.
@@ -369,9 +394,10 @@ def _find_targets(value: Any) -> Iterator[str]:
 
 
 def _hash_user_package(module: str) -> Iterator[tuple[str, str]]:
-    """Yield (name, hash) of each source file of a user's package; nothing for installed ones.
+    """Yield (file name, hash) for each source file of the user's package or module `module`.
 
-    Runs without a `RunRecord` rely on these hashes to detect changed code.
+    Built-in packages and those in site-packages yield nothing. Runs without a `RunRecord` rely on
+    these hashes to detect changed code on resume.
     """
     if module in FEDLOCAL_PACKAGES and find_shadowing_module(module) is None:
         return

@@ -45,13 +45,17 @@ _UNSEEDED_ADVICE = (
 def resume_job(
     folder: Path, job: Job, origin: Origin, unread: Collection[str]
 ) -> tuple[ActiveRun | None, RunRecord]:
-    """Start or resume a job; return its active run (None if already finished) and its record.
+    """Prepare a job for training, from the checkpoint in its folder or else from the first round.
 
     Args:
         folder: Folder of the run.
         job: The job.
-        origin: Origin of the job.
+        origin: The job's settings, code hashes and versions, which a stored run must match.
         unread: Top-level settings that the run does not read, which may differ.
+
+    Returns:
+        The run, ready for its next round, or None if it has already finished; and the description
+        of its settings, data, layers and code that later resumes compare.
 
     Raises:
         ConfigError: The folder holds another run, or a finished one that cannot be extended.
@@ -92,7 +96,11 @@ def resume_job(
 def _store_reuse_warnings(
     folder: Path, job: Job, stored: RunRecord | None, record: RunRecord
 ) -> None:
-    """Warn of changes since a run finished, and add only these warnings to its folder."""
+    """Warn if a finished run is reused despite changed code, model, settings, data or scoring.
+
+    `stored` describes the run as it finished, if known, and `record` the current job. The warnings
+    are appended to the folder's warnings file, and no other file is changed.
+    """
     sim = job.simulation
     with collect_warnings() as collected:
         if stored is not None:
@@ -157,8 +165,9 @@ class _JobResumeRules(ResumeRules):
         elif not has_same_settings:
             unknown = "; files that the model reads, if any, cannot be shown to be unchanged"
         return (
-            f"{escape_controls(str(self.folder))} was started with fedlocal {saved.version} and is resumed"
-            f" with {identify_code()}{unknown}{describe_changed_sampling(saved, self.job.simulation)}"
+            f"{escape_controls(str(self.folder))} was started with fedlocal {saved.version} and"
+            f" is resumed with {identify_code()}{unknown}"
+            f"{describe_changed_sampling(saved, self.job.simulation)}"
         )
 
     def check_resumable(self, saved: Checkpoint, has_same_settings: bool) -> None:
@@ -167,7 +176,8 @@ class _JobResumeRules(ResumeRules):
             self.check_split(saved.identity)
 
     def check_split(self, saved: Identity) -> bool:
-        # Without a digest, only `restore_data_split` can tell which call of a function gave the rows.
+        # Without a digest, only `restore_data_split` can tell which call of a function gave the
+        # rows.
         if self.job.data_function is not None and self.job.data_function.replay is None:
             raise self.build_difference_error("the data", saved)
         if not has_stored_partition(self.job, self.folder):

@@ -69,10 +69,10 @@ def run_job(
     sweep: str | None,
     pending_signals: Sequence[int] = (),
 ) -> list[Row]:
-    """Run the job and write its folder; return the rows of its metrics.
+    """Train a job and write its results to `folder`; return one row of metrics per round.
 
-    A finished run keeps its results; a folder with a checkpoint is resumed from it, with the
-    same bits as an uninterrupted run.
+    A finished run keeps its results. A run with a checkpoint is resumed, with results that are
+    bitwise identical to those of an uninterrupted run.
 
     Args:
         job: The job; its trackers receive every new row and the summary, besides the files.
@@ -80,7 +80,8 @@ def run_job(
             model.safetensors or adapter/, summary.json, and curves.png if it is no job of a sweep.
         metadata: Name, overrides, choices and config, copied into the summary.
         sweep: Name of the sweep that the job belongs to, if any.
-        pending_signals: Deferred signals; the run ends after the round in which it finds one.
+        pending_signals: A list to which a handler appends OS signals. The run stops after the round
+            in which one appears.
 
     Raises:
         ConfigError: The folder holds another run.
@@ -92,11 +93,13 @@ def run_job(
 
 @contextmanager
 def _lock_run(folder: Path) -> Iterator[None]:
-    """Lock the folder, and remove the temporary files of a process that was killed in it.
+    """Hold the lock of a run's folder in a block, and convert expected failures to ConfigError.
+
+    Temporary files that a killed process has left in the folder are removed first.
 
     Raises:
-        ConfigError: Another process uses the folder, a file in it is damaged, it cannot be
-            written any more, or a hook of the user's method breaks a rule.
+        ConfigError: Another process uses the folder, a file in it is damaged, it cannot be written
+            any more, or a hook of the user's method breaks a rule.
     """
     try:
         with lock_folder(folder):
@@ -121,7 +124,15 @@ def _run_locked_job(
     sweep: str | None,
     pending_signals: Sequence[int],
 ) -> list[Row]:
-    """Start or resume the job in its locked folder, and return its metric rows; see `run_job`."""
+    """Train a job from its start or its checkpoint, write its results, and return its metric rows.
+
+    Args:
+        job: The job. If it has already finished, the stored rows are returned.
+        folder: Its output folder, which the caller has locked.
+        metadata: Its name, overrides and configuration, for the summary.
+        sweep: The name of its sweep, if any.
+        pending_signals: OS signals received so far; any of them stops the run after the round.
+    """
     origin = create_origin(metadata["overrides"], metadata["config"])
     metadata = metadata | {"used": fill_step_counts(metadata["used"], job.simulation)}
     set_thread_count(job.simulation)
@@ -171,7 +182,11 @@ def _run_locked_job(
 def _write_initial_files(
     job: Job, origin: Origin, record: RunRecord, folder: Path, is_single_run: bool
 ) -> None:
-    """Write the files that a run has before its first round."""
+    """Write a run's provenance and data description to its folder before training starts.
+
+    An earlier summary, checksum file and error report are removed, so that an extended run does not
+    look finished. `is_single_run` is False for a job of a sweep.
+    """
     # A run that is extended must not look finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
         (folder / name).unlink(missing_ok=True)
@@ -183,8 +198,8 @@ def _write_initial_files(
         write_atomically(folder / PUBLIC_TEMPLATE, job.public_template)
         if is_single_run:
             print(
-                f"{escape_controls(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in what is"
-                " publicly known about them, and pass the file as dataset.preparation"
+                f"{escape_controls(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in"
+                " what is publicly known about them, and pass the file as dataset.preparation"
             )
 
 
@@ -228,9 +243,10 @@ def run_follower_rank(job: Job) -> None:
 
 
 def remove_checkpoint(job: Job, folder: Path) -> None:
-    """Remove the checkpoint of a finished run, unless it is kept.
+    """Delete the checkpoint of a finished run, unless `checkpoint.keep` says to keep it.
 
-    By default a small checkpoint is kept, unless the run is private or cannot be resumed.
+    If that is unset, a checkpoint below `MAX_KEPT_CHECKPOINT_BYTES` is kept, unless the run uses
+    differential privacy or has diverged.
     """
     keep = job.checkpoint.keep
     if keep is None and job.simulation.account is None and not read_divergence(folder):

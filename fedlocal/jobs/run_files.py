@@ -51,7 +51,7 @@ DATA_DIGEST_KEY = "data_sha256"
 
 
 def write_data_description(job: Job, folder: Path) -> None:
-    """Write the files that describe a run's data, at the start of the run."""
+    """Write a run's partition, client names and any preprocessing and data overview to `folder`."""
     write_atomically(folder / PARTITION, lambda path: save_npz(path, job.partition, job.labels))
     # Nodes with local data do not report which examples they hold out.
     if job.simulation.client_test is not None and job.simulation.clients.here is None:

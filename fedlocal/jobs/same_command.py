@@ -20,7 +20,7 @@ def is_same_command(origin: Origin, cfg: DictConfig, overrides: Sequence[str]) -
     Settings that may change at resume, or that the run does not read, do not count.
 
     Args:
-        origin: Origin of the run in the folder.
+        origin: The stored run's overrides and configuration.
         cfg: Configuration of the present command.
         overrides: Its overrides.
     """
@@ -47,7 +47,10 @@ def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
 
 
 def _index_overrides(origin: Origin) -> dict[str, str]:
-    """Return the last, and thus effective, override of each key that is fixed on resume."""
+    """Return a run's Hydra overrides by config key, omitting those that may change on resume.
+
+    If a key is overridden several times, the last override is kept, as it is the effective one.
+    """
     return {
         override_key(one): one.lstrip("+")
         for one in select_fixed_overrides(origin)
@@ -56,6 +59,9 @@ def _index_overrides(origin: Origin) -> dict[str, str]:
 
 
 def _has_stored_value(cfg: DictConfig, key: str, stored: Mapping[str, Any]) -> bool:
-    """Return whether a setting, or every setting of a group, has its stored value."""
+    """Return whether `cfg` agrees with a stored run on `key` and on all settings nested under it.
+
+    `stored` holds that run's settings by dotted key. The result is False if it lacks `key`.
+    """
     names = [name for name in stored if f"{name}.".startswith(f"{key}.")]
     return bool(names) and all(has_value(cfg, name, stored[name]) for name in names)

@@ -23,7 +23,10 @@ log = get_logger(__name__)
 
 
 def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_single_run: bool) -> None:
-    """Record the data split of a custom data function; warn if it differs within the sweep.
+    """Save how a user's data function produced a job's data, and compare the data within a sweep.
+
+    A warning is logged if jobs with equal dataset settings got different data, for example from an
+    unseeded train/test split. Nothing is done for a job without such a function.
 
     Args:
         job: The job.
@@ -65,7 +68,11 @@ def _digest_settings(dataset: Mapping[str, Any]) -> str:
 
 
 def _digest_data(job: Job) -> dict[str, str]:
-    """Return hashes of a job's data, keyed by what was hashed; compare only under equal keys."""
+    """Return hashes of a job's data, for comparison with the other jobs of its sweep.
+
+    Each key says what was hashed, such as "Tensor labels". Only hashes with equal keys are
+    comparable.
+    """
     sim = job.simulation
     # The model and the loss decide whether examples are collated.
     form = type(sim.clients.x).__name__
@@ -79,9 +86,11 @@ def _digest_data(job: Job) -> dict[str, str]:
 
 
 def _has_mismatch_in_command(settings: str, digests: Mapping[str, str]) -> bool:
-    """Register the data hashes; return whether a job with equal settings had different ones.
+    """Return whether an earlier job of this command had equal dataset settings but different data.
 
-    This covers the jobs of the current command and its forked processes, including private jobs.
+    `settings` is the hash of the dataset settings, and `digests` are the hashes of the data. Both
+    are remembered for later jobs, also in forked processes. This covers DP jobs too, which store no
+    hashes in their folders.
     """
     differences = [
         NOTICES.is_new(f"{settings} {key}") != NOTICES.is_new(f"{settings} {key} {value}")
@@ -91,7 +100,13 @@ def _has_mismatch_in_command(settings: str, digests: Mapping[str, str]) -> bool:
 
 
 def _has_stored_mismatch(folder: Path, settings: str, digests: Mapping[str, str]) -> bool:
-    """Return whether a data hash differs from that of the first sibling job that stored it."""
+    """Return whether another job of the sweep has stored equal dataset settings but other data.
+
+    Args:
+        folder: This job's folder. Its siblings are searched, and unreadable ones are skipped.
+        settings: The hash of this job's dataset settings.
+        digests: The hashes of its data. Each is compared with the first sibling that has its key.
+    """
     unchecked = dict(digests)
     for other in sorted(folder.parent.iterdir()):
         # A job reports its own damaged files.
@@ -105,9 +120,13 @@ def _has_stored_mismatch(folder: Path, settings: str, digests: Mapping[str, str]
 
 
 def _read_digests(folder: Path, settings: str, keys: Collection[str]) -> dict[str, str]:
-    """Return a job's stored data hashes; {} unless its dataset settings have this hash.
+    """Read the hashes of the data that another job of the sweep used; {} if not comparable.
 
-    Warns of a finished job from before 0.8 that has no digest for these `keys`.
+    Args:
+        folder: That job's folder.
+        settings: The hash that its dataset settings must have.
+        keys: The kinds of hashes to compare. A warning is logged for a job that finished before
+            version 0.8 and has none of them.
     """
     if (folder / SPLIT).is_file():
         record = read_json(folder / SPLIT)

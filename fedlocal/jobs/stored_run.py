@@ -22,14 +22,22 @@ from fedlocal.utils.user_code import get_package
 
 
 def create_job_record(job: Job, origin: Origin, reads_all: bool = True) -> RunRecord:
-    """Return the `RunRecord` of a job; `reads_all=False` skips passes over weights and data."""
+    """Describe a job's settings, data, model layers and user code, for comparison on resume.
+
+    `origin` supplies the job's configuration. With `reads_all=False`, the slow passes over all
+    weights and data are skipped.
+    """
     strategy = origin.config.get("strategy", {}).get(TARGET, "")
     targets = list_targets(origin.config)
     return create_record(job.simulation, job.network, targets, strategy, reads_all)
 
 
 def load_origins(folder: Path, current: Origin) -> tuple[Origin, Origin]:
-    """Return the stored and the current origin, without user code if a `RunRecord` covers that."""
+    """Load the provenance of the run in `folder`, and return (stored, `current`) for comparison.
+
+    If the folder has a `RunRecord`, which checks the user's code separately, the user's file hashes
+    and the Python version are removed from both.
+    """
     stored = load_origin(folder)
     return omit_user_code(stored, current) if (folder / RECORD).is_file() else (stored, current)
 
@@ -37,7 +45,15 @@ def load_origins(folder: Path, current: Origin) -> tuple[Origin, Origin]:
 def check_command(
     folder: Path, origin: Origin, record: RunRecord, strict: bool, unread: Collection[str]
 ) -> None:
-    """Reject a resume if the configuration or the code that it names changed; see `check_same_run`.
+    """Check that the current command has the settings and code of the run that it would resume.
+
+    Args:
+        folder: The stored run's folder.
+        origin: The current job's settings, code hashes and versions.
+        record: The current job's description, with the hashes of the user's files.
+        strict: Whether changed code is an error. Of the user's code, only the packages that the
+            configuration names are checked.
+        unread: Top-level settings that the run does not use, which may differ.
 
     Raises:
         ConfigError: The folder holds another run.
@@ -54,7 +70,11 @@ def check_command(
 def check_record(folder: Path, stored: RunRecord, record: RunRecord, computes: bool = True) -> None:
     """Raise ConfigError if changed model layers or code forbid using the stored run.
 
-    `computes` says whether further rounds may be trained, or finished results are only reused.
+    Args:
+        folder: The stored run's folder, for the message.
+        stored: The description of the stored run.
+        record: The description of the current job.
+        computes: True if further rounds may be trained; False if finished results are only reused.
     """
     if reason := explain_resume_refusal(stored, record, computes):
         raise ConfigError(f"{folder} {reason}")

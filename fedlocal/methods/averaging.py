@@ -48,10 +48,13 @@ class _RunningMean:
 
 @torch.no_grad()
 def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
-    """Set each entry of the global model to its mean over the replies that have it.
+    """Set the global model to the weighted mean of the clients' `state_dict`s, as FedAvg does.
+
+    `replies` holds (client id, `state_dict`) pairs. A reply may be partial or None, so each entry
+    is averaged over the clients that sent it.
 
     Returns:
-        The number of these entries.
+        The number of `state_dict` entries that were averaged.
     """
     entries = {} if server.model is None else server.model.state_dict(keep_vars=True)
     weights = get_aggregation_weights(server)

@@ -14,7 +14,10 @@ from fedlocal.utils.arrays import IntArray
 
 
 def read_batch_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None:
-    """Return how many batches each client has consumed so far, [K]; None if `batch_order=round`."""
+    """Return how many batches each client has consumed in all rounds so far, [K].
+
+    Return None with `batch_order=round`, where each round draws its batches independently.
+    """
     if sim.batch_order == "round":
         return None
     protocol_state = read_protocol_state(state.server, sim.device)
@@ -24,11 +27,13 @@ def read_batch_positions(sim: MethodSimulation, state: MethodState) -> IntArray 
 def compute_next_positions(
     sim: MethodSimulation, state: MethodState, batches_taken: Mapping[int, int]
 ) -> list[IntArray]:
-    """Advance each client's batch position by `batches_taken`, its number of batches in this round.
+    """Return each client's total number of consumed batches after this round.
+
+    `batches_taken` holds this round's numbers by client id.
 
     Returns:
-        The entries to append to the protocol state: one array [K] of positions, or none with
-        `batch_order=round`.
+        A list to append to the server's stored state. It holds one array [K], or nothing with
+        `batch_order=round`, where each round draws its batches independently.
     """
     positions = read_batch_positions(sim, state)
     if positions is None:

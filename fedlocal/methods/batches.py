@@ -113,7 +113,10 @@ class TrainingData:
 
 @dataclass
 class BatchCursor:
-    """A client's position in its sequence of batches, which all of its iterators share."""
+    """The index of a client's next batch, in a sequence of batches that continues across rounds.
+
+    All of the client's iterators share one cursor, so each continues where another has stopped.
+    """
 
     sequences: BatchSequences
     position: int = 0
@@ -131,7 +134,8 @@ class BatchDrawer:
         reported_steps: Number of steps that the hook has reported with `client.count_steps`.
         missing_examples: Number of examples missing from the incomplete last batches of epochs.
         has_used_sampler: Whether a custom loader has used `draw_order`.
-        successor: On the drawer of `setup_client`: the drawer of the `train` call that is running.
+        successor: While `train` runs, the drawer to which loaders that `setup_client` created from
+            this drawer are redirected; otherwise None.
         has_given_data: Whether the hook has taken a batch, a dataset or a loader.
         on_batch: Called before the hook gets a batch.
     """

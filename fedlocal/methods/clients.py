@@ -43,7 +43,8 @@ class _ClientSetup:
 
     Attributes:
         model: The model that the client trains.
-        working_model: Resets the model that all clients share; None if the client keeps a personal model.
+        working_model: Resets the model instance that all clients train in turn; None if the client
+            keeps a personal model.
         eval_layers: The layers that setup put in eval mode.
         store: Saves and loads the client's state.
         initial_state: The state right after setup; None once a later state has been loaded.
@@ -76,11 +77,11 @@ class _ClientSetup:
 
 
 class ClientRunner:
-    """Runs `setup_client`, `train` and `evaluate` for the clients in this process.
+    """Runs the client hooks of a `fedlocal.Method` for the clients in this process.
 
-    The runner reuses modules and optimizers between rounds. The caller stores their values and
-    passes them back as `stored`, which is None for a client that is still as setup left it.
-    `is_local` is True if the server runs in the same process.
+    The hooks are `setup_client`, `train` and `evaluate`. Modules and optimizers are reused between
+    rounds, but the caller keeps each client's serialized state, and passes it back as `stored`
+    (None for the initial state). `is_local` is True if the server runs in the same process.
     """
 
     def __init__(self, sim: MethodSimulation, is_local: bool = False) -> None:
@@ -310,10 +311,14 @@ class ClientRunner:
 def _report_taken_batches(
     drawer: BatchDrawer, start_position: int, has_uncounted_steps: bool
 ) -> dict[str, float]:
-    """Return the log entry with the number of batches consumed since `start_position`.
+    """Return a log entry that tells the server how many batches a client consumed in `train`.
 
-    The result is empty with `batch_order=round`. `has_uncounted_steps` says that `train` changed
-    weights in steps that the drawer did not count.
+    The result is empty with `batch_order=round`, where no position carries over to the next round.
+
+    Args:
+        drawer: The client's source of batches in this round.
+        start_position: The client's position in its sequence of batches before the round.
+        has_uncounted_steps: Whether `train` changed weights in steps that `drawer` did not count.
 
     Raises:
         MethodError: `train` bypassed the client's batch sequence with a custom loader.
@@ -329,7 +334,10 @@ def _report_taken_batches(
 
 
 class LocalClients(MethodPopulation):
-    """A population whose clients all run in this process, each when the server reads its reply."""
+    """The simulated clients of a `fedlocal.Method`, which all run in the server's process.
+
+    They train lazily, one at a time, as the server iterates over their replies.
+    """
 
     is_local = True
 

@@ -24,7 +24,11 @@ _NAMED_TUPLES = WeakValueDictionary[str, type]()
 
 
 def describe_container(value: Any) -> list[Any] | None:
-    """Return the name of a container's class and its options; None for an unsupported class."""
+    """Describe a container's type in JSON, as in ["list"] or ["deque", maxlen].
+
+    The list holds the type's name and what is needed to rebuild it. Return None if the type is not
+    supported.
+    """
     kind = type(value)
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
         name = f"{kind.__module__}:{kind.__name__}"
@@ -38,7 +42,10 @@ def describe_container(value: Any) -> list[Any] | None:
 
 
 def create_container(description: list[Any], items: list[Any]) -> Any:
-    """Build a container from a result of `describe_container`; a dict's items are (key, value)."""
+    """Build a container of `items` from a type description such as ["list"] or ["deque", maxlen].
+
+    `describe_container` writes such descriptions. The items of a dict are (key, value) pairs.
+    """
     match description:
         case ["namedtuple", name, fields]:
             return tuple.__new__(_find_named_tuple(name, tuple(fields)), items)

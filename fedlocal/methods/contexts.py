@@ -34,7 +34,8 @@ def reset_torch_modes(device: torch.device) -> Iterator[None]:
 class ContextSnapshot:
     """A snapshot of torch's global settings and the context variables, in which to run code later.
 
-    Clients train lazily inside `aggregate`, and must not inherit the contexts that it enters.
+    Simulated clients train while the server's `aggregate` hook iterates over their replies. Running
+    them in an earlier snapshot keeps that hook's contexts, such as autocast, from affecting them.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -62,7 +63,10 @@ class ContextSnapshot:
 
 
 def _list_setting_accessors(device: str) -> list[Accessors]:
-    """Return the getter and the setter of each setting that a context of torch changes."""
+    """Return (getter, setter) for each global torch setting that a context manager may change.
+
+    Examples are the cuDNN flags and the autocast dtype of the device type `device`.
+    """
     cuda = torch.backends.cuda
     cudnn = torch.backends.cudnn
     mkldnn = torch.backends.mkldnn

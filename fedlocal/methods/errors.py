@@ -4,7 +4,7 @@ from fedlocal.utils.hook_error import HookError
 
 
 class MethodError(HookError):
-    """A user error in a method; the command prints its one-line message without a traceback.
+    """A mistake in a user's `fedlocal.Method`; the CLI prints the message without a traceback.
 
     Attributes:
         is_located: Whether the message already names the hook, the client and the round.

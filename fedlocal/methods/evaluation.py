@@ -39,7 +39,11 @@ def score_global_model(sim: MethodSimulation, round_number: int, load: LoadModel
 
 
 def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetScores:
-    """Score a model on a client's test set, and a personalized model on all other sets too."""
+    """Evaluate the model that `load` returns for the client `call.client`; return scores by set.
+
+    The model is scored on the client's own test set, if any. If clients keep personal models, it is
+    also scored on the client's training examples and the shared test, validation and backdoor sets.
+    """
     client = call.client or 0
     sets = dict[str, ExampleSet | None]()
     if sim.keeps_models:
@@ -71,7 +75,10 @@ def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]
 
 
 def _is_perplexity_exp_loss(scores: Scores) -> bool:
-    """Return whether the perplexity is exp(loss); a hook may compute it per word instead."""
+    """Return whether the scores have a perplexity that equals exp(loss).
+
+    A custom `evaluate` hook may define it otherwise, for example per word instead of per token.
+    """
     loss = scores.get("loss")
     perplexity = scores.get("perplexity")
     if loss is None or perplexity is None:
@@ -80,7 +87,10 @@ def _is_perplexity_exp_loss(scores: Scores) -> bool:
 
 
 def find_direction(sim: MethodSimulation, name: str) -> bool | None:
-    """Return whether larger values of a metric or of its column are better; None if unknown."""
+    """Return True if higher values of the metric `name` are better, and False if lower ones are.
+
+    `name` may also be a column name such as "test_accuracy". Return None if it is unknown.
+    """
     if name == ATTACK_SUCCESS and sim.triggered is not None:
         return False
     return sim.metrics.find_direction(name)
@@ -105,9 +115,11 @@ def _score_sets(
 def _score_set(
     sim: MethodSimulation, call: HookCall, load: LoadModel, name: str, examples: ExampleSet
 ) -> ClientScore:
-    """Run the `evaluate` hook and the model metrics on the evaluation set called `name`.
+    """Evaluate the model that `load` returns on `examples`, with the method's `evaluate` hook.
 
-    With coupled weight decay, the scores on the training set also include the L2 term.
+    `name` is the kind of set, such as "train" or "test", and `call` gives the round and the client.
+    Configured metrics that take the model itself are added to the hook's scores. With coupled
+    weight decay, the scores on the training set also include the L2 penalty.
     """
     metrics = NO_METRICS if name in ("train", "attack") else sim.metrics
     batches = split_evaluation_batches(sim.data.task, examples, sim.evaluate.batch_size)
@@ -142,9 +154,10 @@ def _score_set(
 
 
 def _attach_metric_states(values: Scores, default: ClientScore) -> ClientScore:
-    """Combine the hook's scores with the default evaluation's metric states that are still valid.
+    """Return an `evaluate` hook's scores with the statistics that pool each metric across clients.
 
-    A metric's state is invalid if the hook has replaced that metric's value.
+    These statistics, the metric states, come from `default`, the result of the built-in evaluation.
+    A metric's state is dropped if the hook returned a different value for it in `values`.
     """
     # Compare reprs, so that two NaNs are equal.
     valid = (key for key in default.states if repr(values.get(key)) == repr(default.values[key]))
@@ -152,7 +165,11 @@ def _attach_metric_states(values: Scores, default: ClientScore) -> ClientScore:
 
 
 def check_scores(result: Any) -> Scores:
-    """Convert the result of `evaluate` to floats; raise MethodError unless a dict of numbers."""
+    """Validate what a method's `evaluate` hook returned, and return it with floats as values.
+
+    Raises:
+        MethodError: The result is not a mapping from identifiers to single numbers or None.
+    """
     if not isinstance(result, Mapping) or not all(str(name).isidentifier() for name in result):
         raise MethodError(
             f"it returned {repr(result)[:60]}; return a dict of numbers whose keys are identifiers,"
@@ -165,7 +182,11 @@ def check_scores(result: Any) -> Scores:
 
 
 def _convert_to_columns(scores: SetScores) -> Columns:
-    """Convert scores by set to columns: `train_*`, `test_*`, `validation_*` and attack success."""
+    """Flatten the scores of each evaluation set into one dict with keys such as `test_accuracy`.
+
+    The training set gives only its loss and objective, and the backdoor set the attack's success
+    rate. Scores on a client's own test set are omitted.
+    """
     columns: Columns = {}
     for name, (values, _) in scores.items():
         if name == "train" and "loss" in values:
@@ -182,7 +203,10 @@ def _convert_to_columns(scores: SetScores) -> Columns:
 
 
 def _select_train_examples(sim: MethodSimulation, client: int) -> ExampleSet | None:
-    """Return a client's part of the examples on which the training loss is measured."""
+    """Return those of a client's examples that are in the set for measuring the training loss.
+
+    If none is, the client's first example is used. Return None if the run has no such set.
+    """
     if sim.train is None:
         return None
     client_rows = np.sort(sim.clients.examples(client))

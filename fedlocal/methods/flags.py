@@ -20,14 +20,20 @@ def read_flags(flags: Iterable[Flag]) -> list[bool]:
 
 
 def compare_elements(a: Tensor, b: Tensor) -> Flag:
-    """Return `torch.equal` of two dense tensors on one device, without synchronizing."""
+    """Return whether two dense tensors on the same device have equal shapes and elements.
+
+    On a GPU the result may be a scalar bool tensor, which avoids synchronizing with the host.
+    """
     if a.is_cpu:
         return a.equal(b)
     return a.shape == b.shape and (a == b).all()
 
 
 def compare_tensors(value: Any, tensor: Tensor | None) -> Flag:
-    """Return whether `value` equals `tensor` in device, dtype and elements, as a `Flag`."""
+    """Return whether `value` is a tensor with the same device, dtype and elements as `tensor`.
+
+    On a GPU the result may be a scalar bool tensor, which avoids synchronizing with the host.
+    """
     if tensor is None or not isinstance(value, Tensor) or value.layout != tensor.layout:
         return False
     if value.layout != torch.strided:

@@ -41,7 +41,10 @@ class HookCall(NamedTuple):
 
 
 class HookRunner:
-    """Calls a method's hooks with seeded randomness, and checks that shared objects stay unchanged.
+    """Calls the hooks of a `fedlocal.Method` with seeded random generators.
+
+    After each call, it checks that the hook has not modified what all clients share: the method's
+    attributes, the public data and quantized weights.
 
     Attributes:
         has_read_lr: Whether any hook in this process has read `Method.lr`.
@@ -67,7 +70,10 @@ class HookRunner:
             warn(f"{type(self._method).__name__}: {message}", stacklevel=2)
 
     def run(self, call: HookCall, *arguments: Any) -> Any:
-        """Call a hook with seeded random generators and return its result; use inside `locate_errors`."""
+        """Call a hook with seeded random generators, and return its result.
+
+        Call this inside a `locate_errors` block.
+        """
         seed = self._derive_seed(call)
         device_seeding = nullcontext()
         if self._device.type != "cpu":
@@ -133,7 +139,10 @@ class HookRunner:
 
 
 def _add_error_location(error: Exception, place: str) -> None:
-    """Prefix `place` to the message of a HookError, or add it as a note to any other error."""
+    """Add to an exception where it happened, such as "MyMethod.train, client 3, round 2".
+
+    `place` is prefixed to the message of a HookError, and added as a note to any other error.
+    """
     if isinstance(error, HookError):
         error.args = (f"{place}: {error}",)
     else:

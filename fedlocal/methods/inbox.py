@@ -185,7 +185,10 @@ def _copy_reply(update: Update) -> Update:
 
 
 def _is_reply_finite(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> bool:
-    """Return whether a reply is finite, including its parameter norm, as FedAvg requires."""
+    """Return whether a client's reply has only finite values, and its logged loss is not NaN.
+
+    As in the built-in FedAvg, a reply also fails if the squared norm of its parameters overflows.
+    """
     entries = unpack_view(reply, sim.constants) if sim.reply_parameter_names else None
     parameters = map(entries.get, sim.reply_parameter_names) if isinstance(entries, dict) else ()
     trained = {id(one): one for one in parameters if is_dense(one) and one.is_floating_point()}

@@ -37,9 +37,10 @@ class ClientDataset(Dataset[Any]):
 
 
 class ClientLoader(DataLoader[Any]):
-    """A loader whose batches are on the device, and count as local steps.
+    """The `DataLoader` over a client's training examples that `client.loader()` returns.
 
-    Libraries that build their own loader from this one take its dataset, sampler and collation.
+    Its batches are already on the training device, and each counts as one local step. It exposes a
+    dataset, sampler and `collate_fn` for libraries that build their own loader from it.
     """
 
     def __init__(self, drawer: BatchDrawer, drop_last: bool | None) -> None:
@@ -72,14 +73,20 @@ class _EpochSampler(Sampler[int]):
 
 
 def is_client_data(value: Any) -> bool:
-    """Return whether a value is a client's loader or dataset, which have no state of their own."""
+    """Return whether a value is a `ClientLoader`, a `ClientDataset` or a `Subset` of one.
+
+    These have no state to save, so a method may keep them in `client.state`.
+    """
     if type(value) is Subset:
         return is_client_data(value.dataset)
     return isinstance(value, ClientDataset | ClientLoader)
 
 
 def _get_current_drawer(original: BatchDrawer) -> BatchDrawer:
-    """Return the drawer of the running `train` call if it has taken over, or else `original`."""
+    """Return the batch source that a loader or dataset created from `original` should use now.
+
+    One created in `setup_client` is redirected to the current round's source while `train` runs.
+    """
     return original.successor or original
 
 

@@ -13,8 +13,9 @@ from fedlocal.rounds.metrics import EPSILON, LOCAL_LOSS, NON_EVALUATION_COLUMNS
 _EVALUATION_PREFIXES = ("train_loss", "test_", "validation_", "client_", "personal_")
 # Names with another meaning in a run's metrics or summary.
 _RESERVED_NAMES = {
-    *NON_EVALUATION_COLUMNS, EPSILON, "seed", "name", "config", "choices", "overrides", "used", "format",
-    "device", "executor", "divergence", "diverged", "privacy", "published", "versions", "sites",
+    *NON_EVALUATION_COLUMNS, EPSILON, "seed", "name", "config", "choices", "overrides",
+    "used", "format", "device", "executor", "divergence", "diverged", "privacy", "published",
+    "versions", "sites",
 } - {LOCAL_LOSS}  # fmt: skip
 # Diagnostics: internal log entries that report what a hook did, and never become columns.
 UPDATED_STATISTICS = "_updated_statistics"
@@ -82,7 +83,7 @@ def to_column_name(name: str) -> str:
 
 
 def convert_metric_to_float(name: str, value: Any) -> float:
-    """Return the value of a metric; raise MethodError unless it is one number."""
+    """Convert a number or a one-element tensor to a float; else raise MethodError with `name`."""
     if isinstance(value, Tensor) and value.numel() == 1:
         return float(value.detach())
     if not isinstance(value, Real):
@@ -94,7 +95,12 @@ def convert_metric_to_float(name: str, value: Any) -> float:
 def average_over_clients(
     values: Mapping[int, Mapping[str, float | None]], weights: Any = None
 ) -> dict[str, float | None]:
-    """Return the mean of each metric over the clients that have it; `weights` are indexed by id."""
+    """Return the mean of each metric over the clients that report it, or None if none does.
+
+    Args:
+        values: Each client's metrics by name, keyed by client id.
+        weights: The clients' weights, indexed by client id; None for equal weights.
+    """
     means: dict[str, float | None] = {}
     for name in dict.fromkeys(name for metrics in values.values() for name in metrics):
         reported = {

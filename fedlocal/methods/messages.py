@@ -34,10 +34,10 @@ def find_constants(model: nn.Module) -> Constants:
 
 
 def count_bytes(message: Packed, dtype: torch.dtype) -> int:
-    """Return the size of a message in bytes, by the conventions of `rounds/messages/packing.py`.
+    """Return the number of bytes that a message counts as in the run's communication cost.
 
-    Keys and shapes are free, and a single number costs as much as a parameter of this dtype. None
-    is not sent at all.
+    As for built-in strategies, this is a fixed header plus the tensors, strings and numbers. Dict
+    keys and shapes are free, and a scalar costs one value of `dtype`. The message None costs 0.
     """
     if (structure := json.loads(message.structure)) is None:
         return 0
@@ -60,7 +60,10 @@ def is_finite(message: Packed) -> bool:
 
 
 class Outbox:
-    """Copies the broadcasts of a round, and stores a tensor once if several of them have it."""
+    """Copies the server's messages to the clients in a round, sharing the copies of equal tensors.
+
+    A model that is broadcast to many clients is thus held in memory only once.
+    """
 
     def __init__(self) -> None:
         self._latest_copies: dict[tuple[int, torch.Size], Tensor] = {}

@@ -160,7 +160,11 @@ class Method:
 
 
 def _read_weights(method: Method, model: nn.Module) -> dict[str, Any]:
-    """Return the `state_dict` to send, without quantized entries if only default hooks read it."""
+    """Return the model's `state_dict` for a message between the server and a client.
+
+    Quantized weights, which never change, are omitted unless the method overrides `broadcast`,
+    `train` or `aggregate`, whose code may expect them.
+    """
     has_custom_hooks = overrides_hook(method, "broadcast", "train", "aggregate")
     return model.state_dict() if has_custom_hooks else get_state_without_quantized(model)
 
@@ -198,6 +202,10 @@ def overrides_hook(method: Method, *hooks: str) -> bool:
 
 
 def has_model_replies(method: Method) -> bool:
-    """Return whether the default hooks in use imply that each reply is a trained global model."""
+    """Return whether each client's reply is known to be its trained copy of the global model.
+
+    This holds if the method keeps no personal models, and uses the default `broadcast` and at least
+    one of the default `train` and `aggregate`.
+    """
     has_both = overrides_hook(method, "train") and overrides_hook(method, "aggregate")
     return not (has_both or method.keeps_models or overrides_hook(method, "broadcast"))

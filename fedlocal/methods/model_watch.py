@@ -23,7 +23,7 @@ class ClientModelWatch:
         ]
 
     def report(self) -> dict[str, float]:
-        """Return the diagnostics `UPDATED_STATISTICS` and `UNFROZE_PARAMETERS` that apply, as log entries."""
+        """Return a log entry for `UPDATED_STATISTICS` and `UNFROZE_PARAMETERS`, if each applies."""
         diagnostics = {
             UPDATED_STATISTICS: len(self._statistics)
             and not are_equal(_read_running_means(self._model), self._statistics),
@@ -35,9 +35,11 @@ class ClientModelWatch:
 
 
 class GlobalModelWatch:
-    """Warns of stale BatchNorm statistics, a stateful loss, and changed or sent frozen parameters.
+    """Warns of common mistakes in how a user's `fedlocal.Method` handles the global model.
 
-    It compares the global model with its values after setup, and inspects the first messages.
+    These are BatchNorm statistics that are never aggregated, a shared loss whose buffers change,
+    and frozen parameters that are changed or sent needlessly. It finds them by comparing the model
+    with its values after setup, and by inspecting the first messages.
     """
 
     def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:

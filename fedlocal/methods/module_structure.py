@@ -88,7 +88,10 @@ def _is_different(a: Any, b: Any) -> bool:
 
 
 def is_hook_table(key: str, value: Any) -> bool:
-    """Return whether an attribute is one of torch's dicts of hooks, whose keys vary by process."""
+    """Return whether the attribute `key` is one of torch's hook dicts, such as `_forward_hooks`.
+
+    The keys of such a dict differ between processes.
+    """
     return isinstance(value, dict) and key.startswith("_") and "_hooks" in key
 
 
@@ -114,9 +117,10 @@ def has_default_state_handling(module: nn.Module) -> bool:
 
 
 def summarize_structure(module: nn.Module) -> dict[str, Any]:
-    """Summarize what a stored state omits: layer classes, parameter dtypes and numbers of hooks.
+    """Return a module's layer classes, parameter dtypes and numbers of hooks.
 
-    The keys are phrases for warnings, such as "the class of layer fc".
+    Saved states do not include these, so two summaries are compared to detect a change that would
+    be lost. The keys are phrases for warnings, such as "the class of layer fc".
     """
     outline: dict[str, Any] = {}
     for name, part in (*module.named_modules(), *module.named_parameters()):
@@ -130,7 +134,10 @@ def summarize_structure(module: nn.Module) -> dict[str, Any]:
 
 
 def list_module_attributes(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
-    """Yield (dotted name, holding dict, key) for each parameter, buffer and custom attribute."""
+    """Yield the location of each parameter, buffer and custom attribute in a module's layers.
+
+    A location is (dotted name, dict, key), where `dict[key]` holds the value.
+    """
     for name, part in (*module.named_modules(), *module.named_parameters()):
         tensor_tables = get_tensor_dicts(part) if isinstance(part, nn.Module) else ()
         for table in (vars(part), *tensor_tables):

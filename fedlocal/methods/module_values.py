@@ -22,7 +22,11 @@ Values = dict[str, Any]
 
 
 class ModuleValues:
-    """Reads and restores a module's tensors and attributes; its structure is fixed at creation."""
+    """Reads a module's tensors and attributes, and later resets the module to such values.
+
+    A reset also restores the layers and hooks that the module had when this object was created, so
+    that one client's changes do not reach the next client.
+    """
 
     def __init__(self, module: nn.Module, base: "ModuleValues | None" = None) -> None:
         """Record the module, and reuse the records of `base` for unchanged layers."""
@@ -181,7 +185,11 @@ def enter_train_mode(module: nn.Module, eval_layers: list[nn.Module]) -> None:
 
 
 def _can_store_attribute(value: Any, owner: Any) -> bool:
-    """Return whether an attribute value of a layer or parameter is stored under "attributes"."""
+    """Return whether `value` is saved as a plain attribute of `owner`, a layer or parameter.
+
+    It must be serializable data. A layer's tensor attributes do not count, because they are saved
+    with its parameters and buffers.
+    """
     # `list_tensors` yields the tensors of layers.
     return _is_plain_value(value) and (isinstance(owner, Tensor) or not isinstance(value, Tensor))
 

@@ -8,7 +8,11 @@ log = get_logger(__name__)
 
 
 class ObjectiveColumn:
-    """Decides whether the column `train_objective` is measured, or logged by the method's hooks."""
+    """Resolves the name clash when a user's method logs a metric called `train_objective`.
+
+    That column normally holds the evaluated training loss plus the L2 penalty. Once a hook logs the
+    name, the logged values take its place.
+    """
 
     def __init__(self) -> None:
         self._is_logged = False

@@ -22,7 +22,10 @@ from fedlocal.vectors.lengths import l2_norm
 
 
 class ClientOptimizer(torch.optim.Optimizer):
-    """The result of `client.optimizer()`; applies the run's lr schedule and gradient clipping."""
+    """Base class of the torch optimizers that `client.optimizer()` returns to a method's hooks.
+
+    Each step applies the run's learning rate schedule and gradient clipping.
+    """
 
     @torch.no_grad()
     def clip(self) -> None:
@@ -176,9 +179,10 @@ def has_overflow(parameters: Iterable[Tensor]) -> bool:
 
 
 def densify_gradients(optimizer: torch.optim.Optimizer) -> None:
-    """Replace missing gradients by zeros and sparse ones by dense ones, as strategies do.
+    """Replace missing gradients by zeros, and sparse gradients by dense ones, in place.
 
-    Groups of plain SGD, without momentum and weight decay, are left unchanged.
+    Momentum and weight decay then act on every trained parameter, as in the built-in strategies.
+    Parameter groups of plain SGD, which has neither, are left unchanged.
     """
     for group in optimizer.param_groups:
         if group["weight_decay"] or group.get("momentum", True):
@@ -190,9 +194,11 @@ def densify_gradients(optimizer: torch.optim.Optimizer) -> None:
 
 
 def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
-    """Advance a group's momentum for a constant gradient of 1; return the effective learning rate.
+    """Return how far the next SGD step would move a parameter whose gradient is always 1.
 
-    `has_state` says whether the optimizer has momentum from an earlier step.
+    This is the step's effective learning rate with momentum. The velocity of that imaginary
+    parameter is updated in the parameter group's entry `unit_velocity`. `has_state` says whether
+    the optimizer has momentum from an earlier step.
     """
     momentum = group["momentum"]
     velocity = 1.0

@@ -54,9 +54,10 @@ class Packer:
     Attributes:
         constants: Tensors that every participant has, by their names in the model. A dict entry
             with such a name and an equal value is stored as a reference.
-        objects: The modules, optimizers and trained tensors of a state.
-        device: If given, tensors on another device are unpacked to the CPU.
-        advice: The remedy for a module or an optimizer that is not among `objects`.
+        objects: When a state is packed, its modules, optimizers and trained tensors.
+        device: The run's device, if given. Tensors on any other device are marked to be unpacked on
+            the CPU.
+        advice: The hint in the error message for a module or optimizer that cannot be packed.
     """
 
     constants: Mapping[str, Tensor]
@@ -153,7 +154,17 @@ class Packer:
 
 
 def pack(value: Any, path: str, constants: Mapping[str, Tensor]) -> Packed:
-    """Pack a message; the result shares the memory of its tensors. See `Packer.add`."""
+    """Serialize a nested value to a JSON structure and a flat tuple of its tensors, uncopied.
+
+    Args:
+        value: Nested dicts, lists and tuples of tensors, numbers, strings and None.
+        path: What to call the value in error messages, such as "the reply".
+        constants: Frozen tensors that the receiver already has, by name. A dict entry that equals
+            one is stored as a reference.
+
+    Raises:
+        MethodError: A part of the value has an unsupported type.
+    """
     packer = Packer(constants)
     return packer.finish(packer.add(value, path))
 
@@ -166,20 +177,31 @@ def can_pack(value: Any) -> bool:
 
 
 def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
-    """Return the packed value, with copies of its tensors on a device; see `Constants`."""
+    """Rebuild the nested value of a packed message, with copies of its tensors on `device`.
+
+    `constants` supplies the frozen tensors that the message refers to by name. Quantized weights
+    among them are shared instead of copied.
+    """
     return rebuild_value(
         json.loads(packed.structure), create_leaf_readers(packed, constants, device)
     )
 
 
 def unpack_read_only(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
-    """Unpack without forcing copies, for a caller that neither changes nor keeps the tensors."""
+    """Rebuild a packed message on `device`, copying tensors only to move or make them contiguous.
+
+    The caller must neither modify nor keep the tensors. `constants` supplies the frozen tensors
+    that the message refers to by name.
+    """
     tensors = tuple(one.to(device).contiguous() for one in packed.tensors)
     return unpack_view(packed._replace(tensors=tensors), constants)
 
 
 def unpack_view(packed: Packed, constants: Mapping[str, Tensor]) -> Any:
-    """Unpack a message without copying or moving its tensors; the result must not be modified."""
+    """Unpack a message without copying or moving its tensors; the result must not be modified.
+
+    `constants` supplies the frozen tensors that the message refers to by name.
+    """
     leaves = {"tensor": packed.tensors.__getitem__, "constant": constants.__getitem__}
     return rebuild_value(json.loads(packed.structure), leaves)
 
@@ -190,9 +212,11 @@ def create_leaf_readers(
     device: torch.device,
     objects: Sequence[Any] = (),
 ) -> dict[str, Callable[[Any], Any]]:
-    """Return a function for each kind of reference, with which `rebuild_value` copies the tensors.
+    """Return the functions that resolve the [kind, key] references in packed JSON, by kind.
 
-    Only states in the legacy checkpoint format 5 refer to `objects`, the objects from setup.
+    "tensor" and "cpu" copy a tensor of `packed` to `device` or to the CPU. "constant" copies one of
+    the frozen `constants`, or shares it if it is quantized. "object" returns one of `objects`, the
+    modules and optimizers from a setup hook, and occurs only in the legacy checkpoint format 5.
     """
     shared = constants.shared if isinstance(constants, Constants) else ()
 
@@ -208,7 +232,10 @@ def create_leaf_readers(
 
 
 def rebuild_value(structure: Any, leaves: Mapping[str, Callable[[Any], Any]]) -> Any:
-    """Rebuild a nested value from its JSON structure; `leaves` resolves each kind of reference."""
+    """Rebuild nested dicts, lists and tuples from the parsed JSON structure of a packed value.
+
+    A reference such as ["tensor", 3] is replaced by `leaves["tensor"](3)`.
+    """
     if not isinstance(structure, list):
         return structure
     kind, content, *details = structure

@@ -15,7 +15,9 @@ _TOLERANCE = 0.02
 def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
     """Return whether a client's update would depend only on the signs of its gradients.
 
-    An example is one step of Adam. The test assumes that the optimizer state has been reset.
+    An example is one step of Adam. Secure aggregation does not hide such updates in a sum with
+    unequal weights. The test runs a new local optimizer, without earlier state, on synthetic
+    gradients with the learning rates of the round in `plan`.
     """
     lrs = sim.compute_learning_rates(plan)[sim.personal_steps : plan.steps.min()]
     if sim.strategy.sends_gradients or not lrs.any():
@@ -38,14 +40,19 @@ def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
 
 
 def _create_cache(sim: Simulation) -> dict[int, bool]:
-    """Create a run's empty cache of `has_sign_updates` results, by the number of probed steps."""
+    """Return an empty dict in which `has_sign_updates` caches its results for one run.
+
+    The keys are the numbers of optimizer steps that were tested. `sim` is unused, but
+    `Simulation.once`, which keeps the dict, passes it.
+    """
     return {}
 
 
 def _probe_optimizer(sim: Simulation, learning_rates: list[float], gradient: Tensor) -> Tensor:
-    """Return the update of a new local optimizer after one step with each learning rate.
+    """Run a new local optimizer on synthetic gradients, and return the parameter change [P].
 
-    The first step uses `gradient`, and later steps use gradients of 1.
+    It starts from zero parameters and takes one step per learning rate. The first step uses
+    `gradient`, and later steps use gradients of 1.
     """
     inner = sim.strategy.inner
     x = torch.zeros_like(sim.start)

@@ -20,9 +20,15 @@ from fedlocal.utils.atomic import write_atomically
 def load_masker(
     folder: str, partition: int, num_partitions: int, run: str, remaining: Sequence[str] = ()
 ) -> Masker:
-    """Load a site's private key and pinned roster from its folder, to mask updates in a run.
+    """Load a site's keys, and return the `Masker` that masks its updates for secure aggregation.
 
-    `remaining` names the sites that are left if the run has lost sites.
+    Args:
+        folder: The site's folder, with its private key and the roster: the names and public keys of
+            all sites, as this site has approved them.
+        partition: The site's index in the run.
+        num_partitions: The number of sites in the run.
+        run: The run's unique id.
+        remaining: The names of the remaining sites if some have left the run for good; else empty.
 
     Raises:
         ValueError: The roster is missing or too short, or does not list exactly the run's sites.
@@ -57,7 +63,10 @@ def load_masker(
 
 
 def write_throwaway_keys(folder: Path, num_sites: int) -> None:
-    """Write a key and the roster into a subfolder for each partition id."""
+    """Generate temporary secure aggregation keys for simulated sites.
+
+    Site i gets the subfolder `folder/i`, with its private key and the list of all public keys.
+    """
     pairs = {str(partition): generate_node_key_pair() for partition in range(num_sites)}
     roster = Roster({name: public.decode() for name, (_, public) in pairs.items()})
     for name, (private, _) in pairs.items():

@@ -26,12 +26,13 @@ NO_TARGETS = 2.0**-40
 
 
 class TensorFormat(NamedTuple):
-    """The fixed-point format of one tensor in a masked sum.
+    """The fixed-point format in which secure aggregation sums one tensor over the clients.
 
     Attributes:
         shape: Shape of the tensor for one client.
         words: Number of 64-bit words per value.
-        weighting: The row of `MaskedSumTerms.weights` that weights the tensor.
+        weighting: Which of the two sets of client weights applies: `STRATEGY_WEIGHTS_ROW` for the
+            strategy's vectors, or `ROUND_WEIGHTS_ROW` for losses, buffers and full gradients.
     """
 
     shape: torch.Size
@@ -41,9 +42,10 @@ class TensorFormat(NamedTuple):
 
 @dataclass(frozen=True)
 class MaskedSumLayout:
-    """The fixed-point layout of a masked sum.
+    """Converts client tensors to fixed-point arrays for secure aggregation, and sums to means.
 
-    The tensors are followed by their total weight in each weighting, and by a zero, whose sum
+    A site sends one array per tensor, and two more. The first holds the total aggregation weights
+    of its clients, by whose sums the server divides. The second is zero, so its sum over all sites
     shows whether the masks have canceled.
 
     Attributes:
@@ -101,10 +103,12 @@ class MaskedSumLayout:
 
 
 def select_summed_tensors(sim: Simulation, upload: Upload) -> Tree:
-    """Return the tensors of an upload in the order of `build_upload_sum_layout`.
+    """Return the tensors of a client's upload that secure aggregation sums.
 
-    These are the update, its squared norm (() unless needed), the reports of the correction and of
-    the local optimizer, the model's buffers, and the loss.
+    Returns:
+        In the order of `build_upload_sum_layout`: the model update, its squared norm (() unless the
+        aggregation needs it), the tensors that the drift correction and the local optimizer send to
+        the server, the model's buffers, and the loss.
     """
     (change,) = leaves(upload.message)
     square = l2_norm(change).square() if _needs_squared_norm(sim) else ()
@@ -112,7 +116,7 @@ def select_summed_tensors(sim: Simulation, upload: Upload) -> Tree:
 
 
 def build_upload_sum_layout(sim: Simulation) -> MaskedSumLayout:
-    """Return the format of the sum of a round's uploads."""
+    """Return the fixed-point layout in which secure aggregation sums the clients' uploads."""
     _, (inner, correction, buffers, *_) = sim.messages.upload.sample
     # Optimizers divide by gradients and by the roots of their states, and variances and losses may
     # be huge. Only differences of float32 parameters are precise enough in one word.
@@ -128,7 +132,7 @@ def build_upload_sum_layout(sim: Simulation) -> MaskedSumLayout:
 
 
 def build_gradient_sum_layout(sim: Simulation) -> MaskedSumLayout:
-    """Return the format of the sum of full gradients."""
+    """Return the fixed-point layout in which secure aggregation sums full-batch gradients."""
     return _build_sum_layout((sim.start, 2, ROUND_WEIGHTS_ROW))
 
 
@@ -138,7 +142,11 @@ def _needs_squared_norm(sim: Simulation) -> bool:
 
 
 def _build_sum_layout(*fields: tuple[Tree, int, int]) -> MaskedSumLayout:
-    """Build the format from (tree, words per number, row of `MaskedSumTerms.weights`) triples."""
+    """Build the fixed-point layout for summing several groups of tensors by secure aggregation.
+
+    Each field is a triple: a tree of tensors that gives the shapes, the number of 64-bit words per
+    value, and the index of the set of client weights that applies to the group.
+    """
     parts = [
         TensorFormat(one.shape, words, row) for tree, words, row in fields for one in leaves(tree)
     ]

@@ -24,7 +24,10 @@ MAX_LISTED_RANGES = 8
 def compute_round_ranges(
     records: Sequence[RoundRecord], num_clients: int, num_sites: int
 ) -> list[list[list[int]]]:
-    """Return for each site the [first, last] ranges of the rounds in which it took part."""
+    """Return for each site the rounds in which it took part, as inclusive [first, last] ranges.
+
+    Rounds are numbered from 1. `records` has one entry per round.
+    """
     site_of = map_clients_to_partitions(num_clients, num_sites)
     rounds: list[list[int]] = [[] for _ in range(num_sites)]
     for number, record in enumerate(records, start=1):
@@ -37,7 +40,7 @@ def compute_round_ranges(
 def summarize_sites(
     sites: Sequence[Site], records: Sequence[RoundRecord], num_clients: int
 ) -> list[dict[str, Any]]:
-    """Return the entry `sites` of a run's summary."""
+    """Return one dict per site for summary.json: name, rounds, version, rows and data changes."""
     return [
         {
             "name": site.name,
@@ -54,7 +57,14 @@ def summarize_sites(
 
 
 def format_attendance(entries: Sequence[dict[str, Any]], rounds: int) -> Iterator[str]:
-    """Yield lines on each site's participation; `entries` is the result of `summarize_sites`."""
+    """Yield lines such as "site north took part in 3 of 5 rounds (1-2, 4)".
+
+    If no site has missed a round, one line says so.
+
+    Args:
+        entries: For each site, its `name`, its number of `rounds`, and their `round_ranges`.
+        rounds: The run's total number of rounds.
+    """
     if all(entry["rounds"] == rounds for entry in entries):
         all_rounds = f"all {rounds} rounds" if rounds > 1 else "the round"
         yield f"every site took part in {all_rounds}"
@@ -78,7 +88,11 @@ def count_updates(records: Sequence[RoundRecord], num_clients: int, num_sites: i
 def report_attendance(
     sim: AnySimulation, registry: SiteRegistry, records: Sequence[RoundRecord]
 ) -> None:
-    """Report each site's rounds, or in an asynchronous run its share of the updates."""
+    """Print and log the rounds in which each site took part.
+
+    For an asynchronous run, report each site's share of all updates instead, and warn of sites that
+    sent none.
+    """
     sites = registry.sites
     if not isinstance(sim, Simulation) or has_cohorts(sim):
         entries = summarize_sites(sites, records, len(sim.clients))

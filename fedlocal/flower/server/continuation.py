@@ -18,7 +18,11 @@ log = get_logger(__name__)
 
 
 def mark_lost_sites(registry: SiteRegistry, state: RunState | None) -> None:
-    """Mark as lost the sites that have left the deployment, or that the run lost earlier."""
+    """Set `registry.lost` to the sites that have left a run with secure aggregation for good.
+
+    These are the sites that the deployment no longer lists, and those recorded as lost in `state`,
+    the checkpoint's state (None without one). They will not receive the trained model.
+    """
     registry.lost = set() if state is None else set(read_lost_sites(state))
     # Nodes without names have their partition ids in place of the deployment's names.
     if {*registry.names} & {site.name for site in registry.sites}:
@@ -30,7 +34,13 @@ def mark_lost_sites(registry: SiteRegistry, state: RunState | None) -> None:
 
 
 def check_continuation(sim: Simulation, registry: SiteRegistry, state: RunState) -> None:
-    """Announce newly lost sites; raise ConfigError if the run cannot continue without them."""
+    """Check that a run with secure aggregation can resume without the sites that have just left.
+
+    If sites have left since the checkpoint `state` and the run can continue, log a warning.
+
+    Raises:
+        ConfigError: Too few sites remain, or a remaining client trains on full batches.
+    """
     if not (newly_lost := sorted(registry.lost - {*read_lost_sites(state)})):
         return
     lost = format_site_names(registry.sites[p] for p in newly_lost)

@@ -11,7 +11,7 @@ from fedlocal.vectors.trees import leaves
 
 
 class EvaluationCache:
-    """The answers to the evaluation requests for one state of a run."""
+    """Caches the models and scores fetched from the sites, until the run's state or data change."""
 
     def __init__(self) -> None:
         self._state_key: Hashable = None
@@ -40,7 +40,11 @@ class EvaluationCache:
 
 
 def _build_cache_key(state: RunState, sites: Sequence[Site]) -> Hashable:
-    """Return the cache key of a run state and the sites' data; checkpointing preserves it."""
+    """Return a key that changes whenever cached evaluation results become stale.
+
+    It covers the round, each client's last accepted round, the global model and the sites' data
+    versions. A state that is saved to a checkpoint and loaded again has the same key.
+    """
     broadcast = get_distinct_rows((state.server.anchor, state.server.buffers))
     return (
         state.round_index,

@@ -16,11 +16,12 @@ class ExcludedNode:
     """A node that is excluded from the run until a later handshake succeeds.
 
     Attributes:
-        objection: The reason.
+        objection: Why its last handshake failed.
         pause: Seconds between its last handshake and the next.
         until: Monotonic time of the next handshake.
-        refusal: Its reply, unless that was a valid greeting.
-        is_duplicate: True if its site has had another node since that handshake.
+        refusal: Its error reply or unreadable reply; None if it did not answer, or if the server
+            rejected a well-formed reply.
+        is_duplicate: True if another node was admitted for the same site.
     """
 
     objection: HandshakeFailure
@@ -47,10 +48,13 @@ def match_to_sites(
 ) -> dict[int, ExcludedNode]:
     """Return the excluded node that belongs to each missing site, if any, by partition id.
 
+    Nodes are matched by the site name that they reported. A permanently rejected node with an
+    unknown name is assigned to the first missing site that it could belong to.
+
     Args:
-        nodes: The nodes that are left out.
+        nodes: The nodes whose handshakes failed.
         sites: The run's sites, by partition id.
-        missing: The partition ids of the sites that the run lacks.
+        missing: The partition ids of the sites without an admitted node.
         names: The sites' names in the deployment, if they are known.
     """
     # A node without a name gives its partition id.
@@ -75,12 +79,12 @@ def match_to_sites(
 
 
 def describe_node(node: int, objection: HandshakeFailure) -> str:
-    """Return the name of a node for a message."""
+    """Return "site <name>" if the failed handshake names the node's site, or else "node <id>"."""
     return f"site {objection.site}" if objection.site else f"node {node}"
 
 
 def describe_refusals(nodes: Mapping[int, ExcludedNode]) -> str:
-    """List the nodes with permanent objections and their reasons; "" if there are none.
+    """Format the nodes whose handshakes failed permanently, with the reasons; "" if none did.
 
     The text follows the words "refused by" in an error message.
     """

@@ -37,7 +37,11 @@ def should_sum_uploads(sim: Simulation, count: int) -> bool:
 def create_offloading_reader(
     sim: Simulation, read: PayloadReader, folder: Path | None
 ) -> PayloadReader:
-    """Return a reader that offloads a large model's uploads to files in the folder, if any."""
+    """Wrap the upload decoder `read` so that it moves each decoded upload to a temporary file.
+
+    This bounds the server's memory while it waits for other sites. `read` is returned unchanged if
+    the model is small, or if there is no `folder` for the files.
+    """
     if folder is None or count_rows_per_block(len(sim.start)) > 1:
         return read
 
@@ -59,7 +63,9 @@ def create_offloading_reader(
 def sum_uploads(
     sim: Simulation, state: RunState, plan: RoundPlan, uploads: dict[int, Upload], reached: IntArray
 ) -> Answers:
-    """Return a round's answers with the uploads aggregated into running sums.
+    """Add up the clients' uploads one at a time, and return the round's `Answers` with the sums.
+
+    This replaces stacking the uploads when they are too large for that.
 
     Each upload is removed from `uploads` to free its memory. `reached` lists the clients that
     have received the broadcast.

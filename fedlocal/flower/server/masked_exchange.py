@@ -41,10 +41,10 @@ class OutOfRange(Exception):
 
 @dataclass(frozen=True, eq=False)
 class MaskedExchange:
-    """Computes sums over the sites by secure aggregation.
+    """Computes sums over the sites by secure aggregation, and retries until all sites answer.
 
-    The masks of a sum derive from one offer per site: a signed, single-use public key. Each reply
-    carries its site's offer for the next sum.
+    For each sum, every site provides a signed, single-use public key, called its offer, from which
+    the masks are derived. A site's reply already carries its offer for the next sum.
     """
 
     registry: SiteRegistry

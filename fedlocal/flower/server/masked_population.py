@@ -32,7 +32,10 @@ from fedlocal.vectors.trees import Tree
 
 
 def add_secure_aggregation(sim: Simulation, registry: SiteRegistry) -> Simulation:
-    """Return a run that has passed `check_maskable`, with secure aggregation over these sites."""
+    """Return a copy of the simulation that trains on the registry's sites with secure aggregation.
+
+    The caller must have verified with `check_maskable` that the run supports it.
+    """
     others = [each for each in sim.extensions if not isinstance(each, GuardExtension)]
     extensions = MaskedRounds(get_guard(sim), registry.sites, registry.lost), *others
     return replace(sim, population=MaskedNodes(registry), extensions=extensions)

@@ -25,16 +25,17 @@ _LOST_SITES_KEY = "lost sites"
 
 
 def read_lost_sites(state: RunState) -> tuple[int, ...]:
-    """Return the partition ids of the sites without which a run has continued."""
+    """Return the partition ids of the sites that have left the run for good, from its state."""
     return tuple(dict(state.extensions).get(_LOST_SITES_KEY, ()))
 
 
 @dataclass(frozen=True)
 class MaskedRounds(GuardExtension):
-    """Replaces the divergence guard under secure aggregation, and counts the masked bytes.
+    """The round extension that adapts a run to secure aggregation.
 
-    The first round after the loss of a site has no cohort, because the other sites may have
-    answered it already.
+    It detects divergence from sums alone, in place of the usual guard, and records the sizes of the
+    masked messages. After a site has left for good, it skips one round, because the other sites may
+    already have sent their updates for that round.
 
     Attributes:
         sites: The run's sites, by partition id.
@@ -97,9 +98,10 @@ class MaskedRounds(GuardExtension):
             owners = map_clients_to_partitions(len(sim.clients), len(self.sites))
             partitions = np.unique(owners[outcome.answers.members[failed]]).tolist()
             return (
-                f"a number at {format_site_names(self.sites[p] for p in partitions)} is not finite, or too"
-                f" large for secure aggregation ({compute_magnitude_bound(1):.0e} in float32 updates, otherwise"
-                f" {compute_magnitude_bound(2):.0e}); check lr and the scale of the data"
+                f"a number at {format_site_names(self.sites[p] for p in partitions)} is not"
+                f" finite, or too large for secure aggregation ({compute_magnitude_bound(1):.0e}"
+                f" in float32 updates, otherwise {compute_magnitude_bound(2):.0e}); check lr and"
+                " the scale of the data"
             )
         is_good = self.options.mode == "off" or is_finite(outcome.after.server)
         return "" if is_good else describe_bad_updates(sim, outcome.answers.members, failed)

@@ -38,7 +38,8 @@ from fedlocal.utils.arrays import IntArray
 class MethodNodes(RemoteSites, MethodPopulation):
     """The remote clients of a `fedlocal.Method`, which train and evaluate on Flower's nodes.
 
-    `RemoteClients.counted` is FRESH for a client that has stored no state.
+    The clients' states stay on the nodes. The server keeps only the round of each client's latest
+    state in `RemoteClients.counted`, or `NO_ROUND` if the client has stored none.
     """
 
     def create_state(self, sim: MethodSimulation) -> RemoteClients:
@@ -123,8 +124,8 @@ class MethodNodes(RemoteSites, MethodPopulation):
     ) -> dict[int, RecordDict]:
         """Serialize the requests and the clients' `messages` into Flower records, by partition.
 
-        `Delivery.model_indices` holds the index of each member's payload. `positions` holds every client's
-        position in its sequence of batches, if the run tracks these.
+        `Delivery.model_indices` holds the index of each member's payload. `positions` holds every
+        client's position in its sequence of batches, if the run tracks these.
         """
         remote = state.clients
         contents = {}

@@ -43,7 +43,10 @@ def deliver_models(
     name: str,
     is_finished: bool,
 ) -> bool:
-    """Give the model to each connected site that lacks it; return whether all sites have it.
+    """Have each connected site save the trained model; return whether no site still lacks it.
+
+    A site saves the global model, or its clients' personalized models. Sites that already have this
+    round's model, or that do not store models, are skipped.
 
     Args:
         sim: The run.
@@ -91,7 +94,8 @@ def deliver_models(
     registry.save()
     if served:
         print(
-            f"the model is in the node's folder models/ at {format_site_names(sites[p] for p in served)}"
+            "the model is in the node's folder models/ at"
+            f" {format_site_names(sites[p] for p in served)}"
         )
     untrained = [sites[p] for p in served if (state.clients.counted[clients[p]] == NO_ROUND).any()]
     if is_personal and untrained:
@@ -106,7 +110,10 @@ def deliver_models(
 def _write_without_broadcast(
     state: RunState, run_spec: RunSpec, requests: dict[int, Request]
 ) -> dict[int, RecordDict]:
-    """Return requests that only name the run and the clients, to accompany the global model."""
+    """Serialize model delivery requests without any model payload, by partition id.
+
+    Each record only identifies the run and the site's clients. The caller adds the final model.
+    """
     contents = {}
     for partition, request in requests.items():
         counted = state.clients.counted[request.plan.members]
@@ -121,9 +128,12 @@ def _write_without_broadcast(
 def _prepare_method_requests(
     sim: MethodSimulation, state: MethodState, ids: list[int]
 ) -> tuple[dict[int, Request], RequestWriter]:
-    """Return (model delivery requests by partition, their serializer) for a `fedlocal.Method`.
+    """Build the requests that make the clients `ids` of a `fedlocal.Method` save their model.
 
     No global model is sent if the clients keep personal models.
+
+    Returns:
+        The requests by partition id, and a function that serializes them to Flower records.
     """
     nodes = sim.population
     model = EMPTY_PAYLOAD
@@ -137,13 +147,17 @@ def _prepare_method_requests(
 
 
 def is_personalized(sim: Simulation, state: RunState) -> bool:
-    """Return whether each client is meant to use a personalized model."""
+    """Return whether the run's result is a personalized model per client, not one global model."""
     is_separate = can_client_models_differ(sim, state) and sim.hooks.suits_clients
     return sim.has_personal or sim.strategy.companion is not None or is_separate
 
 
 def _load_global_model(sim: Simulation, state: RunState, folder: Path) -> Tensor:
-    """Return the global model [P]; a mean of the clients' models is not collected again."""
+    """Return the final global model as a flat parameter vector, [P].
+
+    If it is the mean of models that the clients keep, it is read from the model file in the run's
+    `folder`, if present, to avoid downloading those models again. Otherwise it comes from `state`.
+    """
     file = folder / MODEL
     if has_per_client_models(sim) and file.exists():
         return sim.objective.spec.flat(load_file(file, str(sim.start.device)), sim.start)

@@ -13,7 +13,10 @@ PREPROCESSING_PREFIX = "dataset.preparation="
 
 
 def resolve_aliases(overrides: str) -> str:
-    """Replace aliases in a line of overrides by the canonical keys, which site rules check."""
+    """Replace key aliases in a string of Hydra overrides by the canonical config keys.
+
+    Sites check the settings that they allow by their canonical keys.
+    """
     if not ALIAS_PATTERN.search(overrides):
         return overrides
     original = shlex.split(overrides)
@@ -22,9 +25,11 @@ def resolve_aliases(overrides: str) -> str:
 
 
 def inline_preprocessing(overrides: str) -> str:
-    """Return overrides that inline the public preprocessing file, which the nodes do not have.
+    """Append a Hydra override that holds the content of the `dataset.preparation` file.
 
-    Nodes without local data read all files of a run at the same paths as the server.
+    That JSON file describes a table's preprocessing, and nodes with local data do not have it. The
+    overrides are returned unchanged if they name no such file, or if the nodes have no local data:
+    such nodes read all files at the same paths as the server.
     """
     if PREPROCESSING_PREFIX not in overrides:
         return overrides

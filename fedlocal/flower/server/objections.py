@@ -16,13 +16,16 @@ def find_objection(
     outline: str,
     has_begun: bool,
 ) -> HandshakeFailure | None:
-    """Return why a node cannot take part; None if it can.
+    """Return why a node that has answered the handshake cannot join the run; None if it can.
+
+    The node must expect the right number of sites, claim a partition id that no other site holds,
+    and have a data schema that agrees with the server and the other sites.
 
     Args:
-        greeting: The node's handshake.
+        greeting: The node's handshake reply.
         sites: The run's sites, by partition id.
-        greetings: The handshakes of the connected sites, by partition id.
-        outline: The outline of the server's preprocessing and test set.
+        greetings: The handshake replies of the connected sites, by partition id.
+        outline: The server's data schema (columns, classes and scaling) as JSON.
         has_begun: Whether the run has settled which site holds which partition.
     """
     machine = greeting.machine

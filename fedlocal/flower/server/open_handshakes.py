@@ -11,7 +11,7 @@ from fedlocal.flower.sites import PayloadCount
 
 
 class PendingHandshakes:
-    """The handshakes whose replies have not arrived yet."""
+    """Sends handshakes to nodes and polls for the replies, without blocking the training."""
 
     def __init__(self, grid: Grid, timeout_seconds: float, count: PayloadCount) -> None:
         self._grid = grid

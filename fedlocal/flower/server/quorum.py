@@ -52,7 +52,7 @@ RequestWriter = Callable[[dict[int, Request]], dict[int, RecordDict]]
 
 
 class _ReplyReader(NamedTuple):
-    """Decodes replies as they arrive, so that their bytes can be freed.
+    """The decoder and the results for replies that are decoded on arrival, to free their bytes.
 
     Attributes:
         read: Decodes one client's payload.
@@ -80,19 +80,19 @@ def gather_replies(
     Args:
         sim: The run.
         registry: The sites.
-        kind: Type of Flower's messages.
+        kind: Flower's message type, "train" or "evaluate".
         requests: The request to each site, by partition.
-        write: Writes the messages.
-        read: Reads a client's payload.
-        least: Number of sites whose clients must answer, if so many are asked. None needs an answer
-            to every request, also from sites that only receive the broadcast.
-        may_reset: Whether a site that has lost its clients' states begins with new ones.
+        write: Serializes requests to Flower records.
+        read: Decodes (client id, payload bytes).
+        least: The quorum: how many sites must answer, capped at the number of sites with selected
+            clients. None requires a reply to every request, even one that only delivers the model.
+        may_reset: Whether a site that has lost its clients' states may restart from initial ones.
 
     Returns:
         The decoded payloads by client, and the clients that have received the broadcast.
 
     Raises:
-        NodesMissing: Too few sites answer within the patience, or a site has a lasting fault.
+        NodesMissing: Too few sites answer within `patience_seconds`, or a site keeps failing.
         Stopped: The operator has asked the run to stop while it waits.
     """
     quorum_sites = {p for p, one in requests.items() if least is None or len(one.plan.members)}
@@ -152,7 +152,10 @@ def _count_parallel_downloads(sim: AnySimulation) -> int | None:
 
 
 class QuorumBackoff:
-    """Backoff while an exchange waits for missing sites; the timeout starts at the first pause."""
+    """Sleeps with exponential backoff while a round waits for missing sites.
+
+    It raises NodesMissing once `patience_seconds` have passed since its first pause.
+    """
 
     def __init__(self, registry: SiteRegistry, needed: int) -> None:
         self._registry = registry
@@ -187,15 +190,18 @@ def ask_sites(
     reader: _ReplyReader | None = None,
     tracing: TraceStatus | None = None,
 ) -> dict[int, RecordDict]:
-    """Send each request once; return the replies by partition id.
+    """Send each site its request once, without retries; return the replies by partition id.
+
+    If the sites run DP-SGD, the requested steps are charged to the privacy budget before sending.
 
     Args:
         registry: The sites.
-        kind: Type of Flower's messages.
+        kind: Flower's message type, "train" or "evaluate".
         requests: The request to each site, by partition id.
         contents: The serialized requests, by partition id.
-        reader: If given, it stores the decoded replies, and only refusals are returned.
-        tracing: The run's tracing status, which adopts what the nodes report.
+        reader: If given, successful replies are decoded into `reader.values`, and only error
+            replies are returned.
+        tracing: Records whether local steps are traced or run eagerly; updated from the replies.
 
     Raises:
         BudgetSpent: The privacy budget of the run or of a site does not cover the requests.
@@ -267,7 +273,11 @@ def ask_sites(
 
 
 def prepare_content(registry: SiteRegistry, partition: int, content: RecordDict) -> RecordDict:
-    """Inline a request's small payloads if possible, and add any lost sites; return the content."""
+    """Finish a request to the site `partition` in place, just before sending, and return it.
+
+    Small payloads are embedded in the message instead of sent as separate arrays, if the site
+    supports that. If any sites have left the run for good, their ids are added.
+    """
     # Sites with an earlier version read only arrays.
     if MARKER_VARIABLE in os.environ and registry.sites[partition].version == __version__:
         inline_payloads(content)
@@ -287,7 +297,11 @@ def check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> No
 
 
 def _can_retry_succeed(previous: Request, retry: Request, reply: RecordDict | None) -> bool:
-    """Return whether the next request to a site can succeed where the last one failed."""
+    """Return whether an immediate retry is likely to fix a site's failed request.
+
+    It is if `retry`, unlike `previous`, sends the full model or resets the clients' states. For the
+    first few attempts, it also is if `reply` reports a change that a new handshake resolves.
+    """
     is_different = (previous.whole, previous.resets_state) != (retry.whole, retry.resets_state)
     has_changed = reply is not None and read_refusal_cause(reply) in SITE_CHANGE_CAUSES
     return is_different or (has_changed and retry.attempts < FAST_ATTEMPTS)

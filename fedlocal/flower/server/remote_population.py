@@ -57,12 +57,15 @@ from fedlocal.vectors.trees import expand, is_absent, stack, tree_map
 
 @dataclass(frozen=True, eq=False)
 class RemoteSites(SitePopulation, EvaluationByteCounter):
-    """Clients spread over W sites, in blocks of nearly equal size.
+    """Base class for the server's view of clients that run on remote Flower sites.
+
+    The clients are divided among the sites in blocks of nearly equal size. This class counts the
+    exchanged bytes and summarizes the sites; subclasses add training and evaluation.
 
     Attributes:
         registry: The sites and their nodes.
-        min_nodes: A round counts only with usable answers from so many sites, or from all that it
-            asks. A strategy that needs every client always waits for all.
+        min_nodes: The number of sites that must answer for a round to count, capped at the number
+            asked. A strategy that needs every client always waits for all sites.
     """
 
     registry: SiteRegistry
@@ -268,7 +271,9 @@ class FlowerNodes(RemoteSites):
         read: PayloadReader,
         min_sites: int | None,
     ) -> tuple[dict[int, Any], IntArray]:
-        """Send a plan to the sites; see `fedlocal.flower.server.quorum.gather_replies` for the arguments.
+        """Send a plan to the sites, and retry until `min_sites` have answered (all if None).
+
+        `kind` is Flower's message type, and `read` decodes (client id, payload bytes).
 
         Returns:
             The decoded replies by client, and the clients that have received the broadcast.
@@ -289,7 +294,7 @@ class FlowerNodes(RemoteSites):
 
 
 def needs_all_sites(sim: AnySimulation) -> bool:
-    """Return whether the rounds or their evaluations need every client."""
+    """Return whether every site must answer, because training or evaluation needs all clients."""
     if not isinstance(sim, Simulation) or has_live_arrivals(sim.clock):
         return False
     return sim.strategy.needs_everyone or has_per_client_models(sim)
@@ -302,12 +307,17 @@ def commit_uploads(
     uploads: dict[int, Upload],
     reached: IntArray,
 ) -> tuple[RemoteClients, Answers]:
-    """Commit the round for the members whose uploads arrived, and stack the uploads.
+    """Record the round as accepted for the clients whose uploads arrived, and stack the uploads.
 
-    `reached` lists the clients that have received the broadcast.
+    Args:
+        sim: The run.
+        remote: The server's record of the clients before this round.
+        plan: The round's index and selected clients.
+        uploads: The received training results, by client id.
+        reached: The ids of the clients that have received the server's broadcast.
 
     Returns:
-        The new server-side client state, and the round's answers.
+        The updated record of the clients, and the stacked uploads as `Answers` for aggregation.
     """
     members = plan.members[np.isin(plan.members, list(uploads))]
     rows = [tree_map(lambda t: t.to(sim.start.device), uploads[int(c)]) for c in members]
@@ -320,7 +330,7 @@ def commit_uploads(
 
 
 def _commit_round(remote: RemoteClients, plan: RoundPlan, members: IntArray) -> RemoteClients:
-    """Return the client state with the plan's round as the last accepted round of `members`."""
+    """Return a copy of `remote` that records this round as accepted for the clients `members`."""
     counted = remote.counted.copy()
     counted[members] = plan.round_index
     return remote._replace(counted=counted)

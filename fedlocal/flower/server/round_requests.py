@@ -46,12 +46,14 @@ PayloadReader = Callable[[int, bytes], Any]
 
 
 class RemoteClients(NamedTuple):
-    """Server-side state of the clients: `RunState.clients` of a Flower run.
+    """What the server stores about remote clients, whose training states stay on their nodes.
+
+    It is the `RunState.clients` of a run on Flower.
 
     Attributes:
-        run: Token of the run; a node never mixes the states of two runs.
+        run: The run's unique id, by which a node keeps the states of different runs apart.
         machines: Nodes by partition id, [W].
-        counted: Last round in which each client's update was accepted, [K]; FRESH for none.
+        counted: Last round in which each client's update was accepted, [K]; `NO_ROUND` for none.
     """
 
     run: str
@@ -78,7 +80,10 @@ class Request(NamedTuple):
 def build_round_requests(
     sim: Simulation, remote: RemoteClients, plan: RoundPlan
 ) -> dict[int, Request]:
-    """Return the request to each partition's node; none for nodes without a sampled client."""
+    """Split a round's plan into one request per site, keyed by partition id.
+
+    Sites without a sampled client get no request.
+    """
     requests = {}
     for partition in range(len(remote.machines)):
         site_clients = list_partition_clients(len(sim.clients), partition, len(remote.machines))
@@ -170,7 +175,7 @@ def create_payload_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
 
 
 def create_model_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
-    """Return a function that decodes (client, payload bytes) into a model or a gradient."""
+    """Return a function that decodes (client id, payload bytes) into a model or gradient, [P]."""
 
     def read(client: int, data: bytes) -> Tensor:
         return unpack_model(sim.messages.model, data, client, plan.round_index, sim.start)
@@ -201,10 +206,16 @@ def process_replies(
     may_reset: bool = True,
     already_read: Mapping[int, dict[int, Any]] | None = None,
 ) -> ProcessedReplies:
-    """Read the replies by partition, and make a new request for each site without a usable one.
+    """Decode the sites' replies, and build a retry request for each site without a usable one.
 
-    With `may_reset`, a site that has lost its clients' states is asked to use initial states.
-    `already_read` has the results of `decode_reply_values` for the replies that were read on arrival.
+    Args:
+        sim: The run.
+        pending: The requests that were sent, by partition id.
+        replies: The undecoded replies, by partition id.
+        read: Decodes (client id, payload bytes).
+        sites: The run's sites, by partition id.
+        may_reset: Whether a site that has lost its clients' states may restart from initial ones.
+        already_read: Replies that were decoded on arrival, by partition id and then by client.
 
     Raises:
         RuntimeError: A node has lost a state that the strategy needs.
@@ -249,7 +260,20 @@ def _process_reply(
     site: str,
     may_reset: bool,
 ) -> ReplyOutcome:
-    """Read one site's reply or refusal, and decide whether and how to retry."""
+    """Decode one site's reply to a request, and decide whether and how to retry.
+
+    Args:
+        sim: The run.
+        request: The request that was sent.
+        content: The reply, which may report an error; None if none arrived.
+        read: Decodes (client id, payload bytes).
+        site: The site's name, for messages.
+        may_reset: Whether a site that has lost its clients' states may restart from initial ones.
+
+    Raises:
+        RuntimeError: The site has lost a state that the strategy needs.
+        MethodError: A hook of a `fedlocal.Method` has failed at the site.
+    """
     if content is None:
         return ReplyOutcome({}, False, request)
     retry = request._replace(attempts=request.attempts + 1)
@@ -269,7 +293,10 @@ def _process_reply(
 
 
 def _build_outcome(request: Request, values: dict[int, Any]) -> ReplyOutcome:
-    """Return the outcome of a decoded reply, with a retry if any member's value is missing."""
+    """Wrap a site's decoded payloads, by client id, in a `ReplyOutcome`.
+
+    The outcome asks for a retry if the payload of any requested client is missing.
+    """
     retry = request._replace(attempts=request.attempts + 1)
     return ReplyOutcome(values, True, None if len(values) == len(request.plan.members) else retry)
 
@@ -300,16 +327,23 @@ def decode_reply_values(
 
 
 def _format_round(plan: RoundPlan) -> str:
-    """Name a plan's round as the progress lines do; an evaluation belongs to the previous round."""
+    """Return "round N" for a log message, counting from 1 as the progress lines do.
+
+    A plan without local steps is an evaluation, and gets the number of the round just completed.
+    """
     is_evaluation = len(plan.steps) and not plan.steps.any()
     return f"round {plan.round_index + (not is_evaluation)}"
 
 
 def _request_state_reset(sim: AnySimulation, request: Request, reason: str, site: str) -> Request:
-    """Return a request that resets the clients' states, if the strategy allows it.
+    """Return a retry request that makes a site restart its clients from their initial states.
 
-    A lost residual or momentum buffer costs some progress; a drift, a control variate or a model
-    that the client keeps must match state on the server, and cannot be reset.
+    This is used when the site named `site` reports, with the text `reason`, that it has lost these
+    states. Losing an error feedback residual or momentum only costs some progress.
+
+    Raises:
+        RuntimeError: The states cannot be reset, because they must match the server's: they hold a
+            drift, a control variate or a model, or belong to a `fedlocal.Method`.
     """
     client = sim.init_client_state() if isinstance(sim, Simulation) else None
     if client is None or any(

@@ -42,11 +42,18 @@ log = get_logger(__name__)
 def create_registry(
     job: Job, overrides: str, grid: Grid, patience_seconds: float, timeout_seconds: float = 600.0
 ) -> SiteRegistry:
-    """Return an empty site registry for a job that was built from these overrides.
+    """Check that a job can run on Flower, and return its site registry, still without sites.
+
+    Args:
+        job: The job.
+        overrides: The Hydra overrides that it was built from, and from which the nodes build it.
+        grid: Flower's access to the nodes.
+        patience_seconds: How long the run waits for missing sites that it needs.
+        timeout_seconds: The time limit of a single reply.
 
     Raises:
-        ValueError: The run reads a column that is empty in every row, or needs messages that do not
-            exist on Flower.
+        ValueError: The run depends on a metric that cannot be measured on Flower, or on a kind of
+            message that is not supported there.
         ConfigError: The run cannot use secure aggregation.
     """
     sim = job.simulation
@@ -65,7 +72,10 @@ def create_registry(
 
 
 def _check_strategy_run(sim: Simulation, is_secure: bool) -> None:
-    """Raise if a strategy cannot run on Flower, and warn of metrics that will stay empty."""
+    """Raise if a strategy cannot run on Flower, and warn of metrics that will stay empty.
+
+    With `is_secure`, the strategy must also support secure aggregation.
+    """
     if is_secure:
         check_maskable(sim)
     check_flower_messages(sim)
@@ -78,7 +88,11 @@ def _check_strategy_run(sim: Simulation, is_secure: bool) -> None:
 
 
 def check_same_arrivals(job: Job, folder: Path) -> None:
-    """Raise ConfigError if `runtime.arrivals=real` would resume a run that began without it."""
+    """Raise ConfigError if `runtime.arrivals=real` would resume a run that began without it.
+
+    That setting applies asynchronous updates in their real order of arrival instead of a simulated
+    order. `folder` holds the run to resume.
+    """
     if has_live_arrivals(job.simulation.clock):
         if load_origin(folder).config["runtime"].get("arrivals") != "real":
             raise ConfigError(
@@ -87,7 +101,10 @@ def check_same_arrivals(job: Job, folder: Path) -> None:
 
 
 def restore_sites(registry: SiteRegistry, folder: Path) -> int:
-    """Load a run's token, sites and byte count into a registry; return the rounds completed.
+    """Restore a resumed run's id, sites and traffic counts from its folder into `registry`.
+
+    Returns:
+        The number of rounds in the checkpoint; 0 without a checkpoint of a run on Flower.
 
     Raises:
         FileRefused: A file is damaged.
@@ -113,7 +130,14 @@ def restore_sites(registry: SiteRegistry, folder: Path) -> int:
 def wait_for_sites(
     job: Job, registry: SiteRegistry, min_nodes: int | None, is_finished: bool = False
 ) -> None:
-    """Wait for the sites that a run needs to start, or to resume if the registry has its sites.
+    """Block until enough sites are connected to start or resume a run, and record their schemas.
+
+    Args:
+        job: The job.
+        registry: The run's sites; empty for a new run, which also takes their row counts.
+        min_nodes: The number of sites that suffice. If None, a new run waits for all sites, and a
+            resumed run for one, unless its strategy or secure aggregation needs all.
+        is_finished: Whether the run has already finished, and so needs no site.
 
     Raises:
         ConfigError: `min_nodes` does not suit the number of sites or the strategy.
@@ -157,7 +181,10 @@ def wait_for_sites(
 
 
 def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> None:
-    """Raise ConfigError if `min_nodes` exceeds the sites, or omits one that the strategy needs."""
+    """Raise ConfigError if `min_nodes` does not suit a run with `count` sites.
+
+    It must not be larger, and may be smaller only if the strategy can train without some clients.
+    """
     if min_nodes is None or min_nodes == count:
         return
     if min_nodes > count:
@@ -174,12 +201,16 @@ def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> N
 
 
 def has_models_on_nodes(sim: AnySimulation) -> bool:
-    """Return whether the clients keep the models that the run evaluates."""
+    """Return whether evaluation uses per-client models, which the nodes hold, not the server."""
     return sim.keeps_models if isinstance(sim, MethodSimulation) else has_per_client_models(sim)
 
 
 def warn_of_deployment_limits(job: Job) -> None:
-    """Warn of settings that do less on nodes than in a simulation."""
+    """Warn of settings that do not have their full effect when the clients run on Flower nodes.
+
+    These are DP noise from a seed that all nodes know, and, for models that stay on the nodes,
+    keeping the best round and scoring on the server's test set.
+    """
     sim = job.simulation
     if not isinstance(sim.account, SiteAccount | None) and sim.clients.here is not None:
         log.warning(

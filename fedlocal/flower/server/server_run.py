@@ -89,10 +89,10 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class RunLocation:
-    """The folder, names and kind of nodes of a run.
+    """Where a run on Flower stores its results, and on which sites it runs.
 
     Attributes:
-        folder: Its folder.
+        folder: The run's output folder on the server.
         name: Name of its model's folder at the sites.
         sweep: Name of the sweep that it belongs to, if any.
         site_names: Names of the deployment's sites, if they are known.
@@ -107,7 +107,15 @@ class RunLocation:
 
 
 def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
-    """Run a line of overrides on the nodes of a grid; return False if the operator stopped it.
+    """Run one job on Flower: wait for the sites, train, and deliver the model to them.
+
+    Args:
+        grid: Flower's access to the nodes.
+        line: The job's Hydra overrides, as on a command line.
+        place: The output folder and the sites. A run that is already in the folder is resumed.
+
+    Returns:
+        True if the run finished, and False if the operator stopped it.
 
     Raises:
         ConfigError: The settings are invalid, the folder holds another run, or a site's data have
@@ -154,7 +162,16 @@ def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
 
 @dataclass(frozen=True, eq=False)
 class _ServerRun:
-    """The server's side of one run; `job` was built from `composed` before any site connected."""
+    """Drives one run on the Flower server: training, stopping, and delivering the model.
+
+    Attributes:
+        job: The job as built before any site connected; rebuilt with their row counts for training.
+        composed: The Hydra configuration from which `job` was built.
+        registry: The sites and their nodes.
+        min_nodes: The number of sites that must answer in a round; None if not configured.
+        place: The run's output folder and names.
+        cache: The models and scores last fetched from the sites.
+    """
 
     job: Job
     composed: ComposedConfig

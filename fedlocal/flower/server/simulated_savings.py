@@ -16,7 +16,11 @@ from fedlocal.slots.mixing.on_graph import EncodedOnGraph
 
 
 def describe_simulated_savings(sim: Simulation) -> str:
-    """Return a warning on the traffic and time savings that a deployment lacks; "" if none."""
+    """Return a warning that lists features which save traffic or time only in a simulation.
+
+    For example, gossip saves no traffic on Flower, whose server relays all updates. The result is
+    "" if the run uses no such feature.
+    """
     savings = ", ".join([*_list_traffic_savings(sim), *_list_time_savings(sim)])
     if not savings:
         return ""
@@ -24,7 +28,7 @@ def describe_simulated_savings(sim: Simulation) -> str:
 
 
 def _list_traffic_savings(sim: Simulation) -> Iterator[str]:
-    """Yield a phrase for each simulated saving of bytes that a deployment does not achieve."""
+    """Yield a phrase for each feature of the run that saves bytes in simulation, not on Flower."""
     mixing = sim.strategy.mixing
     links = mixing.links(0, len(sim.clients))
     counts_messages = type(mixing).message_counts is not Mixing.message_counts
@@ -44,7 +48,7 @@ def _list_traffic_savings(sim: Simulation) -> Iterator[str]:
 
 
 def _list_time_savings(sim: Simulation) -> Iterator[str]:
-    """Yield a phrase for each simulated saving of time that a deployment does not achieve."""
+    """Yield a phrase for each feature of the run that saves time in simulation, not on Flower."""
     if not has_cohorts(sim) and not has_real_order(sim):
         yield "asynchrony (sites wait for the simulated order; see runtime.arrivals=real)"
     if sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay:

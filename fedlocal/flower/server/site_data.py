@@ -31,7 +31,7 @@ log = get_logger(__name__)
 
 
 class DataChanged(Exception):
-    """A site has joined or has other data, so the run must be built again."""
+    """Signals that a site has joined or its data have changed, so the server rebuilds the job."""
 
 
 def list_changed_sites(registry: SiteRegistry) -> list[tuple[Site, HandshakeReply]]:
@@ -82,7 +82,10 @@ def check_data_changes(job: Job, registry: SiteRegistry, rounds_done: int) -> No
 
 
 def adopt_site_data(registry: SiteRegistry, rounds_done: int) -> None:
-    """Switch the run to the sites' current data, after `rounds_done` rounds."""
+    """Update the registry's sites to the row counts, data versions and schemas they last reported.
+
+    Changed data and late joins are logged as happening after round `rounds_done`.
+    """
     for site, greeting in list_changed_sites(registry):
         rows = greeting.machine.examples
         change = {"after_round": rounds_done, "rows_before": site.examples, "rows_after": rows}
@@ -102,7 +105,10 @@ def adopt_site_data(registry: SiteRegistry, rounds_done: int) -> None:
 
 
 def update_site_schemas(registry: SiteRegistry) -> None:
-    """Adopt the admitted sites' schemas, and warn if they or the server's test set differ."""
+    """Store the data schema from each connected site's handshake in the registry.
+
+    Warn if the schemas differ between the sites, or from that of the server's test set.
+    """
     for partition, greeting in registry.greetings.items():
         site = registry.sites[partition]
         site.outline = add_schema(site.outline, read_schema(greeting.machine.outline))
@@ -155,7 +161,10 @@ def rebuild_with_row_counts(
 
 
 def _name_image_classes(job: Job, sites: Sequence[Site]) -> Job:
-    """Return the job with the image class names that the sites report, for its predictions."""
+    """Return the job with the image class names that the sites report, to label predictions.
+
+    The first site with the expected number of classes is used. A job without images is unchanged.
+    """
     if job.images is None or (reading := job.images.reading) is None:
         return job
     lists = (tuple(read_outline(site.outline).get("classes", ())) for site in sites)
@@ -164,13 +173,21 @@ def _name_image_classes(job: Job, sites: Sequence[Site]) -> Job:
 
 
 def _replace_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:
+    """Return a copy of either kind of simulation with `clients` as its client data."""
     if isinstance(sim, MethodSimulation):
         return replace(sim, data=replace(sim.data, clients=clients))
     return replace(sim, clients=clients)
 
 
 def _add_row_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
-    """Return a copy of the config with the sites' row counts and other reported data facts."""
+    """Return a copy of the config whose `dataset` group has what the sites report on their data.
+
+    These are each site's numbers of rows and of test rows, whether any site has images, and which
+    preprocessing statistics were fitted to local data.
+
+    Raises:
+        ConfigError: The number of sites differs from the number of clients, `K`.
+    """
     if len(sites) != cfg.K:
         raise ConfigError(
             f"{len(sites)} SuperNodes hold local data, and each is one client; give"
@@ -213,5 +230,6 @@ def _has_per_client_state(sim: AnySimulation) -> bool:
 
 
 def _describe_site_change(site: Site, greeting: HandshakeReply) -> str:
+    """Return a message that a site's data have changed, given its latest handshake reply."""
     change = describe_data_change(site.examples, greeting.machine.examples)
     return f"the data of site {site.name} have changed: {change}"

@@ -21,13 +21,16 @@ MAX_FAILED_ROUNDS = 3
 
 
 class SiteFaultPolicy:
-    """The policy of a run for sites that are connected but fail. Sites are given by name.
+    """Decides whether a connected site that keeps failing stops the run or counts as a dropout.
+
+    Its methods identify sites by name, and raise NodesMissing to stop the run.
 
     Attributes:
-        are_tolerated: True if the run continues while enough other sites answer.
-        needs_all_sites: True if no `runtime.min_nodes` lets the run continue without a site.
-        counts_refusals_once: True if one refusal counts as a single failed round, because many
-            rounds may pass during the site's next handshake.
+        are_tolerated: True if the run continues despite faults while enough other sites answer.
+        needs_all_sites: True if the run cannot do without any site, so that error messages do not
+            suggest `runtime.min_nodes`.
+        counts_refusals_once: True if one error reply counts as one failed round, however many
+            rounds pass until the site's next handshake ends.
     """
 
     def __init__(self) -> None:
@@ -89,7 +92,8 @@ class SiteFaultPolicy:
         """Return the error that stops the run, with the common problem and each site's reason."""
         listed = ". ".join(f"site {name} {problem}: {reasons[name]}" for name in sorted(reasons))
         return NodesMissing(
-            f"{escape_controls(listed)}. The run stops; repair the site and repeat the command to resume"
+            f"{escape_controls(listed)}. The run stops; repair the site and repeat the"
+            " command to resume"
             + ("" if self.needs_all_sites else ", or see runtime.min_nodes in docs/deployment.md")
         )
 

@@ -18,11 +18,11 @@ log = get_logger(__name__)
 def reconcile_image_scaling(
     job: Job, cfg: DictConfig, registry: SiteRegistry, rounds_done: int
 ) -> None:
-    """Warn of sites whose image scaling may not match the pretrained weights.
+    """Record which sites have images, and warn if their scaling may not suit a pretrained model.
 
-    A run resumed from a version before 0.7 also gets `has_images` in its sites' data outlines.
-
-    `rounds_done` is the number of completed rounds.
+    Versions before 0.7 did not record this, and so did not normalize the sites' images as the
+    pretrained weights expect. If such a run is resumed after `rounds_done` rounds, its sites in
+    `registry` get the flag `has_images`, which corrects the remaining rounds.
     """
     is_resumed = 0 < rounds_done < job.simulation.rounds
     corrected = list[Site]()

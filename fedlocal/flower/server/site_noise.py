@@ -26,7 +26,11 @@ log = get_logger(__name__)
 
 
 def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) -> Simulation:
-    """Return the run with each site's DP noise in its account, shortened to any epsilon goal."""
+    """Return the simulation with each site's reported DP-SGD noise in its privacy accounting.
+
+    If the run's goal is an epsilon, its rounds are limited to those that stay within it. A privacy
+    cost of the preprocessing statistics is also added, with a warning.
+    """
     account = sim.account
     assert isinstance(account, SiteAccount)
     try:
@@ -54,10 +58,18 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
 def check_site_budgets(
     sim: Simulation, greetings: Mapping[int, HandshakeReply], rounds_done: int
 ) -> dict[int, float]:
-    """Return the DP-SGD steps that each site's privacy budget allows; warn if they are too few.
+    """Check that each site's privacy budget covers the remaining rounds, and warn if it does not.
+
+    Args:
+        sim: The run.
+        greetings: The sites' handshake replies, which report their budgets, by partition id.
+        rounds_done: The number of completed rounds.
+
+    Returns:
+        The number of DP-SGD steps left at each site that has a budget, by partition id.
 
     Raises:
-        ConfigError: The run cannot have a single round.
+        ConfigError: A budget does not even cover the first round of a new run.
     """
     assert isinstance(sim.account, SiteAccount)
     first_steps = sim.account.planned.count_after(1)
@@ -80,7 +92,10 @@ def check_site_budgets(
 
 
 def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, float]:
-    """Return larger noise multipliers for the sites whose budgets would not cover a new run.
+    """Return increased DP noise multipliers with which a new run fits the sites' privacy budgets.
+
+    The result is keyed by partition id, and omits sites whose budgets cover the planned noise. It
+    is empty unless the noise was calibrated from `privacy.epsilon`.
 
     Raises:
         ConfigError: The noise would differ too much from what `privacy.epsilon` asks for.
@@ -104,8 +119,9 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
         name, planned = account.sites[client]
         if noise > MAX_NOISE_FACTOR * planned.noise:
             raise ConfigError(
-                f"the budget of site {name} does not cover this run, even at {MAX_NOISE_FACTOR} times the"
-                f" noise {planned.noise:.3g} of privacy.epsilon={account.calibration[0]:g}, and"
+                f"the budget of site {name} does not cover this run, even at {MAX_NOISE_FACTOR}"
+                f" times the noise {planned.noise:.3g} of"
+                f" privacy.epsilon={account.calibration[0]:g}, and"
                 f" nothing was charged; {_advise_on_noise(max(noises.values()))}"
             )
     return noises
@@ -121,14 +137,17 @@ def apply_noise_multipliers(account: SiteAccount, noises: Mapping[int, float]) -
 
 
 def _advise_on_noise(noise: float) -> str:
-    """Return advice on `privacy.noise`, given the least multiplier that fits a site's budget."""
+    """Return a hint for a message on which `privacy.noise` would fit a site's privacy budget.
+
+    `noise` is the smallest DP noise multiplier that fits, or infinity if none does.
+    """
     if noise == inf:
         return "it is too small for this run at any privacy.noise"
     return f"a run with privacy.noise={noise:g} or more would fit it"
 
 
 def print_epsilons(report: Mapping[str, Any]) -> None:
-    """Print each site's epsilon in a privacy report, if it has any."""
+    """Print one line with the DP epsilon that each site has spent; nothing if none is reported."""
     sites = [site for site in report.get("sites", ()) if site["epsilon"] is not None]
     if epsilons := ", ".join(f"{site['name']} {float(site['epsilon']):.3g}" for site in sites):
         print(

@@ -66,22 +66,25 @@ MAX_RETRY_SECONDS = 60.0
 
 @dataclass(eq=False)
 class SiteRegistry:
-    """The sites of a run and their current nodes.
+    """The server's record of a run's sites, and of the Flower node that currently serves each.
+
+    It sends handshakes to new nodes, admits or excludes them, and waits for missing sites.
 
     Attributes:
         grid: Flower's access to its nodes.
         run_spec: The specification from which the server and the nodes build the run.
         timeout_seconds: Time limit of a node's answer.
         patience_seconds: How long the run waits for sites that it needs.
-        token: Token of the run; a node never mixes the states of two runs.
-        sites: The sites by partition id, [W]; empty until `wait_for_quorum` has found them in a new run.
+        token: The run's unique id, by which a node keeps the states of different runs apart.
+        sites: The sites by partition id; in a new run, empty until `wait_for_quorum` is called.
         names: The sites' names in the deployment, for those that have not answered yet.
         outline: The server's columns, classes and scaling as JSON; every site must agree.
         folder: The run's folder, for `sites.json` and the request to stop; None for neither.
-        parts: The `fingerprint_run_parts` of the server's run; "" requires equal digests.
+        parts: Fingerprints of the run's components, which nodes compare with their own. If "", the
+            digests of the whole run must be equal.
         greetings: The latest handshake of each site that has a node, by partition id.
-        lost: Partition ids of the sites without which a masked run continues.
-        step_record: Counts the requests to sites that add their own noise; else None.
+        lost: Partition ids of the sites that have left a run with secure aggregation for good.
+        step_record: Counts the DP-SGD steps requested of the sites; None unless they add DP noise.
         faults: Decides whether the fault of a site stops the run.
         exchanged: The payload bytes of all messages to and from the nodes.
         node_names: The site for which each node has taken part, by Flower's id.
@@ -258,8 +261,8 @@ class SiteRegistry:
         refusals = f"; it is refused by {reasons}" if reasons else ""
         return NodesMissing(
             f"the run needs {format_count(needed, 'site')}, and has had no usable answer from"
-            f" {format_site_names(missing)} for {self.patience_seconds:g} s (runtime.patience_seconds)"
-            f"{refusals}. {RESUMABLE}"
+            f" {format_site_names(missing)} for {self.patience_seconds:g} s"
+            f" (runtime.patience_seconds){refusals}. {RESUMABLE}"
         )
 
     def _check_faults(

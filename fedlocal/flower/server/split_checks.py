@@ -30,7 +30,7 @@ _REASONS = {
 
 
 def has_data_changed(site: Site, greeting: HandshakeReply) -> bool:
-    """Return whether a site reports other data than the run uses."""
+    """Return whether a site's handshake reports another row count or data version than stored."""
     return (site.examples, site.data_version) != (greeting.machine.examples, greeting.data_version)
 
 

@@ -49,9 +49,9 @@ class StepRecord:
     Attributes:
         sim: The run as it was planned.
         path: The record's file.
-        facts: Further entries of the privacy report.
-        steps_left: Steps that the sites' own budgets allow according to their handshakes.
-        noises: The noise of the sites whose budgets need more than their calibrated noise.
+        facts: Extra entries for the run's privacy report, such as why it ended early.
+        steps_left: The steps that each site's own privacy budget still allows, by partition id.
+        noises: The noise multipliers that were increased to fit a site's budget, by partition id.
     """
 
     sim: Simulation
@@ -189,7 +189,7 @@ def open_step_record(
     progress: Progress | None,
     was_attempted: bool,
 ) -> tuple[StepRecord, Simulation]:
-    """Load or create a run's DP-SGD step record; return it and the simulation that uses it.
+    """Load or create the file that counts the DP-SGD steps requested of each site.
 
     Args:
         sim: The run as it was planned.
@@ -197,6 +197,10 @@ def open_step_record(
         folder: Its folder.
         progress: Progress of its checkpoint, if it has one.
         was_attempted: Whether an earlier command has started the same run in the folder.
+
+    Returns:
+        The record, and a simulation whose privacy accounting uses these counts and whose rounds are
+        limited to the remaining budget.
     """
     record = StepRecord(sim, folder / REQUESTED_STEPS)
     is_finished = (folder / SUMMARY).exists()

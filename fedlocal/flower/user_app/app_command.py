@@ -19,7 +19,10 @@ IMPORTED_PACKAGES = ("fedlocal", "flwr", "numpy", "partitions", "sklearn", "stra
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command; exit with code 2 and one line for user errors."""
+    """Run `fedlocal-app`, which creates a Flower app (`new`) or runs one in this process (`run`).
+
+    A user error prints a one-line message and exits with code 2.
+    """
     options = _build_parser().parse_args(arguments)
     try:
         options.run(options)
@@ -29,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _create_app(options: argparse.Namespace) -> None:
-    """Write the folder of a new app."""
+    """Create a Flower app from fedlocal's template, in the new folder `options.name`."""
     folder = Path(options.name)
     name = options.name.replace("-", "_")
     if not name.isidentifier() or iskeyword(name):
@@ -54,7 +57,7 @@ def _create_app(options: argparse.Namespace) -> None:
 
 
 def _run_app(options: argparse.Namespace) -> None:
-    """Run the app of a folder in this process."""
+    """Run the Flower app in `options.folder` in this process, with the `--set` overrides."""
     from fedlocal.flower.inprocess import run_in_process
 
     settings = read_app_settings(options.folder)

@@ -33,7 +33,8 @@ class StepLog:
         learning_rates: Learning rate of each step.
         effective_step_sizes: Distance that each step moves a model along a constant gradient of 1.
             With momentum, this distance grows from step to step.
-        proximal_step_sum: Total distance along such a gradient, including the strategy's proximal term.
+        proximal_step_sum: The total distance of all steps along such a gradient, when the
+            strategy's proximal term pulls the model back.
     """
 
     def __init__(self, mu: float = 0.0) -> None:
@@ -223,8 +224,9 @@ class GradientCorrectionHooks:
         self._params_after_step = None
         if self._needs_linear_steps and has_step_post_hooks(optimizer):
             raise ValueError(
-                f"{self._strategy.correction} needs parameters that the optimizer alone changes, and"
-                f" this {type(optimizer).__name__} has a hook that runs after each step; remove it"
+                f"{self._strategy.correction} needs parameters that the optimizer alone changes,"
+                f" and this {type(optimizer).__name__} has a hook that runs after each step;"
+                " remove it"
             )
         if is_uncorrected:
             return
@@ -249,15 +251,16 @@ class GradientCorrectionHooks:
                 # The loop does not update this parameter, so only the correction would move it.
                 raise ValueError(
                     f"{name} has no gradient in this step or is frozen, and"
-                    f" {self._strategy.correction} corrects it. Freeze it before local_round; if only"
-                    " some steps use it, call optimizer.zero_grad(set_to_none=False)"
+                    f" {self._strategy.correction} corrects it. Freeze it before local_round;"
+                    " if only some steps use it, call optimizer.zero_grad(set_to_none=False)"
                 )
 
     def _after_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         """Restore the user's uncorrected gradients, which another step may use."""
-        user_gradients, self._user_gradients = self._user_gradients, []
+        user_gradients = self._user_gradients
+        self._user_gradients = []
         for parameter, grad in user_gradients:
             parameter.grad = grad
         if self._params_after_step is None:
@@ -284,7 +287,7 @@ class GradientCorrectionHooks:
 
 
 def _get_dense_gradient(name: str, parameter: Tensor) -> Tensor:
-    """Return the gradient of a parameter, zeros without one."""
+    """Return a parameter's gradient, or zeros if it has none; raise ValueError if it is sparse."""
     grad = parameter.grad
     if grad is None:
         return torch.zeros_like(parameter)

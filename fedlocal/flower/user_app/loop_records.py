@@ -29,10 +29,10 @@ class RoundInstructions(NamedTuple):
         round_index: Index of the round, from 0.
         client: The client's id.
         num_clients: Number of clients, K.
-        counted: The client's last round that the server counted; -1 for none.
-        seed: Seed of the compressors' noise.
-        method: Digest of the strategy.
-        controls: Digest of the control variates' arrays.
+        counted: The last round in which the server accepted this client's update; -1 for none.
+        seed: Seed of the random numbers for compression.
+        method: Hash of the server's strategy, which the client's strategy must match.
+        controls: Hash of the control variates in the message, to detect changes in transit.
     """
 
     run: str
@@ -45,18 +45,18 @@ class RoundInstructions(NamedTuple):
     controls: str
 
     def merge_with_config(self, config: ConfigRecord) -> ConfigRecord:
-        """Return the user's configuration with the task; Flower's mods expect a single record."""
+        """Return the user's config with these fields added; Flower's mods expect one record."""
         values = self._asdict()
         values[CHECKSUM] = compute_checksum(values)
         return ConfigRecord({**config} | {f"{RECORD}.{k}": v for k, v in values.items()})
 
     @classmethod
     def from_content(cls, content: RecordDict) -> "RoundInstructions":
-        """Read the task of a message.
+        """Decode and validate the instructions in a message from the server.
 
         Raises:
-            ValueError: The message has no task, or the task or the corrections were changed in
-                transit.
+            ValueError: The message has no instructions, or they or the control variates were
+                changed in transit.
         """
         prefix = f"{RECORD}."
         for config in content.config_records.values():
@@ -123,7 +123,11 @@ Record = TypeVar("Record", RoundInstructions, TrainingReport)
 
 
 def _decode_checked_record(kind: type[Record], values: Mapping[str, Any]) -> Record:
-    """Build a `RoundInstructions` or `TrainingReport` from a record; raise ValueError for a bad checksum or key."""
+    """Verify the checksum of the received `values`, and build the named tuple `kind` from them.
+
+    Raises:
+        ValueError: The checksum is wrong, or the other keys are not the tuple's fields.
+    """
     if values.get(CHECKSUM) != compute_checksum(values) or values.keys() != {
         *kind._fields,
         CHECKSUM,
@@ -133,7 +137,7 @@ def _decode_checked_record(kind: type[Record], values: Mapping[str, Any]) -> Rec
 
 
 def digest_arrays(record: ArrayRecord | None) -> str:
-    """Return the digest of all arrays, "" without any."""
+    """Return the SHA-256 of a record's array names, dtypes, shapes and data; "" if it has none."""
     if not record:
         return ""
     digest = sha256()
@@ -152,7 +156,7 @@ def decode_tree(record: ArrayRecord | None, like: Tree) -> Tree:
 
 
 def encode_tree(tree: Tree) -> ArrayRecord:
-    """Return the tensors of a tree as a record, in their order."""
+    """Convert nested tensors to a Flower record, keyed by their positions in traversal order."""
     arrays = {f"{i:04}": Array(leaf.detach().cpu().numpy()) for i, leaf in enumerate(leaves(tree))}
     return ArrayRecord(arrays)
 
@@ -160,9 +164,10 @@ def encode_tree(tree: Tree) -> ArrayRecord:
 def store_client_state(
     context: Context, task: RoundInstructions, before: ClientState, after: ClientState
 ) -> None:
-    """Store the client's states before and after a round, since the reply may be lost.
+    """Store a client's states from before and after a round in Flower's `context.state`.
 
-    Each run of a strategy has separate states, since a ServerApp may use several in turn.
+    The earlier state is needed if the reply never reaches the server. States are stored under the
+    run id in `task`, since a ServerApp may run several strategies in turn.
     """
     key = f"{STATE}-{task.run}"
     context.state[key] = encode_tree((before, after))
@@ -172,7 +177,9 @@ def store_client_state(
 def load_client_state(
     context: Context, task: RoundInstructions, initial_state: ClientState
 ) -> ClientState:
-    """Return the client's state after its last round that the server counted.
+    """Load a client's state as of the last round in which the server accepted its update.
+
+    `task` names that round. If Flower's `context.state` holds no state yet, return `initial_state`.
 
     Raises:
         RuntimeError: No state is stored, although the server has counted a round.
@@ -197,9 +204,10 @@ def load_client_state(
 
 
 def select_common_metrics(metrics: list[RecordDict]) -> list[RecordDict]:
-    """Select the metrics that most clients report, from the clients that report all of them.
+    """Reduce the clients' metric records to a common set of metrics, so they can be averaged.
 
-    A mean over clients some of which do not report a metric would be wrong.
+    A metric is kept if more than half of the clients report it. A client that lacks any kept metric
+    is dropped, since the means would otherwise be wrong. A warning reports any such omission.
     """
 
     def forms(one: RecordDict) -> set[tuple[str, int]]:

@@ -13,7 +13,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 @dataclass(frozen=True)
 class ModelLayout:
-    """Conversion between a model's named arrays and vectors.
+    """Converts between a model's named Flower arrays and flat parameter and buffer vectors.
 
     Attributes:
         trained: Names and shapes of the trained parameters.
@@ -83,7 +83,7 @@ class ModelLayout:
 
 
 def _to_tensor(name: str, array: Array) -> Tensor:
-    """Convert a Flower array to a tensor; raise ValueError for any error of NumPy on bad bytes."""
+    """Convert a Flower array to a tensor; raise a ValueError that names it if it is corrupt."""
     try:
         return torch.from_numpy(array.numpy().copy())
     except Exception as error:
@@ -91,7 +91,11 @@ def _to_tensor(name: str, array: Array) -> Tensor:
 
 
 def _cast_like(array: Array, values: np.ndarray) -> Array:
-    """Cast new values to an array's dtype; unchanged integers stay exact."""
+    """Return `values` as a Flower array with the dtype of `array`, which holds the old values.
+
+    For an integer dtype the values are rounded. One that equals its old value up to floating-point
+    error keeps the old value exactly.
+    """
     before = array.numpy()
     if not np.issubdtype(before.dtype, np.integer):
         return Array(values.astype(before.dtype))

@@ -124,7 +124,11 @@ def check_loop_strategy(strategy: Strategy) -> None:
 
 
 def check_strategy_states(strategy: Strategy, x: Tensor) -> None:
-    """Raise ValueError if a user's app cannot hold the strategy's states for the model x [P]."""
+    """Raise ValueError if a strategy needs per-client state that a user's Flower app lacks.
+
+    Such an app cannot send each client a different control variate, or average models that only the
+    clients hold. `x` is a parameter vector [P] from which sample states are built for the check.
+    """
     correction = strategy.correction
     if has_per_client_part(correction.control(x)):
         raise ValueError(
@@ -142,27 +146,34 @@ def check_strategy_states(strategy: Strategy, x: Tensor) -> None:
 
 
 def digest_strategy(strategy: Strategy) -> str:
-    """Digest a strategy without its period and optimizer; server and clients must agree on it."""
+    """Return a hash by which the server and clients verify that they use the same strategy.
+
+    It omits the number of local steps and the local optimizer, which the user's loop determines.
+    """
     agreed = replace(strategy, inner=PLACEHOLDER_OPTIMIZER, period=ConstantPeriod(1))
     return sha256(repr(agreed).encode()).hexdigest()
 
 
 def can_send_state_dict(strategy: Strategy, x: Tensor) -> bool:
-    """Return whether clients may send their state dict, as Flower's mods expect.
+    """Return whether clients can upload a plain `state_dict` instead of an encoded update.
 
-    Clients may do so if the model is sent without compression, and only the server needs the
-    reference from which the update is computed.
+    Flower's client middleware (mods) expects that form. It works if uploads are not compressed and
+    the aggregation keeps no state on the clients, so that the server can compute each update
+    itself. `x` is a parameter vector [P] from which a sample of that state is built.
     """
     return type(strategy.uplink) is Identity and is_absent(strategy.mixing.memory(x))
 
 
 def needs_guarantee(strategy: Strategy, guarantee: Guarantee) -> bool:
-    """Return whether a component of the strategy requires this guarantee."""
+    """Return whether any component of the strategy relies on a property, such as equal steps."""
     return any(guarantee in part.requires for _, part in strategy.components())
 
 
 def check_optimizer(strategy: Strategy, optimizer: Optimizer, is_first_step: bool) -> None:
-    """Raise ValueError if the strategy cannot use the optimizer's next step.
+    """Raise ValueError if the user's optimizer breaks an assumption of the strategy.
+
+    For example, a drift correction may need plain SGD with one learning rate, and no momentum left
+    from an earlier round. The check runs before each step.
 
     Args:
         strategy: The strategy.
@@ -198,7 +209,10 @@ def check_optimizer(strategy: Strategy, optimizer: Optimizer, is_first_step: boo
 
 
 def _reject_gradient_call(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
-    """Stand in for the gradient function, which must not be called with a user's training loop."""
+    """Raise NotImplementedError; a placeholder for the strategy's gradient function.
+
+    It should never be called, because the user's training loop computes all gradients.
+    """
     raise NotImplementedError("gradients are computed by the user's loop")
 
 
@@ -206,7 +220,10 @@ NO_GRADIENTS = Gradients(_reject_gradient_call, _reject_gradient_call)
 
 
 def reject_extra_gradient(point: Tensor) -> Tensor:
-    """Raise ValueError, since a user's loop computes gradients only at the current parameters."""
+    """Raise ValueError when a strategy asks for the gradient at other parameters, `point`.
+
+    A user's training loop computes gradients only at the model's current parameters.
+    """
     raise ValueError(
         "this method needs the gradient at a second point in every step, which your training loop"
         " does not compute; use fedlocal's ClientApp (fedlocal.flower.client_app)"

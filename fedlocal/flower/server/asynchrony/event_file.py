@@ -9,7 +9,11 @@ from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_text
 
 
 class EventFile:
-    """The durable log of an asynchronous run's events, which may be ahead of its checkpoint."""
+    """The on-disk log of an asynchronous run's events, such as sent requests and arrived updates.
+
+    Each event is written before it takes effect. The log may thus hold events that the latest
+    checkpoint lacks, which a resumed run replays.
+    """
 
     def __init__(self, path: Path, applied: int) -> None:
         """Open the log, of which the checkpoint contains `applied` events; 0 starts a new log.
@@ -36,7 +40,10 @@ class EventFile:
 
 
 def _read_complete_events(path: Path) -> list[Event]:
-    """Return the events, without a last line that a crash has cut off before it took effect."""
+    """Read an asynchronous run's event log, ignoring a last line that a crash left incomplete.
+
+    The event on such a line has never taken effect.
+    """
     with explain_parse_errors(path, "the order of arrivals", "restore it"):
         text = read_text(path)
     return parse_events(text.rpartition("\n")[0], path)

@@ -30,9 +30,13 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class AsynchronousNodes(FlowerNodes):
-    """Remote clients of an asynchronous run with a simulated or replayed order of arrivals.
+    """Remote clients of an asynchronous run whose updates are applied in a predetermined order.
 
-    The server follows that order, and waits for each reply.
+    The order is simulated, or replayed from an earlier run. The server waits for each reply in that
+    order, however fast the sites really are.
+
+    Attributes:
+        store: Keeps the received updates on disk until a checkpoint contains them.
     """
 
     store: UpdateStore
@@ -102,5 +106,6 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
 def _unpack_uploads(
     sim: Simulation, plan: RoundPlan, payloads: dict[int, bytes]
 ) -> dict[int, Upload]:
+    """Decode each client's serialized training result; both dicts are keyed by client id."""
     read = create_upload_reader(sim, plan)
     return {client: read(client, data) for client, data in payloads.items()}

@@ -17,7 +17,10 @@ _MAX_FAILURES = 2
 
 
 class SiteReadiness:
-    """Tracks the responsive sites: those that are connected and have not timed out since.
+    """Decides which sites of an asynchronous run may get a new training request.
+
+    A site is retried with a backoff after a failed request. Training pauses while fewer than
+    `min_nodes` sites are connected and answering.
 
     Attributes:
         num_spare_sites: Number of sites that the run can do without.

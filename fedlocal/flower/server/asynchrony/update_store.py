@@ -20,7 +20,14 @@ from fedlocal.utils.run_layout import UPDATE_PREFIX
 
 @dataclass(frozen=True)
 class UpdateStore:
-    """The stored updates in the folder of a checkpoint, which is saved after every round."""
+    """Keeps the client updates of an asynchronous run's current round on disk.
+
+    A checkpoint is saved after every round. A server that restarts in the middle of a round reads
+    that round's updates from here instead of requesting them again.
+
+    Attributes:
+        folder: The checkpoint's folder, which also holds the update files.
+    """
 
     folder: Path
 
