@@ -146,18 +146,20 @@ class ResetWatch:
             yield
 
 
-def _is_restarted_state(first: list[Any], second: list[Any]) -> bool:
+def _is_restarted_state(first_round: list[Any], second_round: list[Any]) -> bool:
     """Return whether an attribute evolves during training but starts over in the next round.
 
-    `first` and `second` hold its values in two rounds: before each of the first two batches, and
+    `first_round` and `second_round` hold its values in two rounds: before each of the first two batches, and
     after `train`. A tensor is represented by the pair (shape, norm).
     """
-    last = second[-1]
+    last = second_round[-1]
     if isinstance(last, tuple):
         # A cache has the same values whenever it has the same shape.
-        is_restarted = first[-1] != last and first[0] == second[0]
-        return is_restarted and isinstance(first[-1], tuple) and first[-1][0] == last[0]
-    return first[:2] == second[:2] and (len({*first}) == 3 or first == [last - 1, last])
+        is_restarted = first_round[-1] != last and first_round[0] == second_round[0]
+        return is_restarted and isinstance(first_round[-1], tuple) and first_round[-1][0] == last[0]
+    return first_round[:2] == second_round[:2] and (
+        len({*first_round}) == 3 or first_round == [last - 1, last]
+    )
 
 
 def _sample_transient_attributes(model: nn.Module, stored_names: Container[str]) -> dict[str, Any]:
@@ -187,9 +189,11 @@ def _sample_transient_attributes(model: nn.Module, stored_names: Container[str])
     }
 
 
-def _is_updated_in_forward(layer: nn.Module | None, key: str) -> bool:
+def _is_updated_in_forward(layer: nn.Module | None, attribute: str) -> bool:
     """Return whether a layer's `forward` first reads an attribute, and then assigns it."""
     forward = layer is not None and unwrap(type(layer).forward)
     instructions = dis.get_instructions(forward) if isfunction(forward) else ()
-    uses = [op.opname for op in instructions if op.argval == key and op.opname.endswith("_ATTR")]
+    uses = [
+        op.opname for op in instructions if op.argval == attribute and op.opname.endswith("_ATTR")
+    ]
     return uses[:1] == ["LOAD_ATTR"] and "STORE_ATTR" in uses

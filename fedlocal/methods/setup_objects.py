@@ -39,10 +39,10 @@ class SetupObjects:
         attribute_names: The attribute names that each traversed object had after setup, by path.
     """
 
-    def __init__(self, roots: NamedObjects, fixed: Iterable[int] = ()) -> None:
+    def __init__(self, roots: NamedObjects, opaque_ids: Iterable[int] = ()) -> None:
         self.by_path = dict[str, Any]()
         self.paths = dict[int, str]()
-        self.opaque_ids = {*fixed}
+        self.opaque_ids = {*opaque_ids}
         self.memory = dict[str, Tensor]()
         self.attribute_names = dict[str, set[str]]()
         self._watched: dict[int, tuple[SimpleNamespace, Snapshot]] = {}

@@ -52,8 +52,8 @@ class StateWriter:
         unstored: The objects that cannot be stored, by path.
     """
 
-    def __init__(self, known: SetupObjects, packer: Packer) -> None:
-        self._setup_objects = known
+    def __init__(self, setup_objects: SetupObjects, packer: Packer) -> None:
+        self._setup_objects = setup_objects
         self._packer = packer
         self.nodes = list[Node]()
         self.unstored = dict[str, Any]()

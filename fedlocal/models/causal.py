@@ -205,10 +205,10 @@ def _check_causal(name: str, model: Any) -> None:
         )
 
 
-def _describe_non_causal(name: str, why: str) -> str:
+def _describe_non_causal(name: str, reason: str) -> str:
     """Return the error message for a model that is not a causal language model."""
     return (
-        f"model.name={name} is not a causal language model: {why}; use a model that generates"
+        f"model.name={name} is not a causal language model: {reason}; use a model that generates"
         " text, such as distilbert/distilgpt2"
     )
 

@@ -62,16 +62,16 @@ def parse_sequence_length(input_shape: Sequence[int], model: str, at_least: int 
     return input_shape[0]
 
 
-def check_choice(model: str, key: str, value: str, allowed: Collection[str]) -> None:
+def check_choice(model_name: str, setting: str, value: str, allowed: Collection[str]) -> None:
     """Raise ValueError unless the value of a setting is one of the allowed names."""
     if value not in allowed:
         *first, last = allowed
         names = f"{', '.join(first)} or {last}"
-        raise ValueError(f"model {model}: {key} must be {names}, got {value!r}")
+        raise ValueError(f"model {model_name}: {setting} must be {names}, got {value!r}")
 
 
-def check_sizes(model: str, sizes: Mapping[str, int]) -> None:
+def check_sizes(model_name: str, sizes: Mapping[str, int]) -> None:
     """Raise ValueError unless every size is at least 1; keys are the names of the settings."""
     for name, size in sizes.items():
         if size < 1:
-            raise ValueError(f"model {model}: {name} must be at least 1, got {size}")
+            raise ValueError(f"model {model_name}: {name} must be at least 1, got {size}")

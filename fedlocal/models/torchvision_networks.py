@@ -90,15 +90,19 @@ def _resolve_model_name(name: str) -> tuple[str, Any]:
 
 
 def _build_untrained(
-    name: str, num_outputs: int, side: int
+    name: str, num_outputs: int, image_size: int
 ) -> tuple[nn.Module, tuple[int, int] | None]:
     """Return a randomly initialized network, and its fixed input size (side, side) or None."""
     from torchvision.models import get_model
 
     if name.startswith(("vit_", "maxvit_")):
-        size = {"image_size": side} if name.startswith("vit_") else {"input_size": (side, side)}
+        size = (
+            {"image_size": image_size}
+            if name.startswith("vit_")
+            else {"input_size": (image_size, image_size)}
+        )
         with explain_load_errors(name, "choose another model.image_size"):
-            return get_model(name, num_classes=num_outputs, **size), (side, side)
+            return get_model(name, num_classes=num_outputs, **size), (image_size, image_size)
     options = {"aux_logits": False, "init_weights": True} if name in _AUXILIARY_HEADS else {}
     return get_model(name, num_classes=num_outputs, **options), None
 

@@ -329,17 +329,19 @@ def _parse_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:
     return values[0] if len(values) == 1 else values
 
 
-def _find_nearest_indices(start: Tensor, length: Tensor, target: Tensor, size: int) -> Tensor:
+def _find_nearest_indices(
+    start: Tensor, length: Tensor, output_indices: Tensor, size: int
+) -> Tensor:
     """Return the source indices [B, size] for a nearest-neighbor resize along one axis.
 
-    The crops begin at `start` [B] and have `length` [B] pixels. `target` holds the indices of the
+    The crops begin at `start` [B] and have `length` [B] pixels. `output_indices` holds the indices of the
     `size` output pixels.
     """
-    return start.unsqueeze(1) + (2 * target + 1) * length.unsqueeze(1) // (2 * size)
+    return start.unsqueeze(1) + (2 * output_indices + 1) * length.unsqueeze(1) // (2 * size)
 
 
 def _find_lerp_indices(
-    start: Tensor, length: Tensor, target: Tensor, size: int, like: Tensor
+    start: Tensor, length: Tensor, output_indices: Tensor, size: int, like: Tensor
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the source indices and weights for a linear resize of crops along one axis.
 
@@ -348,7 +350,7 @@ def _find_lerp_indices(
     Args:
         start: First row or column of each crop, [B].
         length: Length of each crop, [B].
-        target: Indices of the output pixels, [size] or [B, size].
+        output_indices: Indices of the output pixels, [size] or [B, size].
         size: Length of the output.
         like: Tensor whose dtype the weights get.
 
@@ -358,7 +360,7 @@ def _find_lerp_indices(
     # Padded examples have a length of 0.
     last = (start + length - 1).clamp(min=0).unsqueeze(1)
     start = start.unsqueeze(1)
-    position = (target + 0.5).to(like.dtype) * length.unsqueeze(1) / size - 0.5
+    position = (output_indices + 0.5).to(like.dtype) * length.unsqueeze(1) / size - 0.5
     position = torch.minimum(torch.clamp(position, min=0) + start, last)
     first = position.floor().long()
     return first, torch.minimum(first + 1, last), position - first

@@ -318,17 +318,17 @@ def _probe_batch_independence(
     return run_check(ROWWISE_SUBJECT, probe, len(inputs), least=2, fallback=(not is_random, True))
 
 
-def _check_gradients(built: BuiltObjective, rows: Tensor, size: int) -> None:
-    """Compare the gradient with `backward()` on the examples `rows`, in batches of `size`."""
-    for batch in cover_with_batches(len(rows), size):
+def _check_gradients(built: BuiltObjective, rows: Tensor, batch_size: int) -> None:
+    """Compare the gradient with `backward()` on the examples `rows`, in batches of `batch_size`."""
+    for batch in cover_with_batches(len(rows), batch_size):
         check_gradient(*built, rows[batch])
 
 
-def _check_micro_batches(built: BuiltObjective, clients: Clients, size: int) -> None:
-    """Raise ValueError if gradient accumulation changes the gradient of `size` examples."""
+def _check_micro_batches(built: BuiltObjective, clients: Clients, batch_size: int) -> None:
+    """Raise ValueError if gradient accumulation changes the gradient of `batch_size` examples."""
     # Examples of different clients may have no common collation.
     select = select_spread_examples if built.objective.task is None else select_diverse_batch
-    rows = torch.from_numpy(select(clients, size))
+    rows = torch.from_numpy(select(clients, batch_size))
     check_accumulation(*built, rows.to(built.shared.device))
 
 

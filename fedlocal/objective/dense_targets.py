@@ -16,19 +16,19 @@ from fedlocal.utils.run_warnings import warn
 
 
 def detect_dense_targets(
-    augment: Augment, image: torch.Size, y: Tensor, loss: Any
+    augment: Augment, image_shape: torch.Size, y: Tensor, loss: Any
 ) -> DenseTargets | None:
     """Return how targets [n, ...] are augmented with images [C, H, W]; None if they are not.
 
     It warns about targets that look like images and cannot be moved.
     """
-    if augment == NoAugment() or len(image) != 3 or y.dim() < 3 or 1 in y.shape[-2:]:
+    if augment == NoAugment() or len(image_shape) != 3 or y.dim() < 3 or 1 in y.shape[-2:]:
         return None
-    if y.dim() > 4 or y.shape[-2:] != image[1:]:
+    if y.dim() > 4 or y.shape[-2:] != image_shape[1:]:
         _warn_of_unmoved_targets(
             augment,
             y,
-            f"only targets [H, W] or [C, H, W] of the images' size {[*image[1:]]} move with their"
+            f"only targets [H, W] or [C, H, W] of the images' size {[*image_shape[1:]]} move with their"
             " images",
         )
     elif find_opted_in_class(augment, "apply", MovesTargets) is None:

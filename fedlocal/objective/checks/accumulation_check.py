@@ -47,7 +47,7 @@ def check_accumulation(
         read = partial(source.read, rows.numpy(force=True))
         check_micro_batches(objective.model, objective.task, objective.loss, read, parts)
     elif objective.random.in_train:
-        warn_of_different_draws(parts, is_checked=not objective.random.in_eval)
+        warn_of_different_draws(parts, is_mean_verified=not objective.random.in_eval)
 
 
 def find_accumulation_obstacle(

@@ -123,18 +123,18 @@ def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
     return tuple(n for n, one in owners.items() if isinstance(one, BATCH_NORMS) and one.training)
 
 
-def _find_traits_and_writes(dry_run: DryRun, size: int) -> tuple[ModelTraits, Writes]:
+def _find_traits_and_writes(dry_run: DryRun, batch_size: int) -> tuple[ModelTraits, Writes]:
     """Return a model's traits and the state that it writes to, from batches of this size."""
-    traits = _find_traits(dry_run, size)
-    found = [find_writes(one, traits.changed) for one in dry_run.split(size)]
+    traits = _find_traits(dry_run, batch_size)
+    found = [find_writes(one, traits.changed) for one in dry_run.split(batch_size)]
     writes = merge_writes(found, dry_run.model)
     return traits._replace(changed=writes.buffers), writes
 
 
-def _find_traits(dry_run: DryRun, size: int) -> ModelTraits:
+def _find_traits(dry_run: DryRun, batch_size: int) -> ModelTraits:
     """Return the traits that a model shows on any of the batches of this size."""
     batch_traits = list[ModelTraits]()
-    for one in dry_run.split(size):
+    for one in dry_run.split(batch_size):
         # A loss of pairs may be constant on a small batch, so only all examples can refuse it.
         with suppress(DetachedLoss):
             batch_traits.append(_inspect_batch(one))
@@ -173,9 +173,9 @@ def _check_smallest_batch(dry_run: DryRun, client: int) -> None:
         ) from error
 
 
-def check_buffers_not_complex(changed: tuple[str, ...], model: nn.Module) -> None:
+def check_buffers_not_complex(changed_buffers: tuple[str, ...], model: nn.Module) -> None:
     """Raise ValueError if one of the buffers that `forward` changes is complex."""
-    for name in changed:
+    for name in changed_buffers:
         if model.get_buffer(name).is_complex():
             raise ValueError(
                 f"forward changes the buffer {name}, which is complex, but buffers that change"

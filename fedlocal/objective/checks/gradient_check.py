@@ -31,7 +31,7 @@ PERTURBATIONS = (0.1, 0.01, 0.001)
 
 
 @use_full_precision()
-def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, rows: Tensor) -> None:
+def check_gradient(objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor) -> None:
     """Raise ValueError if the objective's gradient is not that of `backward()` on a copy.
 
     Both gradients are computed at randomly perturbed parameters.
@@ -39,7 +39,7 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
     Args:
         objective: Model, loss and examples.
         x: The initial shared parameters, [P].
-        other_parts: The initial personal parameters and buffers.
+        local_parts: The initial personal parameters and buffers.
         rows: Examples, [B].
     """
     objective = replace(objective, precision="full", l2=0.0)
@@ -47,10 +47,10 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
     for noise_std in PERTURBATIONS:
         generator = torch.Generator().manual_seed(TRIAL_SEED)
         perturbed = draw_noise(x, generator).mul_(noise_std).add_(x)
-        personal = other_parts.personal
+        personal = local_parts.personal
         if is_present(personal):
             personal = personal + noise_std * draw_noise(personal, generator)
-        parts = LocalParts(personal, other_parts.buffers)
+        parts = LocalParts(personal, local_parts.buffers)
         with _explain_in_place_error():
             gradient = objective.gradient(perturbed, parts, Batch(rows, key=key))
         if is_present(parts.buffers) and gradient.buffers.shape != parts.buffers.shape:
@@ -80,7 +80,7 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
     if max(errors.values(), default=0.0) > epsilon**0.5 * scale:
         del gradient, expected, actual, grads
         epsilon = max(
-            epsilon, _find_gradient_epsilon(objective, x, other_parts, Batch(rows, key=key))
+            epsilon, _find_gradient_epsilon(objective, x, local_parts, Batch(rows, key=key))
         )
     for name, error in errors.items():
         if error > epsilon**0.5 * scale:

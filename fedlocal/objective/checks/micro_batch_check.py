@@ -33,34 +33,38 @@ NOT_A_MEAN_REASON = (
 )
 
 
-def make_accumulation_error(parts: int, reason: str) -> ValueError:
+def make_accumulation_error(num_micro_batches: int, reason: str) -> ValueError:
     """Return the error that says why `accumulate=parts` cannot reproduce the full-batch step."""
     return ValueError(
-        f"accumulate={parts} cannot reproduce the full-batch step with gradient accumulation:"
+        f"accumulate={num_micro_batches} cannot reproduce the full-batch step with gradient accumulation:"
         f" {reason}"
     )
 
 
-def warn_of_different_draws(parts: int, is_checked: bool) -> None:
+def warn_of_different_draws(num_micro_batches: int, is_mean_verified: bool) -> None:
     """Warn that micro-batches draw different random numbers than the whole batch would.
 
     Args:
-        parts: Number of micro-batches.
-        is_checked: Whether the loss was verified to be a mean over targets.
+        num_micro_batches: Number of micro-batches.
+        is_mean_verified: Whether the loss was verified to be a mean over targets.
     """
     unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
     log.warning(
         "accumulate=%d draws different random numbers (for example in dropout) than the whole batch"
         " would: the steps are equal in distribution only%s",
-        parts,
-        "" if is_checked else unchecked,
+        num_micro_batches,
+        "" if is_mean_verified else unchecked,
     )
 
 
 @use_full_precision()
 @torch.enable_grad()
 def check_micro_batches(
-    model: nn.Module, task: Task, loss: Callable[..., Tensor], read: Callable[[], Any], parts: int
+    model: nn.Module,
+    task: Task,
+    loss: Callable[..., Tensor],
+    read_batch: Callable[[], Any],
+    num_micro_batches: int,
 ) -> None:
     """Raise ValueError if micro-batches change the gradient; warn if random numbers differ.
 
@@ -68,15 +72,15 @@ def check_micro_batches(
         model: The model in train mode; it is not changed.
         task: Calls the model.
         loss: The loss.
-        read: Returns the same small batch in every call.
-        parts: The setting `accumulate`.
+        read_batch: Returns the same small batch in every call.
+        num_micro_batches: The setting `accumulate`.
     """
-    trial = _AccumulationTrial(deep_copy(model), task, loss, read)
+    trial = _AccumulationTrial(deep_copy(model), task, loss, read_batch)
     with (
         seed_globals(TRIAL_SEED),
         seed_generators(torch.tensor(TRIAL_SEED, device=trial.trained_parameters[0].device)),
     ):
-        _run_accumulation_trial(trial, parts)
+        _run_accumulation_trial(trial, num_micro_batches)
 
 
 @dataclass(frozen=True)
@@ -124,7 +128,7 @@ class _AccumulationTrial:
         return torch.cat([widen_to_float32(one).flatten() for one in grads])
 
 
-def _run_accumulation_trial(trial: _AccumulationTrial, parts: int) -> None:
+def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -> None:
     """Raise ValueError if micro-batches change buffers or the gradient, at perturbed weights."""
     generator = torch.Generator().manual_seed(TRIAL_SEED)
     for parameter in trial.trained_parameters:
@@ -135,7 +139,7 @@ def _run_accumulation_trial(trial: _AccumulationTrial, parts: int) -> None:
         old = before.get(name, buffer)
         if not (is_resized(old, buffer) or are_identical(old, buffer)):
             raise make_accumulation_error(
-                parts, f"each micro-batch would change {name}{ACCUMULATE_ADVICE}"
+                num_micro_batches, f"each micro-batch would change {name}{ACCUMULATE_ADVICE}"
             )
     if is_random:
         trial.model.eval()
@@ -145,16 +149,16 @@ def _run_accumulation_trial(trial: _AccumulationTrial, parts: int) -> None:
         for layer in trial.model.modules():
             if isinstance(layer, nn.RNNBase):
                 layer.train().dropout = 0.0
-    is_checked = not (is_random and trial.is_random())
-    if is_checked and not _is_accumulation_exact(trial):
-        raise make_accumulation_error(parts, NOT_A_MEAN_REASON + ACCUMULATE_ADVICE)
+    is_mean_verified = not (is_random and trial.is_random())
+    if is_mean_verified and not _is_accumulation_exact(trial):
+        raise make_accumulation_error(num_micro_batches, NOT_A_MEAN_REASON + ACCUMULATE_ADVICE)
     if is_random:
-        warn_of_different_draws(parts, is_checked)
+        warn_of_different_draws(num_micro_batches, is_mean_verified)
     if not trial.has_detectable_mean():
         log.warning(
             "accumulate=%d cannot see by which number the loss divides, and weights micro-batches"
             " by their examples; that changes the step if their numbers of targets differ",
-            parts,
+            num_micro_batches,
         )
 
 

@@ -166,7 +166,7 @@ def _try_evaluation(dry_run: DryRun) -> DryRunResult:
 # TF32 would turn the last bit of a varying sum into an error in the tenth bit.
 @use_full_precision()
 @use_cudnn_mode(deterministic=True)
-def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
+def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> None:
     """Raise ValueError unless calls with the same batch and buffers give the same results.
 
     The runtime chooses the order of the clients and the number of calls. The comparison is
@@ -176,13 +176,13 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
     other = dry_run.select(slice(dry_run.smaller_batch_size))
     batches = (dry_run, dry_run, other, dry_run)
-    first, second, _, third = (_repeat_trial(each, before) for each in batches)
+    first, second, _, third = (_repeat_trial(each, initial_tensors) for each in batches)
     if all(all(map(are_identical, first[:2], again[:2])) for again in (second, third)):
         return
     if dry_run.inputs.is_cpu or not has_only_rounding_noise(
         (first.output.detach(), first.loss.detach()),
-        lambda: tuple(one.detach() for one in _repeat_trial(dry_run, before)[:2]),
-        lambda: _repeat_trial(other, before),
+        lambda: tuple(one.detach() for one in _repeat_trial(dry_run, initial_tensors)[:2]),
+        lambda: _repeat_trial(other, initial_tensors),
         list_computing_dtypes(dry_run.model),
     ):
         raise ValueError(
@@ -193,10 +193,10 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
 
 
 @torch.no_grad()
-def _repeat_trial(dry_run: DryRun, before: dict[str, Tensor]) -> DryRunResult:
+def _repeat_trial(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> DryRunResult:
     """Call the model and the loss after restoring the initial buffers."""
-    for name, buffer in _list_comparable_buffers(dry_run.model, before):
-        buffer.copy_(before[name])
+    for name, buffer in _list_comparable_buffers(dry_run.model, initial_tensors):
+        buffer.copy_(initial_tensors[name])
     output, loss, drawn = dry_run.run_model_and_loss()
     # Their graph holds all activations.
     return DryRunResult(output.detach(), loss.detach(), drawn)

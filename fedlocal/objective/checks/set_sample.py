@@ -54,11 +54,11 @@ class ModelFailure(ValueError):
 
 
 def sample_dataset(
-    task: Task, model: nn.Module, source: Source, size: int, limit: int
+    task: Task, model: nn.Module, source: Source, batch_size: int, max_examples: int
 ) -> DatasetSample:
-    """Run the model on a few batches of a dataset, of `size` examples unless it has a loader.
+    """Run the model on a few batches of a dataset, of `batch_size` examples unless it has a loader.
 
-    A batch of more than `limit` examples is computed in parts.
+    A batch of more than `max_examples` examples is computed in parts.
 
     Raises:
         ModelFailure: The model fails on a batch.
@@ -67,8 +67,10 @@ def sample_dataset(
     has_labels = stream is None or stream.has_labels
     batch_targets = list[Tensor]()
     first = None
-    batches = _select_batches(task, source, size)
-    for rows in (one[part] for one in batches for part in cover_with_batches(len(one), limit)):
+    batches = _select_batches(task, source, batch_size)
+    for rows in (
+        one[part] for one in batches for part in cover_with_batches(len(one), max_examples)
+    ):
         dry_run = DryRun(model, cross_entropy, source.x[rows], source.y[rows], task)
         batch = source.read(rows)
         tokens = _get_first_input(batch)
@@ -91,14 +93,14 @@ def sample_dataset(
 
 
 def count_logits(
-    task: Task, model: nn.Module, source: Source, size: int, limit: int, output: Tensor
+    task: Task, model: nn.Module, source: Source, batch_size: int, max_examples: int, output: Tensor
 ) -> int:
     """Return the number of logits per example.
 
     `output` is the output that `sample_dataset` returned for the other arguments. If it is a scalar
     loss, the model runs again and the logits inside it are counted.
     """
-    rows = _select_batches(task, source, size)[0][:limit]
+    rows = _select_batches(task, source, batch_size)[0][:max_examples]
     if output.dim():
         return output.numel() // len(rows)
     batch = source.read(rows)
@@ -157,20 +159,20 @@ def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) ->
     return task
 
 
-def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
+def _select_batches(task: Task, source: Source, batch_size: int) -> list[IntArray]:
     """Return the indices of the first batch, and of a few more if user code may change targets."""
     x = source.x
     labels = source.y
     is_collated = isinstance(source.x, CollatedInputs)
     if task.forward is None and not is_collated:
-        return [select_batch_rows(source, size)]
+        return [select_batch_rows(source, batch_size)]
     rows = [0, len(x) // 2, len(x) - 1]
     rows += [int(labels.argmin()), int(labels.argmax())] if labels.dim() == 1 else []
     if isinstance(x, CollatedInputs) and x.stream.stacking_error:
         rows += x.stream.examples.starts[:-1].tolist()
-    batches = split_evaluation_rows(x, np.arange(len(x)), size)
+    batches = split_evaluation_rows(x, np.arange(len(x)), batch_size)
     batch_numbers = np.searchsorted([batch[0] for batch in batches], rows, side="right") - 1
-    if size > 1 and len(batches[-1]) == 1 and not is_batched_per_dataset(x):
+    if batch_size > 1 and len(batches[-1]) == 1 and not is_batched_per_dataset(x):
         # A model that normalizes over its batch refuses one example, and never gets it in the run.
         batches[-1] = np.arange(len(x))[-2:]
     return [batches[index] for index in np.unique(batch_numbers)]

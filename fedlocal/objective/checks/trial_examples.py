@@ -48,24 +48,24 @@ class TrialSizes(NamedTuple):
 
 
 def choose_trial_sizes(
-    model: nn.Module, loss: Any, batch: int, accumulate: int, has_task: bool
+    model: nn.Module, loss: Any, batch_size: int, accumulate: int, has_task: bool
 ) -> TrialSizes:
     """Choose the batch sizes for checking a model before the first round.
 
     Args:
         model: The model.
         loss: The loss; None for the default loss.
-        batch: The largest batch size of the run.
+        batch_size: The largest batch size of the run.
         accumulate: Number of micro-batches per batch.
         has_task: Whether a `Task` calls the model.
     """
     is_known = loss is None or not select_third_party([loss])
-    count = count_trial_examples(accumulate, model, batch if is_known else NUM_TRIAL_EXAMPLES)
+    count = count_trial_examples(accumulate, model, batch_size if is_known else NUM_TRIAL_EXAMPLES)
     if has_task:
-        count = min(count_trial_examples(accumulate, model), batch)
-    size = min(count, compute_gradient_trial_limit(batch))
+        count = min(count_trial_examples(accumulate, model), batch_size)
+    size = min(count, compute_gradient_trial_limit(batch_size))
     covered = size if is_known and has_only_builtin_layers(model) else count
-    return TrialSizes(count, size, covered, 1 if batch <= accumulate else 2)
+    return TrialSizes(count, size, covered, 1 if batch_size <= accumulate else 2)
 
 
 def trim_examples(
@@ -78,7 +78,9 @@ def trim_examples(
     return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
 
 
-def count_trial_examples(accumulate: int, model: nn.Module, batch: int = NUM_TRIAL_EXAMPLES) -> int:
+def count_trial_examples(
+    accumulate: int, model: nn.Module, batch_size: int = NUM_TRIAL_EXAMPLES
+) -> int:
     """Return the number of examples in a dry run, given the run's largest batch."""
     if accumulate > 1 or describe_memory_options(model):
         return _FEWEST_TRIAL_EXAMPLES
@@ -87,7 +89,7 @@ def count_trial_examples(accumulate: int, model: nn.Module, batch: int = NUM_TRI
         model
     ):
         return NUM_TRIAL_EXAMPLES
-    return min(compute_gradient_trial_limit(batch), NUM_TRIAL_EXAMPLES)
+    return min(compute_gradient_trial_limit(batch_size), NUM_TRIAL_EXAMPLES)
 
 
 def select_spread_examples(clients: Clients, count: int) -> IntArray:

@@ -102,13 +102,13 @@ def _is_sensitive_to_ending(model: nn.Module, tokens: Tensor, ending: Tensor) ->
     return True
 
 
-def _find_padding_tokens(x: Tensor, y: Tensor, ignored: int) -> Tensor:
+def _find_padding_tokens(x: Tensor, y: Tensor, ignore_index: int) -> Tensor:
     """Return the last token of each sequence whose last target is ignored."""
     if isinstance(x, LazyWindows):
         rows = torch.arange(min(len(x), _SEARCHED_WINDOWS), device=x.device)
         x = x[rows]
         y = y[rows]
-    return x[:, -1][y[:, -1] == ignored].long()
+    return x[:, -1][y[:, -1] == ignore_index].long()
 
 
 @torch.no_grad()
@@ -146,12 +146,12 @@ def _list_embeddings(model: nn.Module) -> list[nn.Embedding]:
 @use_full_precision()
 @torch.no_grad()
 def _find_safe_lengths(
-    model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor, size: int
+    model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor, batch_size: int
 ) -> tuple[int, ...]:
     """Return the lengths at which trimming keeps the outputs equal; this modifies the model."""
     lengths = [length for length in BUCKET_LENGTHS if length < tokens.shape[1]]
     # Two examples in train mode: the dropout mask of the second depends on the first one's length.
-    for training, inputs in ((False, tokens[:1]), (True, tokens[:size])):
+    for training, inputs in ((False, tokens[:1]), (True, tokens[:batch_size])):
         model.train(training)
         if not lengths or not _is_causal(model, tokens[:, : lengths[0]]):
             return ()
@@ -205,9 +205,13 @@ def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -
 
 
 def _matches_untrimmed(
-    model: nn.Module, loss: Callable[..., Tensor], inputs: Tensor, length: int, whole: Tensor
+    model: nn.Module,
+    loss: Callable[..., Tensor],
+    inputs: Tensor,
+    length: int,
+    untrimmed_output: Tensor,
 ) -> bool:
-    """Return whether inputs trimmed to `length` give a prefix of the untrimmed output `whole`.
+    """Return whether inputs trimmed to `length` give a prefix of the untrimmed output `untrimmed_output`.
 
     The loss must also accept the shape of the trimmed output.
     """
@@ -218,7 +222,7 @@ def _matches_untrimmed(
         raise_if_out_of_memory(error)
         # A model may need one length, or multiples of a block size.
         return False
-    expected = whole[tuple(map(slice, output.shape))]
+    expected = untrimmed_output[tuple(map(slice, output.shape))]
     # The tolerance of a coarser dtype could hide the effect of the length, as on rotary embeddings.
     tolerance = torch.finfo(output.dtype).eps ** 0.5
     scale = float(expected.abs().clamp(max=_LARGEST_SCORE).mean())

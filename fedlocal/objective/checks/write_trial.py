@@ -32,26 +32,26 @@ _MAX_EXTRA_CALLS = 128
 _MAX_EXTRA_WORK = 1 << 26
 
 
-def find_writes(dry_run: DryRun, changed: Collection[str]) -> Writes:
+def find_writes(dry_run: DryRun, changed_buffers: Collection[str]) -> Writes:
     """Find the buffers, parameters and attributes that a model modifies in train mode.
 
-    The search runs on a copy. `changed` names the buffers that are known to change in the first
+    The search runs on a copy. `changed_buffers` names the buffers that are known to change in the first
     call.
     """
     names = [name for name, _ in dry_run.model.named_buffers()]
-    if has_only_builtin_layers(dry_run.model) and len(changed) == len(names):
+    if has_only_builtin_layers(dry_run.model) and len(changed_buffers) == len(names):
         return Writes(buffers=tuple(names))
     try:
-        return _observe_writes(dry_run, changed, len(names))
+        return _observe_writes(dry_run, changed_buffers, len(names))
     except (RuntimeError, ValueError) as error:
         raise_if_out_of_memory(error)
         # Some kinds of tensors have no storage to log.
-        return assume_writes(changed)
+        return assume_writes(changed_buffers)
 
 
-def assume_writes(changed: Collection[str]) -> Writes:
+def assume_writes(changed_buffers: Collection[str]) -> Writes:
     """Return conservative `Writes` for an untried model, so that the run watches for writes."""
-    return Writes(buffers=tuple(changed), is_conditional=True, exempt={*changed})
+    return Writes(buffers=tuple(changed_buffers), is_conditional=True, exempt={*changed_buffers})
 
 
 def merge_writes(writes: Sequence[Writes], model: nn.Module) -> Writes:
@@ -77,9 +77,9 @@ def _merge_names(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(chain.from_iterable(groups)))
 
 
-def _observe_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> Writes:
+def _observe_writes(dry_run: DryRun, changed_buffers: Collection[str], num_buffers: int) -> Writes:
     """Run forward and backward passes on a copy of the model, and return what they modify."""
-    trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed)
+    trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed_buffers)
     initial = read_attributes(trial.model)
     attributes = trial.find_stateful_attributes()
     changed_paths = list_changed_attributes(initial, read_attributes(trial.model))
@@ -93,7 +93,7 @@ def _observe_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int)
     written = {n: one for n, one in dry_run.model.named_parameters() if n in trial.written}
     return Writes(
         buffers=buffers,
-        late_buffers=tuple(name for name in buffers if name not in changed),
+        late_buffers=tuple(name for name in buffers if name not in changed_buffers),
         backward_buffers=tuple(name for name in buffers if name in trial.in_backward),
         parameters=tuple(written),
         untraceable=tuple(
