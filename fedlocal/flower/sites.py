@@ -124,10 +124,10 @@ def load_sites(folder: Path) -> list[Site]:
         return [Site(**site) for site in content["sites"]]
 
 
-def load_payload_count(folder: Path, done: int) -> PayloadCount:
+def load_payload_count(folder: Path, rounds_done: int) -> PayloadCount:
     """Load the counts of bytes exchanged with the sites from sites.json in a run's folder.
 
-    If none are stored, return zero counts that start after the `done` completed rounds.
+    If none are stored, return zero counts that start after the `rounds_done` completed rounds.
 
     Raises:
         FileRefused: The file is damaged.
@@ -136,7 +136,7 @@ def load_payload_count(folder: Path, done: int) -> PayloadCount:
     with explain_parse_errors(path, "the sites of a run"):
         stored = read_json(path).get("exchanged") if path.exists() else None
         if stored is None:
-            return PayloadCount(first_round=done + 1)
+            return PayloadCount(first_round=rounds_done + 1)
         return PayloadCount(
             total=index(stored["total"]),
             first_round=index(stored["first_round"]),

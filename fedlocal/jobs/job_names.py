@@ -38,13 +38,12 @@ def format_log_name(folder: Path, metadata: dict[str, Any], sweep: str | None) -
     return format_varying_settings(str(folder.parent), overrides) or metadata["name"]
 
 
-def format_varying_settings(sweep: str, overrides: Sequence[str]) -> str:
+def format_varying_settings(sweep_folder: str, overrides: Sequence[str]) -> str:
     """Return those of a job's overrides that vary across its sweep, as in "lr=0.1 seed=2".
 
-    `sweep` is the path of the sweep's folder. If that has no record of the sweep, no override
-    counts as shared.
+    If `sweep_folder` has no record of the sweep, every override counts as varying.
     """
-    file = (Path(sweep) / SWEEP).absolute()
+    file = (Path(sweep_folder) / SWEEP).absolute()
     # A search has no such file.
     shared = _read_shared_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
     shared = shared - {setting.key for one in overrides if (setting := parse_strategy_setting(one))}

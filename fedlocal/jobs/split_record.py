@@ -85,33 +85,33 @@ def _digest_data(job: Job) -> dict[str, str]:
     return digests
 
 
-def _has_mismatch_in_command(settings: str, digests: Mapping[str, str]) -> bool:
+def _has_mismatch_in_command(settings_hash: str, digests: Mapping[str, str]) -> bool:
     """Return whether an earlier job of this command had equal dataset settings but different data.
 
-    `settings` is the hash of the dataset settings, and `digests` are the hashes of the data. Both
+    `settings_hash` identifies the dataset settings, and `digests` are the hashes of the data. Both
     are remembered for later jobs, also in forked processes. This covers DP jobs too, which store no
     hashes in their folders.
     """
     differences = [
-        NOTICES.is_new(f"{settings} {key}") != NOTICES.is_new(f"{settings} {key} {value}")
+        NOTICES.is_new(f"{settings_hash} {key}") != NOTICES.is_new(f"{settings_hash} {key} {value}")
         for key, value in digests.items()
     ]
     return any(differences)
 
 
-def _has_stored_mismatch(folder: Path, settings: str, digests: Mapping[str, str]) -> bool:
+def _has_stored_mismatch(folder: Path, settings_hash: str, digests: Mapping[str, str]) -> bool:
     """Return whether another job of the sweep has stored equal dataset settings but other data.
 
     Args:
         folder: This job's folder. Its siblings are searched, and unreadable ones are skipped.
-        settings: The hash of this job's dataset settings.
+        settings_hash: The hash of this job's dataset settings.
         digests: The hashes of its data. Each is compared with the first sibling that has its key.
     """
     unchecked = dict(digests)
     for other in sorted(folder.parent.iterdir()):
         # A job reports its own damaged files.
         with suppress(OSError, ValueError), explain_parse_errors(other, "the folder of a job"):
-            stored = {} if other == folder else _read_digests(other, settings, digests)
+            stored = {} if other == folder else _read_digests(other, settings_hash, digests)
             if any(unchecked.pop(key, value) != value for key, value in stored.items()):
                 return True
         if not unchecked:
@@ -119,22 +119,22 @@ def _has_stored_mismatch(folder: Path, settings: str, digests: Mapping[str, str]
     return False
 
 
-def _read_digests(folder: Path, settings: str, keys: Collection[str]) -> dict[str, str]:
+def _read_digests(folder: Path, settings_hash: str, keys: Collection[str]) -> dict[str, str]:
     """Read the hashes of the data that another job of the sweep used; {} if not comparable.
 
     Args:
         folder: That job's folder.
-        settings: The hash that its dataset settings must have.
+        settings_hash: The hash that its dataset settings must have.
         keys: The kinds of hashes to compare. A warning is logged for a job that finished before
             version 0.8 and has none of them.
     """
     if (folder / SPLIT).is_file():
         record = read_json(folder / SPLIT)
-        return record["digests"] if record["settings"] == settings else {}
+        return record["digests"] if record["settings"] == settings_hash else {}
     if not (folder / ORIGIN).is_file():
         return {}
     dataset = load_origin(folder).config["dataset"]
-    if _digest_settings(dataset) != settings:
+    if _digest_settings(dataset) != settings_hash:
         return {}
     form = "StreamedInputs" if dataset.get("stream") else "Tensor"
     if (digest := read_json(folder / SUMMARY).get(DATA_DIGEST_KEY)) and form in keys:

@@ -62,10 +62,10 @@ class ContextSnapshot:
         return [get() for get, _ in self._settings]
 
 
-def _list_setting_accessors(device: str) -> list[Accessors]:
+def _list_setting_accessors(device_type: str) -> list[Accessors]:
     """Return (getter, setter) for each global torch setting that a context manager may change.
 
-    Examples are the cuDNN flags and the autocast dtype of the device type `device`.
+    Examples are the cuDNN flags and the autocast dtype of the device type `device_type`.
     """
     cuda = torch.backends.cuda
     cudnn = torch.backends.cudnn
@@ -75,7 +75,10 @@ def _list_setting_accessors(device: str) -> list[Accessors]:
     return [
         *list_context_accessors(),
         (torch.get_default_dtype, torch.set_default_dtype),
-        (partial(torch.get_autocast_dtype, device), partial(torch.set_autocast_dtype, device)),
+        (
+            partial(torch.get_autocast_dtype, device_type),
+            partial(torch.set_autocast_dtype, device_type),
+        ),
         (torch.is_autocast_cache_enabled, torch.set_autocast_cache_enabled),
         (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
         *((partial(getattr, *flag), partial(setattr, *flag)) for flag in flags),

@@ -30,16 +30,16 @@ LoadModel = Callable[[], nn.Module]
 _L2_TERM = "_l2_term"
 
 
-def score_global_model(sim: MethodSimulation, round_number: int, load: LoadModel) -> Columns:
-    """Evaluate the global model, which `load` returns, and return its metric columns."""
+def score_global_model(sim: MethodSimulation, round_number: int, load_model: LoadModel) -> Columns:
+    """Evaluate the global model, which `load_model` returns, and return its metric columns."""
     sets = {"train": sim.train, **_list_shared_sets(sim)}
     call = HookCall("evaluate", round_number)
     with sim.hooks.locate_errors(call):
-        return _convert_to_columns(_score_sets(sim, call, load, sets))
+        return _convert_to_columns(_score_sets(sim, call, load_model, sets))
 
 
-def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetScores:
-    """Evaluate the model that `load` returns for the client `call.client`; return scores by set.
+def score_client(sim: MethodSimulation, call: HookCall, load_model: LoadModel) -> SetScores:
+    """Evaluate the model from `load_model` for the client `call.client`; return scores by set.
 
     The model is scored on the client's own test set, if any. If clients keep personal models, it is
     also scored on the client's training examples and the shared test, validation and backdoor sets.
@@ -51,7 +51,7 @@ def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetS
     if sim.client_test is not None and client in sim.client_ids:
         rows = sim.client_test.rows[client]
         sets["client"] = ExampleSet(sim.client_test_source, rows) if len(rows) else None
-    return _score_sets(sim, call, load, sets)
+    return _score_sets(sim, call, load_model, sets)
 
 
 def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]) -> Columns:
@@ -102,20 +102,23 @@ def _list_shared_sets(sim: MethodSimulation) -> dict[str, ExampleSet | None]:
 
 
 def _score_sets(
-    sim: MethodSimulation, call: HookCall, load: LoadModel, sets: Mapping[str, ExampleSet | None]
+    sim: MethodSimulation,
+    call: HookCall,
+    load_model: LoadModel,
+    sets: Mapping[str, ExampleSet | None],
 ) -> SetScores:
-    """Evaluate the model from `load` on each set that is not None; return the scores by set."""
+    """Evaluate the model from `load_model` on each set that is not None; return scores by set."""
     return {
-        name: _score_set(sim, call, load, name=name, examples=examples)
+        name: _score_set(sim, call, load_model, name=name, examples=examples)
         for name, examples in sets.items()
         if examples is not None
     }
 
 
 def _score_set(
-    sim: MethodSimulation, call: HookCall, load: LoadModel, name: str, examples: ExampleSet
+    sim: MethodSimulation, call: HookCall, load_model: LoadModel, name: str, examples: ExampleSet
 ) -> ClientScore:
-    """Evaluate the model that `load` returns on `examples`, with the method's `evaluate` hook.
+    """Evaluate the model from `load_model` on `examples`, with the method's `evaluate` hook.
 
     `name` is the kind of set, such as "train" or "test", and `call` gives the round and the client.
     Configured metrics that take the model itself are added to the hook's scores. With coupled
@@ -136,7 +139,7 @@ def _score_set(
 
     def load_for_evaluation() -> nn.Module:
         # Train mode first: some models clear there what they cache in eval mode.
-        return load().train().eval()
+        return load_model().train().eval()
 
     token = CURRENT_EVALUATION.set(evaluation)
     try:
@@ -147,7 +150,7 @@ def _score_set(
         metrics, load_for_evaluation, batches, sim.seed, sim.device, place
     )
     if name == "train" and (decay := sim.protocol.coupled_decay):
-        trained = (parameter for parameter in load().parameters() if parameter.requires_grad)
+        trained = (parameter for parameter in load_model().parameters() if parameter.requires_grad)
         values[_L2_TERM] = decay / 2 * sum_squares(trained)
     default = evaluation.score or ClientScore({}, {})
     return _attach_metric_states(values, default)

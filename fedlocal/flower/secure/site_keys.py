@@ -18,7 +18,11 @@ from fedlocal.utils.atomic import write_atomically
 
 
 def load_masker(
-    folder: str, partition: int, num_partitions: int, run: str, remaining: Sequence[str] = ()
+    folder: str,
+    partition: int,
+    num_partitions: int,
+    run_id: str,
+    remaining_sites: Sequence[str] = (),
 ) -> Masker:
     """Load a site's keys, and return the `Masker` that masks its updates for secure aggregation.
 
@@ -27,8 +31,9 @@ def load_masker(
             all sites, as this site has approved them.
         partition: The site's index in the run.
         num_partitions: The number of sites in the run.
-        run: The run's unique id.
-        remaining: The names of the remaining sites if some have left the run for good; else empty.
+        run_id: The run's unique id.
+        remaining_sites: The names of the remaining sites if some have left the run for good; else
+            empty.
 
     Raises:
         ValueError: The roster is missing or too short, or does not list exactly the run's sites.
@@ -47,19 +52,19 @@ def load_masker(
             f" {', '.join(names)}"
         )
     roster_index = names.index(roster.find_site_name(key))
-    if remaining and names != [*remaining]:
+    if remaining_sites and names != [*remaining_sites]:
         raise ValueError(
             f"it has pinned the sites {', '.join(names)}; the run continues once it has pinned the"
-            f" roster of {', '.join(remaining)}"
+            f" roster of {', '.join(remaining_sites)}"
         )
-    if not remaining and (roster_index, len(names)) != (partition, num_partitions):
+    if not remaining_sites and (roster_index, len(names)) != (partition, num_partitions):
         raise ValueError(
             f"every sum must cover exactly the sites that it has pinned ({', '.join(names)}), and"
             f" the run's {num_partitions} sites differ. For a new run, pin the coordinator's"
             " current roster (and restart the node before `flwr run`); for a resumed run, pin the"
             " roster with which it began"
         )
-    return Masker(roster, key, roster_index, run)
+    return Masker(roster, key, roster_index, run_id)
 
 
 def write_throwaway_keys(folder: Path, num_sites: int) -> None:

@@ -25,10 +25,10 @@ from fedlocal.vectors.running_sums import count_rows_per_block, is_too_large_to_
 from fedlocal.vectors.trees import expand, stack, take, tree_map
 
 
-def should_sum_uploads(sim: Simulation, count: int) -> bool:
-    """Return whether `count` uploads are aggregated as running sums instead of being stacked."""
+def should_sum_uploads(sim: Simulation, num_uploads: int) -> bool:
+    """Return whether so many uploads are aggregated as running sums instead of being stacked."""
     return (
-        is_too_large_to_stack(count, len(sim.start))
+        is_too_large_to_stack(num_uploads, len(sim.start))
         and has_cohorts(sim)
         and not sim.once(list_single_update_readers)
     )

@@ -257,7 +257,7 @@ def _process_reply(
     request: Request,
     content: RecordDict | None,
     read: PayloadReader,
-    site: str,
+    site_name: str,
     may_reset: bool,
 ) -> ReplyOutcome:
     """Decode one site's reply to a request, and decide whether and how to retry.
@@ -267,7 +267,7 @@ def _process_reply(
         request: The request that was sent.
         content: The reply, which may report an error; None if none arrived.
         read: Decodes (client id, payload bytes).
-        site: The site's name, for messages.
+        site_name: The site's name, for messages.
         may_reset: Whether a site that has lost its clients' states may restart from initial ones.
 
     Raises:
@@ -281,15 +281,15 @@ def _process_reply(
         cause, text = refused
         if cause == HOOK_FAILED and not isinstance(sim, Simulation):
             # Asking again would fail again, and continuing without the site would hide a bug.
-            raise MethodError(f"at site {site}, {text}")
+            raise MethodError(f"at site {site_name}, {text}")
         if cause not in SITE_CHANGE_CAUSES:
-            log.warning("site %s cannot run %s: %s", site, _format_round(request.plan), text)
+            log.warning("site %s cannot run %s: %s", site_name, _format_round(request.plan), text)
         if cause == STALE_MODEL and not request.whole:
             retry = request._replace(whole=True)
         elif cause == LOST_STATE and may_reset and not request.resets_state:
-            retry = _request_state_reset(sim, request, text, site)
+            retry = _request_state_reset(sim, request, text, site_name)
         return ReplyOutcome({}, False, retry)
-    return _build_outcome(request, decode_reply_values(request.plan, content, read, site))
+    return _build_outcome(request, decode_reply_values(request.plan, content, read, site_name))
 
 
 def _build_outcome(request: Request, values: dict[int, Any]) -> ReplyOutcome:
@@ -302,7 +302,7 @@ def _build_outcome(request: Request, values: dict[int, Any]) -> ReplyOutcome:
 
 
 def decode_reply_values(
-    plan: RoundPlan, content: RecordDict, read: PayloadReader, site: str
+    plan: RoundPlan, content: RecordDict, read: PayloadReader, site_name: str
 ) -> dict[int, Any]:
     """Decode a site's reply into one value per client; skip invalid payloads with a warning."""
     values = {}
@@ -310,7 +310,9 @@ def decode_reply_values(
     try:
         payloads = decode_reply(content, len(members))
     except ValueError as error:
-        log.warning("the answer of site %s in %s is refused: %s", site, _format_round(plan), error)
+        log.warning(
+            "the answer of site %s in %s is refused: %s", site_name, _format_round(plan), error
+        )
         return {}
     for client, payload in zip(members, payloads, strict=True):
         try:
@@ -319,7 +321,7 @@ def decode_reply_values(
             log.warning(
                 "client %d of site %s is refused in %s: %s",
                 client,
-                site,
+                site_name,
                 _format_round(plan),
                 error,
             )
@@ -335,11 +337,13 @@ def _format_round(plan: RoundPlan) -> str:
     return f"round {plan.round_index + (not is_evaluation)}"
 
 
-def _request_state_reset(sim: AnySimulation, request: Request, reason: str, site: str) -> Request:
+def _request_state_reset(
+    sim: AnySimulation, request: Request, reason: str, site_name: str
+) -> Request:
     """Return a retry request that makes a site restart its clients from their initial states.
 
-    This is used when the site named `site` reports, with the text `reason`, that it has lost these
-    states. Losing an error feedback residual or momentum only costs some progress.
+    This is used when the site reports, with the text `reason`, that it has lost these states.
+    Losing an error feedback residual or momentum only costs some progress.
 
     Raises:
         RuntimeError: The states cannot be reset, because they must match the server's: they hold a
@@ -350,10 +354,10 @@ def _request_state_reset(sim: AnySimulation, request: Request, reason: str, site
         True for _ in leaves((client.correction, client.mixing, client.personal))
     ):
         raise RuntimeError(
-            f"the run cannot continue: at site {site}, {reason}, and the method needs that state."
-            " Start SuperNodes with 'state=FOLDER' in --node-config, so that the state survives a"
-            " restart"
+            f"the run cannot continue: at site {site_name}, {reason}, and the method needs"
+            " that state. Start SuperNodes with 'state=FOLDER' in --node-config, so that the"
+            " state survives a restart"
         )
     members = request.plan.members.tolist()
-    log.warning("the clients %s of site %s restart from their initial state", members, site)
+    log.warning("the clients %s of site %s restart from their initial state", members, site_name)
     return request._replace(resets_state=True)

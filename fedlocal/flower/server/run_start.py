@@ -180,23 +180,23 @@ def wait_for_sites(
         )
 
 
-def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> None:
-    """Raise ConfigError if `min_nodes` does not suit a run with `count` sites.
+def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, num_sites: int) -> None:
+    """Raise ConfigError if `min_nodes` does not suit a run with `num_sites` sites.
 
     It must not be larger, and may be smaller only if the strategy can train without some clients.
     """
-    if min_nodes is None or min_nodes == count:
+    if min_nodes is None or min_nodes == num_sites:
         return
-    if min_nodes > count:
-        raise ConfigError(f"runtime.min_nodes={min_nodes} is more than the run's {count} sites")
+    if min_nodes > num_sites:
+        raise ConfigError(f"runtime.min_nodes={min_nodes} is more than the run's {num_sites} sites")
     if needs_all_sites(sim):
         is_asynchronous = isinstance(sim, Simulation) and not has_cohorts(sim)
         alternative = (
             "runtime.arrivals=real" if is_asynchronous else "a method such as fedavg or scaffold"
         )
         raise ConfigError(
-            f"runtime.min_nodes={min_nodes} is less than the run's {count} sites, and the method"
-            f" needs every client; leave min_nodes out, or use {alternative}"
+            f"runtime.min_nodes={min_nodes} is less than the run's {num_sites} sites, and the"
+            f" method needs every client; leave min_nodes out, or use {alternative}"
         )
 
 

@@ -106,13 +106,13 @@ class RunLocation:
     is_simulated: bool
 
 
-def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
+def serve_run(grid: Grid, overrides: str, location: RunLocation) -> bool:
     """Run one job on Flower: wait for the sites, train, and deliver the model to them.
 
     Args:
         grid: Flower's access to the nodes.
-        line: The job's Hydra overrides, as on a command line.
-        place: The output folder and the sites. A run that is already in the folder is resumed.
+        overrides: The job's Hydra overrides, as on a command line.
+        location: The output folder and the sites. A run that is already in the folder is resumed.
 
     Returns:
         True if the run finished, and False if the operator stopped it.
@@ -122,23 +122,25 @@ def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
             changed and the run cannot follow.
         NodesMissing: Too few sites answer.
     """
-    composed = compose(line)
-    folder = place.folder
+    composed = compose(overrides)
+    folder = location.folder
     # Nodes lack the run's folder, so the overrides must include the settings stored there.
     stored = restore_settings(composed.cfg, composed.overrides, folder)
     stored += restore_data_split(composed.cfg, folder)
-    line = " ".join([resolve_aliases(line), *(shlex.quote(f"++{one}") for one in stored)])
+    overrides = " ".join([resolve_aliases(overrides), *(shlex.quote(f"++{one}") for one in stored)])
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     warn_of_deployment_limits(job)
-    registry = create_registry(job, line, grid, engine.patience_seconds, engine.timeout_seconds)
-    if isinstance(job.simulation, Simulation) and not place.is_simulated:
+    registry = create_registry(
+        job, overrides, grid, engine.patience_seconds, engine.timeout_seconds
+    )
+    if isinstance(job.simulation, Simulation) and not location.is_simulated:
         if notice := describe_simulated_savings(job.simulation):
             log.warning("%s", notice)
-    registry.names = place.site_names
-    registry.folder = None if place.is_simulated else folder
+    registry.names = location.site_names
+    registry.folder = None if location.is_simulated else folder
     registry.faults.are_tolerated = engine.min_nodes is not None
-    run = _ServerRun(job, composed, registry, engine.min_nodes, place)
+    run = _ServerRun(job, composed, registry, engine.min_nodes, location)
     try:
         run.train()
     except Stopped:
@@ -148,7 +150,7 @@ def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
     except NodesMissing:
         if (
             has_secure_aggregation(job)
-            and not place.is_simulated
+            and not location.is_simulated
             and not (folder / SUMMARY).exists()
         ):
             # The site may never return, and then the run may be unable to continue.

@@ -162,35 +162,37 @@ def encode_tree(tree: Tree) -> ArrayRecord:
 
 
 def store_client_state(
-    context: Context, task: RoundInstructions, before: ClientState, after: ClientState
+    context: Context, instructions: RoundInstructions, before: ClientState, after: ClientState
 ) -> None:
     """Store a client's states from before and after a round in Flower's `context.state`.
 
     The earlier state is needed if the reply never reaches the server. States are stored under the
-    run id in `task`, since a ServerApp may run several strategies in turn.
+    run id in `instructions`, since a ServerApp may run several strategies in turn.
     """
-    key = f"{STATE}-{task.run}"
+    key = f"{STATE}-{instructions.run}"
     context.state[key] = encode_tree((before, after))
-    context.state[f"{key}-round"] = ConfigRecord({"round": task.round_index})
+    context.state[f"{key}-round"] = ConfigRecord({"round": instructions.round_index})
 
 
 def load_client_state(
-    context: Context, task: RoundInstructions, initial_state: ClientState
+    context: Context, instructions: RoundInstructions, initial_state: ClientState
 ) -> ClientState:
     """Load a client's state as of the last round in which the server accepted its update.
 
-    `task` names that round. If Flower's `context.state` holds no state yet, return `initial_state`.
+    `instructions` names that round. If Flower's `context.state` holds no state yet, return
+    `initial_state`.
 
     Raises:
         RuntimeError: No state is stored, although the server has counted a round.
         ValueError: The stored state belongs to other layers.
     """
-    key = f"{STATE}-{task.run}"
+    key = f"{STATE}-{instructions.run}"
     if key not in context.state:
-        if task.counted >= 0 and next(leaves(initial_state), None) is not None:
+        if instructions.counted >= 0 and next(leaves(initial_state), None) is not None:
             raise RuntimeError(
-                f"the state of client {task.client} after round {task.counted + 1} is lost because"
-                " its SuperNode was restarted; start the run again"
+                f"the state of client {instructions.client} after round"
+                f" {instructions.counted + 1} is lost because its SuperNode was restarted; start"
+                " the run again"
             )
         return initial_state
     before, after = decode_tree(context.state.array_records[key], (initial_state, initial_state))
@@ -200,7 +202,7 @@ def load_client_state(
             " to the earlier layers; freeze the same layers in every round"
         )
     round_record = context.state.config_records[f"{key}-round"]
-    return after if round_record["round"] == task.counted else before
+    return after if round_record["round"] == instructions.counted else before
 
 
 def select_common_metrics(metrics: list[RecordDict]) -> list[RecordDict]:

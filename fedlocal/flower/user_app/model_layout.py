@@ -26,7 +26,7 @@ class ModelLayout:
     tied: tuple[tuple[str, str], ...]
 
     @classmethod
-    def from_report(cls, arrays: ArrayRecord, work: TrainingReport) -> "ModelLayout":
+    def from_report(cls, arrays: ArrayRecord, report: TrainingReport) -> "ModelLayout":
         """Return the layout of a model that a client has trained.
 
         Raises:
@@ -35,13 +35,15 @@ class ModelLayout:
         """
         trained, buffers = (
             ParamSpec(tuple(names), tuple(tuple(arrays[name].shape) for name in names))
-            for names in (work.trained, work.buffers)
+            for names in (report.trained, report.buffers)
         )
         if not trained.names:
             raise ValueError("no parameter of its model is trained")
-        tied = tuple((name, other) for name, _, other in (one.partition("=") for one in work.tied))
+        tied = tuple(
+            (name, other) for name, _, other in (one.partition("=") for one in report.tied)
+        )
         for name, other in tied:
-            if other not in work.trained or arrays[name].shape != arrays[other].shape:
+            if other not in report.trained or arrays[name].shape != arrays[other].shape:
                 raise ValueError(f"{name} cannot be tied to {other}")
         return cls(trained, buffers, tied)
 
