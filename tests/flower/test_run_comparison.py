@@ -17,7 +17,7 @@ from tests.support.flower.traffic import SECURE
 
 DESCRIBE = """
 import json, sys
-from tests.flower.test_run_parts import build, fingerprint_run_parts
+from tests.flower.test_run_comparison import build, fingerprint_run_parts
 print(json.dumps([fingerprint_run_parts(build(line)) for line in sys.argv[1:]]))
 """
 

@@ -41,7 +41,9 @@ HYDRAS = {"_convert_", "_partial_", "_target_"}
 
 def uses(tree):
     """What a file uses that its libraries do not document."""
-    own, foreign = own_names(tree), imported(tree)
+    own = own_names(tree)
+    foreign = imported(tree)
+    our_keywords = find_our_keywords(tree)
     for node in ast.walk(tree):
         match node:
             case ast.ImportFrom(module=str(module), level=0):
@@ -52,7 +54,7 @@ def uses(tree):
                 yield from (a.name for a in node.names if is_undocumented(a.name))
             case ast.Attribute(attr=name) if is_private(name, own):
                 yield name
-            case ast.keyword(arg=str(name)) if is_private(name, own):
+            case ast.keyword(arg=str(name)) if is_private(name, own) and node not in our_keywords:
                 yield name
             case ast.Constant(value=str(text)) if re.fullmatch(r"flwr(\.\w+)+", text):
                 yield from [text] if is_undocumented(text) else []
@@ -62,6 +64,14 @@ def uses(tree):
             case ast.Subscript(slice=name):
                 yield from literal(name, own)
         yield from replaced(node, foreign)
+
+
+def find_our_keywords(tree):
+    """Return the keyword arguments of calls to names that are imported from fedlocal itself."""
+    imports = [node for node in tree.body if isinstance(node, ast.ImportFrom)]
+    names = {alias.name for node in imports if of_ours(node.module or "") for alias in node.names}
+    calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
+    return {one for call in calls if getattr(call.func, "id", "") in names for one in call.keywords}
 
 
 def replaced(node, foreign):

@@ -183,7 +183,7 @@ def _encode_with_public_preprocessing(
     frame = pd.DataFrame(table, columns=[*COLUMNS])
     for line in find_schema_warnings(preprocessing.wrap_frame(frame), preprocessing):
         log.warning("heart_disease: %s", line)
-    parts = [preprocessing.encode_rows(frame)]
+    parts: list[NDArray[np.floating]] = [preprocessing.encode_rows(frame)]
     if indicators:
         parts.append(_build_missing_indicators(table))
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))

@@ -1,6 +1,7 @@
 """Refuse secure aggregation for runs that need more than sums over all clients."""
 
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 import torch
@@ -114,10 +115,10 @@ def _dry_run_server_step(sim: Simulation) -> None:
     weights = compute_round_weights(sim, state, plan)
     server = state.server
     if strategy.correction.needs_gradient_exchange:
-        gradients = OnlySum(torch.zeros_like(start), weights[ROUND_WEIGHTS_ROW])
+        gradients: Any = OnlySum(torch.zeros_like(start), weights[ROUND_WEIGHTS_ROW])
         strategy.correction.combine_gradients(
             server.correction, gradients, weights[ROUND_WEIGHTS_ROW]
-        )  # type: ignore[arg-type]
+        )
     no_failures = np.zeros(len(sim.clients), np.bool_)
     answers = build_summed_answers(
         sim,
