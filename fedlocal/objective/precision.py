@@ -88,13 +88,13 @@ def _disable_legacy_tf32() -> Iterator[None]:
 
 
 @contextmanager
-def _use_fp32_precision(value: str, *owners: Any) -> Iterator[None]:
+def _use_fp32_precision(value: str, *backends: Any) -> Iterator[None]:
     """Temporarily set `fp32_precision` on each torch backend that has a different value."""
     with ExitStack() as undo:
-        for owner in owners:
-            if owner.fp32_precision != value:
-                undo.callback(setattr, owner, "fp32_precision", owner.fp32_precision)
-                owner.fp32_precision = value
+        for backend in backends:
+            if backend.fp32_precision != value:
+                undo.callback(setattr, backend, "fp32_precision", backend.fp32_precision)
+                backend.fp32_precision = value
         yield
 
 

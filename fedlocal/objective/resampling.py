@@ -35,13 +35,13 @@ def encode_rotations(degrees: FloatArray) -> IntArray:
     )
 
 
-def rotate_images(x: Tensor, turns: Tensor, fill: Fill) -> Tensor:
+def rotate_images(x: Tensor, rotations: Tensor, fill: Fill) -> Tensor:
     """Rotate images [B, C, H, W] counterclockwise, with nearest-neighbor sampling.
 
-    `turns` [B, 2] holds the cosines and sines from `encode_rotations`.
+    `rotations` [B, 2] holds the cosines and sines from `encode_rotations`.
     """
     height, width = x.shape[-2:]
-    cos, sin = turns[:, None, None].unbind(-1)
+    cos, sin = rotations[:, None, None].unbind(-1)
     # Twice the distances from the center, which are whole numbers.
     down = torch.arange(1 - height, height, 2, device=x.device).unsqueeze(1)
     across = torch.arange(1 - width, width, 2, device=x.device)
@@ -84,7 +84,7 @@ def _pad_images(x: Tensor, padding: int, fill: float | Sequence[float]) -> Tenso
     return torch.cat([_pad_images(channel, padding, value) for channel, value in channels], 1)
 
 
-def _reflect_indices(lines: Tensor, size: int) -> Tensor:
+def _reflect_indices(indices: Tensor, size: int) -> Tensor:
     """Reflect row or column indices outside 0..size-1 at the borders of the image."""
     last = size - 1
-    return last - (last - lines % max(2 * last, 1)).abs()
+    return last - (last - indices % max(2 * last, 1)).abs()

@@ -83,20 +83,20 @@ def restore_attributes(model: nn.Module) -> Iterator[None]:
                 _refill_container(holder, items)
 
 
-def _list_items(holder: Any) -> list[Any]:
+def _list_items(container: Any) -> list[Any]:
     """Return a container's items; for a dict, all keys followed by all values."""
-    return [*holder, *holder.values()] if isinstance(holder, dict) else [*holder]
+    return [*container, *container.values()] if isinstance(container, dict) else [*container]
 
 
-def _refill_container(holder: Any, items: list[Any]) -> None:
+def _refill_container(container: Any, items: list[Any]) -> None:
     """Replace a container's contents in place with items from `_list_items`."""
-    holder.clear()
-    if isinstance(holder, dict):
-        holder.update(dict(zip(items, items[len(items) // 2 :], strict=False)))
-    elif isinstance(holder, set):
-        holder.update(items)
+    container.clear()
+    if isinstance(container, dict):
+        container.update(dict(zip(items, items[len(items) // 2 :], strict=False)))
+    elif isinstance(container, set):
+        container.update(items)
     else:
-        holder.extend(items)
+        container.extend(items)
 
 
 def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
@@ -111,13 +111,15 @@ def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
                     yield from islice(_walk_value(path, value, seen, _MAX_DEPTH), _MAX_ITEMS)
 
 
-def _walk_value(path: str, value: Any, seen: set[int], levels: int) -> Iterator[tuple[str, Any]]:
-    """Yield (path, value) for a value and its contents, at most `levels` deep.
+def _walk_value(
+    path: str, value: Any, visited_ids: set[int], max_depth: int
+) -> Iterator[tuple[str, Any]]:
+    """Yield (path, value) for a value and its contents, at most `max_depth` deep.
 
-    `seen` collects the ids of the objects whose contents are not visited again.
+    `visited_ids` collects the ids of the objects whose contents are not visited again.
     """
     yield path, value
-    if id(value) in seen or levels == 0:
+    if id(value) in visited_ids or max_depth == 0:
         return
     if isinstance(value, _CONTAINERS | tuple):
         items = value.items() if isinstance(value, dict) else enumerate(value)
@@ -127,12 +129,12 @@ def _walk_value(path: str, value: Any, seen: set[int], levels: int) -> Iterator[
             for place, (key, item) in enumerate(items)
         )
     elif _has_attributes(value):
-        seen.add(id(value))
+        visited_ids.add(id(value))
         parts = ((f"{path}.{name}", item) for name, item in vars(value).items())
     else:
         return
     for inner, item in parts:
-        yield from _walk_value(inner, item, seen, levels - 1)
+        yield from _walk_value(inner, item, visited_ids, max_depth - 1)
 
 
 def _has_attributes(value: Any) -> bool:

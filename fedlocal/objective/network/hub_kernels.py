@@ -9,14 +9,14 @@ from typing import Any
 from torch import nn
 
 
-def disable_hub_kernels(copy: nn.Module) -> nn.Module:
+def disable_hub_kernels(model: nn.Module) -> nn.Module:
     """Turn off downloaded kernels in each Transformers model of the module, in place."""
-    modules: list[Any] = [*copy.modules()]
+    modules: list[Any] = [*model.modules()]
     for module in modules:
         # A wrapper may forward reads of the attribute to the inner model, but not assignments.
         if _is_transformers_model(module) and getattr(module, "use_kernels", False):
             module.use_kernels = False
-    return copy
+    return model
 
 
 def _is_transformers_model(module: nn.Module) -> bool:

@@ -217,10 +217,10 @@ def freeze_parameters(model: nn.Module, patterns: Sequence[str]) -> None:
         named[name].requires_grad_(False)
 
 
-def select_parameters(model: nn.Module, key: str, patterns: Sequence[str]) -> list[str]:
-    """Return the canonical names of matching parameters; `key` names the setting in errors."""
+def select_parameters(model: nn.Module, setting_name: str, patterns: Sequence[str]) -> list[str]:
+    """Return the canonical names of matching parameters; `setting_name` names the setting in errors."""
     names = map_canonical_names(model)
-    return [names[name] for name in match_names(key, patterns, names, model)]
+    return [names[name] for name in match_names(setting_name, patterns, names, model)]
 
 
 def map_canonical_names(model: nn.Module) -> dict[str, str]:

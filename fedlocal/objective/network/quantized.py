@@ -119,25 +119,25 @@ def _list_quantized_entries(layer: nn.Module) -> Iterator[tuple[str, Tensor]]:
             yield key, tensor
 
 
-def _skip_quantized(module: nn.Module, entries: dict[str, Any], prefix: str, *_: Any) -> None:
+def _skip_quantized(module: nn.Module, state_dict: dict[str, Any], prefix: str, *_: Any) -> None:
     """Pre-hook of `load_state_dict` that keeps the weights of all quantized layers unchanged."""
     for name, layer in find_quantized_layers(module).items():
-        _skip_layer_entries(layer, entries, prefix + f"{name}.".lstrip("."))
+        _skip_layer_entries(layer, state_dict, prefix + f"{name}.".lstrip("."))
 
 
-def _skip_layer_entries(layer: nn.Module, entries: dict[str, Any], prefix: str) -> None:
+def _skip_layer_entries(layer: nn.Module, state_dict: dict[str, Any], prefix: str) -> None:
     """Replace one layer's quantized entries in a `state_dict` with the layer's current weight.
 
     Raises:
         HookError: An entry differs from the layer's current value.
     """
     for key, current in _list_quantized_entries(layer):
-        if not _is_unchanged(entries.pop(prefix + key, current), current):
+        if not _is_unchanged(state_dict.pop(prefix + key, current), current):
             raise HookError(
                 f"load_state_dict got other values for {prefix}{key}, but a quantized layer cannot"
                 " change; load only the trained tensors, or build the model from that base"
             )
-    entries[f"{prefix}weight"] = layer.weight
+    state_dict[f"{prefix}weight"] = layer.weight
 
 
 def _is_unchanged(loaded: Tensor, current: Tensor) -> bool:

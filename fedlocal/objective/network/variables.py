@@ -12,16 +12,18 @@ from typing import Any
 _MAX_ITEMS = 64
 
 
-def select_third_party(parts: Iterable[Any]) -> list[Any]:
+def select_third_party(callables: Iterable[Any]) -> list[Any]:
     """Return the layers and losses that are from neither torch nor fedlocal."""
-    packages = ((part, str(getattr(part, "__module__", "")).partition(".")[0]) for part in parts)
+    packages = (
+        (part, str(getattr(part, "__module__", "")).partition(".")[0]) for part in callables
+    )
     return [part for part, name in packages if name not in ("torch", "torchvision", "fedlocal")]
 
 
-def read_numeric_variables(parts: Iterable[Any]) -> dict[str, float]:
+def read_numeric_variables(callables: Iterable[Any]) -> dict[str, float]:
     """Return the numbers in the global and closure variables of these layers and losses."""
     numbers: dict[str, float] = {}
-    for part in parts:
+    for part in callables:
         function = part.func if isinstance(part, partial) else getattr(part, "forward", part)
         for candidate in (function, type(function).__call__):
             # Only Python functions have variables, and a closure's cell may be empty.

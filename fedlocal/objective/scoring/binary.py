@@ -14,28 +14,30 @@ LossInputKind = Literal["logits", "probabilities", "numbers", "unknown"]
 _SMALL_PROBABILITY = 2.0**-7
 
 
-def infer_binary(settings: Scoring, evidence: ScoringEvidence, lowest: int) -> Decision:
+def infer_binary(settings: Scoring, evidence: ScoringEvidence, negative_label: int) -> Decision:
     """Infer how to score a model that has one output for each binary label.
 
     Args:
         settings: The user's scoring settings, with `ignore_index` already inferred.
         evidence: Observations of the model, the loss and the targets.
-        lowest: The negative label, 0 or -1; the positive label is 1.
+        negative_label: The negative label, 0 or -1; the positive label is 1.
     """
-    input_kind = infer_loss_input(evidence, lowest)
+    input_kind = infer_loss_input(evidence, negative_label)
     shape = evidence.targets.shape
     task = "multilabel" if len(shape) == 2 and shape[1] > 1 else "binary"
-    is_probability = input_kind == "probabilities" or (input_kind == "numbers" and lowest == 0)
+    is_probability = input_kind == "probabilities" or (
+        input_kind == "numbers" and negative_label == 0
+    )
     outputs = "probabilities" if evidence.is_bounded or is_probability else "logits"
     scoring = replace(settings, task=settings.task or task, outputs=settings.outputs or outputs)
-    decision = Decision(scoring, lowest=lowest)
+    decision = Decision(scoring, lowest=negative_label)
     if settings.outputs is not None:
         return decision
     if input_kind in ("numbers", "unknown") and settings.task is None:
         if evidence.targets.is_floating_point():
             decision = Decision(replace(settings, task="regression"))
         return decision.add_conflict(
-            f"the targets are {lowest} and 1, but the loss does not act like a classifier's, and"
+            f"the targets are {negative_label} and 1, but the loss does not act like a classifier's, and"
             f" the run is scored as {decision.scoring.task}; give scoring.task={task} for an"
             " accuracy, or scoring.task=regression for an R2"
         )
@@ -52,15 +54,15 @@ def infer_binary(settings: Scoring, evidence: ScoringEvidence, lowest: int) -> D
     return decision
 
 
-def infer_loss_input(evidence: ScoringEvidence, lowest: int) -> LossInputKind:
+def infer_loss_input(evidence: ScoringEvidence, negative_label: int) -> LossInputKind:
     """Infer whether a binary loss expects logits, probabilities or plain numbers.
 
-    `lowest` is the negative label, 0 or -1; the positive label is 1.
+    `negative_label` is the negative label, 0 or -1; the positive label is 1.
     """
     probe = evidence.probe
 
     def cost(negative: float, positive: float) -> float:
-        return probe.compute_alternating((negative, positive), (lowest, 1))
+        return probe.compute_alternating((negative, positive), (negative_label, 1))
 
     right = cost(_SMALL_PROBABILITY, 1 - _SMALL_PROBABILITY)
     wrong = cost(1 - _SMALL_PROBABILITY, _SMALL_PROBABILITY)
@@ -71,23 +73,23 @@ def infer_loss_input(evidence: ScoringEvidence, lowest: int) -> LossInputKind:
     slope = (missed - cost(_SMALL_PROBABILITY, 2 * _SMALL_PROBABILITY)) / _SMALL_PROBABILITY
     if is_loss_lower(right, missed) and slope > 6 * (missed - right):
         return "probabilities"
-    if lowest == 0 and _is_distance_loss(probe):
+    if negative_label == 0 and _is_distance_loss(probe):
         return "numbers"
     if evidence.is_bounded:
         # As logits, 0 and 1 are too close for the loss to fall to a small part of its value.
         return "logits" if 0 < 0.05 * wrong < right else "probabilities"
-    if is_neutral_score(probe, 0.0, lowest):
-        overshoots = lowest < 0 and is_loss_lower(cost(-1, 1), cost(-1.25, 1.25))
+    if is_neutral_score(probe, 0.0, negative_label):
+        overshoots = negative_label < 0 and is_loss_lower(cost(-1, 1), cost(-1.25, 1.25))
         return "numbers" if overshoots else "logits"
     if is_loss_lower(cost(-0.25, 1), cost(0, 1)):
         return "logits" if is_loss_lower(cost(0, 0.25), cost(0, 0)) else "unknown"
     return "numbers" if is_loss_lower(cost(0, 1), cost(-0.25, 1)) else "unknown"
 
 
-def is_neutral_score(probe: LossProbe, score: float, lowest: int = 0) -> bool:
-    """Return whether an output has the same loss for the negative label `lowest` and for 1."""
+def is_neutral_score(probe: LossProbe, score: float, negative_label: int = 0) -> bool:
+    """Return whether an output has the same loss for the negative label `negative_label` and for 1."""
     scores = (score, score)
-    negative = probe.compute_alternating(scores, (lowest, lowest))
+    negative = probe.compute_alternating(scores, (negative_label, negative_label))
     return are_losses_equal(negative, probe.compute_alternating(scores, (1, 1)))
 
 

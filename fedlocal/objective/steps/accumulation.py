@@ -31,27 +31,29 @@ class MicroBatchSource(NamedTuple):
     weight: Callable[[slice], Tensor]
 
 
-def needs_micro_batches(examples: int, micro_batch: int | None) -> bool:
-    """Return whether a batch of this size is split into parts of `micro_batch` examples."""
-    return micro_batch is not None and examples > _MAX_UNSPLIT_FACTOR * micro_batch
+def needs_micro_batches(batch_size: int, micro_batch_size: int | None) -> bool:
+    """Return whether a batch of this size is split into parts of `micro_batch_size` examples."""
+    return micro_batch_size is not None and batch_size > _MAX_UNSPLIT_FACTOR * micro_batch_size
 
 
-def count_micro_batches(examples: int, accumulate: int, micro_batch: int | None) -> int:
+def count_micro_batches(batch_size: int, accumulate: int, micro_batch_size: int | None) -> int:
     """Return the number of micro-batches of a batch, which is at least `accumulate`."""
-    if micro_batch is None or not needs_micro_batches(examples, micro_batch):
+    if micro_batch_size is None or not needs_micro_batches(batch_size, micro_batch_size):
         return accumulate
-    return max(accumulate, -(-examples // micro_batch))
+    return max(accumulate, -(-batch_size // micro_batch_size))
 
 
-def has_many_tokens(windows: int, context: int) -> bool:
-    """Return whether `windows` sequences of `context` tokens are too many to read at once."""
-    return windows > max(1, _TOKENS_AT_ONCE // context)
+def has_many_tokens(sequence_count: int, sequence_length: int) -> bool:
+    """Return whether `sequence_count` sequences of `sequence_length` tokens are too many to read at once."""
+    return sequence_count > max(1, _TOKENS_AT_ONCE // sequence_length)
 
 
-def iterate_token_blocks(batch: Batch, rows: slice, context: int) -> Iterator[tuple[Tensor, Tree]]:
+def iterate_token_blocks(
+    batch: Batch, rows: slice, sequence_length: int
+) -> Iterator[tuple[Tensor, Tree]]:
     """Yield the indices and the mask of some rows of a batch, in blocks that are cheap to read."""
     indices, mask = take((batch.indices, batch.mask), rows)
-    size = max(1, _TOKENS_AT_ONCE // 4 // context)
+    size = max(1, _TOKENS_AT_ONCE // 4 // sequence_length)
     return (take((indices, mask), slice(at, at + size)) for at in range(0, len(indices), size))
 
 

@@ -28,28 +28,28 @@ def is_traced(tensor: Tensor) -> bool:
 
 
 def differentiate_by_transform(
-    loss_fn: Callable[..., Any], point: Point, rest: Tree
+    loss_fn: Callable[..., Any], point: Point, loss_args: Tree
 ) -> StepGradient:
     """Compute a gradient with `torch.func`, which works inside vmap.
 
     Args:
         loss_fn: Maps the parameters and further arguments to (objective, (loss, new buffers)).
         point: The shared and the personal parameters.
-        rest: The further arguments.
+        loss_args: The further arguments.
     """
 
     def call_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
-        return loss_fn(unflatten_like(point, at), *unflatten_like(rest, others))
+        return loss_fn(unflatten_like(point, at), *unflatten_like(loss_args, others))
 
     # The arguments are flat, because torch.func would traverse nested tuples at every call.
     differentiate = grad_and_value(call_flat, has_aux=True)
-    grads, (_, (loss, buffers)) = differentiate(tuple(leaves(point)), *leaves(rest))
+    grads, (_, (loss, buffers)) = differentiate(tuple(leaves(point)), *leaves(loss_args))
     shared, personal = unflatten_like(point, grads)
     return StepGradient(shared, personal, loss, buffers)
 
 
 def differentiate_by_autograd(
-    loss_fn: Callable[..., Any], point: Point, rest: tuple[Tree, ...]
+    loss_fn: Callable[..., Any], point: Point, loss_args: tuple[Tree, ...]
 ) -> StepGradient:
     """Compute a gradient with autograd, outside vmap; see `differentiate_by_transform`.
 
@@ -61,7 +61,7 @@ def differentiate_by_autograd(
             x.detach().requires_grad_(),
             x_personal if is_absent(x_personal) else x_personal.detach().requires_grad_(),
         )
-        objective, (loss, buffers) = loss_fn(at, *rest)
+        objective, (loss, buffers) = loss_fn(at, *loss_args)
         if not objective.requires_grad:
             shared, personal = tree_map(torch.zeros_like, point)
             return StepGradient(shared, personal, loss, buffers)

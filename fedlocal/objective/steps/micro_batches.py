@@ -133,9 +133,9 @@ def _check_sums(sums: Sequence[Sequence[Tensor]]) -> None:
             )
 
 
-def _warn_of_empty_micro_batch(means: Sequence[MeanTerm], examples: int) -> None:
+def _warn_of_empty_micro_batch(means: Sequence[MeanTerm], batch_size: int) -> None:
     """Warn of a micro-batch that seems to have no target, although its loss has divided by 1."""
-    has_mask = sum(mean.divisor for mean in means) != examples
+    has_mask = sum(mean.divisor for mean in means) != batch_size
     if has_mask and any(mean.divisor == 1 and not mean.value for mean in means):
         log_once(
             log,
@@ -144,15 +144,15 @@ def _warn_of_empty_micro_batch(means: Sequence[MeanTerm], examples: int) -> None
         )
 
 
-def _has_compatible_divisors(term: Sequence[MeanTerm], first: Sequence[MeanTerm]) -> bool:
+def _has_compatible_divisors(term: Sequence[MeanTerm], first_term: Sequence[MeanTerm]) -> bool:
     """Return whether a loss term is constant, or its divisors are proportional to the first's.
 
     Both arguments hold one term's mean in each micro-batch.
     """
     total = sum(mean.divisor for mean in term)
-    first_total = sum(mean.divisor for mean in first)
+    first_total = sum(mean.divisor for mean in first_term)
     is_proportional = (first_total != 0 or total == 0) and all(
         isclose(mean.divisor * first_total, other.divisor * total, rel_tol=1e-6)
-        for mean, other in zip(term, first, strict=True)
+        for mean, other in zip(term, first_term, strict=True)
     )
     return is_proportional or all(mean == term[0] for mean in term)

@@ -111,11 +111,11 @@ def join_vectors(parts: Tree) -> Tensor:
     return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
 
 
-def is_in_batch(rows: Tensor, drawn: Tensor) -> Tensor:
-    """Return a mask [B] of the sampled rows; `drawn` is the (actual, expected) batch size."""
-    return torch.arange(len(rows), device=rows.device) < drawn[0]
+def is_in_batch(rows: Tensor, batch_sizes: Tensor) -> Tensor:
+    """Return a mask [B] of the sampled rows; `batch_sizes` is the (actual, expected) batch size."""
+    return torch.arange(len(rows), device=rows.device) < batch_sizes[0]
 
 
-def get_expected_batch_size(drawn: Tensor) -> Tensor:
+def get_expected_batch_size(batch_sizes: Tensor) -> Tensor:
     """Return the expected size from an (actual, expected) batch size; 1 for a padding step."""
-    return drawn[1].clamp(min=1)
+    return batch_sizes[1].clamp(min=1)

@@ -100,7 +100,9 @@ class LabeledPredictions(NamedTuple):
         return nan if fit.separating.any() else float(fit.coefficients[1] / scale)
 
 
-def _compute_fraction_below(ordered: FloatArray, values: FloatArray) -> FloatArray:
-    """Return the fraction of `ordered` below each value; ties count half."""
-    ends = ordered.searchsorted(values, "left") + ordered.searchsorted(values, "right")
-    return ends / (2 * len(ordered))
+def _compute_fraction_below(sorted_reference: FloatArray, values: FloatArray) -> FloatArray:
+    """Return the fraction of `sorted_reference` below each value; ties count half."""
+    ends = sorted_reference.searchsorted(values, "left") + sorted_reference.searchsorted(
+        values, "right"
+    )
+    return ends / (2 * len(sorted_reference))

@@ -157,10 +157,10 @@ def explain_unknown_direction(metric: str) -> str:
 
 
 def _summarize_final_metric(
-    group: Group, metric: str, read: Callable[[FinishedRun, str], float]
+    group: Group, metric: str, read_value: Callable[[FinishedRun, str], float]
 ) -> MetricSample:
-    """Summarize a final metric over a group's runs; `read` returns the value of one run."""
-    sample = _summarize_values(group, [read(run, metric) for run in group.runs])
+    """Summarize a final metric over a group's runs; `read_value` returns the value of one run."""
+    sample = _summarize_values(group, [read_value(run, metric) for run in group.runs])
     # The column of a budget shows only how far the last round has passed it.
     if has_budget(group, metric) or any(map(has_missed_budget, group.runs)):
         return sample._replace(is_rankable=False)
