@@ -19,19 +19,24 @@ from fedlocal.utils.arrays import FloatArray
 
 @dataclass(eq=False, repr=False)
 class Client:
-    """One client during one call of a hook. Its attributes cannot be assigned.
+    """The `client` argument of a `fedlocal.Method`'s hooks, such as `train`.
+
+    It gives one call of a hook access to the client's model, data and state. Its attributes cannot
+    be assigned.
 
     Attributes:
         id: The client's number, from 0 to K - 1.
         round: The number of the round, from 1; 0 in `setup_client`.
-        model: The model to train, in train mode. It is as `setup_client` left it at the start of
-            `train`, unless models last between rounds (`keeps_models`, or a model per client).
+        model: The model to train, in train mode. Before each `train` it is reset to how
+            `setup_client` left it, unless models last between rounds (`keeps_models`, or a model
+            per client).
         loss: The run's loss function, (output, target) -> scalar.
         num_examples: The number of the client's training examples.
-        state: A dict that lasts between rounds. It holds values as in messages, and the modules and
-            optimizers that `setup_client` created.
+        state: A dict that lasts between rounds. It holds plain data, such as tensors, numbers and
+            containers of them, and the modules and optimizers that `setup_client` created.
         device: The device of the model, the batches and the message.
-        public: The run's unlabeled public inputs, as in `Server`.
+        public: The unlabeled inputs from `simulate(public=)`, which all clients and the server may
+            read, or None.
     """
 
     id: int
@@ -134,14 +139,16 @@ class Client:
 
 @dataclass(eq=False, repr=False)
 class Server:
-    """The server during one call of a hook. Only `setup_server` may assign its `model`.
+    """The `server` argument of a `fedlocal.Method`'s hooks, such as `broadcast` and `aggregate`.
+
+    Its attributes cannot be assigned, except that `setup_server` may assign `model`.
 
     Attributes:
         model: The global model, in train mode. It is None if the run has a model per client, unless
             `setup_server` assigns one.
         round: The number of the round, from 1; 0 in `setup_server`.
-        state: A dict that lasts between rounds. It holds values as in messages, and the modules and
-            optimizers that `setup_server` created.
+        state: A dict that lasts between rounds. It holds plain data, such as tensors, numbers and
+            containers of them, and the modules and optimizers that `setup_server` created.
         selected: The sorted ids of the round's clients. In `aggregate`, only those whose replies
             arrive.
         num_examples: The number of training examples of each of the K clients, by id.
@@ -188,12 +195,16 @@ class Server:
 
 
 def get_aggregation_weights(server: Server) -> FloatArray:
-    """Return FedAvg's weight of each client, [K], before normalization."""
+    """Return the unnormalized aggregation weights of all K clients, by default their data sizes."""
     return server._weights
 
 
 def find_client_schedule(client: Client) -> StepSchedule | None:
-    """Return a client's lr schedule; for a substitute object, that of the running hook or None."""
+    """Return the learning rate schedule for a client's local steps, or None if there is none.
+
+    User code may pass its own stand-in object for a `Client`. That object has no schedule, so the
+    schedule of the currently running client hook is returned; outside of a hook, None.
+    """
     schedule = getattr(client, "_schedule", None)
     return schedule if isinstance(schedule, StepSchedule) else find_schedule()
 
@@ -204,7 +215,14 @@ def get_logs(participant: Client | Server) -> Logs:
 
 
 def _set_field_once(participant: Client | Server, role: str, name: str, value: Any) -> None:
-    """Let the constructor set each field once, and refuse assignments that would be lost."""
+    """Implement `__setattr__` of `Client` and `Server`, whose fields can be set only once.
+
+    These objects are temporary, so a value that a hook assigned would be lost. `role` is "client"
+    or "server", for the error message.
+
+    Raises:
+        MethodError: `name` is not a field, or the field already holds another object.
+    """
     attributes = vars(participant)
     if name in participant.__dataclass_fields__ and attributes.setdefault(name, value) is value:
         return

@@ -20,18 +20,20 @@ OPTIMIZERS = SGD, Momentum, Adam, AdamW
 
 @dataclass(frozen=True)
 class RunProtocol:
-    """The settings of client selection, local steps and uploads; the defaults are FedAvg's.
+    """The run settings that apply to a `fedlocal.Method` as they do to built-in strategies.
+
+    They control client selection, local optimization and uploads. The defaults give FedAvg.
 
     Attributes:
         inner: The client optimizer. Its own learning rate is not read.
-        rate: The learning rates, unless they are `Method.lr`.
+        rate: The learning rate schedule; None uses `Method.lr`.
         clip_norm: The maximum norm of a gradient.
-        period: The length of a round, unless the method's fields give it.
+        period: Sets the number of local steps per round; None if the method's fields set it.
         weights: The clients' weights in the default `aggregate`.
         uplink: The compressor of the updates.
         sampling: Selects the clients of a round.
-        availability: The clients that can be selected.
-        attack: The attack, with the ids of its clients.
+        availability: Models which clients are available for selection in each round.
+        attack: The simulated attack, with the ids of the Byzantine clients; None for no attack.
         taken: Command-line settings that were passed to the method's constructor instead.
         refused: Command-line settings that cannot apply; reported with the other unsupported ones.
     """
@@ -78,7 +80,11 @@ class RunProtocol:
 
 
 def is_update_attack(attack: Attack | None) -> bool:
-    """Return whether an attack forges updates, which a backdoor does only if it is boosted."""
+    """Return whether an attack manipulates the model updates that its clients send.
+
+    Other attacks poison only the training data. The built-in backdoor attack manipulates updates
+    only if it scales them, that is, if its `boost` is not 1.
+    """
     if isinstance(attack, Backdoor) and type(attack).forge is Backdoor.forge:
         return attack.boost != 1
     return isinstance(attack, UpdateAttack)

@@ -17,7 +17,10 @@ _GRAPH_KEY = "protocol"
 
 
 class _ArrayPacker(Packer):
-    """A `Packer` that also accepts NumPy arrays, for the states of availability models."""
+    """Serializes nested values to JSON plus tensors like `Packer`, but also accepts NumPy arrays.
+
+    The state of a client availability model may contain such arrays.
+    """
 
     def _convert_value(self, value: Any, path: str) -> Any:
         if isinstance(value, np.ndarray):
@@ -47,7 +50,11 @@ def add_protocol_state(
 
 
 def read_protocol_state(stored: Packed | None, device: torch.device) -> Any:
-    """Return a copy of the internal state that `add_protocol_state` stored, or None."""
+    """Extract fedlocal's internal state from a client's or the server's serialized state.
+
+    The internal state is hidden from the user's hooks; an example is a compressor's error feedback
+    residual. The result is a copy, or None if `stored` is None or has no internal state.
+    """
     if stored is None:
         return None
     graph = json.loads(stored.structure)

@@ -29,8 +29,8 @@ _REMEDIES = {
 }
 # For each diagnostic, the text that completes the warning "train changes weights ...".
 _BYPASS_WARNINGS = {
-    UNCOUNTED_STEPS: "without counted steps, so local_steps and the simulated time omit this work (take"
-    " batches from client.loader() or client.batches(), or call client.count_steps(n))",
+    UNCOUNTED_STEPS: "without counted steps, so local_steps and the simulated time omit this work"
+    " (take batches from client.loader() or client.batches(), or call client.count_steps(n))",
     CUSTOM_DATA: "without the run's data, so the partition and attacks on data have no effect (read"
     " client.dataset or client.loader())",
     CUSTOM_LR: "without reading the run's lr, so that setting has no effect and the column lr only"
@@ -45,7 +45,10 @@ log = get_logger(__name__)
 
 
 class UnusedSettingsWatch:
-    """Checks the clients' diagnostics of each round for run settings that the hooks ignore.
+    """Raises or warns if a `fedlocal.Method` ignores settings that the run was given.
+
+    For example, the run's momentum has no effect if `train` never uses `client.optimizer()`. After
+    each round, the watch reads the diagnostic flags that record what the method's hooks did.
 
     Attributes:
         has_changed_lr: Whether a client has changed the learning rate of `client.optimizer()`.
@@ -102,7 +105,11 @@ class UnusedSettingsWatch:
 
 
 def _list_unused_settings(sim: MethodSimulation, diagnostics: Collection[str]) -> list[str]:
-    """Return error messages for the run settings that a round's diagnostics show to be unused."""
+    """Return error messages for the run settings that had no effect on a `fedlocal.Method`.
+
+    The optimizer settings, the learning rate schedule and the aggregation weights are checked.
+    `diagnostics` names what the method's hooks did in one round, such as reading `client.lr`.
+    """
     protocol = sim.protocol
     faults = list[str]()
     unused = [] if STEPPED_OPTIMIZER in diagnostics else [*protocol.list_step_settings()]
@@ -127,7 +134,12 @@ def _list_unused_settings(sim: MethodSimulation, diagnostics: Collection[str]) -
 
 
 def _warn_of_shadowed_settings(sim: MethodSimulation, diagnostics: Collection[str]) -> None:
-    """Warn of method fields that do not reach the run's optimizer or default aggregation."""
+    """Warn if a method's own field, such as `momentum`, has the name of a run setting.
+
+    The field's value does not reach `client.optimizer()` or the default `aggregate`, although the
+    user may expect that. The warning is given only if `diagnostics`, the names of what the hooks
+    did in a round, show that this optimizer or aggregation was used.
+    """
     method = sim.method
     protocol = sim.protocol
     arguments = signature(type(method)).parameters

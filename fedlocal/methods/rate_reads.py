@@ -9,9 +9,11 @@ _on_read = ContextVar[Callable[[], None] | None]("on_rate_read", default=None)
 
 
 def get_tracked_attribute(method: object, name: str) -> Any:
-    """Implement `Method.__getattribute__`: return the attribute, and report reads of `lr`.
+    """Return an attribute of a `fedlocal.Method`, and notify a listener if it is `lr`.
 
-    A property cannot do this, because a subclass's dataclass field would hide it.
+    This implements `Method.__getattribute__`, so that a run can warn of a method that never reads
+    its learning rate. `report_lr_reads` installs the listener. A property cannot do this, because a
+    subclass's dataclass field would hide it.
     """
     if name == "lr" and (on_read := _on_read.get()):
         on_read()

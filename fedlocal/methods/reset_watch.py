@@ -147,10 +147,14 @@ class ResetWatch:
 
 
 def _is_restarted_state(first_round: list[Any], second_round: list[Any]) -> bool:
-    """Return whether an attribute evolves during training but starts over in the next round.
+    """Return whether a model attribute changes in training but starts over in the next round.
 
-    `first_round` and `second_round` hold its values in two rounds: before each of the first two batches, and
-    after `train`. A tensor is represented by the pair (shape, norm).
+    This heuristic recognizes state, such as a step counter, that is lost when the model is reset.
+
+    Args:
+        first_round: The attribute's values in one round: before each of the first two batches, and
+            after `train`. A tensor is represented by the pair (shape, norm).
+        second_round: The corresponding values in a later round.
     """
     last = second_round[-1]
     if isinstance(last, tuple):
@@ -163,9 +167,11 @@ def _is_restarted_state(first_round: list[Any], second_round: list[Any]) -> bool
 
 
 def _sample_transient_attributes(model: nn.Module, stored_names: Container[str]) -> dict[str, Any]:
-    """Return the model attributes that are in neither the `state_dict` nor `stored_names`.
+    """Take a snapshot of the model attributes that are not saved between rounds, by name.
 
-    Numbers are returned as they are, and tensors that may carry state as (shape, repr of the norm).
+    These attributes are in neither the `state_dict` nor `stored_names`. Numbers are returned as
+    they are. Buffers, and tensors that `forward` reassigns, are summarized as (shape, repr of the
+    norm). Other values are omitted.
     """
     state_dict = model.state_dict()
     buffers = dict(model.named_buffers())

@@ -60,7 +60,12 @@ class _ProtocolState(NamedTuple):
 def run_round(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Row, RoundRecord]:
-    """Train one round and evaluate if due; return the next state, metrics row and ledger record."""
+    """Run one round of a `fedlocal.Method`, and evaluate the models if an evaluation is due.
+
+    Returns:
+        The run's next state, the round's row of metrics, and a record of each selected client's
+        local steps and transferred bytes.
+    """
     start_time = read_synchronized_time(sim.device)
     next_state, training_columns, record = _train_round(sim, server, state)
     server.objective_column.observe_logs(training_columns, next_state.round_index)
@@ -117,7 +122,12 @@ def _create_metrics_row(
 def evaluate_state(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns]:
-    """Evaluate the models; return the state with per-client scores, and the metric columns."""
+    """Evaluate the global and personal models in the current state of a `fedlocal.Method`'s run.
+
+    Returns:
+        The state, with `client_scores` filled in if individual clients were evaluated, and the
+        metric values by column name.
+    """
     scored_state, columns = _score_models(sim, server, state)
     return scored_state, server.objective_column.filter_scores(columns)
 
@@ -125,7 +135,14 @@ def evaluate_state(
 def _score_models(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns]:
-    """Score global and personal models; return the state with client scores, and the metrics."""
+    """Evaluate the global model, if there is one, and compute the per-client scores.
+
+    If clients keep personal models, those of the non-Byzantine clients are evaluated. Otherwise the
+    global model is evaluated on the clients' own test examples, if they have any.
+
+    Returns:
+        The state with any per-client scores, and the metric values by column name.
+    """
 
     def load_global() -> nn.Module:
         server.load(state.server)
@@ -156,7 +173,12 @@ def _score_models(
 def _train_round(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns, RoundRecord]:
-    """Run a round without evaluation; return the next state, training metrics and ledger record."""
+    """Select clients, broadcast, train and aggregate for one round, without evaluation.
+
+    Returns:
+        The run's next state, the training metrics by column name, and a record of each selected
+        client's local steps and transferred bytes.
+    """
     round_index = state.round_index
     round_number = round_index + 1
     num_clients = len(sim.clients)
@@ -216,14 +238,22 @@ def _train_round(
 
 
 def _has_protocol_state(sim: MethodSimulation) -> bool:
-    """Return whether the run's settings require storing `_ProtocolState` between rounds."""
+    """Return whether the server must save internal state, hidden from hooks, between rounds.
+
+    An example is the position in the learning rate schedule. Such state is saved if the run has a
+    schedule, a batch order that continues across rounds, or any nondefault `RunProtocol` setting.
+    """
     return (
         isinstance(sim.lr, Rate) or bool(sim.protocol.list_changes()) or sim.batch_order != "round"
     )
 
 
 def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _ProtocolState:
-    """Return the stored schedule position, availability and attack states, or initial ones."""
+    """Load the server's internal state from `state`, or create it if none has been saved.
+
+    It consists of the position in the learning rate schedule, the state of the client availability
+    model, and the state of the attack.
+    """
     if _has_protocol_state(sim) and (stored := read_protocol_state(state.server, sim.device)):
         return _ProtocolState(*stored[: len(_ProtocolState._fields)])
     availability = sim.protocol.availability.init(len(sim.clients), sim.seed)
@@ -255,7 +285,18 @@ def _train_and_aggregate(
     messages: dict[int, Packed],
     protocol_state: _ProtocolState,
 ) -> Inbox:
-    """Train the selected clients that do not drop out, aggregate, and return the filled inbox."""
+    """Train the selected clients that do not drop out, and aggregate their replies on the server.
+
+    Args:
+        sim: The run's configuration.
+        server: Runs the `aggregate` hook, which changes the server's model and state in place.
+        state: The run's state at the start of the round.
+        messages: The server's message to each selected client, by client id.
+        protocol_state: Provides the position in the learning rate schedule and the attack's state.
+
+    Returns:
+        The clients' step counts, reply sizes, logged metrics and next states.
+    """
     round_index = state.round_index
     selected = np.array([*messages], np.int64)
     active = sim.faults.answering(selected, sim.seed, round_index).tolist()
@@ -287,7 +328,11 @@ def _train_and_aggregate(
 def _create_ledger_record(
     sim: MethodSimulation, messages: dict[int, Packed], inbox: Inbox
 ) -> RoundRecord:
-    """Return the round's ledger record: the steps and bytes of each selected client."""
+    """Return a round's costs: the local steps and transferred bytes of each selected client.
+
+    `messages` holds what the server sent, by client id, and `inbox` describes the replies. A client
+    that did not reply has 0 steps and 0 uplink bytes.
+    """
     downlink_bytes = [count_bytes(message, sim.like.dtype) for message in messages.values()]
     return RoundRecord(
         round_index=inbox.round_index,
@@ -301,7 +346,14 @@ def _create_ledger_record(
 def _collect_training_columns(
     sim: MethodSimulation, server: ServerRunner, inbox: Inbox, is_first: bool
 ) -> Columns:
-    """Return the training metrics; in the first round, also check that no setting was ignored."""
+    """Return a round's training metrics by column name, and check for ignored run settings.
+
+    The metrics include the learning rate, the number of accepted replies in `inbox`, and the values
+    that hooks logged. `is_first` is true if no local step preceded this round.
+
+    Raises:
+        MethodError: In the first round that trains, the method ignored a setting of the run.
+    """
     honest_logs = {k: logs for k, logs in inbox.logs.items() if sim.protocol.is_honest(k)}
     logged = average_over_clients(honest_logs, sim.weights) | server.compute_logs()
     if inbox.client_states:
@@ -322,7 +374,11 @@ def _collect_training_columns(
 
 
 def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inbox) -> str:
-    """Return the message that ends the run for non-finite replies or weights; "" to continue."""
+    """Return why the run must stop because of NaN or infinite values; "" if it may continue.
+
+    The clients' replies and losses in `inbox` and the server's model are considered. The run's
+    `guard` setting decides which non-finite values are tolerated.
+    """
     diverged = inbox.non_finite_clients
     if diverged and len(diverged) == len(inbox.steps):
         return "no client's reply and loss are finite; a smaller lr usually helps"

@@ -46,7 +46,15 @@ class WidenedLoss(partial[Tensor]):
 
 
 def evaluate_batches(model: Any, batches: Iterable[Any]) -> Scores:
-    """Return loss, accuracy and the run's metrics on all batches; r2 or perplexity if defined."""
+    """Evaluate a model on all batches, as the default `Method.evaluate` does.
+
+    Returns:
+        The scores by name: the loss, the run's configured metrics, and accuracy, r2 or perplexity
+        where they are defined.
+
+    Raises:
+        MethodError: No `evaluate` hook is running, so the run's loss and metrics are unknown.
+    """
     if (evaluation := CURRENT_EVALUATION.get(None)) is None:
         raise MethodError("the default evaluate needs the run's loss; call it only from evaluate")
     evaluation.score = evaluation.scorer.score(model, batches, evaluation.sizes)

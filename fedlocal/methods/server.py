@@ -26,17 +26,19 @@ from fedlocal.methods.state_store import StateStore
 
 
 class ServerRunner:
-    """Runs `setup_server` at construction, and `broadcast` and `aggregate` in each round.
+    """Runs the server-side hooks of a `fedlocal.Method`.
 
-    The runner reuses modules and optimizers between rounds. The caller keeps their values, through
-    `save` and `load`.
+    It calls `setup_server` at construction, and `broadcast` and `aggregate` in each round. The same
+    module and optimizer objects serve all rounds; the caller stores their values with `save` after
+    a round, and restores them with `load`.
 
     Attributes:
         model: `server.model`, with the values that were loaded last.
         has_global_model: Whether that model is the run's result. Otherwise the clients' models are.
-        watch: Warns of mishandled statistics and frozen parameters in the global model.
+        watch: Warns of mishandled running statistics and frozen parameters in the global model.
         protocol_watch: Reports run settings that the hooks ignore.
-        objective_column: Decides whether `train_objective` is measured or logged.
+        objective_column: Decides whether the metric `train_objective` comes from evaluations or
+            from the values that the method logs.
     """
 
     def __init__(self, sim: MethodSimulation) -> None:
@@ -75,7 +77,8 @@ class ServerRunner:
 
         Args:
             call: The hook call to name in error messages.
-            carried: Internal state to store too; see `add_protocol_state`.
+            carried: State that hooks do not see, such as the position in the learning rate
+                schedule, to store too.
         """
         with self._sim.hooks.locate_errors(call):
             return self._store.save(self._state, carried)
@@ -159,7 +162,8 @@ class ServerRunner:
 class Replies:
     """A single-use iterable of a round's (client id, reply) pairs, as `aggregate` receives it.
 
-    A client may train lazily, when its pair is read. `check` runs before each read.
+    A client may train lazily, when its pair is read. The constructor's `check` callback runs before
+    each read, to verify that `aggregate` has not modified the method object.
     """
 
     def __init__(

@@ -29,12 +29,16 @@ _NUM_COMPARED_ELEMENTS = 1 << 12
 
 
 class SetupObjects:
-    """An index of all objects reachable from `roots`, such as those that a setup hook created.
+    """An index, by access path, of the objects that `setup_client` or `setup_server` created.
+
+    It covers everything reachable from the (path, object) pairs given to the constructor. A resumed
+    run repeats the setup and finds the same paths, so saved state can refer to objects by path.
 
     Attributes:
         by_path: The objects by access path, such as "client.state['optimizer']".
         paths: The path of each object, by its `id()`.
-        opaque_ids: Ids of the objects that are not traversed, since they are stored elsewhere or shared.
+        opaque_ids: Ids of the objects whose contents are not indexed, because they are saved
+            elsewhere or shared by all clients.
         memory: The `.data` that each traversed tensor had after setup, by path.
         attribute_names: The attribute names that each traversed object had after setup, by path.
     """
@@ -82,7 +86,12 @@ class SetupObjects:
 
 
 def find_shared_objects(method: Any, *others: Any) -> SetupObjects:
-    """Index a method's settings, closures and globals, and `others`, which are never stored."""
+    """Index the objects that belong to no single client, and so are left out of saved states.
+
+    Args:
+        method: The `fedlocal.Method`, whose attributes, closures and module globals are indexed.
+        others: Further shared objects, such as the loss and the initial model.
+    """
     classes = type(method).__mro__
     members = [one for kind in classes for one in vars(kind).values()]
     functions = (one for one in members if isinstance(one, FunctionType))
@@ -102,7 +111,12 @@ def has_state_dict(value: Any) -> bool:
 
 
 def read_attributes(value: Any) -> dict[str, Any] | None:
-    """Return an object's attributes except its hooks; None if its contents are not stored."""
+    """Return the attributes of an object that are saved with a client's or the server's state.
+
+    Slots are included, and torch's hook tables are not. The result is None for objects that are not
+    saved attribute by attribute: classes, enums, tensors, datasets, and most library objects
+    without a `state_dict`.
+    """
     kind = type(value)
     if kind is CellType:
         with suppress(ValueError):
@@ -129,13 +143,20 @@ def list_named_items(container: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 def list_named_hooks(owner: Any, path: str) -> list[tuple[str, Any]]:
-    """Return (path, hook) for the torch hooks of a module, optimizer or tensor; otherwise []."""
+    """Return (path, hook) for the torch hooks of a module, optimizer or tensor; otherwise [].
+
+    `path` is the expression that leads to `owner`; the hooks get the paths "<path>.hooks[i]".
+    """
     has_hooks = isinstance(owner, nn.Module | torch.optim.Optimizer | Tensor)
     return [*list_named_items(list_hooks(owner), f"{path}.hooks")] if has_hooks else []
 
 
 def list_captured_objects(value: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield the objects that a closure, bound method or partial captures, with their paths."""
+    """Yield (path, object) for what a user's closure, a bound method or a partial refers to.
+
+    Each yielded path extends `path`, the expression that leads to `value`, as in "<path>.__self__".
+    Nothing is yielded for other kinds of values.
+    """
     if isinstance(value, MethodType):
         yield f"{path}.__self__", value.__self__
         yield f"{path}.__func__", value.__func__
@@ -148,7 +169,10 @@ def list_captured_objects(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield (path, object) for a value's items, attributes, captured variables and hooks."""
+    """Yield (path, object) for a value's items, attributes, captured variables and hooks.
+
+    Each yielded path extends `path`, the expression that leads to `value`, as in "<path>.name".
+    """
     if isinstance(value, MUTABLE_TYPES | tuple):
         yield from list_named_items(value, path)
         if isinstance(value, defaultdict):
@@ -163,12 +187,16 @@ def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 def _read_public_attributes(value: Any) -> dict[str, Any]:
+    """Return an object's instance attributes whose names do not start with an underscore."""
     # Reading a data frame or a tokenizer fills its private caches.
     return {key: one for key, one in vars(value).items() if not str(key).startswith("_")}
 
 
 def _is_third_party(value: Any) -> bool:
-    """Return whether a value has attributes, and is from neither Python, torch nor fedlocal."""
+    """Return whether an object's class is from outside the standard library, torch and fedlocal.
+
+    The result is always False for classes, enums, datasets and objects without a `__dict__`.
+    """
     package = str(type(value).__module__).partition(".")[0]
     is_core = package in sys.stdlib_module_names or package in ("fedlocal", "torch")
     is_data = isinstance(value, type | Enum | torch.utils.data.Dataset)
@@ -176,7 +204,7 @@ def _is_third_party(value: Any) -> bool:
 
 
 def _is_library_code(definition: Any) -> bool:
-    """Return whether a class or function is a library's, as loggers and tokenizers are."""
+    """Return whether a class or function is defined in a library instead of in the user's code."""
     module = definition.__module__
     if isinstance(definition, FunctionType):
         module = definition.__globals__.get("__name__")

@@ -43,13 +43,13 @@ SetScores = dict[str, ClientScore]
 
 
 class MethodState(NamedTuple):
-    """The state of a `fedlocal.Method`'s run between rounds; the counterpart of `RunState`.
+    """The state that a `fedlocal.Method`'s run carries from one round to the next.
 
     Attributes:
         round_index: The number of finished rounds.
         server: The stored model and state of the server.
         clients: The clients' states, in the form that the `MethodPopulation` defines.
-        steps: The local steps so far, counting each round's client with the most steps.
+        steps: The sum, over finished rounds, of the most local steps that any client took.
         uplink_bytes: The total bytes sent by clients.
         downlink_bytes: The total bytes sent to clients.
         sim_seconds: The total simulated time.
@@ -79,11 +79,11 @@ class Update(NamedTuple):
 
     Attributes:
         client: The client's id.
-        reply: The packed reply. It may share memory with the working model, and is then valid only
-            until the next client trains.
+        reply: The serialized return value of `train`. It may share memory with the model instance
+            that all clients reuse, and is then valid only until the next client trains.
         steps: The number of batches that the client took.
         logs: The logged metrics by column, and internal diagnostics.
-        stored: The client's next state, which `MethodPopulation.commit` keeps.
+        stored: The client's state for the next round, which is kept if the reply is accepted.
     """
 
     client: int
@@ -94,7 +94,11 @@ class Update(NamedTuple):
 
 
 class MethodPopulation(ABC):
-    """The interface to train and evaluate clients, in this process (`is_local`) or remotely."""
+    """The interface through which the server trains and evaluates a `fedlocal.Method`'s clients.
+
+    Attributes:
+        is_local: Whether the clients run in this process instead of remotely.
+    """
 
     is_local: ClassVar[bool] = False
 
@@ -125,7 +129,10 @@ class MethodPopulation(ABC):
 
 @dataclass(frozen=True, eq=False)
 class MethodSimulation:
-    """The fixed inputs of a `fedlocal.Method`'s run; see `Simulation` for unlisted attributes.
+    """The configuration, data and initial model of a run of a user-defined `fedlocal.Method`.
+
+    It does not change during the run. Attributes that are not listed here are those of
+    `Simulation`, its counterpart for built-in strategies.
 
     Attributes:
         method: The user's method.
@@ -133,12 +140,12 @@ class MethodSimulation:
         create_model: Returns a new initial model of a client, on the device.
         like: An empty tensor with the run's dtype and device.
         data: The training examples and their batches.
-        client_test_source: The examples to which `client_test` refers.
-        public: See `Server.public`.
+        client_test_source: The dataset from which the clients' own test examples are taken.
+        public: Unlabeled inputs that all clients and the server may read, or None.
         protocol: The settings that the run shares with built-in strategies.
-        link: Turns replies into updates; None unless these are compressed or forged.
+        link: Converts replies to flat updates; None unless updates are compressed or attacked.
         triggered: Test examples with the attacker's target labels, to measure attack success.
-        decision: The interpretation of outputs and targets.
+        decision: How outputs are scored: the kind of task, the class axis and the ignored target.
     """
 
     method: Method
@@ -275,12 +282,16 @@ def get_device(sim: AnySimulation) -> torch.device:
 
 
 def get_decision(sim: AnySimulation) -> Decision:
-    """Return the run's `Decision`, which defines how outputs and targets are interpreted."""
+    """Return how a run scores model outputs: the kind of task, class axis and ignored target."""
     return sim.decision if isinstance(sim, MethodSimulation) else sim.objective.decision
 
 
 def replace_decision(sim: AnySimulation, decision: Decision) -> AnySimulation:
-    """Return a copy of the run with another interpretation of outputs and targets."""
+    """Return a copy of a simulation that scores model outputs as `decision` specifies.
+
+    A `Decision` holds the kind of task, such as classification, the class axis and the ignored
+    target.
+    """
     if isinstance(sim, MethodSimulation):
         return replace(sim, decision=decision)
     return replace(sim, objective=replace(sim.objective, decision=decision))

@@ -15,7 +15,12 @@ from fedlocal.methods.state_writer import read_rng_state
 
 
 def needs_setup(value: Any) -> bool:
-    """Return whether a state entry cannot be rebuilt from stored data, so setup must create it."""
+    """Return whether a value in `client.state` or `server.state` must come from a setup hook.
+
+    Plain data can be rebuilt from a saved state. Functions, random generators, the client's data
+    loaders and instances of custom classes cannot, so `setup_client` or `setup_server` must create
+    them.
+    """
     if isinstance(value, MUTABLE_TYPES):
         return describe_container(value) is None
     if is_client_data(value):
@@ -39,7 +44,11 @@ def select_stateful_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def list_nested_values(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
-    """Yield (path, value) for a value and all nested items; `seen` collects ids to skip repeats."""
+    """Yield (path, value) for a value and, recursively, for all items of its containers.
+
+    `path` is the expression that leads to `value`, such as "client.state". Objects whose `id()` is
+    in `seen` are skipped, and each yielded object's id is added to `seen`.
+    """
     if id(value) not in seen:
         seen.add(id(value))
         yield path, value

@@ -30,15 +30,19 @@ class MissingObjectError(LookupError):
 
 @dataclass
 class StateReader:
-    """Deserializes the graph of one stored state; each node is built once, so aliases survive.
+    """Deserializes a client's or the server's state from the object graph of a `StateWriter`.
+
+    Each node is built once, so two references to one object still share it after loading.
 
     Attributes:
         nodes: The nodes of the graph from `StateWriter`.
-        setup_objects: The objects that setup has built.
-        unpack: Returns a new value for a structure from `Packer`.
-        unstored: The objects that were not stored but are still alive, by path.
-        returns_copies: Whether to return new containers and tensors, and leave `setup_objects` unchanged.
-        accepts_base_class: Whether a container of an unknown class may become one of its base class.
+        setup_objects: The objects that the setup hook created, which are restored in place.
+        unpack: Builds a new tensor or plain value from its serialized form in a node.
+        unstored: Objects that could not be serialized but still exist in this process, by path.
+        returns_copies: Whether to return new containers and tensors, and leave `setup_objects`
+            unchanged.
+        accepts_base_class: Whether a container of an unknown subclass may be restored as its base
+            class, such as a plain dict.
     """
 
     nodes: list[Node]
@@ -50,7 +54,11 @@ class StateReader:
     _values: dict[int, Any] = field(default_factory=dict)
 
     def read(self, reference: Any) -> Any:
-        """Resolve a literal or [node index]; raise MissingObject if a needed object is absent."""
+        """Return the value of a reference, which is a literal or a list [node index].
+
+        Raises:
+            MissingObjectError: The value needs an object that does not exist in this process.
+        """
         if not isinstance(reference, list):
             return reference
         index = reference[0]
@@ -206,6 +214,7 @@ def load_legacy_state_dict(target: Any, content: Any) -> None:
 
 
 def _set_rng_state(generator: Any, state: Any) -> None:
+    """Restore the state of a Python, NumPy or torch random number generator."""
     if isinstance(generator, np.random.Generator):
         generator.bit_generator.state = state
     elif isinstance(generator, random.Random):

@@ -37,7 +37,12 @@ from fedlocal.methods.working_model import WorkingModel
 
 
 class StateStore:
-    """Saves the state of one client or the server, and loads it into the objects from setup."""
+    """Serializes one client's or the server's state after a round, and restores it for the next.
+
+    The state is the dict `client.state` or `server.state` of a `fedlocal.Method`, and the model if
+    it lasts between rounds. Modules and optimizers that the setup hook created are restored in
+    place.
+    """
 
     def __init__(self, sim: MethodSimulation, role: str, state: dict[Any, Any], model: Any) -> None:
         """Record the objects that the setup hook has created.
@@ -84,7 +89,7 @@ class StateStore:
 
         Args:
             state: `client.state` or `server.state`.
-            carried: Internal state that hooks do not see; see `read_protocol_state`.
+            carried: Internal state that hooks do not see, such as a compressor's residual.
             notes: Additional top-level entries for the JSON graph.
 
         Raises:
@@ -124,7 +129,11 @@ class StateStore:
             ) from None
 
     def _deserialize_state(self, stored: Packed) -> dict[Any, Any]:
-        """Implement `load` for either format; raise MissingObject if the setup objects differ."""
+        """Restore a state from the current or the legacy format, and return its dict.
+
+        Raises:
+            MissingObjectError: The setup hook created other objects than the state refers to.
+        """
         graph = json.loads(stored.structure)
         unpack = self._create_unpacker(stored)
         if isinstance(graph, list):
@@ -148,7 +157,7 @@ class StateStore:
         """Load the modules and trained tensors, and in legacy format 5 the other objects too.
 
         Raises:
-            MissingObject: `contents` does not have one packed structure for each object.
+            MissingObjectError: `contents` does not have one packed structure for each object.
         """
         if len(contents) != len(self._objects):
             raise MissingObjectError
@@ -310,7 +319,7 @@ class StateStore:
 
 
 def check_state_complete(stored: Packed) -> None:
-    """Raise MethodError if a stored state lacks something that a resumed run needs."""
+    """Raise MethodError if a saved state omits unserializable objects that resuming needs."""
     graph = json.loads(stored.structure) if '"lost"' in stored.structure else {}
     if "lost" in graph:
         raise MethodError(_describe_lost_objects(graph["lost"]))
@@ -325,6 +334,10 @@ def _describe_lost_objects(paths: list[str]) -> str:
 
 
 def _read_gradients(module: nn.Module, path: str) -> dict[str, Any]:
-    """Return a module's dense gradients; none for `client.model`, whose size they would double."""
+    """Return the dense `.grad` tensors of a module by parameter name, for saving between rounds.
+
+    `path` names the module. For "client.model" the result is empty, because saving its gradients
+    would double the storage of each client's model.
+    """
     named = () if path == "client.model" else module.named_parameters()
     return {name: one.grad for name, one in named if is_dense(one.grad)}

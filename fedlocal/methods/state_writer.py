@@ -29,13 +29,15 @@ Node = dict[str, Any]
 
 
 class _TensorRecord(NamedTuple):
-    """A tensor that may share memory with another one.
+    """A tensor seen during serialization, recorded to find out which tensors share memory.
 
     Attributes:
         tensor: The tensor.
-        node_index: The index of its node; -1 for a model's tensor, which is stored elsewhere.
-        path: Its name in messages.
-        is_entry: Whether only containers lie between the state dict and the tensor.
+        node_index: Its position in `StateWriter.nodes`; -1 for a model's tensor, which is saved
+            separately.
+        path: The expression that leads to it, such as "client.state['key']", for warnings.
+        is_entry: Whether it is an item of the state dict, directly or in nested containers, as
+            opposed to an attribute of an object.
     """
 
     tensor: Tensor
@@ -45,7 +47,9 @@ class _TensorRecord(NamedTuple):
 
 
 class StateWriter:
-    """Serializes one state as a graph with one node for each distinct object.
+    """Serializes a client's or the server's state as a JSON graph of objects, plus tensors.
+
+    Each distinct object becomes one node, so that shared references survive loading.
 
     Attributes:
         nodes: The nodes of the graph, which references address by index.

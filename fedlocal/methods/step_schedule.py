@@ -33,7 +33,7 @@ _ACTIVE_SCHEDULE: ContextVar["StepSchedule"] = ContextVar("schedule")
 
 
 class RoundSteps(NamedTuple):
-    """The range of steps that a round covers in the learning rate schedule; see `Rate.at`.
+    """The range of steps that a round covers in the run's learning rate schedule.
 
     Attributes:
         round_index: The index of the round, from 0.
@@ -52,7 +52,8 @@ class OptimizerRecord:
 
     Attributes:
         position: The index of its next step in the round's learning rates.
-        step_sum: The sum of its effective learning rates; NaN if its parameter groups differ.
+        step_sum: The sum of its SGD steps' learning rates, including the effect of momentum; NaN if
+            the parameter groups disagree.
         is_clipped: Whether the gradients for the next step have been clipped already.
     """
 
@@ -79,7 +80,8 @@ class StepSchedule:
         stepped_lrs: The learning rates that optimizers have used, by their positions in the round.
         queried_lrs: The learning rates that `client.lr` has returned.
         has_optimizer: Whether the hook has an optimizer from `client.optimizer()`.
-        has_applied_run_lr: Whether a parameter group of a new optimizer has the run's learning rate.
+        has_applied_run_lr: Whether a parameter group of a new optimizer has the run's learning
+            rate.
         has_overflow: Whether an optimizer has discarded gradients that were not finite.
     """
 

@@ -23,10 +23,11 @@ from fedlocal.methods.step_schedule import StepSchedule, find_schedule
 
 
 class TrainingWatch:
-    """Detects training that bypasses the run's step count, data or learning rate.
+    """Detects a `train` hook that ignores the run's data or learning rate, or miscounts steps.
 
-    One instance observes all clients and rounds in a process, because a hook may keep data or a
-    learning rate for later rounds.
+    A user's hook may, for example, load its own dataset, so that the configured partition has no
+    effect. The findings become warnings. One instance observes all clients and rounds in a process,
+    because a hook may keep data or a learning rate for later rounds.
     """
 
     def __init__(self, sim: MethodSimulation) -> None:

@@ -27,16 +27,18 @@ _SETTINGS = "uplink= and attacks on updates"
 
 @dataclass(frozen=True, eq=False)
 class UpdateLink:
-    """Converts between `state_dict` replies and flat updates [P], and compresses the updates.
+    """Converts clients' `state_dict` replies to flat updates and back, and compresses the updates.
 
-    A compressed reply is a pair: the bytes that a built-in strategy would send for the update, and
-    the reply with None in place of these parameters.
+    An update is the vector [P] of a reply's trained parameters minus those that the server
+    broadcast; compressors and attacks operate on it. A compressed reply is a pair: the bytes of the
+    compressed update, as a built-in strategy would send them, and the `state_dict` with None in
+    place of the trained parameters.
 
     Attributes:
-        uplink: The compressor, bound to the layers.
+        uplink: The compressor, configured for the model's layers.
         spec: The layout of the trained parameters.
         keys: Maps `state_dict` keys to names in `spec`; tied parameters have several keys.
-        frozen: The keys of the other parameters.
+        frozen: The `state_dict` keys of the parameters that are not trained.
         start: The initial parameters, in the dtype of updates, [P].
         seed: The run's seed.
     """

@@ -15,11 +15,12 @@ class WorkingModel:
     Attributes:
         module: The module.
         module_values: Reads and restores the module's values.
-        added_attributes: The dict and the key of each tensor and attribute that the client's setup created,
-            by name. The client's state stores their values.
-        setup_index: `StateStore`'s cached index of the module's objects and its roots, shared by all
-            clients whose states have no objects.
-        is_plain: Whether `load_state_dict` only copies its argument, into all parameters.
+        added_attributes: For each tensor or attribute that `setup_client` added to the module, by
+            name, the dict that holds it and its key there. The values are saved with the client's
+            state.
+        setup_index: A cache in which `StateStore` keeps its index of the module's objects. Clients
+            whose states hold only plain data share it.
+        is_plain: Whether `load_state_dict` overwrites all parameters and has no other effect.
     """
 
     def __init__(self, module: nn.Module, initial: dict[str, Tensor], base: Any = None) -> None:
@@ -53,7 +54,10 @@ class WorkingModel:
             self.added_attributes = base._find_added_attributes()
 
     def reset(self, copies_parameters: bool = True) -> nn.Module:
-        """Restore the module to the snapshot and return it; see `ModuleValues.write`."""
+        """Restore the module to the snapshot and return it.
+
+        If `copies_parameters` is false, the caller must overwrite the values of all parameters.
+        """
         self.module_values.write(self._values, "client.model", copies_parameters)
         return self.module
 

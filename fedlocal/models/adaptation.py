@@ -115,7 +115,11 @@ class Adaptation:
 
 
 def _is_valid_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> bool:
-    """Return whether `mean` and a positive `std` both have one value, or one per channel."""
+    """Return whether `scaling` holds valid statistics for normalizing images.
+
+    Its "mean" and "std" must be sequences of the same length, either 1 or `channels`, and every
+    standard deviation must be positive.
+    """
     lists = [scaling.get(key) for key in ("mean", "std")]
     fits = all(isinstance(one, Sequence) and len(one) in (1, channels) for one in lists)
     return fits and len(scaling["mean"]) == len(scaling["std"]) and min(scaling["std"]) > 0
@@ -133,7 +137,11 @@ def make_unknown_name_error(
 
 
 def warn_of_unloaded_weights(name: str, architecture: str) -> None:
-    """Warn that a name selects weights, although only its architecture is used."""
+    """Warn that a model name specifies pretrained weights, but `model.pretrained` is false.
+
+    An example is the `name` "resnet18.a1_in1k", of which only the `architecture` "resnet18" is
+    used.
+    """
     log.warning(
         "model.name=%s names pretrained weights, which are not loaded without"
         " model.pretrained=true; if that is intended, model.name=%s names only the architecture",
@@ -144,7 +152,10 @@ def warn_of_unloaded_weights(name: str, architecture: str) -> None:
 
 @contextmanager
 def explain_load_errors(name: str, advice: str) -> Iterator[None]:
-    """Turn a failed download, or a damaged file of weights, into a ValueError of one line."""
+    """Turn an error in loading the model `name` into a one-line ValueError that ends in `advice`.
+
+    Typical causes are a failed download or a damaged weights file. Out-of-memory errors propagate.
+    """
     try:
         yield
     except Exception as error:
@@ -157,4 +168,5 @@ def explain_load_errors(name: str, advice: str) -> Iterator[None]:
 
 
 def _summarize_error(error: Exception) -> str:
+    """Return an error's message as one line of at most 200 characters; its type name if empty."""
     return " ".join(str(error).split())[:200] or type(error).__name__

@@ -56,7 +56,7 @@ def char_transformer(
 
 
 class Positions(nn.Module):
-    """Sum of token and position embeddings."""
+    """Embedding layer that maps token ids to the sum of learned token and position embeddings."""
 
     def __init__(self, length: int, num_tokens: int, width: int) -> None:
         super().__init__()
@@ -93,7 +93,8 @@ class Block(nn.Module):
 class CausalAttention(nn.Module):
     """Causal self-attention; equals `torch.nn.MultiheadAttention` with a causal mask.
 
-    The rows of `project` are those of torch's in_proj_weight: queries, keys, values.
+    The linear layer `project` computes queries, keys and values, stacked in this order as in
+    torch's `in_proj_weight`.
     """
 
     def __init__(self, width: int, heads: int) -> None:
@@ -112,7 +113,7 @@ class CausalAttention(nn.Module):
 
 
 def causal_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-    """Compute softmax(query key' / sqrt(d)) value, over each position and those before it.
+    """Compute scaled dot-product attention in which no position attends to later positions.
 
     Args:
         query: Queries, [batch, heads, length, d].

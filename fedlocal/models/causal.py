@@ -113,7 +113,7 @@ def _parse_lora_settings(lora: Mapping[str, Any]) -> dict[str, Any]:
 
 @contextmanager
 def _silence_hugging_face() -> Iterator[None]:
-    """Keep the libraries' progress bars, reports and retries out of a run's log."""
+    """Suppress the Hugging Face libraries' progress bars and non-error logs within the block."""
     from huggingface_hub.utils import logging as hub_logging
     from transformers.utils import logging as transformers_logging
 
@@ -136,7 +136,12 @@ def _silence_hugging_face() -> Iterator[None]:
 
 
 def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
-    """Load a causal language model from a folder or the Hub; reject adapters or missing weights."""
+    """Load a causal language model from a local folder or the Hugging Face Hub.
+
+    Raises:
+        ValueError: The folder holds peft adapters instead of a whole model, or the model cannot be
+            read, has no causal architecture, or lacks some weights.
+    """
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM
 
     folder = Path(name).expanduser()
@@ -170,6 +175,12 @@ def _check_sizes(name: str, model: Any, length: int, num_tokens: int) -> None:
     """Raise ValueError if the data exceed the model's context length or vocabulary.
 
     A much smaller vocabulary in the data suggests another tokenizer, and gives a warning.
+
+    Args:
+        name: The model's name, for messages.
+        model: The Transformers model.
+        length: The number of tokens in one example.
+        num_tokens: The size of the data's vocabulary.
     """
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     if positions is not None and 0 < positions < length:
@@ -196,7 +207,7 @@ def _check_sizes(name: str, model: Any, length: int, num_tokens: int) -> None:
 
 @torch.no_grad()
 def _check_causal(name: str, model: Any) -> None:
-    """Raise ValueError if the scores at a position change with the token after it."""
+    """Raise ValueError if a language model's logits at one position depend on the next token."""
     tokens = torch.tensor([[1, 1], [1, model.get_input_embeddings().num_embeddings // 2 + 1]])
     one, other = (CausalLM(model.eval())(row[None])[0, 0] for row in tokens)
     if (one - other).abs().max() > 1e-5 * one.abs().max():
@@ -214,6 +225,11 @@ def _describe_non_causal(name: str, reason: str) -> str:
 
 
 def _add_lora_adapters(model: Any, settings: dict[str, Any]) -> nn.Module:
+    """Wrap a model with peft's LoRA adapters; `settings` are the arguments of `LoraConfig`.
+
+    Raises:
+        ValueError: A target layer does not exist, or peft rejects the settings.
+    """
     from peft import LoraConfig, get_peft_model
 
     kinds = ("Linear", "Conv1D")

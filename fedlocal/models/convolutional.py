@@ -191,7 +191,10 @@ def _build_he_conv(in_channels: int, out_channels: int) -> nn.Conv2d:
 
 
 def _init_keras_glorot_normal(layer: nn.Conv2d | nn.Linear) -> None:
-    """Draw weights of variance 2 / (fan in + fan out) from a truncated normal distribution."""
+    """Initialize a layer in place with Keras's Glorot-normal weights and a zero bias.
+
+    The weights follow a truncated normal distribution with variance 2 / (fan in + fan out).
+    """
     fans = layer.weight[0].numel() + layer.weight[:, 0].numel()
     std = (2 / fans) ** 0.5 / _TRUNCATED_STD
     nn.init.trunc_normal_(layer.weight, std=std, a=-2 * std, b=2 * std)

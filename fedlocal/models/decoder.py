@@ -157,7 +157,15 @@ def _build_linear(in_features: int, out_features: int, std: float) -> nn.Linear:
 
 
 def _apply_block(heads: int, x: Tensor, *weights: Tensor) -> Tensor:
-    """Apply a `DecoderBlock` as a pure function; `weights` has each layer's weight, then bias."""
+    """Apply a GPT-2 transformer block to `x`, as a pure function of its weights.
+
+    Args:
+        heads: Number of attention heads.
+        x: Activations, [batch, length, width].
+        weights: The weight and then the bias of six layers: the first LayerNorm, the
+            query-key-value projection, the attention output, the second LayerNorm, and the MLP's
+            two layers.
+    """
     norm1, project, out, norm2, up, down = zip(weights[::2], weights[1::2], strict=True)
     batch, length, width = x.shape
     qkv = F.linear(F.layer_norm(x, (width,), *norm1), *project)

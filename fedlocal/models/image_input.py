@@ -19,8 +19,9 @@ class ImageInput:
 
     Attributes:
         size: Height and width to resize to; None keeps the size.
-        given: Scaling of the incoming images; None keeps their values.
-        expected: Scaling of the network's input; None keeps the images' values.
+        given: The mean and std with which incoming images are normalized; None skips rescaling.
+        expected: The mean and std of the normalization that the network expects; None skips
+            rescaling.
     """
 
     size: tuple[int, int] | None
@@ -59,5 +60,5 @@ def _rescale_pixels(x: Tensor, given: Pixels, expected: Pixels) -> Tensor:
 
 
 def _list_rgb_statistics(pixels: Pixels) -> list[tuple[float, float]]:
-    """Return the mean and std of each of three channels."""
+    """Return the normalization's (mean, std) for R, G and B; a grayscale pair is repeated."""
     return [*zip(pixels.mean, pixels.std, strict=True)] * (3 // len(pixels.mean))

@@ -46,6 +46,7 @@ def batch_norm_to_group_norm(module: Module, groups: int = 2) -> Module | nn.Gro
 
 
 def _convert_to_group_norm(norm: nn.BatchNorm1d | nn.BatchNorm2d, groups: int) -> nn.GroupNorm:
+    """Return a GroupNorm with gcd(groups, channels) groups that reuses a BatchNorm's parameters."""
     channels = norm.num_features
     groups = math.gcd(groups, channels)
     if any(kind.__name__ == "BatchNormAct2d" for kind in type(norm).__mro__):

@@ -92,7 +92,11 @@ def _build_stacked_rnn(
 
 
 class _Gated(nn.Module):
-    """Base of GRU and LSTM: the linear maps from input and state to gates, with torch's init."""
+    """Base class of the GRU and LSTM layers, which holds their weights.
+
+    Two linear layers map the input and the hidden state to the pre-activations of all gates. They
+    are initialized as in torch's recurrent layers.
+    """
 
     def __init__(self, num_inputs: int, hidden: int, gates: int) -> None:
         super().__init__()
@@ -106,9 +110,9 @@ class _Gated(nn.Module):
 class GRU(_Gated):
     """One layer of gated recurrent units; equals `torch.nn.GRU(..., batch_first=True)`.
 
-    Cho et al. 2014. https://arxiv.org/abs/1406.1078, with the reset gate applied after the matrix,
-    as in cuDNN. The rows of both maps are those of torch's weight_ih_l0 and weight_hh_l0:
-    reset gate, update gate, candidate.
+    Cho et al. 2014. https://arxiv.org/abs/1406.1078, with the reset gate applied after the matrix
+    product, as in cuDNN. The input and hidden weights have the row order of torch's weight_ih_l0
+    and weight_hh_l0: reset gate, update gate, candidate.
     """
 
     def __init__(self, num_inputs: int, hidden: int) -> None:
@@ -135,8 +139,8 @@ class GRU(_Gated):
 class LSTM(_Gated):
     """One layer of long short-term memory; equals `torch.nn.LSTM(..., batch_first=True)`.
 
-    The rows of both maps are those of torch's weight_ih_l0 and weight_hh_l0: input gate, forget
-    gate, candidate, output gate.
+    The input and hidden weights have the row order of torch's weight_ih_l0 and weight_hh_l0: input
+    gate, forget gate, candidate, output gate.
     """
 
     def __init__(self, num_inputs: int, hidden: int) -> None:

@@ -19,9 +19,10 @@ from fedlocal.models.shapes import build_channel_layers, check_choice, parse_ima
 
 
 def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -> nn.Module:
-    """Return ResNet-20 with GroupNorm: widths 16, 32, 64, parameter-free shortcuts; 0.27 M.
+    """Return ResNet-20 with GroupNorm, which has 0.27 million parameters.
 
-    This is the architecture of section 4.2 of the ResNet paper.
+    This is the architecture of section 4.2 of the ResNet paper: stages of 16, 32 and 64 channels,
+    with parameter-free shortcuts.
 
     Args:
         input_shape: (C, H, W), at least 8x8 pixels.
@@ -37,7 +38,10 @@ def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -
 def resnet18_gn(
     input_shape: Sequence[int], num_outputs: int, groups: int = 2, init: str = "he"
 ) -> nn.Module:
-    """Return ResNet-18 with a 3x3 first layer: widths 64 to 512, 1x1 shortcuts; 11.2 M.
+    """Return ResNet-18 with GroupNorm for small images, which has 11.2 million parameters.
+
+    The first convolution is 3x3, the stages have 64 to 512 channels, and the downsampling shortcuts
+    are 1x1 convolutions.
 
     Args:
         input_shape: (C, H, W), at least 8x8 pixels.

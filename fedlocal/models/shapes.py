@@ -35,7 +35,11 @@ def parse_image_shape(
 
 
 def build_channel_layers(input_shape: Sequence[int]) -> list[nn.Module]:
-    """Return the first layers of an image model: one that adds a channel to [H, W], or none."""
+    """Return the layers that give an image model's input a channel axis if it lacks one.
+
+    For the `input_shape` (H, W), one layer reshapes [B, H, W] to [B, 1, H, W]. For other shapes the
+    list is empty.
+    """
     return [nn.Unflatten(1, (1, input_shape[0]))] if len(input_shape) == 2 else []
 
 

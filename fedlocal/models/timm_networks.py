@@ -98,7 +98,7 @@ def _create_network(name: str, num_outputs: int, pretrained: bool, image_size: i
 
 @torch.no_grad()
 def _accepts_size(network: nn.Module, side: int) -> bool:
-    """Return whether a network processes images of this size; some adapt to it in `forward`."""
+    """Return whether a forward pass succeeds on an RGB image of `side` x `side` pixels."""
     try:
         network.eval()(torch.zeros(1, 3, side, side))
     except (RuntimeError, AssertionError, ValueError):
@@ -108,7 +108,11 @@ def _accepts_size(network: nn.Module, side: int) -> bool:
 
 
 def _get_pretrained_config(name: str, pretrained: bool) -> Any:
-    """Return timm's `PretrainedCfg` for a name of its registry."""
+    """Return timm's `PretrainedCfg` (input size, normalization, weights) for a model name.
+
+    Raises:
+        ValueError: timm does not know the name, or `pretrained` is true and it has no weights.
+    """
     from timm import models
 
     names = [*models.list_models(), *models.list_models(include_tags=True)]

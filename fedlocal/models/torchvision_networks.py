@@ -72,7 +72,15 @@ def torchvision(
 
 
 def _resolve_model_name(name: str) -> tuple[str, Any]:
-    """Return the name of the architecture, and its chosen member of torchvision's `WeightsEnum`."""
+    """Split a name such as "resnet50.IMAGENET1K_V1" into its architecture and weights.
+
+    Returns:
+        The architecture's name, and the member of torchvision's `WeightsEnum` that the suffix
+        names; without a suffix, the default weights.
+
+    Raises:
+        ValueError: torchvision has no such architecture or weights.
+    """
     from torchvision import models
 
     architecture, _, tag = name.lower().partition(".")
@@ -92,7 +100,12 @@ def _resolve_model_name(name: str) -> tuple[str, Any]:
 def _build_untrained(
     name: str, num_outputs: int, image_size: int
 ) -> tuple[nn.Module, tuple[int, int] | None]:
-    """Return a randomly initialized network, and its fixed input size (side, side) or None."""
+    """Build a torchvision network with random weights.
+
+    Returns:
+        The network, and the input (height, width) that it requires. ViT and MaxViT are built for
+        square images of `image_size`; other networks ignore that argument, and their size is None.
+    """
     from torchvision.models import get_model
 
     if name.startswith(("vit_", "maxvit_")):
@@ -124,7 +137,10 @@ def _load_pretrained(name: str, weights: Any) -> nn.Module:
 
 
 def _replace_head(network: nn.Module, num_outputs: int) -> None:
-    """Replace the last layer, which is a 1x1 convolution in SqueezeNet and linear elsewhere."""
+    """Replace a network's last layer, in place, by a new layer with `num_outputs` outputs.
+
+    That layer is a 1x1 convolution in SqueezeNet, and linear in the other networks.
+    """
     *_, (path, head) = (
         (path, layer)
         for path, layer in network.named_modules()

@@ -13,11 +13,12 @@ _IGNORED_LABEL = -2
 
 
 class AccuracyCounts(NamedTuple):
-    """Counts from which accuracy is computed.
+    """The numerator and the denominator of classification accuracy.
 
     Attributes:
-        right: Number of correct predictions; NaN if a counted element has no prediction.
-        counted: Number of elements whose target is not ignored.
+        right: Number of correct predictions; NaN if the model's output for a counted target is
+            invalid, such as NaN.
+        counted: Number of targets (of examples, tokens or pixels) that are not ignored.
     """
 
     right: float
@@ -29,9 +30,9 @@ class PredictionRule(NamedTuple):
 
     Attributes:
         axis: Class axis of the output; None for binary classification with one score per element.
-        threshold: 0 for logits and 0.5 for probabilities. In the binary case, a larger score
-            predicts class 1.
-        ignored: Target value that is ignored, in addition to all values that are no class.
+        threshold: 0 for logits and 0.5 for probabilities. In the binary case, a score above the
+            threshold predicts class 1.
+        ignored: A target value that metrics skip, as they skip values outside the range of classes.
         lowest: The smallest class label: -1 for binary labels -1 and 1, and otherwise 0.
     """
 
@@ -42,11 +43,17 @@ class PredictionRule(NamedTuple):
 
 
 def read_labels(output: Tensor, targets: Tensor, rule: PredictionRule) -> Tensor:
-    """Convert targets to one integer label per prediction; see `is_counted` for missing labels.
+    """Convert classification targets to one integer class label per prediction.
 
-    Targets may be floats, a column, one-hot or fractions. A value that is no class has no label.
+    A target that is not a valid class gets the label -2, which metrics skip.
 
-    >>> read_labels(torch.zeros(2, 3), torch.tensor([[0.0, 0.0, 1.0], [0.0, 1.0, 0.0]]), PredictionRule(1))
+    Args:
+        output: The model's output, of which only the shape is read.
+        targets: Class indices (also as floats or as a column), one-hot vectors or soft labels.
+        rule: Specifies the output's class axis and the smallest valid label.
+
+    >>> one_hot = torch.tensor([[0.0, 0.0, 1.0], [0.0, 1.0, 0.0]])
+    >>> read_labels(torch.zeros(2, 3), one_hot, PredictionRule(1))
     tensor([2, 1])
     """
     targets = targets if targets.is_floating_point() else targets.long()
@@ -61,7 +68,10 @@ def read_labels(output: Tensor, targets: Tensor, rule: PredictionRule) -> Tensor
 
 
 def count_correct(output: Tensor, targets: Tensor, rule: PredictionRule) -> AccuracyCounts:
-    """Count the correct predictions, excluding the elements whose target is ignored."""
+    """Return the number of correct predictions, and the number of targets that are not ignored.
+
+    `rule` specifies how the model's output becomes predicted classes, and which target is ignored.
+    """
     labels = read_labels(output, targets, rule)
     counted = is_counted(labels, rule)
     correct = (predict_classes(output, labels, rule) == labels) & counted
@@ -70,7 +80,9 @@ def count_correct(output: Tensor, targets: Tensor, rule: PredictionRule) -> Accu
 
 
 def has_predictions(output: Tensor, targets: Tensor, rule: PredictionRule | None) -> bool:
-    """Return whether the output has a prediction for every element whose target is not ignored.
+    """Return whether the model's output gives a valid prediction for every non-ignored target.
+
+    `rule` specifies the class axis and the ignored target; it is None for regression.
 
     NaN is not a prediction. With several classes the largest score must be finite: otherwise the
     softmax is NaN, although `argmax` still returns a class. The other scores may be -inf, which
@@ -92,7 +104,12 @@ def has_predictions(output: Tensor, targets: Tensor, rule: PredictionRule | None
 
 
 def predict_classes(output: Tensor, labels: Tensor, rule: PredictionRule) -> Tensor:
-    """Return the predicted class of every element, in the shape of `read_labels`."""
+    """Convert a model's output to predicted classes.
+
+    The prediction is the argmax along `rule.axis`. In binary classification with one score per
+    target, the scores are instead compared with `rule.threshold` and reshaped like `labels`, whose
+    values are not read.
+    """
     if rule.axis is None:
         above = (output > rule.threshold).reshape(labels.shape).long()
         return above if rule.lowest == 0 else 2 * above - 1
@@ -102,7 +119,10 @@ def predict_classes(output: Tensor, labels: Tensor, rule: PredictionRule) -> Ten
 def select_counted_classes(
     output: Tensor, targets: Tensor, rule: PredictionRule
 ) -> tuple[Tensor, Tensor]:
-    """Return the predicted classes [m] and true classes [m] of the m non-ignored targets."""
+    """Return the predicted classes [m] and true classes [m] of the m non-ignored targets.
+
+    `rule` specifies how the model's output becomes predicted classes, and which target is ignored.
+    """
     labels = read_labels(output, targets, rule)
     counted = is_counted(labels, rule)
     return predict_classes(output, labels, rule)[counted], labels[counted]
@@ -111,9 +131,10 @@ def select_counted_classes(
 def select_counted_scores(
     output: Tensor, targets: Tensor, rule: PredictionRule
 ) -> tuple[Tensor, Tensor]:
-    """Return the scores and the true classes [m] of the m non-ignored targets.
+    """Return the model's scores and the true classes [m] of the m non-ignored targets.
 
-    Scores are [m, C], or [m] where each element has one score, of class 1 against class 0.
+    The scores are [m, C] for C classes, or [m] for a binary classifier with a single output. `rule`
+    specifies the output's class axis and the ignored target.
     """
     labels = read_labels(output, targets, rule)
     counted = is_counted(labels, rule)
@@ -123,7 +144,10 @@ def select_counted_scores(
 
 
 def convert_to_logits(probabilities: Tensor) -> Tensor:
-    """Return finite logits for the probabilities of classes, [m, C], or of class 1, [m]."""
+    """Convert probabilities to logits, clamping them so that the result is finite.
+
+    Multiclass probabilities [m, C] give log(p). Binary probabilities [m] give log(p / (1 - p)).
+    """
     tiny = torch.finfo(probabilities.dtype).tiny
     logits = probabilities.clamp(tiny).log()
     return logits if logits.dim() > 1 else logits - (1 - probabilities).clamp(tiny).log()

@@ -226,7 +226,7 @@ _LATER_FIELDS = LaterFields(CropFlip, ("apply", "draw"))
 
 
 def _choose_fill(crop: CropFlip) -> Fill:
-    """Return the value of the padding; None reflects the image."""
+    """Return the constant with which `crop` pads images, or None if it pads by reflection."""
     return (
         None
         if _LATER_FIELDS.read(crop, "padding_mode") == "reflect"
@@ -235,7 +235,15 @@ def _choose_fill(crop: CropFlip) -> Fill:
 
 
 def _apply_crop_flip(crop: CropFlip, x: Tensor, draws: Tensor, fill: Fill) -> Tensor:
-    """Rotate, crop and mirror images [B, C, H, W] by the random parameters of `CropFlip.draw`."""
+    """Rotate, crop and mirror a batch of images, with random parameters sampled in advance.
+
+    Args:
+        crop: The settings of the augmentation.
+        x: Images, [B, C, H, W].
+        draws: For each image, the crop's top and left offsets, whether to mirror, and two numbers
+            that encode the rotation if it is enabled, [B, 3 or 5].
+        fill: The value of padded pixels; None pads by reflection.
+    """
     top, left, mirrored = draws[:, :3].unbind(-1)
     height, width = x.shape[-2:]
     rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
@@ -319,7 +327,10 @@ class ResizedCrop(Augment, MovesTargets):
 
 
 def _parse_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:
-    """Validate `augment.fill`; return a number or a tuple, since config lists are unhashable."""
+    """Validate the image padding value `augment.fill`; return a number or a per-channel tuple.
+
+    A list from the configuration becomes a tuple, so that the augmentation is hashable.
+    """
     values = tuple(fill) if isinstance(fill, Sequence) else (fill,)
     if not values or not all(isinstance(value, Real) and isfinite(value) for value in values):
         raise ValueError(
@@ -334,8 +345,11 @@ def _find_nearest_indices(
 ) -> Tensor:
     """Return the source indices [B, size] for a nearest-neighbor resize along one axis.
 
-    The crops begin at `start` [B] and have `length` [B] pixels. `output_indices` holds the indices of the
-    `size` output pixels.
+    Args:
+        start: First row or column of each image's crop, [B].
+        length: Length of each crop in pixels, [B].
+        output_indices: Indices of the output pixels, [size] or [B, size].
+        size: Length of the output.
     """
     return start.unsqueeze(1) + (2 * output_indices + 1) * length.unsqueeze(1) // (2 * size)
 

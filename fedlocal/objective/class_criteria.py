@@ -221,7 +221,10 @@ class NLL(Classes):
 
 
 def _suggest_target_fix(output: Tensor, target: Tensor) -> str:
-    """Return a hint for targets that look like classes; "" if the shapes are inconclusive."""
+    """Return error message advice on converting one-hot or float targets to class indices.
+
+    The result is "" if the shapes of `output` and `target` suggest neither case.
+    """
     shape = output.shape
     target_shape = target.shape
     if target_shape == shape:

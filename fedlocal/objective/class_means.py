@@ -29,13 +29,22 @@ CLASS_SUM_SCALE = 2.0**10
 
 
 def remove_class_means(model: nn.Module) -> nn.Module:
-    """Remove the parameter `class_means` from a model in place, and return the model."""
+    """Remove the parameter `class_means` from a model in place, and return the model.
+
+    That parameter holds the class prototypes (the mean features of each class). fedlocal adds it to
+    the user's model for strategies that exchange prototypes.
+    """
     delattr(model, CLASS_MEANS_NAME)
     return model
 
 
 class NearClassMeans:
-    """A loss plus the squared distance between the features and their class's global prototype."""
+    """Wraps a loss to add a penalty that pulls each example's features to its class prototype.
+
+    A prototype is the mean feature vector of a class, as received from the server. The penalty is
+    the weighted mean squared difference. Through its gradient, this loss also collects the client's
+    feature sums for the next prototypes.
+    """
 
     def __init__(self, loss: Callable[..., Tensor], options: ClassMeans) -> None:
         """Wrap a loss, which may take a context itself; `options` configure the distance term."""
@@ -67,14 +76,17 @@ class NearClassMeans:
 def add_class_means(
     model: nn.Module, loss: Callable[..., Tensor], options: ClassMeans, inputs: Tensor, y: Tensor
 ) -> NearClassMeans:
-    """Add the prototype parameter `class_means` to a model; return the prototype loss.
+    """Add a parameter `class_means` to a model, for the mean features (prototype) of each class.
 
     Args:
         model: The model, which is modified in place.
-        loss: (output, target) -> scalar, perhaps with a context.
-        options: Options of the distance.
-        inputs: Some examples, [b, ...].
+        loss: (output, target) -> scalar; it may take a `LossContext` as its third argument.
+        options: The layer that gives the features, and the weight of the penalty.
+        inputs: Sample inputs, [b, ...], which are run to find the numbers of features and classes.
         y: Their targets, [b].
+
+    Returns:
+        The loss plus a penalty on the distance between features and their class's prototype.
 
     Raises:
         ValueError: The targets are not one class for each example.

@@ -135,12 +135,30 @@ def build_objective(
     task: Task | None = None,
     evaluation_size: int = max(PROBE_BATCH_SIZES),
 ) -> BuiltObjective:
-    """Build the objective: copy the model to the device, flatten its tensors, and run one batch.
+    """Turn a user's model and loss into a function of flat parameter vectors, and validate both.
 
-    If `loss` is None, it is chosen from the targets: see `choose_default_loss`. If clients exchange class
-    prototypes (`exchanged`) instead of parameters, all of the model's parameters are personal. See
-    `Problem` for `copies_frozen`. With a `task`, its trial has already fitted the loss.
-    `evaluation_size` is the batch size of evaluations.
+    The model is copied to the device and tested on a few examples.
+
+    Args:
+        model: The user's model.
+        loss: The loss; None chooses cross-entropy or squared error from the targets.
+        clients: The training examples and their assignment to clients.
+        batch_size: The batch size of local steps.
+        options: The frozen and personal parameters, the treatment of buffers, and the L2 penalty.
+        steps: Augmentation, precision, gradient clipping and accumulation of local steps.
+        device: The device of the run.
+        dtype: The dtype of the parameters; None keeps the model's.
+        exchanged: Given if clients exchange class prototypes instead of parameters. All of the
+            model's parameters are then personal.
+        adapters: The strategy's handling of LoRA adapters, or None.
+        copies_frozen: Whether to copy frozen parameters instead of sharing their memory with
+            `model`, because the caller may change that model later.
+        task: Calls the model on a batch of any structure; None calls `model(inputs)`. With a task,
+            the caller has already fitted the loss to the targets.
+        evaluation_size: The batch size of evaluations.
+
+    Returns:
+        The objective, with the model's initial parameters and buffers as flat vectors.
 
     Raises:
         ValueError: The model, the loss or the options are not supported; the message says why.
@@ -309,7 +327,14 @@ def _compute_first_output(dry_run: DryRun, size: int) -> Tensor:
 def _probe_batch_independence(
     model: nn.Module, inputs: Tensor, is_random: bool
 ) -> tuple[bool, bool]:
-    """Return (outputs depend only on their own example, evaluations may run in batches)."""
+    """Test on `inputs` whether a model's eval-mode outputs depend on the rest of their batch.
+
+    `is_random` says whether the model draws random numbers in eval mode.
+
+    Returns:
+        Whether each output is a deterministic function of its own example, and whether evaluations
+        may run batch by batch. The second is weaker: it allows randomness and a final `squeeze()`.
+    """
 
     def probe(size: int) -> tuple[bool, bool]:
         rowwise = not is_random and is_rowwise(deep_copy(model).eval(), inputs[:size])
@@ -319,13 +344,16 @@ def _probe_batch_independence(
 
 
 def _check_gradients(built: BuiltObjective, rows: Tensor, batch_size: int) -> None:
-    """Compare the gradient with `backward()` on the examples `rows`, in batches of `batch_size`."""
+    """Raise ValueError if the objective's gradient differs from that of a plain `backward()`.
+
+    They are compared on the training examples with the indices `rows`, batch by batch.
+    """
     for batch in cover_with_batches(len(rows), batch_size):
         check_gradient(*built, rows[batch])
 
 
 def _check_micro_batches(built: BuiltObjective, clients: Clients, batch_size: int) -> None:
-    """Raise ValueError if gradient accumulation changes the gradient of `batch_size` examples."""
+    """Raise ValueError if gradient accumulation changes the gradient of a sample training batch."""
     # Examples of different clients may have no common collation.
     select = select_spread_examples if built.objective.task is None else select_diverse_batch
     rows = torch.from_numpy(select(clients, batch_size))
@@ -333,9 +361,13 @@ def _check_micro_batches(built: BuiltObjective, clients: Clients, batch_size: in
 
 
 def _flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tensor, LocalParts]:
-    """Return the model's flat shared parameters, and its flat personal parameters and buffers.
+    """Flatten a model's tensors into vectors with the dtype of `like`.
 
     Where possible, the model's shared parameters become views of the returned vector.
+
+    Returns:
+        The vector of the parameters that clients exchange, and the vectors of the personal
+        parameters and the buffers. `layout` assigns the tensors to these three groups.
     """
     named = dict(model.named_parameters()) | dict(model.named_buffers())
     local_parts = LocalParts(
@@ -354,7 +386,14 @@ def _prepare_model(
     dtype: torch.dtype | str | None,
     adapters: Adapters | None,
 ) -> tuple[nn.Module, tuple[Adapter, ...]]:
-    """Return the run's copy of a model and its adapters; see `copy_with_separate_parameters`."""
+    """Validate the user's model, and copy it to the run's device and dtype for training.
+
+    The parameters in `options.frozen` are frozen, and `adapters`, if given, prepares the model's
+    LoRA adapters. Large or quantized frozen parameters may still share memory with the original.
+
+    Returns:
+        The copy in train mode, and the descriptions of its adapters; () if `adapters` is None.
+    """
     check_model(model)
     # A user's `prepare` may write to any parameter.
     shared = () if adapters is not None and find_custom_components(adapters) else model.parameters()
@@ -375,7 +414,10 @@ def _prepare_model(
 
 
 def _read_l2_attribute(model: nn.Module) -> float:
-    """Return the attribute `l2` of a model if it is a positive number, with a warning; else 0."""
+    """Return the L2 penalty coefficient from a model's deprecated attribute `l2`, or 0.
+
+    Only a finite, positive number counts, and it gives a `FutureWarning`.
+    """
     value = getattr(model, "l2", None)
     number = float(value) if isinstance(value, Real) and not isinstance(value, bool) else 0.0
     if not 0 < number < float("inf"):

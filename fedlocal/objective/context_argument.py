@@ -25,6 +25,9 @@ POSITIONAL_KINDS = Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 def takes_context(loss: Callable[..., Tensor]) -> bool:
     """Return whether a loss has an argument for a `LossContext`.
 
+    That third argument gives a loss access to features, the global model and label counts. It must
+    be annotated as `LossContext`, or be named `context` and have no default.
+
     >>> takes_context(lambda output, target, context: output.mean())
     True
     >>> takes_context(lambda output, target, context=None: output.mean())
@@ -34,7 +37,10 @@ def takes_context(loss: Callable[..., Tensor]) -> bool:
 
 
 def drop_context_argument(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
-    """Return the loss as evaluations call it, (output, target) -> scalar, without a context."""
+    """Adapt a loss to the signature (output, target), with which evaluations call it.
+
+    A required `LossContext` argument is bound to None. Any other loss is returned unchanged.
+    """
     argument = _find_context_argument(loss)
     if argument is None or argument.default is not Parameter.empty:
         return loss
@@ -42,7 +48,11 @@ def drop_context_argument(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tens
 
 
 def warn_of_unannotated_context(loss: Callable[..., Tensor]) -> None:
-    """Warn if a loss has an optional argument `context` that will not get the `LossContext`."""
+    """Warn if a loss has an optional argument `context` that will not get the `LossContext`.
+
+    An optional argument needs the annotation `LossContext`; otherwise it counts as an ordinary
+    setting of the user's loss.
+    """
     argument = _inspect_arguments(loss).get("context")
     if (
         argument is not None
@@ -63,7 +73,7 @@ def get_loss_name(loss: Callable[..., Tensor]) -> str:
 
 
 def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
-    """Return the argument for the context; None if there is none.
+    """Return the parameter of a loss's signature that receives the `LossContext`, or None.
 
     Raises:
         ValueError: The context is not the third argument, or the loss requires a third argument
@@ -74,8 +84,8 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
     for other in arguments:
         if other is not third and _has_context_annotation(other):
             raise ValueError(
-                f"the loss {get_loss_name(loss)} has its LossContext in a position other than the third;"
-                f" write (output, target, {other.name}, ...)"
+                f"the loss {get_loss_name(loss)} has its LossContext in a position other than"
+                f" the third; write (output, target, {other.name}, ...)"
             )
     if third is None or _has_context_annotation(third):
         return third
@@ -89,8 +99,8 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
         return None
     if sum(required) == 3 and not isinstance(loss, nn.Module):
         raise ValueError(
-            f"the loss {get_loss_name(loss)} needs a third argument {third.name}; name it context to"
-            " receive the client's LossContext, or give it a default"
+            f"the loss {get_loss_name(loss)} needs a third argument {third.name}; name it"
+            " context to receive the client's LossContext, or give it a default"
         )
     return None
 
@@ -105,12 +115,17 @@ def _inspect_arguments(loss: Callable[..., Tensor]) -> Mapping[str, Parameter]:
 
 
 def _has_context_annotation(argument: Parameter) -> bool:
+    """Return whether a parameter's type annotation mentions `LossContext`."""
     # The annotation may be a string, or a union of types.
     return re.search(r"\bLossContext\b", str(argument.annotation)) is not None
 
 
 def _inherits_context(loss: Callable[..., Tensor]) -> bool:
-    """Return whether a base class of the module, such as `MOON`, takes a `LossContext`."""
+    """Return whether a loss module or one of its base classes takes a `LossContext` in `forward`.
+
+    This recognizes a subclass of a loss such as `MOON` that overrides `forward` without
+    annotations.
+    """
     kinds = type(loss).__mro__ if isinstance(loss, nn.Module) else ()
     bases = [vars(kind)["forward"] for kind in kinds if "forward" in vars(kind)]
     return any(

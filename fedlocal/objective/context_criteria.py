@@ -23,6 +23,9 @@ ABSENT_CLASS_COUNT = 1e-8
 class InContext(Classes, ABC):
     """Base class of cross-entropy losses that use the client's `LossContext` in local steps.
 
+    The context provides the model's features, the global and the previous local model, and the
+    client's label counts. Evaluations have no context, and compute plain cross-entropy.
+
     Attributes:
         reads_previous: Whether the loss reads the client's model from its previous round.
         trains_features: Whether the loss needs features that depend on trained parameters.
@@ -51,14 +54,15 @@ class MOON(InContext):
 
     Li, He, Song. Model-Contrastive Federated Learning. 2021. https://arxiv.org/abs/2103.16257
 
-    Adds mu * -log(e^(cos(z, z_g) / t) / (e^(cos(z, z_g) / t) + e^(cos(z, z_p) / t))). A client that
-    has not trained yet has the initial model as its previous one, as in the authors' code. Their
-    networks end with a projection head of two layers, which this loss does not add: make it part of
-    the model.
+    Adds mu * -log(e^(cos(z, z_g) / t) / (e^(cos(z, z_g) / t) + e^(cos(z, z_p) / t))) to the
+    cross-entropy, where z, z_g and z_p are the features of the current, the global and the previous
+    model. A client that has not trained yet has the initial model as its previous one, as in the
+    authors' code. Their networks end with a projection head of two layers, which this loss does not
+    add: make it part of the model.
 
     Args:
-        mu: Weight of the term.
-        temperature: t.
+        mu: Weight of the contrastive term.
+        temperature: The temperature t, which divides the cosine similarities.
         layer: Layer that returns the features; None uses the input of the last layer.
         ignore_index: Target value that the loss ignores; None ignores no target.
         class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
@@ -102,10 +106,11 @@ class FedNTD(InContext):
     Lee, Jeong, Shin, Bae, Yun. Preservation of the Global Knowledge by Not-True Distillation in
     Federated Learning. 2022. https://arxiv.org/abs/2106.03097
 
-    Adds beta * t^2 * KL(received || local), of softmax(logits / t) over the other classes.
+    Adds beta * t^2 * KL(global || local) to the cross-entropy. Each model's distribution is
+    softmax(logits / t) over all classes except the true one.
 
     Args:
-        beta: Weight of the term.
+        beta: Weight of the distillation term.
         temperature: t. The authors' configuration uses 1, and the default of their class is 3.
         ignore_index: Target value that the loss ignores; None ignores no target.
         class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
@@ -152,13 +157,13 @@ class FedDecorr(InContext):
     Shi, Liang, Zhang, Tan, Bai. Towards Understanding and Mitigating Dimensional Collapse in
     Heterogeneous Federated Learning. 2023. https://arxiv.org/abs/2210.00226
 
-    Adds beta times the term of the authors' code, for which their values of beta were chosen: the
-    mean squared off-diagonal entry of Z' Z, divided by N, for N standardized rows Z. The paper's
-    term, the mean squared correlation, is about N times smaller. A batch of one example has no such
-    term.
+    Adds beta times a penalty to the cross-entropy: the mean squared off-diagonal entry of Z' Z,
+    divided by N, where Z holds the standardized features of the batch's N examples. This follows
+    the authors' code, for which their values of beta were chosen. The paper's penalty, the mean
+    squared correlation, is about N times smaller. A batch of one example has no penalty.
 
     Args:
-        beta: Weight of the term.
+        beta: Weight of the penalty.
         layer: Layer that returns the features; None uses the input of the last layer.
         ignore_index: Target value that the loss ignores; None ignores no target.
         class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
@@ -212,7 +217,8 @@ class FedLC(Calibrated):
     Zhang, Li, Li, Xu, Wu, Ding, Wu. Federated Learning with Label Distribution Skew via Logits
     Calibration. 2022. https://arxiv.org/abs/2209.00189
 
-    Cross-entropy of o_c - tau n_c^(-1/4). Classes that the client lacks are excluded from the
+    The loss is the cross-entropy of o_c - tau n_c^(-1/4), where o_c is the logit of class c and n_c
+    the client's number of its examples. Classes that the client lacks are excluded from the
     softmax. The softmax's denominator includes the true class, as in public code; the paper's
     denominator omits it (from memory).
 
@@ -254,11 +260,12 @@ class FedRS(Calibrated):
     Li, Zhan. FedRS: Federated Learning with Restricted Softmax for Label Distribution Non-IID Data.
     2021. https://doi.org/10.1145/3447548.3467254
 
-    This is the paper's rule. The authors' code scales every logit, by alpha + (1 - alpha) n_c over
-    the largest n_c, and has no bias in the last layer.
+    This loss follows the paper. The authors' code instead scales the logit of every class c by
+    alpha + (1 - alpha) n_c / max(n), for the client's label counts n, and has no bias in the last
+    layer.
 
     Args:
-        alpha: Factor of these logits; 1 is cross-entropy.
+        alpha: Factor for the logits of the missing classes; 1 gives plain cross-entropy.
         ignore_index: Target value that the loss ignores; None ignores no target.
         class_dim: Dimension of the classes in the output, 1 or -1; None infers it from the shapes.
     """

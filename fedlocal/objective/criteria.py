@@ -21,7 +21,11 @@ INITIAL_ATTRIBUTES = "_fedlocal_initial"
 
 
 class Criterion(nn.Module):
-    """Loss that can be checked against the data before a run."""
+    """Base class of fedlocal's loss modules, which map (output, target) to a batch mean.
+
+    Before training, a run calls `fit` to validate the targets and to compute settings that depend
+    on them, such as class weights.
+    """
 
     def __init__(self) -> None:
         # nn.Module.__init__ takes any keywords, so a misspelt one would not be noticed.
@@ -115,8 +119,8 @@ class Huber(Elementwise):
 class BinaryCrossEntropy(Elementwise):
     """Logistic loss of logits: `torch.nn.functional.binary_cross_entropy_with_logits`.
 
-    Targets are in [0, 1] and of the logits' shape, one column for each of several labels; or class
-    indices 0 and 1, [n], for logits [n, 1].
+    Targets are values in [0, 1] with the shape of the logits; multi-label data have one column per
+    label. For logits [n, 1], class indices 0 and 1 of shape [n] are accepted too.
 
     Args:
         pos_weight: Factor of the loss of positive targets: a number, or one per column; None is 1.
@@ -174,10 +178,12 @@ def suggest_shape_fix(output: Tensor, target: Tensor) -> str:
 
 
 def place_loss(loss: Any, like: Tensor) -> Any:
-    """Return the loss, or a copy of a module on the device and in the dtype of `like`.
+    """Validate a loss, and return it ready for the device and dtype of `like`.
+
+    A loss that is an `nn.Module` is copied and moved. Any other callable is returned unchanged.
 
     Raises:
-        ValueError: The loss is not a function, or has parameters.
+        ValueError: The loss is a class, is not callable, or has trainable parameters.
     """
     if isinstance(loss, type):
         raise ValueError(

@@ -18,9 +18,18 @@ from fedlocal.utils.run_warnings import warn
 def detect_dense_targets(
     augment: Augment, image_shape: torch.Size, y: Tensor, loss: Any
 ) -> DenseTargets | None:
-    """Return how targets [n, ...] are augmented with images [C, H, W]; None if they are not.
+    """Detect per-pixel targets, such as masks, that must be augmented together with their images.
 
-    It warns about targets that look like images and cannot be moved.
+    A warning is given if the targets look like images but cannot be transformed with them.
+
+    Args:
+        augment: The run's augmentation.
+        image_shape: The shape of one input, [C, H, W].
+        y: All targets, [n, ...].
+        loss: The loss, whose ignored target value serves to pad the targets.
+
+    Returns:
+        How to interpolate and pad the targets, or None if the augmentation leaves them unchanged.
     """
     if augment == NoAugment() or len(image_shape) != 3 or y.dim() < 3 or 1 in y.shape[-2:]:
         return None
@@ -28,8 +37,8 @@ def detect_dense_targets(
         _warn_of_unmoved_targets(
             augment,
             y,
-            f"only targets [H, W] or [C, H, W] of the images' size {[*image_shape[1:]]} move with their"
-            " images",
+            f"only targets [H, W] or [C, H, W] of the images' size {[*image_shape[1:]]} move"
+            " with their images",
         )
     elif find_opted_in_class(augment, "apply", MovesTargets) is None:
         _warn_of_unmoved_targets(
@@ -62,7 +71,11 @@ def _are_masks(y: Tensor) -> bool:
 
 
 def _find_ignore_index(loss: Any) -> int | None:
-    """Return a target that the loss is known to leave out; None if there is none."""
+    """Return the target value that a loss is known to ignore, or None.
+
+    This is the loss's `ignore_index`, by default -100 for torch's cross-entropy and NLL functions.
+    For a loss that takes a `LossContext`, the result is always None.
+    """
     if takes_context(loss):
         return None
     is_torchs = unwrap_partial(loss) in (F.cross_entropy, F.nll_loss)

@@ -27,20 +27,23 @@ NO_PARTS = LocalParts()
 class Batch(NamedTuple):
     """The mini-batch of one local step: example indices, masks and random numbers.
 
+    Optional fields hold the empty tuple () when they do not apply.
+
     Attributes:
         indices: Indices of the examples, [B].
         mask: Whether each example is real and not padding, [B]; () if the batch is not padded.
-        active: Whether the step is real and not padding, []; () if all steps are real.
+        active: False for a dummy step that only pads a client's number of steps, []; () if all
+            steps are real.
         draws: Random augmentation parameters of each example, [B, n]; () without augmentation. If
             padded sequences are trimmed, it may hold the positions to keep (`trimming.py`). For
             streamed inputs, a last column seeds the transforms (`data/lazy/inputs.py`).
-        key: Key of the model's random numbers, []; () if the model draws none.
+        key: Seed of the model's random numbers, such as dropout masks, []; () if it draws none.
         shared: True if the step trains only the shared parameters, False if it trains only the
             personal parameters, []; () if it trains both.
         drawn: Actual and expected size of a batch whose size is random, [2]; the batch consists of
             the first entries of `indices`. () for other batches.
-        known: The client's tensors for a loss that takes a context (`ClientContext`); () for
-            other losses.
+        known: The received and previous parameters and the label counts (`ClientContext`), for a
+            loss that takes a `LossContext`; () for other losses.
     """
 
     indices: Tensor
@@ -76,11 +79,15 @@ class StepGradient(NamedTuple):
 
 
 class RewrittenGradient(NamedTuple):
-    """The gradient of a model that modified its own parameters, with their new values.
+    """The gradient of a mini-batch loss, for a model that overwrites its parameters when it runs.
 
-    The optimizer step starts from the new values. The first four fields are as in `StepGradient`.
+    The optimizer step starts from the overwritten parameters in `point`.
 
     Attributes:
+        shared: Gradient with respect to the shared parameters, [P].
+        personal: Gradient with respect to the personal parameters, [Q]; () if there are none.
+        loss: Mean loss without the l2 term, [].
+        buffers: Buffers after the step, [B]; () if there are none.
         point: The new shared parameters [P], and the new personal parameters, [Q] or ().
     """
 
@@ -114,9 +121,10 @@ class Gradients(NamedTuple):
         precision: Precision of matrix products.
         pads: Returns whether a padded batch with a mask gives exactly the gradient of its real
             examples, with this model and loss. If not, batches are never padded.
-        sequential_reason: Reason why clients must be computed one at a time and without tracing; "" if there is
-            no such restriction.
-        in_context: Whether the loss reads `Batch.known`.
+        sequential_reason: Why clients must be computed one at a time and without tracing; "" if
+            there is no such restriction.
+        in_context: Whether the loss takes a `LossContext`, whose tensors each batch must then carry
+            in `Batch.known`.
         targets: Returns the number of a batch's targets that count in its loss, [].
     """
 

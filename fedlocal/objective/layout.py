@@ -93,7 +93,11 @@ class ModelTensors:
 
 
 def is_resized(before: Tensor, after: Tensor) -> bool:
-    """Return whether a non-scalar buffer has changed its size, as a position cache does."""
+    """Return whether a buffer's number of elements differs between `before` and `after`.
+
+    This recognizes caches that grow, such as those of position embeddings. A buffer that had a
+    single element never counts as resized.
+    """
     return before.numel() not in (1, after.numel())
 
 
@@ -123,7 +127,10 @@ LAYER_KEYWORDS: dict[str, Callable[[nn.Module], list[str]]] = {
 def _group_names_by_module(
     model: nn.Module, kind: type | tuple[type, ...] = nn.Module
 ) -> list[list[str]]:
-    """Return the names of each module's own parameters, in the order of the modules."""
+    """Return a list of full parameter names for each module of type `kind`, in the model's order.
+
+    A list omits the parameters of submodules, and modules without parameters get no list.
+    """
     found = [
         [f"{place}.{name}".removeprefix(".") for name, _ in module.named_parameters(recurse=False)]
         for place, module in model.named_modules()
@@ -140,9 +147,15 @@ def match_pattern(pattern: str, names: Iterable[str]) -> set[str]:
 def match_names(
     key: str, patterns: Sequence[str], names: Iterable[str], model: nn.Module | None = None
 ) -> list[str]:
-    """Return the names that match one of the patterns; a module's name matches all inside of it.
+    """Return the parameter names that match a glob pattern, or lie in a module that matches one.
 
-    If `model` is given, a pattern may also be one of the keywords in `LAYER_KEYWORDS`.
+    The result keeps the order of `names`.
+
+    Args:
+        key: The name of the setting that holds the patterns, such as "frozen", for error messages.
+        patterns: The glob patterns.
+        names: The parameter names to select from.
+        model: If given, a pattern may also be "last_layer", "first_layers" or "norm_layers".
 
     >>> match_names("frozen", ["body", "head.b*"], ["body.0.weight", "head.weight", "head.bias"])
     ['body.0.weight', 'head.bias']

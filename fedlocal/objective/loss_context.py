@@ -23,7 +23,7 @@ ContextLoss = Callable[[Tensor, Tensor, "LossContext | None"], Tensor]
 
 
 class ClientContext(NamedTuple):
-    """The client's tensors from which a `LossContext` is built.
+    """The per-client tensors that losses such as MOON read through their `LossContext`.
 
     Attributes:
         received: Shared parameters that the client received at the start of the round, [P].
@@ -45,7 +45,9 @@ class LayerCall(NamedTuple):
     Attributes:
         input: The module's first input.
         output: The module's output.
-        is_last: Whether the module has parameters of its own, and none of its submodules has.
+        is_last: Whether the module is an innermost layer with weights: it has parameters of its
+            own, and none of its called submodules has. The final such call is the model's last
+            layer.
         version: Version counter of the output after the call, to detect later in-place changes.
     """
 
@@ -106,7 +108,10 @@ class ForwardPass(NamedTuple):
 
 
 class OtherModel:
-    """A fixed model, such as the global one, that runs once on the batch when first accessed.
+    """A reference model, the global or the client's previous one, that a loss can compare with.
+
+    It is not trained. It runs on the current batch once, when the loss first reads `output` or
+    `features`.
 
     Attributes:
         parameters: The model's values of the trained parameters, by name.
@@ -229,9 +234,10 @@ def infer_num_classes(output: Tensor, target: Tensor, otherwise: int) -> int:
 
 @contextmanager
 def record_layers(model: nn.Module, observed: bool = True) -> Iterator[dict[str, LayerCall]]:
-    """Record the input and output of each submodule inside the `with` block, if `observed`.
+    """Yield a dict that records each submodule's latest input and output in the block, by name.
 
-    A model without submodules is recorded itself, under the empty name.
+    If `observed` is false, the dict stays empty. A model without submodules is recorded itself,
+    under the empty name.
     """
     layers: dict[str, LayerCall] = {}
 
@@ -268,11 +274,14 @@ def bind_trial_context(
     layers: dict[str, LayerCall],
     parameters: dict[str, Tensor],
 ) -> Callable[[Tensor, Tensor], Tensor]:
-    """Return (output, target) -> loss for dry runs; every model in its context is the same model.
+    """Bind a stand-in `LossContext` to a loss, so that the loss can be tested before training.
+
+    The returned function takes (output, target). In its context, the global and the previous model
+    both return the detached output and features of the current model.
 
     Args:
         loss: Loss with an argument `context`.
-        known: Tensors of a client.
+        known: The client's received and previous parameters, and its label counts.
         layers: Layers recorded in the model's last call, from `record_layers`.
         parameters: Trained parameters by name, without gradients.
     """
@@ -294,7 +303,11 @@ def bind_trial_context(
 
 
 def _check_features_trainable(forward_pass: ForwardPass, loss: Any) -> None:
-    """Raise ValueError if the features that a loss trains depend on no trained parameter."""
+    """Raise ValueError if the features that a loss such as MOON regularizes have no gradient.
+
+    `loss.layer` selects the features in `forward_pass`. If they depend on no trained parameter, the
+    regularization would have no effect.
+    """
     if not forward_pass.features(loss.layer).requires_grad:
         raise ValueError(
             f"loss {type(loss).__name__} trains the model's features, but these depend on no"
@@ -304,4 +317,5 @@ def _check_features_trainable(forward_pass: ForwardPass, loss: Any) -> None:
 
 
 def _detach_if_tensor(value: Any) -> Any:
+    """Return a tensor detached from the autograd graph, and any other value unchanged."""
     return value.detach() if isinstance(value, Tensor) else value

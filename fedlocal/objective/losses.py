@@ -108,8 +108,8 @@ def accuracy(output: Tensor, target: Tensor) -> Tensor:
         target: Class indices, int64 [batch].
 
     Returns:
-        Between 0 and 1, in the dtype of `output`, []; NaN if an example has no prediction, see
-        `fedlocal.objective.accuracy.has_predictions`.
+        Between 0 and 1, in the dtype of `output`, []; NaN if an example has a NaN logit or, for
+        C > 1, if its largest logit is infinite.
     """
     if output.shape[-1] > 1:
         predicted = output.argmax(-1)

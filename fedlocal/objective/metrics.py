@@ -325,14 +325,21 @@ def check_top_k(k: int, classes: int) -> None:
 
 
 def is_in_top_k(scores: Tensor, labels: Tensor, k: int) -> Tensor:
-    """Return whether the true class [m] has one of the k largest scores [m, C], [m]."""
+    """Return a mask [m] of the examples whose true class is among their k highest scores.
+
+    `scores` is [m, C] for C classes, and `labels` holds the true classes, [m].
+    """
     return (scores.topk(k, dim=1).indices == labels.unsqueeze(1)).any(1)
 
 
 def _compute_f1(true: np.ndarray, predicted: np.ndarray) -> float:
-    """Compute one class's F1 score from its true and predicted masks, not both empty."""
+    """Compute one class's F1 score from boolean masks of its true and its predicted examples.
+
+    At least one entry of either mask must be true.
+    """
     return 2 * int((true & predicted).sum()) / (int(true.sum()) + int(predicted.sum()))
 
 
 def _compute_balanced_accuracy(true: np.ndarray, predicted: np.ndarray) -> float:
+    """Compute the mean recall over the classes that occur in the labels `true`."""
     return float(np.mean([np.mean(predicted[true == c] == c) for c in np.unique(true)]))

@@ -21,7 +21,10 @@ _CONVERSIONS = {
 
 
 def find_storage(tensor: Tensor) -> Any:
-    """Return the memory that a tensor shares with its views and its `.data`."""
+    """Return a tensor's underlying storage, which it shares with its views and its `.data`.
+
+    Sparse tensors have no single storage, and all give the same placeholder.
+    """
     # All sparse tensors count as one.
     return tensor.untyped_storage() if tensor.layout == torch.strided else Tensor
 
@@ -32,7 +35,8 @@ class AccessLog(OperationMode):
     Attributes:
         read: Storages of all arguments.
         written: Storages that were changed in place.
-        varying: Storages whose values derive from those of the given tensors, or are random.
+        varying: Storages whose values are random, or computed from the tensors that were passed to
+            the constructor.
     """
 
     def __init__(self, varying: Iterable[Tensor]) -> None:
@@ -81,7 +85,7 @@ class ConversionLog(TorchFunctionMode):
 
 
 def is_batch_norm_update(operation: Any, args: Any) -> bool:
-    """Return whether an operation is BatchNorm in train mode, with running statistics."""
+    """Return whether a dispatched torch operation updates BatchNorm's running statistics."""
     is_forward = operation.__name__.endswith("_batch_norm.default")
     # The arguments are the running mean, `training` and the momentum.
     return is_forward and args[3] is not None and args[5] and args[6] != 0

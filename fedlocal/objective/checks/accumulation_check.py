@@ -31,11 +31,14 @@ from fedlocal.vectors.trees import is_present, leaves
 def check_accumulation(
     objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
 ) -> None:
-    """Raise ValueError if micro-batches change the gradient; warn if random numbers differ.
+    """Raise ValueError if gradient accumulation does not reproduce the whole batch's gradient.
+
+    A model that draws random numbers, as in dropout, gets a warning, since its micro-batches draw
+    other numbers than the whole batch would.
 
     Args:
         objective: Model, loss and examples.
-        x: The initial shared parameters, [P].
+        x: The initial parameters that clients exchange, flattened, [P].
         local_parts: The initial personal parameters and buffers.
         rows: Indices of the examples on which the gradients are compared, [B].
     """
@@ -53,7 +56,16 @@ def check_accumulation(
 def find_accumulation_obstacle(
     objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
 ) -> str:
-    """Return why micro-batches would change the gradient on `rows`; "" if they would not."""
+    """Return why gradient accumulation would differ from the whole batch's gradient, or "".
+
+    Typical reasons are BatchNorm, or a loss that is not a mean over targets.
+
+    Args:
+        objective: The model, the loss and the training examples.
+        x: The initial parameters that clients exchange, flattened, [P].
+        local_parts: The initial personal (never exchanged) parameters and the buffers.
+        rows: Indices of the examples on which the gradients are compared, [B].
+    """
     if is_present(local_parts.buffers):
         return (
             f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
@@ -74,7 +86,11 @@ def find_accumulation_obstacle(
 
 
 def _has_smoothed_zero_weight_targets(objective: Objective) -> bool:
-    """Return whether the loss uses label smoothing, and some target has the weight 0."""
+    """Return whether the loss uses label smoothing while some training target has the weight 0.
+
+    Smoothing gives a loss to targets of a class with the weight 0, so gradient accumulation cannot
+    weight its micro-batches correctly.
+    """
     loss = objective.loss
     y = objective.y
     settings = getattr(loss, "keywords", {})
@@ -91,7 +107,14 @@ def _has_smoothed_zero_weight_targets(objective: Objective) -> bool:
 def _is_accumulation_exact(
     objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
 ) -> bool:
-    """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
+    """Return whether two micro-batches give the whole batch's gradient, up to rounding.
+
+    Args:
+        objective: The model, the loss and the training examples.
+        x: The flat shared parameters, [P]; the comparison uses a randomly perturbed copy.
+        local_parts: The initial personal (never exchanged) parameters and the buffers.
+        rows: Indices of the batch's examples, [B].
+    """
     model = copy_modules(objective.evaluated) if objective.random.in_train else objective.model
     exact = replace(objective, model=model, precision="full", l2=0.0)
     generator = torch.Generator().manual_seed(ROWWISE_SEED)
@@ -118,7 +141,11 @@ def _is_accumulation_exact(
 
 
 def _is_weighted_mean(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> bool:
-    """Return whether a batch's loss equals the target-weighted mean of the losses of its halves."""
+    """Return whether a batch's loss equals the weighted mean of the losses of its two halves.
+
+    Each half is weighted by its number of non-ignored targets, or by the sum of their class
+    weights. Gradient accumulation relies on this property.
+    """
     parts = [*split_evenly(len(targets), 2)]
     weights = [float(compute_target_weights(loss, targets[part]).sum()) for part in parts]
     pairs = zip(weights, parts, strict=True)

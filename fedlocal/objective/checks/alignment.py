@@ -38,7 +38,12 @@ class _KernelLog(OperationMode):
 
 
 def find_parameters_to_align(dry_run: DryRun) -> set[str]:
-    """Return the names of trained parameters that need aligned memory in train or eval mode."""
+    """Return the names of trained parameters that need aligned memory in train or eval mode.
+
+    Parameters are views at arbitrary offsets of a flat vector, which kernels such as flash
+    attention do not accept. A copy of the model runs on the batch in `dry_run` to see which
+    parameters are passed directly to such kernels.
+    """
     model = deep_copy(dry_run.model)
     kernels = _KernelLog()
     with suppress_failure(), kernels:
@@ -49,11 +54,16 @@ def find_parameters_to_align(dry_run: DryRun) -> set[str]:
 
 
 def set_parameters_to_align(model: nn.Module, names: Collection[str]) -> None:
-    """Store on a model the names of the parameters that `align_tensors` must copy."""
+    """Record on a model which parameters must be copied to aligned memory before each call."""
     vars(model)[_ALIGNED_ATTRIBUTE] = tuple(sorted(names))
 
 
 def align_tensors(model: nn.Module, named: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return a model's tensors by name, with copies of those that need alignment."""
+    """Return `named`, with clones of the parameters that are recorded as needing aligned memory.
+
+    `named` holds a model's tensors by name. They are views at arbitrary offsets of a flat vector,
+    which kernels such as flash attention do not accept. `set_parameters_to_align` records the
+    affected names on `model`.
+    """
     names = vars(model).get(_ALIGNED_ATTRIBUTE)
     return named | {name: named[name].clone() for name in names} if names else named

@@ -61,13 +61,13 @@ def inspect_training(
         clients: The clients, whose largest and smallest batches are tried.
         batch_size: The batch size of local steps.
         read_examples: Maps example indices to the model's inputs and the targets.
-        buffers: The treatment of buffers that `forward` changes.
-        task: Calls the model on a batch; None passes it the inputs.
-        sizes: Numbers of examples in the trials.
+        buffers: The run's setting; "frozen" keeps modules that change buffers in eval mode.
+        task: Calls the model on a batch of any structure; None calls `model(inputs)`.
+        sizes: The batch sizes for these test calls.
 
     Returns:
-        The model's traits, the state that it writes to, and the names of the modules that stay in
-        eval mode because of `buffers="frozen"`.
+        The model's use of random numbers and its changing buffers; all buffers, parameters and
+        attributes that it modifies; and the names of the modules that stay in eval mode.
     """
     present = clients.present
     batch_sizes = clients.widths(batch_size)[present]
@@ -124,7 +124,12 @@ def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
 
 
 def _find_traits_and_writes(dry_run: DryRun, batch_size: int) -> tuple[ModelTraits, Writes]:
-    """Return a model's traits and the state that it writes to, from batches of this size."""
+    """Run a model on the examples of `dry_run`, in batches, to detect its side effects.
+
+    Returns:
+        The model's use of random numbers and its changing buffers, and a detailed record of the
+        buffers, parameters and attributes that it modifies.
+    """
     traits = _find_traits(dry_run, batch_size)
     found = [find_writes(one, traits.changed) for one in dry_run.split(batch_size)]
     writes = merge_writes(found, dry_run.model)
@@ -132,7 +137,13 @@ def _find_traits_and_writes(dry_run: DryRun, batch_size: int) -> tuple[ModelTrai
 
 
 def _find_traits(dry_run: DryRun, batch_size: int) -> ModelTraits:
-    """Return the traits that a model shows on any of the batches of this size."""
+    """Detect which buffers a model changes, and whether it or its loss draws random numbers.
+
+    The examples of `dry_run` are run in batches, and behavior that occurs in any batch counts.
+
+    Raises:
+        ValueError: The model or the loss fails, is not reproducible, or gives no gradient.
+    """
     batch_traits = list[ModelTraits]()
     for one in dry_run.split(batch_size):
         # A loss of pairs may be constant on a small batch, so only all examples can refuse it.
@@ -154,12 +165,15 @@ def _find_traits(dry_run: DryRun, batch_size: int) -> ModelTraits:
 
 
 def _inspect_batch(dry_run: DryRun) -> ModelTraits:
-    """Detect the traits of a dry run's model and loss on all its examples at once."""
+    """Run all examples of `dry_run` as one batch, to detect changing buffers and randomness."""
     return inspect_model(dry_run.model, dry_run.loss, dry_run.inputs, dry_run.targets, dry_run.task)
 
 
 def _check_smallest_batch(dry_run: DryRun, client: int) -> None:
-    """Raise ValueError, with the client's number, if its batch is too small for the model."""
+    """Raise ValueError if the model or the loss fails on the run's smallest batch.
+
+    `dry_run` holds that batch, and `client` is the id of its client, for the error message.
+    """
     try:
         replace(dry_run, model=deep_copy(dry_run.model)).run_model_and_loss()
     except ValueError as error:
@@ -187,7 +201,19 @@ def check_buffers_not_complex(changed_buffers: tuple[str, ...], model: nn.Module
 def inspect_context_loss(
     objective: Objective, x: Tensor, local_parts: LocalParts, dry_run: DryRun, sizes: TrialSizes
 ) -> Objective:
-    """Try the loss with a `LossContext`; return the objective with its randomness updated.
+    """Test a loss that takes a `LossContext`, and detect whether it draws random numbers.
+
+    The context gives losses such as MOON access to features and to the global model.
+
+    Args:
+        objective: The model, the loss and the training examples.
+        x: The initial parameters that clients exchange, flattened, [P].
+        local_parts: The initial personal (never exchanged) parameters and the buffers.
+        dry_run: The model and the examples to test with.
+        sizes: The batch sizes for the test calls.
+
+    Returns:
+        A copy of the objective that also records the random numbers drawn by this loss.
 
     Raises:
         ValueError: The loss fails, or is not reproducible.
@@ -213,7 +239,11 @@ def inspect_context_loss(
 
 
 def check_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str) -> None:
-    """Raise ValueError, with the set's name, unless the model and the loss accept its examples."""
+    """Raise ValueError if the model or the loss does not accept an evaluation dataset.
+
+    All targets `y` are validated, and the loss is computed on the first few inputs of `x`. `name`,
+    such as "test", identifies the dataset in messages.
+    """
     count = count_trial_examples(objective.accumulate, objective.evaluated)
     run_check(
         f"of the set {name}", partial(_try_test_examples, objective, x, y, name), count, least=2
@@ -221,7 +251,12 @@ def check_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str) -
 
 
 def _try_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str, count: int) -> None:
-    """Check all targets of the dataset `name`, and compute the loss of `count` examples."""
+    """Validate an evaluation set's targets `y`, and try the loss on its first `count` examples.
+
+    Raises:
+        ValueError: The model or the loss rejects the data; the message starts with the set's
+            `name`.
+    """
     loss = objective.loss
     model = deep_copy(objective.evaluated)
     first = trim_examples(objective.trimming, objective.normalise(x[:count]), y[:count])

@@ -43,7 +43,7 @@ def choose_cross_entropy(output: Tensor | None, targets: Tensor | None) -> Loss:
 
 
 def compute_squared_error(output: Tensor, target: Tensor) -> Tensor:
-    """Compute `squared_error`, treating the shapes [batch] and [batch, 1] as equal."""
+    """Compute the batch mean of half the squared error, treating [B] and [B, 1] as one shape."""
     return squared_error(_to_columns(output), _to_columns(target))
 
 

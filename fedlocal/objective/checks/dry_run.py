@@ -58,14 +58,16 @@ class DryRunResult(NamedTuple):
 
 @dataclass(frozen=True)
 class DryRun:
-    """A model, a loss and one batch, for trial calls that report failures as one-line errors.
+    """A model, a loss and one batch, for testing the user's code before training starts.
+
+    Its methods call the model and the loss, and report a failure as a one-line ValueError.
 
     Attributes:
         model: A copy of the model, which the calls may change.
         loss: (output, targets) -> scalar.
         inputs: Inputs of the model, [B, ...].
         targets: Targets of the loss, [B, ...].
-        task: Calls the model on a batch; None passes it the inputs.
+        task: Calls the model on a batch of any structure; None calls `model(inputs)`.
     """
 
     model: nn.Module
@@ -195,8 +197,8 @@ class DryRun:
             raise
         if isinstance(value, Tensor) and value.is_complex():
             raise ValueError(
-                f"the loss is {format_dtype(value.dtype)}, and a loss must be real; return value.real or"
-                " value.abs()"
+                f"the loss is {format_dtype(value.dtype)}, and a loss must be real; return"
+                " value.real or value.abs()"
             )
         if not isinstance(value, Tensor) or value.dim() or not value.is_floating_point():
             returned = list(value.shape) if isinstance(value, Tensor) else type(value).__name__
@@ -282,7 +284,7 @@ def deep_copy(
 
 
 def _find_non_leaf_attribute(model: nn.Module) -> str | None:
-    """Return the name of an attribute that is in an autograd graph, and so cannot be copied."""
+    """Return the name of a model attribute that is a non-leaf tensor and so breaks `deepcopy`."""
     found = read_attributes(model).items()
     return next((path for path, one in found if isinstance(one, Tensor) and not one.is_leaf), None)
 

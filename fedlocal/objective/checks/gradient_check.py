@@ -32,15 +32,17 @@ PERTURBATIONS = (0.1, 0.01, 0.001)
 
 @use_full_precision()
 def check_gradient(objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor) -> None:
-    """Raise ValueError if the objective's gradient is not that of `backward()` on a copy.
+    """Raise ValueError if fedlocal's gradient differs from a plain `backward()` on a model copy.
 
-    Both gradients are computed at randomly perturbed parameters.
+    fedlocal substitutes a client's parameters in the modules' attributes, which goes wrong if
+    `forward` reads a parameter in another way, such as through a Python list. Both gradients are
+    computed at randomly perturbed parameters.
 
     Args:
         objective: Model, loss and examples.
-        x: The initial shared parameters, [P].
+        x: The initial parameters that clients exchange, flattened, [P].
         local_parts: The initial personal parameters and buffers.
-        rows: Examples, [B].
+        rows: Indices of the examples on which the gradients are compared, [B].
     """
     objective = replace(objective, precision="full", l2=0.0)
     key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_train else ()
@@ -96,8 +98,10 @@ def _find_gradient_epsilon(
 ) -> float:
     """Return the machine epsilon of the coarsest dtype used in computing the gradient.
 
-    Return 0 if the model reads one of its original parameters instead of the values in `x`: a
-    16-bit tolerance would hide that error if the parameter's gradient is small.
+    The result sets the tolerance of the gradient check. The gradient is computed on `batch`, at the
+    flat shared parameters `x` and the personal parameters and buffers in `parts`. The result is 0
+    if the model reads one of its original parameters instead of these values: a 16-bit tolerance
+    would hide that error if the parameter's gradient is small.
     """
     replaced = {find_storage(one) for one in objective.model.parameters() if one.requires_grad}
     # The model's own parameters may be views of x.
@@ -121,7 +125,10 @@ def _explain_in_place_error() -> Iterator[None]:
 
 
 def _copy_model_with_values(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Return a copy of the model, loaded with these shared parameters [P] and local parts."""
+    """Return a copy of the objective's model, loaded with values from flat vectors.
+
+    `x` holds the shared parameters, [P], and `parts` the personal parameters and the buffers.
+    """
     model = deep_copy(objective.model)
     layout = objective.layout
     load_flat_vector(model, x, layout.shared)
@@ -134,7 +141,14 @@ def _copy_model_with_values(objective: Objective, x: Tensor, parts: LocalParts) 
 def _compute_reference_gradients(
     objective: Objective, model: nn.Module, rows: Tensor, key: Tree
 ) -> dict[str, Tensor]:
-    """Compute the gradient of each trained parameter of a copied model by `backward()`."""
+    """Compute each trained parameter's gradient, by name, with a plain `loss.backward()`.
+
+    Args:
+        objective: Provides the loss and the training examples.
+        model: A copy of the objective's model, whose `.grad` attributes are filled.
+        rows: Indices of the batch's examples, [B].
+        key: Seed of the model's random numbers, such as dropout masks; () if it draws none.
+    """
     layout = objective.layout
     inputs, targets = objective.examples(Batch(rows))
     with torch.enable_grad(), objective.drawn_from(key, inputs):

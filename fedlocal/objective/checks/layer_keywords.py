@@ -31,8 +31,12 @@ _MAX_SHOWN_NAMES = 4
 def check_layer_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> None:
     """Warn if a keyword such as `last_layer` in `frozen` or `personal` selects wrong layers.
 
+    The keywords select by the order and the classes of the modules. So `last_layer`, for example,
+    selects the module that was registered last, which need not produce the model's output.
+
     Args:
-        dry_runs: The model, which is not changed, with a loss and each of the batches.
+        dry_runs: One or more sample batches, each with the same model and loss. The model is not
+            changed.
         options: The options with the `frozen` and `personal` patterns.
     """
     model = dry_runs[0].model
@@ -86,7 +90,11 @@ def _check_layer_keyword(
 
 
 def _find_head_parameters(dry_run: DryRun) -> list[str]:
-    """Return the parameters that reach the output without passing through another layer."""
+    """Return the parameter names of a model's output layers, found by running one batch.
+
+    These parameters affect the loss without passing through another layer that has parameters. The
+    result is [] if the model cannot run with the inputs of its layers detached.
+    """
     model = deep_copy(dry_run.model).eval()
     for parameter in model.parameters():
         parameter.requires_grad_(parameter.is_floating_point())
@@ -115,7 +123,7 @@ def _detach_inputs(
 
 
 def _find_norm_parameters(model: nn.Module) -> list[str]:
-    """Return the parameters of all layers whose class is named like a normalization."""
+    """Return the parameter names of layers with class names like `RMSNorm` or `InstanceNorm2d`."""
     return [
         name
         for name, _ in model.named_parameters()
@@ -124,7 +132,11 @@ def _find_norm_parameters(model: nn.Module) -> list[str]:
 
 
 def _format_layer_names(parameters: Iterable[str]) -> str:
-    """List the parameters' modules; a parameter of the root module is listed by its own name."""
+    """Format the layers that own the named parameters as a short list for a warning.
+
+    For example, "head.weight" and "head.bias" give "head". A parameter of the root module is listed
+    by its own name. Layers after the fourth are only counted.
+    """
     names = [*dict.fromkeys(name.rpartition(".")[0] or name for name in parameters)]
     more = f" and {len(names) - _MAX_SHOWN_NAMES} more" if len(names) > _MAX_SHOWN_NAMES else ""
     return ", ".join(names[:_MAX_SHOWN_NAMES]) + more

@@ -34,19 +34,20 @@ NOT_A_MEAN_REASON = (
 
 
 def make_accumulation_error(num_micro_batches: int, reason: str) -> ValueError:
-    """Return the error that says why `accumulate=parts` cannot reproduce the full-batch step."""
+    """Return the error that says why gradient accumulation cannot reproduce a full-batch step."""
     return ValueError(
-        f"accumulate={num_micro_batches} cannot reproduce the full-batch step with gradient accumulation:"
-        f" {reason}"
+        f"accumulate={num_micro_batches} cannot reproduce the full-batch step with gradient"
+        f" accumulation: {reason}"
     )
 
 
 def warn_of_different_draws(num_micro_batches: int, is_mean_verified: bool) -> None:
-    """Warn that micro-batches draw different random numbers than the whole batch would.
+    """Warn that gradient accumulation changes the model's random numbers, such as dropout masks.
 
     Args:
-        num_micro_batches: Number of micro-batches.
-        is_mean_verified: Whether the loss was verified to be a mean over targets.
+        num_micro_batches: The number of micro-batches per batch.
+        is_mean_verified: Whether the loss was verified to be a mean over targets. If not, the
+            warning adds that this is only assumed.
     """
     unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
     log.warning(
@@ -66,14 +67,17 @@ def check_micro_batches(
     read_batch: Callable[[], Any],
     num_micro_batches: int,
 ) -> None:
-    """Raise ValueError if micro-batches change the gradient; warn if random numbers differ.
+    """Raise ValueError if gradient accumulation does not reproduce the whole batch's gradient.
+
+    The batch may have any structure. A model that draws random numbers, as in dropout, gets a
+    warning, since its micro-batches draw other numbers than the whole batch would.
 
     Args:
         model: The model in train mode; it is not changed.
-        task: Calls the model.
+        task: Calls the model on a batch, and returns the output and the targets.
         loss: The loss.
         read_batch: Returns the same small batch in every call.
-        num_micro_batches: The setting `accumulate`.
+        num_micro_batches: The run's setting `accumulate`, for messages; the test uses two.
     """
     trial = _AccumulationTrial(deep_copy(model), task, loss, read_batch)
     with (
@@ -129,7 +133,15 @@ class _AccumulationTrial:
 
 
 def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -> None:
-    """Raise ValueError if micro-batches change buffers or the gradient, at perturbed weights."""
+    """Test gradient accumulation on the model copy and the batch that `trial` holds.
+
+    The copy's parameters are perturbed first. A warning is logged if the model is random, or if the
+    denominator of the loss's mean cannot be detected. `num_micro_batches` is only for messages.
+
+    Raises:
+        ValueError: The model changes a buffer, or the accumulated gradient differs from the whole
+            batch's.
+    """
     generator = torch.Generator().manual_seed(TRIAL_SEED)
     for parameter in trial.trained_parameters:
         parameter.data.add_(draw_noise(parameter.data, generator), alpha=PERTURBATION)

@@ -48,8 +48,8 @@ class ModelTraits(NamedTuple):
     Attributes:
         changed: Names of the buffers that `forward` changes in train mode.
         random: Whether the model or the loss draws random numbers, in train and in eval mode.
-        unkeyed: Name of a random function that they call and that has no keyed implementation in
-            `random_ops.py`; "" if there is none.
+        unkeyed: Name of a random function that the model or the loss calls, and that fedlocal
+            cannot replace by a pure function of a random key; "" if there is none.
     """
 
     changed: tuple[str, ...]
@@ -68,14 +68,14 @@ def inspect_model(
     targets: Tensor,
     task: Task | None = None,
 ) -> ModelTraits:
-    """Detect the traits of a model and a loss by running one batch in train and eval mode.
+    """Validate a model and a loss on one batch; detect changing buffers and use of randomness.
 
     Args:
         model: The model in train mode; it is not changed.
         loss: (output, targets) -> scalar.
         inputs: Inputs of the model, [B, ...].
         targets: Targets of the loss, [B, ...].
-        task: Calls the model; None passes it the inputs.
+        task: Calls the model on a batch of any structure; None calls `model(inputs)`.
 
     Raises:
         ValueError: The model or the loss fails, or is not reproducible; the message says why.
@@ -97,7 +97,13 @@ def inspect_model(
 
 
 def _try_detect_traits(dry_run: DryRun) -> tuple[ModelTraits | ValueError, str]:
-    """Return the traits or the error, and the name of a global RNG that was used, or ""."""
+    """Validate a model and its loss, while watching Python's and NumPy's global random generators.
+
+    Returns:
+        A pair. The first element describes the model's changing buffers and randomness, or is the
+        ValueError with which the validation failed. The second names a global generator whose state
+        changed meanwhile, or is "" if none did.
+    """
     before = _pickle_global_rng_states()
     try:
         outcome = _detect_traits(dry_run)
@@ -108,7 +114,12 @@ def _try_detect_traits(dry_run: DryRun) -> tuple[ModelTraits | ValueError, str]:
 
 
 def _detect_traits(dry_run: DryRun) -> ModelTraits:
-    """Validate the model and the loss on copies of the model, and return their traits."""
+    """Run copies of a model on one batch, to detect its changing buffers and use of randomness.
+
+    Raises:
+        ValueError: The model or the loss fails, modifies a parameter, is not reproducible, or has
+            missing or sparse gradients.
+    """
     model = dry_run.model
     loss = dry_run.loss
     inputs = dry_run.inputs
@@ -169,9 +180,10 @@ def _try_evaluation(dry_run: DryRun) -> DryRunResult:
 def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> None:
     """Raise ValueError unless calls with the same batch and buffers give the same results.
 
-    The runtime chooses the order of the clients and the number of calls. The comparison is
-    exact, which some of cuDNN's kernels, such as those of transposed convolutions, would fail. On a
-    GPU, outcomes that are not identical may differ by the rounding of atomic additions.
+    The model and the loss must have no hidden state, because the runtime chooses the order of the
+    clients and the number of calls. Before each call the buffers are reset to `initial_tensors`.
+    The comparison is exact, so cuDNN is made deterministic; on a GPU, differences from the rounding
+    of atomic additions are tolerated.
     """
     # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
     other = dry_run.select(slice(dry_run.smaller_batch_size))
@@ -194,7 +206,7 @@ def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> No
 
 @torch.no_grad()
 def _repeat_trial(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> DryRunResult:
-    """Call the model and the loss after restoring the initial buffers."""
+    """Reset the model's buffers to `initial_tensors`, and run the model and the loss again."""
     for name, buffer in _list_comparable_buffers(dry_run.model, initial_tensors):
         buffer.copy_(initial_tensors[name])
     output, loss, drawn = dry_run.run_model_and_loss()
@@ -203,9 +215,11 @@ def _repeat_trial(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> DryRun
 
 
 def _check_graph_leaves(dry_run: DryRun, loss: Tensor) -> None:
-    """Raise ValueError if the loss depends on a trainable tensor outside the copied parameters.
+    """Raise ValueError if the loss depends on a trainable tensor that is not a model parameter.
 
-    Tensors that `forward` creates are allowed; a second call identifies them by creating new ones.
+    Such a tensor, for example of a layer in a plain Python list, would never be trained. `loss` is
+    the value computed by `dry_run.model`. Tensors that `forward` creates anew in each call are
+    allowed; a second call identifies them.
     """
     parameter_ids = {id(p) for p in dry_run.model.parameters()}
     foreign_leaves = [leaf for leaf in _find_graph_leaves(loss) if id(leaf) not in parameter_ids]
@@ -255,7 +269,10 @@ def _find_graph_leaves(value: Tensor) -> list[Tensor]:
 
 
 def check_frozen_unchanged(model: nn.Module, checksums: dict[str, int]) -> None:
-    """Raise ValueError if a call of the model has changed a frozen parameter."""
+    """Raise ValueError if a call of the model has changed a frozen parameter.
+
+    `checksums` holds the checksums of the frozen parameters from before that call, by name.
+    """
     if name := find_changed_parameter(model, checksums):
         raise ValueError(f"forward writes to the parameter {name}{IN_PLACE_ADVICE}")
 

@@ -132,9 +132,17 @@ def padding_is_exact(
 def _is_padded_gradient_exact(
     objective: Objective, x: Tensor, local_parts: LocalParts, batch: Batch, num_real: int
 ) -> bool:
-    """Return whether a padded batch has the gradient of its first `num_real` examples.
+    """Return whether a padded, masked batch gives the same gradient as its real examples alone.
 
-    The tolerance of a coarser dtype could hide the effect of padding, which saves only time.
+    The tolerance is not relaxed for models that compute in low precision: that could hide an effect
+    of the padding, which is only a speed optimization.
+
+    Args:
+        objective: The model, the loss and the training examples.
+        x: The flat shared parameters, [P]; the comparison uses a randomly perturbed copy.
+        local_parts: The initial personal (never exchanged) parameters and the buffers.
+        batch: The padded batch.
+        num_real: The number of examples at the start of the batch that are not padding.
     """
     noise = PERTURBATION * torch.randn(
         x.shape, generator=torch.Generator().manual_seed(PADDING_SEED)

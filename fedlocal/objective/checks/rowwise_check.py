@@ -37,12 +37,15 @@ _SEPARABLE_ATTRIBUTE = "_fedlocal_separable"
 def is_rowwise(
     model: nn.Module, inputs: Tensor, call: Callable[[Tensor], Tensor] | None = None
 ) -> bool:
-    """Return whether each output depends only on its own example, at perturbed parameters.
+    """Return whether a model's output for an example is independent of the rest of its batch.
+
+    The same examples are run in batches of different sizes, and their outputs are compared.
 
     Args:
-        model: The model in eval mode; its trained parameters are changed.
+        model: The model in eval mode; random noise is added to its trained parameters in place.
         inputs: Examples, [n, ...]; only the first 128 are used.
-        call: Runs the model on some inputs. If it is given, only a small batch and its halves run.
+        call: Replaces `model(inputs)`. If it is given, only one small batch and its halves are
+            compared.
     """
     _perturb_parameters(model)
     small_batch = inputs[:SMALL_BATCH]
@@ -76,10 +79,11 @@ def is_rowwise(
 
 @torch.no_grad()
 def is_separable(model: nn.Module, inputs: Tensor) -> bool:
-    """Return whether a dataset may be split into batches to evaluate a model.
+    """Return whether a model can be evaluated batch by batch instead of on a whole dataset.
 
-    Unlike `is_rowwise`, this accepts random outputs and a final `squeeze()`. The model must be a
-    copy in eval mode, since it is changed.
+    That requires each example's output to be independent of the rest of its batch, which is tested
+    on `inputs`. Random outputs and a final `squeeze()` are accepted. The model must be a copy in
+    eval mode, since its parameters are perturbed.
     """
     model = _Unsqueezed(model)
     few = inputs[:SMALL_BATCH]
@@ -106,8 +110,14 @@ def has_batch_dependence(
 ) -> bool:
     """Return whether an example's output depends on the rest of its batch, at a fixed seed.
 
-    The draws depend on the size of a batch, so each half replaces the other in turn. See
-    `is_rowwise` for the arguments.
+    Each half of the batch is in turn replaced by a copy of the other half, whose outputs must stay
+    the same. The batch size is constant, so a random model draws the same random numbers.
+
+    Args:
+        model: The model in eval mode; random noise is added to its trained parameters in place.
+        inputs: One batch, [B, ...].
+        call: Runs the model on a batch.
+        device: The device whose random generator is seeded.
     """
     _perturb_parameters(model)
 
@@ -138,31 +148,36 @@ def has_batch_dependence(
 
 
 def _find_rounding_epsilon(*calls: Callable[[], object]) -> float:
-    """Return the epsilon by which two calls may round differently; 0 if they round identically.
+    """Run two computations, and return the machine epsilon to use in comparing their results.
 
-    Kernels of equal shapes round alike, unless a quantized layer takes its scales from the batch.
+    It is 0 if all their operations have equal shapes, since such kernels round identically. If the
+    shapes differ, or a quantized layer may take its scales from the batch, it is the epsilon of the
+    lowest precision that the first computation uses.
     """
     first, second = map(observe_precision, calls)
     return first.epsilon if first.is_quantized or first.shapes != second.shapes else 0.0
 
 
 def get_separable(model: nn.Module) -> bool:
-    """Return the result of `is_separable` that is stored on a model; False if there is none."""
+    """Return whether a model is marked as safe to evaluate batch by batch; False if unmarked."""
     return vars(model).get(_SEPARABLE_ATTRIBUTE, False)
 
 
 def set_separable(model: nn.Module, separable: bool) -> None:
-    """Store the result of `is_separable` on a model, since `Objective` cannot gain fields."""
+    """Mark whether a model is safe to evaluate batch by batch instead of on a whole dataset.
+
+    The flag is an attribute of the model, since `Objective` cannot gain fields.
+    """
     vars(model)[_SEPARABLE_ATTRIBUTE] = separable
 
 
 def restore_batch_axis(output: Tensor, inputs: Tensor) -> Tensor:
-    """Return the output on a batch, with the axis that `squeeze()` drops for a single example."""
+    """Add the batch axis back to `output` if the model squeezed it away for a batch of one."""
     return output[None] if len(inputs) == 1 and output.shape[:1] != (1,) else output
 
 
 class _Unsqueezed(nn.Module):
-    """A model whose output has a batch axis even for a single example."""
+    """Wraps a model to restore the batch axis that its `squeeze()` drops for a single example."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()

@@ -38,7 +38,8 @@ class DatasetSample(NamedTuple):
         output: The output on the first batch.
         first: The targets of the first batch.
         targets: The targets of the whole dataset if `has_labels`, otherwise of a few batches.
-        has_labels: Whether the loss gets the targets that the dataset lists, unchanged.
+        has_labels: Whether the targets that reach the loss equal the dataset's stored labels. A
+            user's collation or forward function may compute other targets.
         tokens: The first input of the first batch, or its `input_ids` if it is a mapping.
     """
 
@@ -56,9 +57,16 @@ class ModelFailure(ValueError):
 def sample_dataset(
     task: Task, model: nn.Module, source: Source, batch_size: int, max_examples: int
 ) -> DatasetSample:
-    """Run the model on a few batches of a dataset, of `batch_size` examples unless it has a loader.
+    """Run a model on a few batches of a dataset, to learn what its outputs and targets look like.
 
-    A batch of more than `max_examples` examples is computed in parts.
+    The result holds the output on the first batch, and the targets that the loss would receive.
+
+    Args:
+        task: Calls the model on a batch, and returns the output and the targets.
+        model: The model in eval mode.
+        source: The dataset.
+        batch_size: The number of examples per batch, unless the dataset's loader defines batches.
+        max_examples: The most examples in one call of the model; larger batches are split.
 
     Raises:
         ModelFailure: The model fails on a batch.
@@ -95,10 +103,16 @@ def sample_dataset(
 def count_logits(
     task: Task, model: nn.Module, source: Source, batch_size: int, max_examples: int, output: Tensor
 ) -> int:
-    """Return the number of logits per example.
+    """Return the number of logits that a model computes per example of a dataset's first batch.
 
-    `output` is the output that `sample_dataset` returned for the other arguments. If it is a scalar
-    loss, the model runs again and the logits inside it are counted.
+    Args:
+        task: Calls the model on a batch.
+        model: The model in eval mode.
+        source: The dataset.
+        batch_size: The number of examples per batch, unless the dataset's loader defines batches.
+        max_examples: The number of examples to which the first batch is cut.
+        output: The model's output on that batch. If it is a scalar loss, the model runs again, and
+            the logits that it passes to its loss function are counted.
     """
     rows = _select_batches(task, source, batch_size)[0][:max_examples]
     if output.dim():
@@ -130,9 +144,17 @@ def select_batch_rows(source: Source, size: int, start: int = 0) -> IntArray:
 
 
 def probe_outputs(task: Task, model: nn.Module, source: Source, start: int) -> Task:
-    """Test whether outputs are random or depend on their batch; return the updated task.
+    """Test whether a model's outputs are random, or depend on the other examples in their batch.
 
-    The test uses a batch that begins at example `start`, and changes the model's parameters.
+    Args:
+        task: Calls the model on a batch.
+        model: The model in eval mode; random noise may be added to its parameters in place.
+        source: The dataset.
+        start: The index of the first example of the test batch.
+
+    Returns:
+        `task` with the findings in `is_random` and `is_rowwise` (independent of the batch), or
+        unchanged if the test cannot be run.
     """
     rows = select_batch_rows(source, SMALL_BATCH, start)
     probe = partial(_probe_rows, task, model, source)
@@ -140,7 +162,15 @@ def probe_outputs(task: Task, model: nn.Module, source: Source, start: int) -> T
 
 
 def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) -> Task:
-    """Return the task with `is_rowwise` and `is_random` as measured on these examples."""
+    """Test on the examples `rows` whether a model's outputs are random or depend on their batch.
+
+    `task` calls the model on batches of the dataset `source`. The model's parameters may be
+    perturbed in place.
+
+    Returns:
+        `task` with the findings in `is_random` and `is_rowwise` (independent of the batch), or
+        unchanged if the model cannot run on both the batch and its halves.
+    """
 
     def call(ids: Tensor) -> Tensor:
         return task.run(model, source.read(ids.numpy()))[0]
@@ -160,7 +190,12 @@ def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) ->
 
 
 def _select_batches(task: Task, source: Source, batch_size: int) -> list[IntArray]:
-    """Return the indices of the first batch, and of a few more if user code may change targets."""
+    """Choose the batches of a dataset to test a model on; return each batch's example indices.
+
+    Normally the first batch is enough. A user's collation or forward function may change the
+    targets, so then the middle and last batches, and those with the smallest and largest label, are
+    added.
+    """
     x = source.x
     labels = source.y
     is_collated = isinstance(source.x, CollatedInputs)

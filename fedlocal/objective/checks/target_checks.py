@@ -16,8 +16,12 @@ def check_all_targets(
 ) -> None:
     """Raise ValueError if a dataset's targets do not suit the loss and the model's output.
 
-    If the dry run's sequences are trimmed, the targets are checked in windows of that length.
-    `output` is the dry run's output; None computes it.
+    Args:
+        loss: The loss. A `Criterion` is also fitted to the targets, for balanced class weights.
+        dry_run: The model and a sample batch. If padding was trimmed from the batch's sequences,
+            the targets are checked in windows of the trimmed length.
+        targets: All targets of the dataset, [n, ...].
+        output: The model's output on the sample batch; None computes it.
     """
     output = dry_run.compute_output() if output is None else output
     if dry_run.targets.shape[1:] == targets.shape[1:]:
@@ -30,7 +34,11 @@ def check_all_targets(
 
 
 def check_known_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
-    """Check targets against the model's output, if the loss is one that fedlocal knows."""
+    """Raise ValueError if targets do not suit the loss, such as class indices beyond the output.
+
+    Only fedlocal's `Criterion` modules and `cross_entropy`, and torch's cross-entropy and NLL
+    losses, are checked. A `Criterion` is also fitted to the targets, for balanced class weights.
+    """
     if isinstance(loss, Criterion):
         loss.fit(output, targets)
     elif loss is cross_entropy:
@@ -41,6 +49,6 @@ def check_known_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
 
 
 def _is_torch_class_loss(loss: Loss) -> bool:
-    """Return whether the loss is one of torch's for class indices."""
+    """Return whether the loss is torch's cross-entropy or NLL loss, as a module or a function."""
     functions = (F.cross_entropy, F.nll_loss)
     return isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) or unwrap_partial(loss) in functions

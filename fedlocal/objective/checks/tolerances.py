@@ -72,12 +72,15 @@ class PrecisionLog(OperationMode):
 
 
 def is_quantized_operation(operation: Any) -> bool:
-    """Return whether an operation is a kernel of a quantized layer, whose dtypes are hidden."""
+    """Return whether a torch operation's name marks it as a quantized kernel, such as int8.
+
+    The dtypes of such a kernel's results do not show the low precision in which it computes.
+    """
     return bool(_QUANTIZED_OPERATIONS.search(str(operation)))
 
 
 def list_tensors(value: Any) -> list[Tensor]:
-    """Return a tensor, or the tensors in nested lists and tuples."""
+    """Return a flat list of the tensors in `value`, a tensor or nested lists and tuples."""
     if isinstance(value, list | tuple):
         return [tensor for item in value for tensor in list_tensors(item)]
     return [value] if isinstance(value, Tensor) else []
@@ -85,7 +88,11 @@ def list_tensors(value: Any) -> list[Tensor]:
 
 @use_full_precision()
 def observe_precision(call: Callable[[], object]) -> PrecisionLog:
-    """Run a function, and return the precision of its operations up to the first failure."""
+    """Run `call`, and return a log of the lowest numeric precision that its torch operations use.
+
+    Errors other than out-of-memory errors are suppressed; the log then covers the operations that
+    ran before the error.
+    """
     observed = PrecisionLog()
     with suppress_failure(), observed:
         call()
@@ -93,7 +100,11 @@ def observe_precision(call: Callable[[], object]) -> PrecisionLog:
 
 
 def are_close(a: Tensor, b: Tensor, epsilon: float = 0.0) -> bool:
-    """Return whether two tensors agree within sqrt(max(dtype eps, epsilon)) * max(abs(b))."""
+    """Return whether two tensors have the same shape and dtype, and are equal up to rounding.
+
+    The tolerance is sqrt(eps) * max(abs(b)), where eps is the larger of `epsilon` and the dtype's
+    machine epsilon. Integers must be equal. If `b` has a non-finite entry, any values are accepted.
+    """
     if a.shape != b.shape or a.dtype != b.dtype:
         return False
     scale = float(b.abs().max()) if b.numel() else 0.0
@@ -107,7 +118,11 @@ def are_close(a: Tensor, b: Tensor, epsilon: float = 0.0) -> bool:
 def are_within_rounding(
     actual: Iterable[Tensor], expected: Iterable[Tensor], call: Callable[[], object]
 ) -> bool:
-    """Return whether tensors agree pairwise, at the lowest precision that `call` computes in."""
+    """Return whether each tensor of `actual` equals its `expected` counterpart up to rounding.
+
+    `call` repeats the computation that produced the tensors. It runs only after a mismatch, to
+    relax the tolerance to the lowest precision used internally, as under autocast.
+    """
     mismatches = [pair for pair in zip(actual, expected, strict=True) if not are_close(*pair)]
     epsilon = observe_precision(call).epsilon if mismatches else 0.0
     return all(are_close(*pair, epsilon) for pair in mismatches)

@@ -57,7 +57,8 @@ def choose_trial_sizes(
         loss: The loss; None for the default loss.
         batch_size: The largest batch size of the run.
         accumulate: Number of micro-batches per batch.
-        has_task: Whether a `Task` calls the model.
+        has_task: Whether the model is called on structured batches or by a user's forward function,
+            instead of as `model(inputs)`.
     """
     is_known = loss is None or not select_third_party([loss])
     count = count_trial_examples(accumulate, model, batch_size if is_known else NUM_TRIAL_EXAMPLES)
@@ -71,7 +72,11 @@ def choose_trial_sizes(
 def trim_examples(
     trimming: Trimming | None, inputs: Tensor, targets: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Return inputs and targets without the trailing padding that all sequences share."""
+    """Cut unneeded trailing padding from a batch of token sequences; return inputs and targets.
+
+    The batch gets the shortest length that `trimming` allows and that keeps all non-ignored
+    targets. If `trimming` is None, the batch is returned unchanged.
+    """
     if trimming is None:
         return inputs, targets
     length = trimming.find_length(targets)
@@ -81,7 +86,15 @@ def trim_examples(
 def count_trial_examples(
     accumulate: int, model: nn.Module, batch_size: int = NUM_TRIAL_EXAMPLES
 ) -> int:
-    """Return the number of examples in a dry run, given the run's largest batch."""
+    """Return how many examples, from 3 to 8, to test a model on before training starts.
+
+    Large models, and runs that are configured to save memory, get fewer examples.
+
+    Args:
+        accumulate: The number of micro-batches per batch in gradient accumulation.
+        model: The model.
+        batch_size: The largest batch size of the run.
+    """
     if accumulate > 1 or describe_memory_options(model):
         return _FEWEST_TRIAL_EXAMPLES
     # A user's layer may branch on its examples, or on their number.
@@ -93,19 +106,25 @@ def count_trial_examples(
 
 
 def select_spread_examples(clients: Clients, count: int) -> IntArray:
-    """Return `count` example indices spread over local clients; one client's may be alike."""
+    """Return `count` example indices, evenly spaced over the data of all clients in this process.
+
+    This gives a more varied test batch than the examples of a single client would.
+    """
     chunks = [chunk for k in clients.present for chunk in clients.chunks[k]]
     indices = np.concatenate(chunks or [np.zeros(1, int)])
     return indices[np.linspace(0, len(indices) - 1, count).astype(int)]
 
 
 def select_first_examples(clients: Clients, client: int, count: int) -> IntArray:
-    """Return the first `count` examples of a client, without a copy of all of them."""
+    """Return the dataset indices of a client's first `count` examples."""
     return np.concatenate([chunk[:count] for chunk in clients.chunks[client]])[:count]
 
 
 def select_diverse_batch(clients: Clients, count: int) -> IntArray:
-    """Return at most `count` examples of one client in this process, with different labels."""
+    """Return the indices of at most `count` examples of one client, with varied labels.
+
+    Among the first 32 clients in this process, the one with the most distinct labels is chosen.
+    """
     candidates = clients.present[:_COMPARED_CLIENTS].tolist()
     if not candidates:
         return select_spread_examples(clients, count)
@@ -148,9 +167,10 @@ def iterate_probe_batches(
 
 
 def draw_placeholder_examples(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-    """Return random inputs like `x`, and the targets `y`, in place of remote examples.
+    """Return stand-in (inputs, targets) for testing a model when all real examples are remote.
 
-    Zeros could hide buffer changes. Integer inputs are returned unchanged.
+    The inputs are Gaussian noise in the shape of `x`, because zeros could hide that the model
+    changes its buffers. Integer inputs, and the targets `y`, are returned unchanged.
     """
     if not x.is_floating_point():
         return x, y

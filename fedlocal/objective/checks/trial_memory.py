@@ -15,13 +15,19 @@ _Fallback = TypeVar("_Fallback")
 
 
 def compute_gradient_trial_limit(batch_size: int) -> int:
-    """Return the largest batch size of a trial with gradients, given the run's batch size."""
+    """Return the largest batch size for the model checks with gradients that precede training.
+
+    It stays close to the training `batch_size`, to bound the memory that the checks need.
+    """
     # A trial also takes one example less, and a model may refuse less than the run's batch.
     return max(3, batch_size + 1)
 
 
 def compute_forward_trial_limit(evaluation_size: int) -> int:
-    """Return the largest batch size of a trial without gradients, given that of evaluations."""
+    """Return the largest batch size for the forward-only model checks that precede training.
+
+    It is `evaluation_size`, the batch size of the run's evaluations, but at least 8.
+    """
     return max(8, evaluation_size)
 
 
@@ -38,10 +44,12 @@ def cover_with_batches(count: int, size: int) -> list[slice]:
 def retry_with_smaller_batches(
     trial: Callable[[int], _Result], size: int, least: int = 1
 ) -> _Result:
-    """Return `trial(size)`; when out of memory, retry with powers of two down to `least`.
+    """Call `trial` with a batch size and return its result; retry smaller when out of memory.
+
+    The first batch size is `size`. The retries use decreasing powers of two, down to `least`.
 
     Raises:
-        MemoryError: The trial fits at no size that the model accepts.
+        MemoryError: The first call ran out of memory, and no smaller batch size succeeded.
     """
     shortage = ""
     powers = (1 << exponent for exponent in reversed(range(int(size - 1).bit_length())))
@@ -86,7 +94,11 @@ def run_check(
 
 
 def raise_if_out_of_memory(error: Exception) -> None:
-    """Re-raise an out-of-memory error for `retry_with_smaller_batches`; it says nothing about the model."""
+    """Re-raise `error` if it is an out-of-memory error.
+
+    Model checks call this in their exception handlers, so that a lack of memory leads to a retry
+    with a smaller batch and is not mistaken for a defect of the model.
+    """
     if is_out_of_memory(error):
         raise error
 

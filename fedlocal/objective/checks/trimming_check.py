@@ -41,13 +41,17 @@ _NOT_TRIMMED = "padding is not trimmed: the model's outputs or gradients depend 
 
 
 def detect_trimming(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming | None:
-    """Return the lengths to which padded sequences can safely be trimmed; None if none.
+    """Test to which shorter lengths padded token sequences can be cut without changing results.
 
     Args:
         model: The model; it is not changed.
         loss: The loss of the run.
         x: All inputs, of which only shape, dtype and device are read.
-        y: All targets, likewise.
+        y: All targets, of which no values are read either.
+
+    Returns:
+        The safe lengths, or None if the data are not token sequences, the loss is not known to
+        ignore padding, or no length could be shown to be safe.
     """
     are_tokens = x.dim() == 2 and x.shape == y.shape and x.dtype in (torch.int32, torch.int64)
     ignored = find_padding_target(loss, y) if are_tokens else None
@@ -74,9 +78,12 @@ def is_sensitive_to_padding(
 ) -> bool:
     """Return whether a model's outputs depend on the datasets' most frequent padding tokens.
 
+    If padding at the end of a sequence changes the outputs at earlier positions, it must not be
+    trimmed.
+
     Args:
         model: The model; it is not changed.
-        trimming: The result of `detect_trimming`.
+        trimming: The lengths to which sequences would be cut, and the target that marks padding.
         sets: Inputs and targets [n, context] of each set that the run trains on or evaluates.
     """
     last_tokens = torch.cat([_find_padding_tokens(x, y, trimming.ignored) for x, y in sets])
@@ -92,7 +99,11 @@ def is_sensitive_to_padding(
 
 
 def _is_sensitive_to_ending(model: nn.Module, tokens: Tensor, ending: Tensor) -> bool:
-    """Return whether earlier outputs change, or the model fails, if sequences end in `ending`."""
+    """Return whether padding at the end of sequences changes a model's outputs for earlier tokens.
+
+    `tokens` holds two test sequences, [2, length], and `ending` the padding tokens to put at their
+    end. A model that fails on these sequences counts as sensitive.
+    """
     model = _copy_with_noise(model)
     # The run reports a model that fails on its own padding.
     with suppress_failure():
@@ -103,7 +114,11 @@ def _is_sensitive_to_ending(model: nn.Module, tokens: Tensor, ending: Tensor) ->
 
 
 def _find_padding_tokens(x: Tensor, y: Tensor, ignore_index: int) -> Tensor:
-    """Return the last token of each sequence whose last target is ignored."""
+    """Return the token with which each padded sequence of `x` [n, length] ends.
+
+    A sequence counts as padded if its last target in `y` is `ignore_index`. Of lazily read data,
+    only the first 1024 sequences are searched.
+    """
     if isinstance(x, LazyWindows):
         rows = torch.arange(min(len(x), _SEARCHED_WINDOWS), device=x.device)
         x = x[rows]
@@ -124,7 +139,9 @@ def _copy_with_noise(model: nn.Module) -> nn.Module:
 
 
 def _draw_tokens(model: nn.Module, like: Tensor) -> Tensor:
-    """Draw two sequences of tokens that every embedding of the model has, [2, context].
+    """Draw two random token sequences whose ids are valid for every embedding of the model.
+
+    The result is [2, length], with the length, dtype and device of the sequences `like`.
 
     The sequences end with the likely padding tokens: 0, and the `padding_idx` of the largest
     embedding. A model may count these tokens, and random sequences would rarely contain them.
@@ -140,6 +157,7 @@ def _draw_tokens(model: nn.Module, like: Tensor) -> Tensor:
 
 
 def _list_embeddings(model: nn.Module) -> list[nn.Embedding]:
+    """Return all `nn.Embedding` layers of a model."""
     return [layer for layer in model.modules() if isinstance(layer, nn.Embedding)]
 
 
@@ -148,7 +166,16 @@ def _list_embeddings(model: nn.Module) -> list[nn.Embedding]:
 def _find_safe_lengths(
     model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor, batch_size: int
 ) -> tuple[int, ...]:
-    """Return the lengths at which trimming keeps the outputs equal; this modifies the model."""
+    """Return the candidate lengths to which sequences can be cut without changing the outputs.
+
+    The result is empty if the model is not causal, or if padding may affect its gradient.
+
+    Args:
+        model: A copy of the model, whose mode and gradients are changed.
+        loss: The loss, which must accept the shortened outputs.
+        tokens: Two test sequences of the full length, [2, length].
+        batch_size: How many of these sequences are run at full length in train mode.
+    """
     lengths = [length for length in BUCKET_LENGTHS if length < tokens.shape[1]]
     # Two examples in train mode: the dropout mask of the second depends on the first one's length.
     for training, inputs in ((False, tokens[:1]), (True, tokens[:batch_size])):
@@ -163,11 +190,11 @@ def _find_safe_lengths(
 
 
 def _is_gradient_sensitive_to_padding(model: nn.Module, tokens: Tensor) -> bool:
-    """Return whether positions that the loss leaves out may change the gradient.
+    """Return whether padded positions may change the gradient, although the loss ignores them.
 
-    An embedding may divide its gradient by the frequency of each token. A mixture of experts may
-    add an auxiliary loss of all positions in the backward pass, which then gives a gradient even
-    if no output counts. That test needs no tolerance, however small the auxiliary loss is.
+    Two causes are detected. An embedding may divide its gradient by the frequency of each token.
+    And a mixture of experts may add an auxiliary loss of all positions in the backward pass; then
+    backpropagating zeros from the output on `tokens` gives a nonzero gradient.
     """
     if any(
         layer.scale_grad_by_freq and layer.weight.requires_grad for layer in _list_embeddings(model)
@@ -182,7 +209,11 @@ def _is_gradient_sensitive_to_padding(model: nn.Module, tokens: Tensor) -> bool:
 
 
 def _compute_seeded_output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:
-    """Compute the output at a fixed seed; `context` is the untrimmed length of trimmed inputs."""
+    """Run a model on token sequences with a fixed random seed, and return its output.
+
+    If `inputs` were cut from longer sequences, `context` is their original length, so that dropout
+    draws the same masks as it would for the uncut sequences.
+    """
     key = torch.tensor(TRIAL_SEED, device=inputs.device)
     lengths = None if context is None else (inputs.shape[1], context)
     with seed_generators(key), KeyedRandomMode(key, lengths):
@@ -190,10 +221,11 @@ def _compute_seeded_output(model: nn.Module, inputs: Tensor, context: int | None
 
 
 def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -> bool:
-    """Return whether the first half's outputs are bitwise independent of the second half.
+    """Return whether a model's outputs for the first half of a sequence ignore the second half.
 
-    This finds a dependence that is still below the tolerance of `_matches_untrimmed`, and may grow.
-    The tokens that replace the second half end with `ending`, if it is given.
+    The two sequences in `tokens` [2, length] swap their second halves, whose last tokens are then
+    overwritten by `ending` if it is given. The outputs for the first halves must stay exactly
+    equal, because even a tiny dependence may grow in training.
     """
     length = tokens.shape[1]
     other = torch.cat([tokens[:, : length // 2], tokens.flip(0)[:, length // 2 :]], 1)
@@ -211,9 +243,10 @@ def _matches_untrimmed(
     length: int,
     untrimmed_output: Tensor,
 ) -> bool:
-    """Return whether inputs trimmed to `length` give a prefix of the untrimmed output `untrimmed_output`.
+    """Return whether cutting `inputs` to `length` tokens keeps the outputs at these positions.
 
-    The loss must also accept the shape of the trimmed output.
+    `untrimmed_output` is the model's output on the full sequences. The result is False if the model
+    or the loss fails on the shorter sequences.
     """
     try:
         output = _compute_seeded_output(model, inputs[:, :length], inputs.shape[1])

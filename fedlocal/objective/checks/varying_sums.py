@@ -27,7 +27,10 @@ def has_only_rounding_noise(
     call_other: Callable[[], object],
     dtypes: Iterable[torch.dtype],
 ) -> bool:
-    """Return whether the outcomes of equal calls differ by small, independent errors only.
+    """Return whether repeated calls differ only by the rounding of nondeterministic GPU kernels.
+
+    Rounding errors are small and independent. Differences that are large, accumulate, or depend on
+    the previous call instead indicate hidden state in the model or the loss.
 
     Args:
         initial: The outcome of the first call.
@@ -64,7 +67,10 @@ def _find_tolerance(dtypes: Iterable[torch.dtype]) -> float:
 
 
 def _measure_distances(a: _Outcome, b: _Outcome) -> Tensor:
-    """Return the largest difference of each tensor, relative to its largest entry."""
+    """Return max(abs(x - y)) / max(abs(x)) for each pair of tensors x in `a` and y in `b`.
+
+    For scalar tensors the denominator is at least 1.
+    """
     return torch.tensor([*map(_measure_distance, a, b)])
 
 

@@ -35,8 +35,8 @@ _MAX_EXTRA_WORK = 1 << 26
 def find_writes(dry_run: DryRun, changed_buffers: Collection[str]) -> Writes:
     """Find the buffers, parameters and attributes that a model modifies in train mode.
 
-    The search runs on a copy. `changed_buffers` names the buffers that are known to change in the first
-    call.
+    A copy of the model runs on the batch in `dry_run`. `changed_buffers` names the buffers that are
+    already known to change in the first call.
     """
     names = [name for name, _ in dry_run.model.named_buffers()]
     if has_only_builtin_layers(dry_run.model) and len(changed_buffers) == len(names):
@@ -50,12 +50,19 @@ def find_writes(dry_run: DryRun, changed_buffers: Collection[str]) -> Writes:
 
 
 def assume_writes(changed_buffers: Collection[str]) -> Writes:
-    """Return conservative `Writes` for an untried model, so that the run watches for writes."""
+    """Return a conservative record of the state that a model modifies, if it cannot be tested.
+
+    The record lists `changed_buffers`, and flags that the model may modify other state too, so that
+    the run watches for such changes during training.
+    """
     return Writes(buffers=tuple(changed_buffers), is_conditional=True, exempt={*changed_buffers})
 
 
 def merge_writes(writes: Sequence[Writes], model: nn.Module) -> Writes:
-    """Merge the `Writes` found on several batches; buffers are listed in the model's order."""
+    """Combine per-batch records of the buffers, parameters and attributes that a model modifies.
+
+    A modification in any batch counts. Buffers are listed in the model's order.
+    """
     buffers = _merge_names(one.buffers for one in writes)
     return Writes(
         buffers=tuple(name for name, _ in model.named_buffers() if name in buffers),
@@ -78,7 +85,15 @@ def _merge_names(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:
 
 
 def _observe_writes(dry_run: DryRun, changed_buffers: Collection[str], num_buffers: int) -> Writes:
-    """Run forward and backward passes on a copy of the model, and return what they modify."""
+    """Run forward and backward passes on a copy of the model, and return the state they modify.
+
+    A model that may branch on its state or on tensor values gets extra passes with other seeds.
+
+    Args:
+        dry_run: The model, the loss and one batch.
+        changed_buffers: Names of the buffers that are known to change in the first call.
+        num_buffers: The model's number of buffers; extra passes stop once all have changed.
+    """
     trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed_buffers)
     initial = read_attributes(trial.model)
     attributes = trial.find_stateful_attributes()
@@ -261,7 +276,7 @@ class _WriteTrial:
 
 
 def _list_non_tensor_changes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
-    """Return the paths of the values, other than tensors, that are new or differ."""
+    """Compare two snapshots of a model's attributes; name the new or changed non-tensor ones."""
     return [
         path for path in list_changed_attributes(before, after) if not torch.is_tensor(after[path])
     ]
