@@ -57,17 +57,21 @@ _LOCAL_SETTINGS = {"device": "cpu", **UNRECORDED}
 def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str, Any]:
     """Write an unfinished run's models and preprocessing in the file layout of a finished run.
 
+    `fedlocal.predict` uses this to read the last checkpoint as if the run had ended there.
+
     Args:
         folder: The run folder.
         into: The folder that receives the files.
         best: Whether to write the models of the best round so far, too.
 
     Returns:
-        The entries `config`, `own_models` and `best_round` of a summary.
+        The entries of summary.json that prediction needs: `config` and, where they apply,
+        `own_models` (the kind of personalized models) and `best_round`.
 
     Raises:
-        FileNotFoundError: The run is neither on a table nor on images.
-        ValueError: It has no checkpoint, or needs training data that are missing or have changed.
+        FileNotFoundError: The run trained on neither tabular data nor images.
+        ValueError: The run has no checkpoint, needs training data that are missing or have changed,
+            or needs models that only remote sites hold.
     """
     cfg = _read_run_config(folder)
     if cfg.dataset.get("_target_") != CSV_TARGET:
@@ -116,7 +120,11 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
 
 
 def _read_run_config(folder: Path) -> DictConfig:
-    """Return the configuration of a run, with defaults for the keys added in later versions."""
+    """Read the configuration that a run stored at its start, adapted to rebuild the run here.
+
+    Keys added in later versions get their defaults. The device and the recording options are
+    replaced with `_LOCAL_SETTINGS`, so that the run is rebuilt on the CPU.
+    """
     with explain_parse_errors(folder / ORIGIN, "the origin of a run"):
         origin = read_json(folder / ORIGIN)
         check_format(folder / ORIGIN, number := origin.get("format", 1))
@@ -127,19 +135,28 @@ def _read_run_config(folder: Path) -> DictConfig:
 
 
 def _read_default_config() -> dict[str, Any]:
+    """Read fedlocal's packaged config.yaml, without Hydra's `defaults` and `hydra` sections."""
     config = yaml.safe_load(files("fedlocal.conf").joinpath("config.yaml").read_bytes())
     return {key: value for key, value in config.items() if key not in ("defaults", "hydra")}
 
 
 def _load_run_checkpoint(folder: Path) -> Checkpoint:
-    """Load the last checkpoint. Build the run first, which imports the classes of its states."""
+    """Load a run's last checkpoint, which must exist, onto the CPU.
+
+    Call this after rebuilding the run from its configuration, since that imports the classes that
+    the checkpoint refers to.
+    """
     saved = load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
     assert saved is not None
     return saved
 
 
 def _is_missing_site_models(sim: AnySimulation, clients: Any) -> bool:
-    """Return whether the result needs models that only the sites have; `clients` is their state."""
+    """Return whether a checkpoint lacks client models that the run's final model is made from.
+
+    This happens in a deployment, where each client's model stays on its own machine (site).
+    `clients` is the client state stored in the checkpoint.
+    """
     if isinstance(sim, MethodSimulation):
         # The state of clients in this process is a plain tuple.
         return sim.keeps_models and type(clients) is not tuple
@@ -177,7 +194,12 @@ def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpo
 
 
 def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
-    """Rebuild a run on dummy data; None if its models may depend on the real examples."""
+    """Rebuild a tabular run on dummy rows, to read its checkpoint without the training data.
+
+    Returns:
+        The rebuilt job. None if it cannot be built, or if its final models may depend on the real
+        examples, as with per-client fine-tuning.
+    """
     if not (folder / PREPARATION).exists() or cfg.get("attack"):
         return None
     preprocessing = read_preparation(folder / PREPARATION)

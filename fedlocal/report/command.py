@@ -68,7 +68,10 @@ _NAME = re.compile(r"[\w.]+")
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Write the report; exit with status 2 if there is no run or an option is invalid."""
+    """Run `fedlocal-report`: write and print the tables and figures of the given run folders.
+
+    It exits with status 2 if there is no run or an option is invalid.
+    """
     options = _build_parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
     from fedlocal.report.analysis.final_metrics import (
@@ -165,7 +168,11 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> None:
-    """Respell the config keys in `options` (American or British) as the runs stored them."""
+    """Rewrite the config names in the command-line options to the spelling that the runs stored.
+
+    Users may thus type either `optimizer` or `optimiser`, for example. `options` is changed in
+    place.
+    """
     if not ALIAS_PATTERN.search(str(options)):
         return
     configs = (flatten(run.summary.get("config", {})) for run in runs)
@@ -181,6 +188,7 @@ def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> No
 
 
 def _print_notes(lines: list[str]) -> None:
+    """Print each line to stderr, prefixed with the command's name."""
     for line in lines:
         print(escape_controls(f"fedlocal-report: {line}"), file=sys.stderr)
 
@@ -191,7 +199,7 @@ def _parse_comma_list(text: str) -> list[str]:
 
 
 def _parse_figure_width(width: str) -> float:
-    """Parse `--width` into inches."""
+    """Parse `--width` ("column", "page" or a number from 2 to 50) into inches."""
     inches = FIGURE_WIDTHS.get(width) or (float(width) if is_number(width) else 0.0)
     if not 2 <= inches <= 50:
         raise ValueError(f"--width must be column, page, or 2 to 50 inches, got {width}")
@@ -344,7 +352,21 @@ def _build_parser() -> argparse.ArgumentParser:
 def _choose_output_folder(
     out: Path | None, folders: list[Path], runs: list[FinishedRun], is_retimed: bool
 ) -> Path:
-    """Return the output folder, which is never a run's folder if the runs are retimed."""
+    """Choose the folder that the report is written to.
+
+    Args:
+        out: The value of `--out`, which takes precedence; or None.
+        folders: The input folders on the command line.
+        runs: The runs found in those folders.
+        is_retimed: Whether simulated times are recomputed, for example for another latency.
+
+    Returns:
+        By default the input folder, or its sibling `NAME-replayed` if times are recomputed. For
+        several input folders, the default is a new folder in reports/.
+
+    Raises:
+        ValueError: Recomputed times would be written into a run's own folder.
+    """
     source = folders[0].resolve()
     if out is None and len(folders) > 1:
         # A comparison of several folders belongs in none of them.

@@ -58,7 +58,7 @@ class RunEntry(NamedTuple):
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Print a line for each run; exits with 2 if there is none."""
+    """Run `fedlocal-runs`: print a line per run, newest first; exit with status 2 if none."""
     parser = argparse.ArgumentParser(
         prog="fedlocal-runs",
         description="List the runs in or below the given folders, newest first, with their"
@@ -97,7 +97,10 @@ def find_run_folders(folder: Path) -> Iterator[Path]:
 
 
 def read_run_entry(folder: Path) -> RunEntry:
-    """Return a run's entry in the list, from the files of its folder."""
+    """Read a run's folder into its row of the `fedlocal-runs` table.
+
+    Unreadable files raise no error; the row then has the state "damaged".
+    """
     file = folder / SUMMARY
     try:
         if file.exists():
@@ -135,7 +138,10 @@ def format_run_list(runs: list[RunEntry]) -> list[str]:
 
 
 def _read_start_settings(folder: Path) -> dict[str, Any]:
-    """Read the settings that a run recorded at its start, or else only Hydra's overrides."""
+    """Read the configuration and overrides that a run stored in origin.json at its start.
+
+    Without that file, the result has only the key `overrides`, read from Hydra's overrides.yaml.
+    """
     origin = folder / ORIGIN
     if origin.exists():
         return json.loads(origin.read_bytes())
@@ -144,7 +150,7 @@ def _read_start_settings(folder: Path) -> dict[str, Any]:
 
 
 def _read_start_time(folder: Path) -> float:
-    """Return when the first file of a run was written."""
+    """Return a run's start as a Unix time: the modification time of the file it writes first."""
     for name in (f"{HYDRA_RECORDS}/overrides.yaml", ORIGIN, SUMMARY):
         if (folder / name).exists():
             return (folder / name).stat().st_mtime
@@ -152,7 +158,7 @@ def _read_start_time(folder: Path) -> float:
 
 
 def _read_last_row(folder: Path) -> dict[str, Any]:
-    """Return the last row of an unfinished run's metrics, each cell as a number if it is one."""
+    """Read the nonempty cells of the last row of a run's metrics.csv as floats; {} without rows."""
     file = folder / METRICS_CSV
     if not file.exists():
         return {}
@@ -162,13 +168,20 @@ def _read_last_row(folder: Path) -> dict[str, Any]:
 
 
 def _read_unfinished_status(folder: Path) -> str:
+    """Return "running" if the run's folder is locked, else "failed" or "interrupted".
+
+    A run has failed if it left an error file.
+    """
     if is_in_use(folder):
         return "running"
     return "failed" if (folder / ERROR).exists() else "interrupted"
 
 
 def _format_result(row: dict[str, Any]) -> str:
-    """Format the first metric of `RESULT_FORMATS` that the row has; "" if it has none."""
+    """Format a run's main metric, such as "acc 0.9120", from its last row of metrics.
+
+    The main metric is the first key of `RESULT_FORMATS` with a value; without one, "" is returned.
+    """
     known = (
         text.format(row[key]) for key, text in RESULT_FORMATS.items() if row.get(key) is not None
     )

@@ -46,14 +46,15 @@ class CustomStrategies(NamedTuple):
 def find_custom_strategies(
     runs: Sequence[FinishedRun], spellings: Mapping[str, str]
 ) -> CustomStrategies:
-    """Return the runs' custom strategies, named by the last part of their import paths.
+    """Find the user-written strategies among the runs, and choose a display name for each.
 
-    A method keeps its whole path if another method of the report has the same name. If only some
-    runs have a `name`, a name that all runs of a method and no other runs have takes precedence.
+    The name is the last part of the import path, or the whole path if another strategy would have
+    the same name. The runs' `name` setting takes precedence if it identifies the strategy's runs
+    exactly and the report also has unnamed runs.
 
     Args:
         runs: The runs of a report.
-        spellings: Display names of the built-in methods.
+        spellings: Display names of the built-in strategies, by config option.
     """
     targets: dict[str, set[str]] = {}
     run_names: dict[str, set[str]] = {}

@@ -49,7 +49,16 @@ class PredictionInputs(NamedTuple):
 
 
 def read_preprocessing(folder: Path) -> Preparation | ImageReading:
-    """Load a run's table or image preprocessing; raise FileNotFoundError if it stored none."""
+    """Load the preprocessing that a run applied to its training data, to repeat it on new inputs.
+
+    Returns:
+        The column encodings of a tabular run (`Preparation`), or the image size and normalization
+        of an image run (`ImageReading`).
+
+    Raises:
+        FileNotFoundError: The run stored neither.
+        ValueError: The stored preprocessing does not describe the input columns.
+    """
     if (folder / IMAGE_FORMAT).exists():
         check_unchanged(folder / IMAGE_FORMAT)
         if reading := read_image_format(folder / IMAGE_FORMAT).reading:
@@ -72,7 +81,13 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
 def read_inputs(
     source: Any, preprocessing: Preparation | ImageReading, dataset: DictConfig
 ) -> PredictionInputs:
-    """Read the rows or images passed to `predict`, and preprocess them as in training."""
+    """Read the rows or images passed to `predict`, and preprocess them as in training.
+
+    Args:
+        source: A table file, a DataFrame or dicts of rows; or paths of images or their folders.
+        preprocessing: The run's stored table or image preprocessing.
+        dataset: The run's `dataset` config, with the options for reading a table file.
+    """
     if isinstance(preprocessing, Preparation):
         return _read_rows(source, preprocessing, dataset)
     files = _list_images(source)
@@ -137,7 +152,11 @@ def _read_image(file: Path, preprocessing: ImageReading) -> Tensor:
 
 
 def _read_rows(rows: Any, preprocessing: Preparation, dataset: DictConfig) -> PredictionInputs:
-    """Encode a table file, a DataFrame or dicts of rows like the training table."""
+    """Read new table rows, and encode them into model inputs with the training preprocessing.
+
+    `rows` is a file path, a DataFrame, a dict or a list of dicts. A file is read with the `header`,
+    `encoding` and `decimal` options of the run's `dataset` config.
+    """
     if isinstance(rows, str | Path):
         read_options = {key: dataset.get(key) for key in ("header", "encoding", "decimal")}
         sheet = read_sheet(
@@ -166,10 +185,14 @@ def _build_frame(rows: Any) -> Frame:
 
 
 def _normalize_frame(frame: Frame, preprocessing: Preparation) -> Frame:
-    """Return a user's frame with column names and strings normalized as for a file.
+    """Return a user's DataFrame with surplus whitespace removed from column names and text inputs.
+
+    The frame then matches a table read from a file. Unnamed columns become "column 1" etc., as in a
+    file without a header.
 
     Raises:
-        ValueError: Its columns are unnamed but the table's are named, or a name occurs twice.
+        ValueError: The columns are unnamed although those of the training table had names, or an
+            input column occurs twice.
     """
     inputs = [column.name for column in preprocessing.columns]
     names = [" ".join(str(name).split()) for name in frame.columns]
@@ -179,7 +202,8 @@ def _normalize_frame(frame: Frame, preprocessing: Preparation) -> Frame:
         if not {*inputs} <= {*names}:
             raise ValueError(
                 f"the frame has {len(names)} unnamed columns, but the training table has column"
-                f" names; pass pandas.DataFrame(rows, columns=[...]) with {format_name_list(inputs)}"
+                " names; pass pandas.DataFrame(rows, columns=[...]) with"
+                f" {format_name_list(inputs)}"
             )
     if duplicates := [name for name in inputs if names.count(name) > 1]:
         raise ValueError(f"the frame has several columns {duplicates[0]}; keep the right one")

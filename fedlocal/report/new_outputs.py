@@ -27,16 +27,20 @@ log = get_logger(__name__)
 def compute_outputs(
     folder: Path, model: nn.Module, inputs: PredictionInputs, user_scoring: Scoring
 ) -> FloatArray:
-    """Return a row of outputs for each input; this may change the model's parameters.
+    """Run a trained model on new inputs; return a row of logits or regression values for each.
+
+    Class probabilities are converted to logits. If it is unknown which of the two the model
+    returns, a test may perturb its parameters in place, so do not reuse the model.
 
     Args:
-        folder: The folder of the run, with its scoring.
+        folder: The run folder, which records the task and the kind of outputs.
         model: The trained model.
         inputs: The new rows or images.
-        user_scoring: Fields that take precedence over the stored scoring.
+        user_scoring: The task and kind of outputs given by the user, which override those recorded.
 
     Raises:
-        ValueError: The outputs are not finite, or do not fit the scoring.
+        ValueError: The outputs are not finite, or the task is regression although the targets are
+            classes.
     """
     parts = list[Tensor]()
     batch = torch.empty(0)
@@ -76,7 +80,12 @@ def _read_stored_scoring(folder: Path) -> Scoring:
 
 
 def _infer_output_kind(folder: Path, model: nn.Module, batch: Tensor, outputs: Tensor) -> str:
-    """Infer whether the model outputs "logits" or "probabilities", if the run did not record it."""
+    """Infer whether the model outputs "logits" or "probabilities", if the run did not record it.
+
+    `outputs` count as probabilities if they look like them, and if the outputs on `batch` stay in
+    [0, 1] when the model's parameters are perturbed, which is done in place. A warning that names
+    the run's `folder` is then logged.
+    """
     is_normalized = outputs.shape[1] == 1 or sums_to_one(outputs, 1)
     if not (len(batch) and is_normalized and is_in_unit_range(outputs)):
         return "logits"

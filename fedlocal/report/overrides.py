@@ -22,7 +22,8 @@ NAME = "name"
 UNFINISHED = "unfinished"
 SCHEDULED_FOR = "scheduled_for"
 REPORT_KEYS = (UNFINISHED, SCHEDULED_FOR)
-# With more than `FEW_ROWS` rows, labels omit a value that at least the fraction `MAJORITY_FRACTION` of rows have.
+# With more than `FEW_ROWS` rows, labels omit a value that at least the fraction
+# `MAJORITY_FRACTION` of rows have.
 MAJORITY_FRACTION = 0.75
 FEW_ROWS = 4
 
@@ -38,7 +39,11 @@ def parse_run_overrides(run: FinishedRun) -> dict[str, str]:
 
 
 def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
-    """Add the setting `per_strategy` to all runs; it lists the keys overridden per strategy."""
+    """Return the runs with a setting `per_strategy` that lists the keys set for single strategies.
+
+    For example, `+per_strategy.fedavg.lr=0.1` gives all runs `per_strategy=lr`. The report then
+    treats `lr` as a part of each method, and not as an experimental condition.
+    """
     stored = (run.summary.get("overrides", []) for run in runs)
     settings = (
         _parse_applied_setting(one, run_overrides)
@@ -50,14 +55,21 @@ def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
 
 
 def _parse_applied_setting(override: str, overrides: Sequence[str]) -> StrategySetting | None:
-    """Return the setting of an override `+per_strategy.NAME.KEY=VALUE` that was applied."""
+    """Parse an override `+per_strategy.NAME.KEY=VALUE`; None unless it took effect in the run.
+
+    It counts as applied if the run's stored `overrides` also set KEY directly. An override of any
+    other form gives None.
+    """
     setting = parse_strategy_setting(override)
     keys = () if setting is None else map(override_key, overrides)
     return setting if setting and setting.key in keys else None
 
 
 def add_setting(run: FinishedRun, key: str, value: str) -> FinishedRun:
-    """Return a run as if it had been given a further setting; unchanged for an empty value."""
+    """Return a copy of a run with `key=value` added to its overrides and configuration.
+
+    Reports use such extra settings to label or separate runs. An empty value adds nothing.
+    """
     if not value:
         return run
     added = {"overrides": [*run.summary.get("overrides", []), f"{key}={value}"]}
@@ -66,7 +78,10 @@ def add_setting(run: FinishedRun, key: str, value: str) -> FinishedRun:
 
 
 def is_unfinished(run: FinishedRun) -> bool:
-    """Return whether a run is unfinished."""
+    """Return whether the results are those of an interrupted or still active run.
+
+    Reports load such runs as `FinishedRun` too, and mark them with the setting `unfinished`.
+    """
     return UNFINISHED in run.summary.get("config", ())
 
 
@@ -76,7 +91,10 @@ def list_override_keys(runs: list[FinishedRun]) -> list[str]:
 
 
 def get_resolved_value(run: FinishedRun, key: str) -> str:
-    """Return a run's effective option or value for a config key as canonical text; "" if unset."""
+    """Return the value that a run used for a dotted config key, as text; "" if it is unset.
+
+    For a Hydra config group such as `strategy`, this is the name of the selected option.
+    """
     choice = run.summary.get("choices", {}).get(key)
     if choice is not None:
         return str(choice)
@@ -136,10 +154,11 @@ def shorten_keys(keys: list[str]) -> dict[str, str]:
 
 
 def list_varied_keys(rows: list[dict[str, str]]) -> list[str]:
-    """Return the keys whose values differ between the rows, which all have the same keys.
+    """Return the config keys whose values differ between rows of settings, except redundant keys.
 
-    If all rows have a name, the name replaces the settings that it determines. Likewise a group's
-    option replaces its `_target_`, and `lr` replaces a `strategy.lr` that equals it in all rows.
+    All rows must have the same keys. Redundant are: a key that follows from `name` if all rows are
+    named; a `GROUP._target_` that follows from the option chosen for GROUP; and a nested key such
+    as `strategy.lr` that equals the top-level `lr` in all rows.
 
     >>> list_varied_keys([{"name": "A", "lr": "1", "H": "1"}, {"name": "B", "lr": "2", "H": "1"}])
     ['name']
@@ -163,7 +182,12 @@ def list_varied_keys(rows: list[dict[str, str]]) -> list[str]:
 
 
 def find_majority_values(rows: list[dict[str, str]]) -> dict[str, str]:
-    """Return {key: value} for varying settings that most rows share, which labels omit."""
+    """Return {key: value} for the varying settings on which at least 75 % of the rows agree.
+
+    Each row holds the settings of one run or group. To keep labels short, a legend states these
+    values once. The result is empty for at most `FEW_ROWS` rows, and never has `name` or
+    `strategy`.
+    """
     majority = dict[str, str]()
     for key in list_varied_keys(rows):
         (value, count), *others = Counter(row[key] for row in rows).most_common()
@@ -181,7 +205,10 @@ def find_majority_values(rows: list[dict[str, str]]) -> dict[str, str]:
 
 
 def describe_majority_values(rows: list[dict[str, str]]) -> str:
-    """Return a legend line with the majority settings that labels omit; "" if there are none."""
+    """Return a legend line such as "unless named: lr=0.1"; "" if none is needed.
+
+    It states the varying settings that most rows share, which the individual labels leave out.
+    """
     majority = {key: value for key, value in find_majority_values(rows).items() if value}
     short = shorten_keys([*majority])
     values = "  ".join(f"{short[key]}={value}" for key, value in majority.items())
@@ -189,10 +216,14 @@ def describe_majority_values(rows: list[dict[str, str]]) -> str:
 
 
 def build_labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -> list[str]:
-    """Return a label for each row: its name, and its nonempty values of the keys that differ.
+    """Return a short label for each row of settings, made of the values that set it apart.
 
-    Labels omit the values of `find_majority_values`, and a `_target_` that its group's option
-    implies. `heads` has the prefix for the values of each key, in place of "key=".
+    A label starts with the row's `name`, if names differ. It omits empty values, values that most
+    rows share, and a `_target_` that follows from the chosen config option.
+
+    Args:
+        rows: The settings of each run or group of runs.
+        heads: For each key, the text to put before its value; by default "key=".
 
     >>> build_labels([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
     ['alpha=1', 'alpha=5']
@@ -223,7 +254,10 @@ def build_labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = N
 
 
 def _shorten_numbers(values: list[str]) -> dict[str, str]:
-    """Map each value to its label; long numbers get four digits if the labels stay distinct."""
+    """Map each value of a setting to a label, with long numbers rounded to 4 significant digits.
+
+    If rounding would make two labels equal, no value is shortened.
+    """
     short = {value: f"{float(value):.4g}" if is_number(value) else value for value in values}
     short = {value: min(value, text, key=len) for value, text in short.items()}
     return short if len({*short.values()}) == len(short) else {value: value for value in values}
@@ -240,19 +274,27 @@ def is_determined_by_key(rows: list[dict[str, str]], key: str, by: str) -> bool:
 
 
 def _is_implied_by_option(rows: list[dict[str, str]], key: str) -> bool:
-    """Return whether `key` is a `CLOCK_PREFIX._target_` that follows from the group's chosen option."""
+    """Return whether `key` is a `GROUP._target_` that is redundant in these rows of settings.
+
+    For example, `loss._target_` is redundant if rows with the same option for the Hydra config
+    group `loss` always have the same import path.
+    """
     group, _, last = key.rpartition(".")
     return last == "_target_" and group in rows[0] and is_determined_by_key(rows, key, group)
 
 
 def _is_copy_of_top_level(rows: list[dict[str, str]], key: str) -> bool:
-    """Return whether a key in a group has the same values as the top-level key of that name."""
+    """Return whether a nested key (`strategy.lr`) equals its top-level key (`lr`) in all rows."""
     last = key.rpartition(".")[2]
     return last != key and all(row[key] == row.get(last) for row in rows)
 
 
 def _find_single_target_options(rows: list[dict[str, str]], key: str) -> set[str]:
-    """Return the options that determine the value of a `_target_` key; empty for other keys."""
+    """Return the options of a Hydra config group that occur with only one `_target_` in the rows.
+
+    For the key `loss._target_`, these are the values of `loss` that identify the import path, so
+    labels can omit the path. The set is empty unless `key` has the form `GROUP._target_`.
+    """
     group, _, last = key.rpartition(".")
     if last != "_target_" or group not in rows[0]:
         return set()

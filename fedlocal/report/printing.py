@@ -62,7 +62,8 @@ class DisplayNames:
         custom_labels: The `--label` text for a value of any setting, for a key, or for a metric.
         custom_strategies: The custom strategies and their names.
         percent: Whether accuracies and similar fractions are shown in percent.
-        time_kind: How `sim_seconds` is described: "simulated", or "measured" for real arrivals.
+        time_kind: The word that labels use for `sim_seconds`: "simulated", or "measured" if the
+            runs recorded the real arrival times of updates.
     """
 
     custom_labels: Mapping[str, str] = field(default_factory=dict)
@@ -77,7 +78,7 @@ class DisplayNames:
         """Parse the `--label` arguments, each of the form "OLD=NEW".
 
         Raises:
-            ValueError: One has another form, or names none of the `allowed` keys and values.
+            ValueError: An argument has a different form, or its OLD is not in `allowed`.
         """
         chosen = dict[str, str]()
         allowed = sorted({*allowed})
@@ -140,7 +141,8 @@ class DisplayNames:
     ) -> str:
         """Format `keys` as "name = value, ..."; `empty` replaces a missing value ("" omits it).
 
-        >>> DisplayNames().format_settings({"strategy": "vrl_sgd", "partition.alpha": "1"}, ["partition.alpha"])
+        >>> row = {"strategy": "vrl_sgd", "partition.alpha": "1"}
+        >>> DisplayNames().format_settings(row, ["partition.alpha"])
         'alpha = 1'
         """
         (row,) = self.merge_method_keys([{key: row[key] for key in keys}])
@@ -203,7 +205,7 @@ DEFAULT_NAMES = DisplayNames()
 
 @cache
 def read_strategy_spellings() -> dict[str, str]:
-    """Return the names of the methods as their papers spell them."""
+    """Read {config option: name in the paper} of the built-in strategies, such as "FedAvg"."""
     return tomllib.loads((INSTALL_ROOT / "strategies/spellings.toml").read_text(encoding="utf-8"))
 
 
@@ -250,7 +252,12 @@ def format_mean_column(values: Sequence[tuple[float, float]]) -> list[str]:
 
 
 def _choose_decimal_places(values: Sequence[tuple[float, float]], smallest: float) -> int:
-    """Return the decimals for (mean, deviation) pairs, given the smallest nonzero |mean|."""
+    """Choose the number of decimals for a table column of (mean, standard deviation) pairs.
+
+    It suffices for one significant digit of the smallest positive deviation or, without deviations,
+    for the means themselves. It is capped where `smallest`, the smallest nonzero absolute mean, has
+    four significant digits.
+    """
     limit = max(0, MAX_DIGITS - 1 - floor(log10(smallest)))
     if deviations := [one for _, one in values if 0 < one < float("inf")]:
         return min(limit, max(0, -floor(log10(min(deviations)))))
@@ -259,9 +266,10 @@ def _choose_decimal_places(values: Sequence[tuple[float, float]], smallest: floa
 
 
 def format_interval_columns(rows: Sequence[Sequence[float]]) -> tuple[list[str], list[str]]:
-    """Format rows of (mean, low, high) as (texts of the means, texts of the intervals).
+    """Format rows of (mean, lower bound, upper bound) as a column of means and one of intervals.
 
-    The precision is two significant digits of a quarter of the narrowest interval's width.
+    All numbers get the same decimals: enough to show a quarter of the narrowest interval's width
+    with two significant digits. A nan becomes "-".
 
     >>> format_interval_columns([(0.0213, 0.0191, 0.0235), (-0.2, -0.5, 0.1)])
     (['0.0213', '-0.2000'], ['[0.0191, 0.0235]', '[-0.5000, 0.1000]'])

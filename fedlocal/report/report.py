@@ -65,17 +65,18 @@ from fedlocal.utils.run_layout import LEDGER
 
 
 class ReportOptions(NamedTuple):
-    """Options of a report.
+    """The options of `fedlocal-report` that determine a report's contents.
 
     Attributes:
         heat: "KEY,KEY" of the heat map's rows and columns.
-        metric: Column of the summary that the heat map shows.
-        target: Accuracy to which time is measured.
-        clock: Settings of another clock to time the runs under.
+        metric: Final metric that the heat map shows.
+        target: Target accuracy for the time-to-accuracy table; None chooses one.
+        clock: Settings such as latency and bandwidth with which the simulated times are recomputed;
+            None keeps the recorded times.
         best: Hyperparameters whose best values are selected for each method.
         by: Metric for that selection; None for a validation metric.
         labels: Display names, each "NAME=TEXT".
-        compared: Settings that identify the compared methods; see `split_comparison_keys`.
+        compared: Config keys that identify the compared methods, such as `strategy`.
     """
 
     heat: str | None = None
@@ -93,14 +94,14 @@ class Report:
     """The runs of a report, with the data for its tables and figures.
 
     Attributes:
-        runs: Runs, with the seconds of another clock on request.
+        runs: All runs, with recomputed simulated times if the user gave clock options.
         groups: Runs by configuration.
-        run_table: Row per run.
-        group_table: Row per group.
-        target: Accuracy to which time is measured; None without a test accuracy.
-        target_reason: Where the target comes from.
-        target_table: Row per group; None without a target.
-        heat_map_keys: Keys of the heat map; None where fewer than two vary.
+        run_table: Settings and final metrics of each run.
+        group_table: Settings of each group, with the mean and deviation of its final metrics.
+        target: Target accuracy for time-to-accuracy; None without a test accuracy.
+        target_reason: Text that says how the target was chosen.
+        target_table: Each group's cost of reaching the target; None without a target.
+        heat_map_keys: Config keys of the heat map's rows and columns; None if no map is drawn.
         metric: Metric of the heat map.
         notes: Caveats for comparing the runs.
         figure_options: Display names, and the compared settings.
@@ -167,10 +168,12 @@ class Report:
 
 
 def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool = False) -> Report:
-    """Make the report; with `percent` it displays accuracies and similar fractions in percent.
+    """Group the runs by configuration, and compute a report's tables and notes; write no files.
+
+    With `percent`, accuracies and similar fractions are displayed in percent.
 
     Raises:
-        ValueError: An option does not fit the runs; names the values that would.
+        ValueError: An option does not fit the runs; the message lists the valid values.
     """
     runs, notes = _apply_clock_changes(runs, options.clock)
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
@@ -229,7 +232,11 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
 def _select_heat_groups(
     groups: list[Group], names: DisplayNames, keys: tuple[str, str] | None
 ) -> list[Group]:
-    """Merge the keys that identify each group's method, unless that alters a heat map axis."""
+    """Return the groups of runs for a heat map, with each method named by `strategy` alone.
+
+    For example, `fedopt` with the optimizer `adam` becomes `fedadam`. If that would change a
+    setting other than `strategy` among the map's axes, `keys`, the groups are returned unchanged.
+    """
     merged = names.relabel_groups(groups)
     pairs = [*zip(merged, groups, strict=True)]
     changed = (key for key in keys or () if key != "strategy")
@@ -249,7 +256,7 @@ def _build_display_names(arguments: Sequence[str], groups: list[Group]) -> Displ
 
 
 def _list_labelable_names(groups: list[Group]) -> set[str]:
-    """Return all that a label may replace: keys, values, metrics and axes."""
+    """Return the valid NAMEs for `--label NAME=TEXT`: config keys and values, metrics and axes."""
     rows = [group.settings for group in (*groups, *split_by_client(groups))]
     keys = {name for key in rows[-1] for name in (key, key.rpartition(".")[2])}
     values = {value for row in rows for value in row.values()}
@@ -257,7 +264,11 @@ def _list_labelable_names(groups: list[Group]) -> set[str]:
 
 
 def _note_untimed_duplicates(runs: list[FinishedRun]) -> list[str]:
-    """Return a note on runs from before 0.4, whose simulated time ignores duplicated examples."""
+    """Return a note that lists the runs whose simulated time omits work on duplicated examples.
+
+    Before fedlocal 0.4, the extra time for examples that a partition stores several times was not
+    simulated. The list is empty if no run is affected.
+    """
     paths = {run.label: run.folder / LEDGER for run in runs if _has_duplicated_examples(run)}
     legacy = [label for label, path in paths.items() if load_ledger(path).examples is None]
     if not legacy:
@@ -283,7 +294,11 @@ def _note_untimed_batch_sizes(runs: list[FinishedRun]) -> list[str]:
 
 
 def _has_duplicated_examples(run: FinishedRun) -> bool:
-    """Return whether a run trained in mini-batches on duplicated examples, and has a ledger."""
+    """Return whether a run trained in mini-batches on a partition with duplicated examples.
+
+    The result is False without ledger.npz, the per-round log of steps and bytes, since the run's
+    timing then cannot be checked.
+    """
     # A full batch is one step, whatever it holds.
     batches = run.summary.get("config", {}).get("batch_size") != 0
     copies = batches and run.summary.get("redundant_examples")
@@ -293,7 +308,12 @@ def _has_duplicated_examples(run: FinishedRun) -> bool:
 def _apply_clock_changes(
     runs: list[FinishedRun], clock: dict[str, Any] | None
 ) -> tuple[list[FinishedRun], list[str]]:
-    """Return (runs, notes), with the simulated time recomputed if `clock` has any settings."""
+    """Recompute the runs' simulated times with other clock settings, such as latency or bandwidth.
+
+    Returns:
+        The updated runs, and notes for the user on the recomputation. If `clock` is empty or None,
+        the runs are unchanged and there are no notes.
+    """
     if not clock:
         return runs, []
     # A clock imports torch.
@@ -340,6 +360,7 @@ def _choose_target(groups: list[Group], requested: float | None) -> tuple[float 
 
 
 def _choose_heat_map_metric(groups: list[Group], requested: str | None) -> str:
+    """Return the metric given with `--metric`, or a default; raise ValueError if no run has it."""
     if requested is None:
         return choose_default_metric(groups)
     values = [item for group in groups for run in group.runs for item in run.summary.items()]

@@ -118,7 +118,7 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
 
 
 def find_folders(folders: list[Path], *names: str) -> list[Path]:
-    """Return the folders in or below these that hold a file with one of the names, in order."""
+    """Search `folders` recursively; return the sorted folders with a file named one of `names`."""
     files = (path for folder in folders for name in names for path in folder.rglob(name))
     return sorted({path.parent.resolve() for path in files}, key=_build_natural_sort_key)
 
@@ -160,7 +160,13 @@ def read_rows(folder: Path) -> list[dict[str, Any]]:
 
 
 def parse_rows(path: Path, text: str) -> list[dict[str, Any]]:
-    """Return the rows in the text of a metrics.csv; see `read_rows`."""
+    """Parse the text of a metrics.csv into a dict of numbers per round; empty cells become None.
+
+    `path` only names the file in error messages.
+
+    Raises:
+        ValueError: A cell is not a number, or a row lacks its round, step or byte counts.
+    """
     with explain_parse_errors(path, "the metrics of a run"):
         cells = csv.DictReader(io.StringIO(text))
         rows = [{key: _parse_number(cell) for key, cell in row.items()} for row in cells]
@@ -174,12 +180,20 @@ def parse_rows(path: Path, text: str) -> list[dict[str, Any]]:
 
 
 def _build_natural_sort_key(path: Path) -> list[Any]:
+    """Return a sort key for paths that orders numbered folders by their numeric value."""
     # Job folders are numbers: 2 comes before 10.
     return [(0, int(part), "") if part.isdigit() else (1, 0, part) for part in path.parts]
 
 
 def read_run(folder: Path, label: str) -> FinishedRun:
-    """Read the finished run in a folder."""
+    """Read and validate the metrics.csv and summary.json of a finished run.
+
+    `label` becomes the run's name in reports. If the run diverged, its final metrics are
+    invalidated.
+
+    Raises:
+        ValueError: A file is damaged, or the two files disagree on where the run ended.
+    """
     path = folder / SUMMARY
     check_unchanged(path)
     rows = read_rows(folder)
@@ -205,7 +219,11 @@ def read_run(folder: Path, label: str) -> FinishedRun:
 
 
 def upgrade_summary_settings(summary: dict[str, Any]) -> dict[str, Any]:
-    """Return a summary with the settings as the run used them, under their present names."""
+    """Return a run's summary with its configuration made comparable across fedlocal versions.
+
+    Import paths are updated, and settings added in later versions get their defaults. Where the
+    strategy replaced a setting, such as `lr`, the effective value is used.
+    """
     summary = summary | {"used": read_used_settings(summary)}
     if "config" in summary:
         config = _upgrade_target_paths(summary["config"])
@@ -214,7 +232,10 @@ def upgrade_summary_settings(summary: dict[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade_target_paths(config: dict[str, Any]) -> dict[str, Any]:
-    """Return a configuration with current `_target_` paths, so that moved ones compare equal."""
+    """Return a configuration in which legacy `_target_` import paths are replaced by current ones.
+
+    Runs from before and after a class was moved then have equal settings.
+    """
     upgraded = dict(config)
     for key, value in config.items():
         if isinstance(value, dict):
@@ -225,7 +246,10 @@ def _upgrade_target_paths(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def _check_summary(summary: Any, rows: list[dict[str, Any]]) -> None:
-    """Raise ValueError if the contents of a summary.json have the wrong types."""
+    """Raise ValueError if the contents of a summary.json have the wrong types.
+
+    `rows` are the rows of the run's metrics.csv; their columns tell which entries are metrics.
+    """
     if not isinstance(summary, dict):
         raise ValueError(f"it is a {type(summary).__name__}, not an object")
     metrics = dict.fromkeys(rows[-1] if rows else (), int | float | None)
@@ -237,6 +261,7 @@ def _check_summary(summary: Any, rows: list[dict[str, Any]]) -> None:
 
 
 def _parse_number(text: str) -> int | float | None:
+    """Parse a CSV cell: None if it is empty, an int if it has only digits, and else a float."""
     if not text:
         return None
     return int(text) if text.isdigit() else float(text)

@@ -68,7 +68,8 @@ MAX_UNWRAPPED_CHARS = 20
 def show_report(report: "Report", folder: Path) -> None:
     """Print a report: the shared settings, a table of results, and notes.
 
-    Runs that differ in seed and fold alone have one row.
+    Runs that differ only in seed and fold are averaged into one row. `folder` is printed as the
+    location of the report's files.
     """
     from fedlocal.report.tabular.tables import apply_display_names
 
@@ -98,7 +99,10 @@ def show_report(report: "Report", folder: Path) -> None:
 
 
 def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
-    """Return the settings and the length that all runs have in common; "" if there are none."""
+    """Format the values that all runs share as a line such as "all runs: K=8; ran 20 rounds".
+
+    The prefix is left out for a single run. The result is "" if there is nothing to show.
+    """
     settings = [
         f"{key}={value}" for key, value in shared.items() if key not in (*RUN_COLUMNS, PER_STRATEGY)
     ]
@@ -116,7 +120,7 @@ def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
 def show_published(
     comparisons: "Sequence[PublishedComparison]", names: DisplayNames = DEFAULT_NAMES
 ) -> None:
-    """Print our results next to the published ones, if the runs' recipes state any."""
+    """Print the runs' results next to those of the papers that they reproduce, if any."""
     from fedlocal.report.tabular.published import build_published_table
 
     if comparisons:
@@ -125,7 +129,7 @@ def show_published(
 
 
 def show_published_run(folder: Path) -> None:
-    """Print the result of the run in `folder` next to the published ones."""
+    """Print the result of the run in `folder` next to that of the paper which it reproduces."""
     from fedlocal.report.runs import Group, read_run
     from fedlocal.report.tabular.published import compare_with_published
 
@@ -173,7 +177,10 @@ def show_exchanged_bytes(summary: dict[str, Any]) -> None:
 
 
 def format_time_spent(summary: dict[str, Any]) -> str:
-    """Format a run's wall time by phase; "" if its version did not record the phases."""
+    """Format a run's wall time, split into training, evaluation and other work.
+
+    The result is "" if the run's summary does not have these times, as in older versions.
+    """
     parts = {name: summary.get(f"{name}_seconds") for name in ("training", "evaluation", "other")}
     if None in parts.values():
         return ""
@@ -227,6 +234,7 @@ def _get_column_format(key: str) -> tuple[str, Callable[[Any], str]]:
 
 
 def _create_console() -> Console:
+    """Create a rich console: as wide as the terminal, or 200 columns if the output is piped."""
     # Piped into a file a table must not be cut to eighty columns.
     return Console() if Console().is_terminal else Console(width=200)
 
@@ -262,7 +270,7 @@ def _print_columns(
 
 
 def _drop_run_columns(rows: list[dict[str, str]]) -> list[dict[str, str]]:
-    """Return the settings without the folder and the length of each run."""
+    """Return table rows without the columns that are not settings: run, round and local_steps."""
     return [{key: row[key] for key in row if key not in RUN_COLUMNS} for row in rows]
 
 

@@ -20,8 +20,10 @@ class SweepReport(Callback):
     Hydra writes the argument `format` into multirun.yaml, which records the sweep's file format.
 
     Attributes:
-        folder: Folder of the sweep that began last, which Hydra passes to callbacks alone.
-        needs_failure_list: Whether the jobs log to separate files and the failed jobs are not yet listed.
+        folder: Output folder of the most recently started sweep. It is kept on the class for other
+            code to read, because Hydra passes it only to callbacks.
+        needs_failure_list: Whether the jobs log to separate files and the failed jobs have not yet
+            been printed.
     """
 
     folder: ClassVar[Path | None] = None
@@ -66,16 +68,17 @@ class SweepReport(Callback):
 
 
 def _has_private_jobs(config: DictConfig) -> bool:
-    """Return whether a sweep selects privacy for all jobs, or sweeps over its options."""
+    """Return whether any job of a Hydra sweep may use differential privacy."""
     overrides: Any = OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
     is_swept = any(re.match(r"privacy=(?!none$)", one) for one in overrides)
     return is_swept or is_private(config) or "privacy" in (config.hydra.sweeper.get("params") or {})
 
 
 def _prepare_secret_records(folder: Path, has_submitit: bool) -> None:
-    """Create Hydra's sweep files with owner-only access, as they will hold private runs' seeds.
+    """Create Hydra's sweep files with owner-only access, as they will hold the seeds of DP runs.
 
-    This cannot wait for the first job, which may start hours later.
+    A known seed would reveal the privacy noise. This cannot wait for the first job, which may start
+    hours later. With `has_submitit`, the submitit launcher's folder is created too.
     """
     (folder / SUBMITIT if has_submitit else folder).mkdir(parents=True, exist_ok=True)
     if not (folder / SWEEP).exists():
@@ -84,7 +87,10 @@ def _prepare_secret_records(folder: Path, has_submitit: bool) -> None:
 
 
 def show_failed_jobs(file: Path) -> None:
-    """Print the failed jobs listed in `file`, whose errors may be far above the results table."""
+    """Print the failed jobs listed in a sweep's failed.txt to stderr, sorted by job number.
+
+    This repeats their errors, which may have scrolled far above the table of results.
+    """
     lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
     jobs = sorted((line.partition(" in ")[2] for line in lines), key=_parse_job_number)
     if jobs:
@@ -94,4 +100,5 @@ def show_failed_jobs(file: Path) -> None:
 
 
 def _parse_job_number(job: str) -> int:
+    """Extract the job number from a failure message such as "job 1 (lr=-1): ..."."""
     return int(job.split()[1].rstrip(":"))

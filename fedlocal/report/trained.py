@@ -124,9 +124,21 @@ def _predict_from_files(
     best: bool | None,
     scoring: Scoring | None,
 ) -> "DataFrame":
-    """Predict with the models stored in `model_dir`; see `predict` for the other arguments.
+    """Load a run's stored model and preprocessing, and return the predictions for new inputs.
 
     `model_dir` is the run's `folder`, or a temporary export of an unfinished run's checkpoint.
+
+    Args:
+        folder: The run folder.
+        model_dir: The folder with the model files: `folder`, or a temporary export of an unfinished
+            run's checkpoint.
+        summary: The run's summary, with its configuration.
+        rows: The new table rows or image paths.
+        client: Index or name of the client whose personalized model is used; None for the global
+            model.
+        best: Whether to use the best round's model instead of the last. None uses the last, and
+            warns if there is a best one.
+        scoring: Overrides for the recorded task and kind of outputs; or None.
     """
     cfg = OmegaConf.create(update_target_paths(summary["config"]))
     assert isinstance(cfg, DictConfig)
@@ -175,6 +187,7 @@ def _load_requested_model(
 
 
 def _build_missing_client_error(folder: Path, client_count: int) -> ValueError:
+    """Build the error for calling `predict` without `client` on a run without a global model."""
     return ValueError(
         f"{folder}: each client has a personalized model;"
         f" give client=0 to {client_count - 1}, got None"
@@ -182,7 +195,10 @@ def _build_missing_client_error(folder: Path, client_count: int) -> ValueError:
 
 
 def _choose_model_suffix(folder: Path, best_round: int | None, best: bool | None) -> str:
-    """Return the suffix in the names of the chosen round's files: ".best" or "".
+    """Return the suffix of the model files to load: ".best" if `best` is set, else "".
+
+    `best_round` is the round whose model the run kept as its best, if any. If there is one and
+    `best` is None, a warning says that the last round's model is used.
 
     Raises:
         ValueError: The best round is asked for, and the run kept none.
@@ -227,8 +243,11 @@ def _resolve_client_index(
 ) -> int:
     """Return the index of a client that is given by index or name.
 
+    The names are read from the run's `folder` and from `model_dir`, which has its model files.
+
     Raises:
-        ValueError: There is no such client, or the number may be a name.
+        ValueError: There is no such client, or an integer is ambiguous because it is also the name
+            of a different client.
     """
     names = _read_tested_clients(model_dir)
     # A finished run has always accepted a number that is the name of an untested client.
@@ -266,7 +285,11 @@ def _read_tested_clients(model_dir: Path) -> dict[str, int]:
 
 
 def _load_personal_state(model: nn.Module, folder: Path, path: Path, client: int | None) -> None:
-    """Load a client's personalized tensors into the model."""
+    """Overwrite the model's personalized parameters and buffers with those of one client.
+
+    The file at `path` has a row per client in each tensor. If `client` is None, a ValueError that
+    names the run's `folder` is raised.
+    """
     check_unchanged(path)
     parts: dict[str, Any] = load_file(path)
     if client is None:

@@ -14,7 +14,7 @@ Numbers = float | list[float]
 
 
 def parse_seconds(text: str) -> Numbers:
-    """Parse a time, or a list of times between commas, into seconds.
+    """Parse a duration such as "50ms", or a comma-separated list of durations, into seconds.
 
     Raises:
         ValueError: A part is not a number with a unit of time.
@@ -26,7 +26,7 @@ def parse_seconds(text: str) -> Numbers:
 
 
 def parse_bandwidth(text: str) -> Numbers:
-    """Parse a bandwidth, or a list of these between commas, into bytes per second.
+    """Parse a bandwidth such as "100Mbit", or a comma-separated list, into bytes per second.
 
     Raises:
         ValueError: A part is not a number with a unit of bits or bytes.
@@ -42,7 +42,15 @@ def parse_bandwidth(text: str) -> Numbers:
 def _parse_quantities(
     text: str, units: dict[str, float], kind: str, example: str, after: str = ""
 ) -> Numbers:
-    """Parse comma-separated quantities into a list, or one into a float; see `_parse_quantity`."""
+    """Parse comma-separated numbers with units into the base unit; a single one gives a float.
+
+    Args:
+        text: The quantities, such as "50ms,1s".
+        units: Size of each accepted unit in the base unit.
+        kind: Name of the quantity for the error message, such as "a time".
+        example: A valid text for the error message.
+        after: Regular expression for the text after the unit, such as an optional "/s".
+    """
     numbers = [
         _parse_quantity(part.strip(), units, kind, example, after) for part in text.split(",")
     ]

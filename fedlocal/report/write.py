@@ -58,13 +58,13 @@ def restrict_report_permissions(report: Report, into: Path) -> AbstractContextMa
 
 
 def write_report(report: Report, into: Path, html: bool = False) -> None:
-    """Write the files of a report into a folder.
+    """Write a report's tables (each as .csv, .md and .tex) and figures into the folder `into`.
 
-    These are summary, a row per run, and groups, a row per configuration (seed means); target,
-    the cost of the target accuracy, where there is a test accuracy. Each is written as .csv, .md
-    and .tex. Besides, curves.png, clients.png if clients were evaluated, heat.png if two keys vary,
-    and on request report.html. Stored predictions give by_client, roc.png and calibration.png.
-    The runs' warnings, if any, are in warnings.md.
+    Every report has the tables `summary` (a row per run) and `groups` (means over seeds), and
+    curves.png. Where the runs have the data, it also has the tables `target` (cost of reaching the
+    target accuracy) and `published`, clients.png (per-client results), heat.png (two swept keys)
+    and warnings.md. Stored predictions add the table `by_client`, roc.png and calibration.png.
+    Optional files of an earlier report are deleted first. With `html`, report.html is written too.
     """
     into.mkdir(parents=True, exist_ok=True)
     for name in OPTIONAL_FILES:
@@ -109,7 +109,7 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
 
 
 def note_outdated_comparison(report: Report, into: Path) -> list[str]:
-    """Return a note if the folder has files of an earlier `--compare` that predate a run."""
+    """Return a note if the comparison.csv in `into` is older than one of the runs; else []."""
     comparison = into / "comparison.csv"
     summaries = (x.folder / SUMMARY for x in report.runs)
     newest = max((path.stat().st_mtime_ns for path in summaries if path.exists()), default=0)

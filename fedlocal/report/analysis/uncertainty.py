@@ -28,13 +28,14 @@ class MetricSample(NamedTuple):
 
     Attributes:
         mean: Mean over the runs; nan if a run has no value.
-        deviation: Their sample standard deviation; 0 for a single run.
+        deviation: Sample standard deviation over the runs; 0 for a single run.
         size: Number of runs.
         values: Value of each run, by seed and fold; empty if only the moments are known.
         test_train_ratio: Ratio of test to training examples if the runs are folds; else 0.
         text: What a table shows in place of the mean, if anything.
-        is_rankable: Whether the result can be the best; False for diverged or unfinished runs, whose
-            cost is misleadingly low, and for final metrics far from a budget.
+        is_rankable: Whether the result may be marked as the best. False for diverged or unfinished
+            runs, whose cost is misleadingly low, and for final metrics that were measured far from
+            the budget at which the runs are compared.
     """
 
     mean: float
@@ -63,7 +64,11 @@ class Difference(NamedTuple):
 
 
 def compute_paired_differences(a: MetricSample, b: MetricSample) -> FloatArray:
-    """Return a - b for each seed that both have; over folds, its mean in each fold."""
+    """Return the differences a - b of a metric between runs with the same seed and fold.
+
+    Runs without a partner are ignored. The result has one value per seed. Under cross-validation it
+    has one value per fold instead, which is the mean over that fold's seeds.
+    """
     by_pair: dict[int | None, list[float]] = {}
     for repeat in sorted(a.values.keys() & b.values.keys()):
         # Seeds on one fold share all examples, so they are not independent samples of the data.
@@ -73,10 +78,12 @@ def compute_paired_differences(a: MetricSample, b: MetricSample) -> FloatArray:
 
 
 def compare_paired(a: MetricSample, b: MetricSample) -> Difference:
-    """Return the mean difference and its t interval of 95 %.
+    """Return the mean of a - b over runs paired by seed or fold, with its 95 % t interval.
 
-    Over folds, whose training examples overlap, its variance is s² (1 / n + `overlap`).
-    A few equal differences have no interval: discrete scores, such as accuracies, tie by chance.
+    Cross-validation folds share training examples, so the variance of the mean is widened to s² (1
+    / n + `test_train_ratio`) (Nadeau and Bengio). The bounds are nan for fewer than two pairs. They
+    are also nan for fewer than `MIN_PAIRS` pairs with the same nonzero difference, because discrete
+    scores such as accuracies tie by chance.
     """
     differences = compute_paired_differences(a, b)
     count = len(differences)
@@ -92,7 +99,10 @@ def compare_paired(a: MetricSample, b: MetricSample) -> Difference:
 
 
 def _has_tied_differences(differences: FloatArray, scale: float) -> bool:
-    """Return whether differences of values near `scale` are nonzero, and equal up to rounding."""
+    """Return whether all paired differences have the same nonzero value, up to float32 rounding.
+
+    `scale` is the magnitude of the metric values that were subtracted, and sets the tolerance.
+    """
     return bool(
         np.isfinite(differences).all()
         and np.ptp(differences) < min(_ROUNDING * scale, 0.01 * abs(differences[0]))
@@ -100,9 +110,10 @@ def _has_tied_differences(differences: FloatArray, scale: float) -> bool:
 
 
 def is_indistinguishable(a: MetricSample, b: MetricSample) -> bool:
-    """Return whether the interval of the difference includes 0; False without an interval.
+    """Return whether the 95 % confidence interval of the difference of two means includes 0.
 
-    Without a paired interval, Welch's interval is used.
+    The paired t interval is used if it is defined, and Welch's unpaired interval otherwise. If
+    neither is defined, as for single runs, the result is False.
     """
     if not isnan((interval := compare_paired(a, b)).low):
         return interval.low <= 0 <= interval.high
@@ -150,7 +161,9 @@ def apply_holm_correction(values: Sequence[float]) -> list[float]:
 
 
 def count_required_pairs(comparisons: int) -> int:
-    """Return the fewest pairs with which a corrected p-value can be significant.
+    """Return the fewest pairs of runs with which a sign-flip test can reach p < 0.05.
+
+    `comparisons` is the number of tests over which the p-values are Holm-corrected.
 
     >>> [count_required_pairs(count) for count in (1, 2, 4, 9)]
     [6, 7, 8, 9]

@@ -26,7 +26,11 @@ _MAX_LISTED = 4
 def note_unequal_conditions(
     groups: list[Group], comparison_keys: ComparisonKeys, names: DisplayNames
 ) -> list[str]:
-    """Return a note if methods ran under different conditions and so are not compared."""
+    """Return a table note if methods are not compared because their experimental setups differ.
+
+    The note names the settings, such as the dataset or the attack, and each method's value. The
+    list is empty if there is no such setting.
+    """
     rows = [group.settings for group in groups]
     methods = [names.format_settings(row, comparison_keys.method_keys[:1], "") for row in rows]
     keys = [
@@ -46,7 +50,11 @@ def note_unequal_conditions(
 def note_unequal_protocols(
     groups: list[Group], comparison_keys: ComparisonKeys, names: DisplayNames
 ) -> list[str]:
-    """Return notes on differences in the methods' training protocols that no column shows."""
+    """Return table notes on training settings that differ between methods but are in no column.
+
+    Examples are the optimizer, the weight decay and the number of local steps, which can make a
+    comparison unfair. Only methods that ran under the same experimental condition are checked.
+    """
     rows = [group.settings for group in groups]
     blocks = [block for block in comparison_keys.group_by_condition(rows) if len(block) > 1]
     protocols = {index: _merge_protocols(groups[index]) for block in blocks for index in block}
@@ -94,14 +102,21 @@ def note_unequal_protocols(
 
 
 def _has_differing_values(values: set[str]) -> bool:
-    """Return whether the methods' values of one protocol aspect differ, or may differ."""
+    """Return whether the values that methods have for one training setting differ, or may differ.
+
+    "" (not applicable) is ignored. `UNKNOWN` counts as a possible difference if another method is
+    known to use the setting.
+    """
     known = values - {"", UNKNOWN}
     # An unknown decay, clipping or grouping of parameters counts only if other methods have any.
     return len(known) > 1 or (UNKNOWN in values and bool(known - {"none", UNGROUPED}))
 
 
 def _merge_protocols(group: Group) -> dict[str, str]:
-    """Return the protocol of a group, with a range where its seeds differ."""
+    """Merge the training settings (optimizer, steps etc.) of a group's runs into {name: text}.
+
+    A setting that differs between the runs becomes a range, such as "90 to 100".
+    """
     # A diverged run ends early, which the table shows.
     protocols = [
         read_protocol(run)
@@ -115,12 +130,18 @@ def _merge_protocols(group: Group) -> dict[str, str]:
 
 
 def _list_aspects(protocols: Iterable[dict[str, str]]) -> list[str]:
-    """Return the distinct keys of the training protocols, in order of appearance."""
+    """Return the names of all training settings, such as "optimizer", in order of appearance.
+
+    Each of `protocols` describes how a run or group was trained, as {setting name: text}.
+    """
     return [*dict.fromkeys(aspect for protocol in protocols for aspect in protocol)]
 
 
 def _format_range(values: set[str]) -> str:
-    """Format numbers as "MIN to MAX" and other values as "A or B", preferring known values."""
+    """Summarize values in one text: numbers as "MIN to MAX", and other values as "A or B".
+
+    Empty values are dropped. `UNKNOWN` is dropped if any value is known.
+    """
     values = values - {"", UNKNOWN} or values - {""}
     if len(values) > 1 and all(map(is_number, values)):
         return f"{min(values, key=float)} to {max(values, key=float)}"

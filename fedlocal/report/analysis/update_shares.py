@@ -17,5 +17,6 @@ def note_update_shares(runs: list[FinishedRun]) -> list[str]:
 
 
 def _describe_site_update_shares(run: FinishedRun) -> list[str]:
+    """Return a text like "site A sent 40%" for each site with a recorded share of the updates."""
     sites = [site for site in run.summary.get("sites", ()) if "update_share" in site]
     return [f"site {site['name']} sent {100 * site['update_share']:.3g}%" for site in sites]

@@ -15,9 +15,10 @@ SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
 def limit_loss_axis(plot: Any, curves: Sequence[Series]) -> None:
-    """Limit the view of a plot to the lines that have not diverged, if there are any.
+    """Fit the y range of a loss plot to the curves that have not diverged.
 
-    A line has diverged if it ends above 100 times the smallest first loss, and above 100.
+    A curve has diverged if its last loss exceeds both 100 and 100 times the smallest initial loss
+    of all curves. The range is unchanged if all curves or none have diverged.
     """
     edges = [zip(one.mean, *compute_band_edges(one), strict=True) for one in curves]
     lines = [points for one in edges if (points := [p for p in one if isfinite(p[0])])]
@@ -31,7 +32,7 @@ def limit_loss_axis(plot: Any, curves: Sequence[Series]) -> None:
 
 
 def is_out_of_view(line: Any) -> bool:
-    """Return whether a line has values, and all are above the view of its plot or not finite."""
+    """Return whether a nonempty matplotlib line has only points above the plot's y range or nan."""
     values = line.get_ydata()
     return len(values) > 0 and not any(value <= line.axes.dataLim.y1 for value in values)
 

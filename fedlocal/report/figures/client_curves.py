@@ -23,16 +23,17 @@ WORST_DECILE = 0.1
 
 
 def has_client_scores(groups: list[Group]) -> bool:
-    """Return whether a run has evaluated its clients."""
+    """Return whether any run in the groups has a file of per-client metrics (clients.csv)."""
     return any((run.folder / CLIENT_SCORES).exists() for group in groups for run in group.runs)
 
 
 def draw_client_distribution(
     groups: list[Group], path: Path, names: DisplayNames = DEFAULT_NAMES
 ) -> None:
-    """Draw a curve per group: the fraction of clients whose result is no better than x.
+    """Save a PNG with the cumulative distribution of the clients' test accuracy, or else loss.
 
-    The clients of all seeds are pooled. A dotted line marks the worst tenth.
+    Each group of runs gets a curve: the fraction of clients whose result is no better than x. The
+    clients of all seeds are pooled. A dotted line marks the worst tenth.
     """
     from matplotlib.figure import Figure
 
@@ -73,7 +74,12 @@ def draw_client_distribution(
 
 
 def compute_ecdf(values: FloatArray, losses: bool = False) -> tuple[FloatArray, FloatArray]:
-    """Return (values sorted worst first, cumulative fraction of clients at each value).
+    """Compute the empirical distribution function of a per-client metric, from worst to best.
+
+    `losses` is True for a metric such as a loss, whose largest value is the worst.
+
+    Returns:
+        The sorted values, and the cumulative fraction of clients at each value.
 
     >>> compute_ecdf(np.array([0.9, 0.5]))
     (array([0.5, 0.9]), array([0.5, 1. ]))

@@ -81,9 +81,10 @@ def draw_training_curves(
 
 
 def _compute_margins(figure: Any, **inches: float) -> dict[str, float]:
-    """Return the plots' edges as fractions of the figure, with room for 6-character tick labels.
+    """Convert margins in inches into the arguments of matplotlib's `subplots_adjust`.
 
-    A layout engine would take half a second to find them.
+    `inches` has the keys `left`, `right`, `top` and `bottom`. Fixed margins, with room for
+    6-character tick labels, save the half second that a layout engine would take.
     """
     width, height = figure.get_size_inches()
     return {

@@ -74,7 +74,7 @@ def rebuild_graphs(groups: list[Group]) -> CommunicationGraphs:
 
 
 def _check_node_count(graph: Graph, nodes: int) -> None:
-    """Raise ValueError if there are too many nodes to draw, or the graph has another number."""
+    """Raise ValueError if `nodes` exceeds `MAX_NODES`, or `graph` is not defined for that size."""
     if nodes > MAX_NODES:
         raise ValueError(f"it has {nodes} nodes, and at most {MAX_NODES} are drawn")
     # Refuses a graph that does not have this number of nodes: its file may have changed.
@@ -82,7 +82,14 @@ def _check_node_count(graph: Graph, nodes: int) -> None:
 
 
 def _lay_out_graph(graph: Graph, node_count: int, auxiliary: int, groups: list[str]) -> GraphLayout:
-    """Place the nodes on a circle and collect the links of all rounds; see `GraphLayout`."""
+    """Place a communication graph's nodes on a circle, and collect the links of all its rounds.
+
+    Args:
+        graph: The graph, whose links may change from round to round.
+        node_count: Total number of nodes.
+        auxiliary: Number of nodes, the last ones, that are not clients.
+        groups: Labels of the groups of runs that use the graph.
+    """
     round_links = [graph.links(t, node_count) for t in range(graph.rounds(node_count))]
     links = np.any(round_links, axis=0)
     directed = bool((links != links.T).any())

@@ -44,7 +44,7 @@ class HeatMap(NamedTuple):
     """The contents of a heat map of one metric over two swept settings.
 
     Attributes:
-        title: Settings of the other keys.
+        title: Text with the values that the remaining swept settings have in this map.
         row_key: Short name of the rows' key.
         column_key: Short name of the columns' key.
         rows: Values of the row key.
@@ -61,15 +61,18 @@ class HeatMap(NamedTuple):
 
 
 def choose_heat_map_keys(groups: list[Group], requested: str | None) -> tuple[str, str] | None:
-    """Return the keys of rows and columns: those given, else K and H, else the two that vary most.
+    """Choose the two swept config keys for the rows and columns of a heat map.
+
+    Without a request, these are K (clients) and H (local steps) if both vary, and otherwise the two
+    keys with the most distinct values. Keys that are set per method, such as a tuned learning rate,
+    are not chosen automatically.
 
     Args:
         groups: All groups of a report.
-        requested: "KEY,KEY" or None.
+        requested: The value of `--heat`, "KEY,KEY"; or None.
 
     Returns:
-        Two keys; None where none are given and fewer than two vary. A key of which each method has
-        its own value, such as a tuned learning rate, does not count.
+        (row key, column key); None if nothing is requested and fewer than two keys vary.
 
     Raises:
         ValueError: `requested` does not name two keys that vary.
@@ -122,12 +125,12 @@ def build_heat_maps(
 def explain_skipped_heat_maps(
     groups: list[Group], keys: tuple[str, str], needs_half_filled: bool
 ) -> str:
-    """Return why maps over these keys are not drawn; "" if they are.
+    """Return a message if the heat maps would be too large, too many or too sparse; else "".
 
     Args:
         groups: All groups of a report.
         keys: Keys of the rows and columns.
-        needs_half_filled: Whether half of the cells must have a run, as in a sweep.
+        needs_half_filled: Whether to skip the maps if fewer than half of their cells have a run.
     """
     rows, columns = (len({group.settings[key] for group in groups}) for key in keys)
     others = {str(one) for one in _select_other_settings(groups, keys)}
@@ -147,21 +150,32 @@ def explain_skipped_heat_maps(
 
 
 def _select_other_settings(groups: list[Group], keys: tuple[str, str]) -> list[dict[str, str]]:
-    """Return each group's values of the other varying keys; each combination gets a map."""
+    """Return, for each group of runs, the swept settings that decide which heat map it is in.
+
+    These are the varying settings other than the two axes, `keys`, and other than those set per
+    method, such as a tuned learning rate.
+    """
     left_out = (*keys, *_find_per_cell_keys(groups, keys))
     varied = [key for key in list_varied_settings(groups) if key not in left_out]
     return [{key: group.settings[key] for key in varied} for group in groups]
 
 
 def _find_per_cell_keys(groups: list[Group], axes: Sequence[str]) -> list[str]:
-    """Return the per-method keys, such as a tuned learning rate, that are not axes of the map."""
+    """Return the config keys, besides `axes`, that may differ between the cells of one heat map.
+
+    These keys are set per method instead of swept, such as a tuned learning rate, so their values
+    get no separate maps.
+    """
     return [
         key for key in find_per_method_keys([group.settings for group in groups]) if key not in axes
     ]
 
 
 def choose_default_metric(groups: list[Group]) -> str:
-    """Return the first final metric that is defined: accuracy, train loss, clients' loss."""
+    """Return the name of the metric that a heat map shows without `--metric`.
+
+    It is the first of accuracy, `train_loss` and `local_loss` for which any run has a final value.
+    """
     runs = [run for group in groups for run in group.runs]
     metrics = choose_accuracy_metric(groups), "train_loss", "local_loss"
     defined = (
@@ -196,7 +210,11 @@ def _build_cell(group: Group, metric: str, names: DisplayNames) -> Cell | None:
 
 
 def _sort_values(values: list[str]) -> list[str]:
-    """Return the distinct values: numbers sorted, with "" first; other texts in given order."""
+    """Return a setting's distinct values in the order for a heat map axis.
+
+    Numbers are sorted in ascending order, after "" (unset). If any other text occurs, all values
+    keep their order of appearance.
+    """
     distinct = list(dict.fromkeys(values))
     try:
         return sorted(distinct, key=lambda value: float(value or "-inf"))
@@ -205,14 +223,17 @@ def _sort_values(values: list[str]) -> list[str]:
 
 
 def choose_color_map(sign: int) -> str:
-    """Return the color map in which better values are brighter, given a metric's direction."""
+    """Return the name of the matplotlib color map in which better values are brighter.
+
+    `sign` is -1 if smaller values of the metric are better.
+    """
     return "viridis_r" if sign < 0 else "viridis"
 
 
 def draw_heat_maps(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> None:
-    """Draw the maps with one color scale; cells without a run stay empty.
+    """Save the heat maps as one PNG with a shared color scale; cells without a run stay empty.
 
-    `sign` is the direction of the metric: -1 if smaller values are better.
+    `metric` is the text of the color bar. `sign` is -1 if smaller values are better.
     """
     from matplotlib.figure import Figure
 

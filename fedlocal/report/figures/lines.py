@@ -61,10 +61,12 @@ class FigureOptions(NamedTuple):
     """The user's options for a figure.
 
     Attributes:
-        panels: Settings with a panel for each value; further ones get panels where needed.
+        panels: Config keys whose values each get a subplot (`--panel`). A crowded figure is split
+            by further keys automatically.
         width: Width of the figure in inches.
-        names: Display names.
-        compared: Settings that colors stand for; see `split_comparison_keys`.
+        names: Display names of methods, settings and metrics.
+        compared: Config keys that identify the compared methods (`--compare`), which get different
+            colors. If empty, they are chosen automatically.
     """
 
     panels: Sequence[str] = ()
@@ -99,7 +101,8 @@ class FigureStyles(NamedTuple):
         dash_labels: Label of each dash pattern; [""] if dashes encode no setting.
         panels: Titles of the panels.
         columns: Panels per row if two or more settings have panels; else 0.
-        majority_note: Legend note on the values that the labels omit; "" for none.
+        majority_note: Legend note with the settings that most lines share and the labels therefore
+            omit; "" for none.
     """
 
     line_styles: list[LineStyle]
@@ -148,14 +151,15 @@ def assign_line_styles(
     design: FigureOptions = DEFAULT_FIGURE_OPTIONS,
     max_panels: int = MAX_PANELS,
 ) -> FigureStyles:
-    """Return the style of each line: colors for the method, dashes and panels for the rest.
+    """Assign a color, a dash pattern and a panel (subplot) to each line of a figure.
 
-    If there are too few colors or dash patterns for that, each line of a panel gets the next color.
+    Colors distinguish the compared methods, and dashes and panels the other varying settings. If
+    there are too few colors or dash patterns for that, each line of a panel gets the next color.
 
     Args:
         rows: Settings of each line.
-        design: Choices of the user.
-        max_panels: Maximum number of panels when panels are added to those of the design.
+        design: The user's options, such as the settings that get panels.
+        max_panels: Limit on the number of panels when a crowded figure is split automatically.
 
     Raises:
         ValueError: A setting of the panels does not vary.
@@ -231,7 +235,14 @@ def _index_combinations(
 def list_caption_notes(
     styles: FigureStyles, visibility: Mapping[LineStyle, bool], note: str = ""
 ) -> list[str]:
-    """Return the sentences of a figure's caption; see `add_style_legend` for the arguments."""
+    """Return a figure's caption: `note`, the settings that labels omit, and the diverged lines.
+
+    Args:
+        styles: Styles and labels of all lines.
+        visibility: For each drawn line, whether any part of it is within the y range. Other lines
+            are listed as diverged, unless the legend already marks their color so.
+        note: Sentence that explains the lines and bands; "" for none.
+    """
     marked = _find_diverged_colors(styles, visibility)
     hidden = [
         style
@@ -267,7 +278,11 @@ def describe_hidden_lines(styles: FigureStyles, curves: Sequence[Series]) -> str
 
 
 def _find_diverged_colors(styles: FigureStyles, visibility: Mapping[LineStyle, bool]) -> set[int]:
-    """Return the colors of the legend that have no line in view."""
+    """Return the indices of the colors whose lines have all diverged out of the plot's y range.
+
+    The legend marks these colors as "(diverged)". A figure with a single color has no color legend,
+    so the set is then empty.
+    """
     in_view = {style.color for style, is_visible in visibility.items() if is_visible}
     return {style.color for style in visibility if len(styles.color_labels) > 1} - in_view
 
@@ -282,11 +297,12 @@ def add_style_legend(
     """Add the legend of the colors and dashes, if there is more than one line or a note.
 
     Args:
-        figure: Figure whose height is that of its plots.
+        figure: Matplotlib figure that has no room for a legend yet.
         styles: Styles of all lines.
         visibility: For each drawn line, whether any part of it is in view.
         note: Caption that explains the lines and bands.
-        for_paper: Whether the sentences of `list_caption_notes` are left to the paper's caption.
+        for_paper: Whether to use the line styles for print and omit the explanatory sentences,
+            which then belong in the paper's caption.
 
     Returns:
         Height of the legend in inches, by which the figure has grown.
@@ -316,7 +332,10 @@ def add_style_legend(
 
 
 def choose_line_width(index: int, line_count: int) -> float:
-    """Return the width of a line; earlier lines are wider, to show behind equal later lines."""
+    """Return the width in points of line number `index` out of `line_count`.
+
+    Lines that are drawn earlier are wider, so they stay visible under an identical later line.
+    """
     return 1.2 + min(0.6, 1.2 / line_count) * (line_count - 1 - index)
 
 
@@ -337,10 +356,10 @@ def add_legend(figure: Any, lines: Sequence[Any], labels: Sequence[str], title: 
     """Add a legend below the plots, in as many columns as fit, and make room for it.
 
     Args:
-        figure: Figure whose height is that of its plots.
+        figure: Matplotlib figure that has no room for a legend yet.
         lines: Artists that have been drawn.
         labels: Text of each line.
-        title: Text above them.
+        title: Text above the legend's entries.
 
     Returns:
         Height of the legend in inches, by which the figure has grown.

@@ -76,16 +76,16 @@ class Curve(NamedTuple):
 
 
 class Plot(NamedTuple):
-    """Contents of a figure.
+    """The curves, axis labels and caption of a figure, before it is drawn.
 
     Attributes:
         curves: All lines; their settings have the same keys.
-        x_label: Name of the axis, with its unit.
+        x_label: Name of the x axis, with its unit.
         y_label: Name of the metric.
-        has_markers: Whether each point is marked, as the values of a setting are.
+        has_markers: Whether every point gets a marker, as when x is a swept setting.
         note: Caption that explains the lines and bands.
         is_unit_square: Whether both axes are fractions in [0, 1]; if so, the diagonal is drawn.
-        is_loss: Whether lines that diverge may leave the view.
+        is_loss: Whether y is a loss; the y range then ignores diverged curves.
     """
 
     curves: Sequence[Curve]
@@ -104,7 +104,15 @@ def draw_paper_figure(
     axis: str,
     design: FigureOptions = DEFAULT_FIGURE_OPTIONS,
 ) -> list[str]:
-    """Draw a figure for a paper: a metric against an axis or a setting, or a classifier's curves.
+    """Save the publication figure that `--figure` requests, and return notes for the user.
+
+    Args:
+        groups: The runs, grouped by configuration.
+        path: The .svg, .pdf or .png file to write.
+        metric: Metric on the y axis; or "roc" or "calibration" for a classifier's curves.
+        axis: Quantity on the x axis: a progress measure such as "rounds", or a swept numeric
+            setting. A classifier's curves ignore it.
+        design: Width, panels and display names.
 
     Returns:
         The text for the figure's caption, and a note on the lines that are left out, since they
@@ -135,9 +143,9 @@ def build_metric_plot(
 
     Args:
         groups: Groups of runs that differ only in seed and fold.
-        metric: Column of the metrics.
-        x: Key of an axis, or a setting that varies and is a number. A curve over a setting has the
-            last value of each run.
+        metric: Name of the metric on the y axis.
+        x: A progress axis such as "rounds" or "bytes", or a swept numeric setting such as "lr".
+            Over a setting, each point is the mean final value of one group's runs.
         names: Display names.
 
     Raises:
@@ -203,14 +211,21 @@ def _has_unsuccessful_run(group: Group) -> bool:
 
 
 def _find_tuned_keys(rows: list[dict[str, str]], x: str) -> list[str]:
-    """Return the per-method settings that change along x, such as a tuned learning rate."""
+    """Return the settings that were tuned for each point of a curve, such as a learning rate.
+
+    `rows` has the settings of each point, and `x` is the swept key on the x axis. Points that
+    differ in the returned keys are still joined into one curve.
+    """
     per_method = [key for key in find_per_method_keys(rows) if key != x]
     line_keys = [key for key in list_varied_keys(rows) if key not in (x, *per_method)]
     return [key for key in per_method if not is_determined_by_keys(rows, key, line_keys)]
 
 
 def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
-    """Return ROC or calibration curves; also per client if there are at most `MAX_LINES` groups.
+    """Build the ROC or calibration curves of binary classifiers from their stored predictions.
+
+    `kind` is "roc" or "calibration". Each group of runs gets a curve over all its clients. With at
+    most `MAX_LINES` groups, per-client curves are included too.
 
     Raises:
         ValueError: No run has predictions of two classes.
@@ -265,10 +280,11 @@ def _is_finite_number(text: str) -> bool:
 def draw_panels(
     plot: Plot, path: Path, design: FigureOptions = DEFAULT_FIGURE_OPTIONS, for_paper: bool = False
 ) -> list[str]:
-    """Draw a figure into a file that ends in .svg, .pdf or .png.
+    """Draw a plot, split into subplots as needed, and save it as .svg, .pdf or .png.
 
     Returns:
-        The sentences that explain the figure, which it contains unless it is `for_paper`.
+        The sentences of the caption. They are also printed in the figure, unless `for_paper` is
+        set.
 
     Raises:
         ValueError: The file type is unsupported, or a setting of the panels does not vary.
@@ -288,13 +304,17 @@ def draw_panels(
 def render_figure(plot: Plot, design: FigureOptions = DEFAULT_FIGURE_OPTIONS) -> "Figure":
     """Render a plot as a matplotlib figure whose panels share their axes.
 
-    An axis is logarithmic if its values are far apart, as the bytes with and without compression.
+    An axis is logarithmic if its values span a wide range, such as the bytes sent with and without
+    compression.
     """
     return _build_figure(plot, design, for_paper=False)[0]
 
 
 def _build_figure(plot: Plot, design: FigureOptions, for_paper: bool) -> tuple["Figure", list[str]]:
-    """Return (figure, caption sentences), drawn in a font size that suits the figure's width."""
+    """Draw a plot in a font size that suits the figure's width; return (figure, caption texts).
+
+    With `for_paper`, lines are styled for print and the caption is not drawn into the figure.
+    """
     from matplotlib import rc_context
 
     with rc_context({"font.size": LARGE_FONT if design.width > 5 else SMALL_FONT}):
@@ -304,7 +324,10 @@ def _build_figure(plot: Plot, design: FigureOptions, for_paper: bool) -> tuple["
 def _lay_out_figure(
     plot: Plot, design: FigureOptions, for_paper: bool
 ) -> tuple["Figure", list[str]]:
-    """Draw the panels, curves and legend; return (figure, caption sentences)."""
+    """Draw the panels, curves and legend; return (figure, caption sentences).
+
+    With `for_paper`, lines are styled for print and the caption is not drawn into the figure.
+    """
     from matplotlib.figure import Figure
 
     styles = assign_line_styles([curve.settings for curve in plot.curves], design)
@@ -348,7 +371,10 @@ def _lay_out_figure(
 
 
 def choose_column_count(panels: int, preferred: int, limit: int) -> int:
-    """Return the panels per row: `preferred` if it is positive and fits, else balance the rows.
+    """Return the number of columns for a grid of `panels` subplots, at most `limit`.
+
+    `preferred` is used if it is positive and within the limit. Otherwise the subplots are spread
+    evenly over as few rows as possible.
 
     >>> choose_column_count(12, 3, 4), choose_column_count(5, 0, 4), choose_column_count(12, 3, 2)
     (3, 3, 2)

@@ -32,11 +32,19 @@ _OPTIONAL_GROUPS = ("attack", "availability", "privacy")
 def add_condition_overrides(
     runs: list[FinishedRun], compared: Sequence[str]
 ) -> tuple[list[FinishedRun], list[str]]:
-    """Add the experimental conditions in which runs differ to their overrides, for display.
+    """Add the experimental conditions (data, attack etc.) in which runs differ to their overrides.
+
+    Reports have columns for overridden keys, so this exposes differences that came from a config
+    file or a changed default.
+
+    Args:
+        runs: The runs of a report.
+        compared: The config keys given with `--compare`.
 
     Returns:
-        The runs, and the compared keys. A compared name, experiment or variable stands for the
-        conditions that it selects, so these are compared too; a strategy does not.
+        The updated runs, and `compared` extended by the conditions that follow from its keys, such
+        as an attack selected by a compared `experiment`. Conditions that follow only from
+        `strategy` are not added.
     """
     override_keys = list_override_keys(runs)
     # All settings of a run from Python are overrides.
@@ -55,7 +63,11 @@ def add_condition_overrides(
 
 
 def _find_hidden_keys(runs: list[FinishedRun], override_keys: Sequence[str]) -> list[str]:
-    """Return the condition keys that differ between runs although no override explains it."""
+    """Return the keys of experimental conditions that differ between runs but were not overridden.
+
+    Conditions are settings of the data, attack, privacy etc. A key is left out if its value follows
+    from a related key that the report shows, as `partition.alpha` may follow from `partition`.
+    """
     conditions = [*map(_read_conditions, runs)]
     digests = {run.summary.get("data_sha256") for run in runs}
     has_same_data = len(digests) == 1 and None not in digests
@@ -86,11 +98,16 @@ def _read_conditions(run: FinishedRun) -> Settings:
 
 
 def _get_root_key(key: str) -> str:
+    """Return the first part of a dotted config key, such as "model" for "model.hidden"."""
     return key.partition(".")[0]
 
 
 def _list_default_sources(key: str) -> tuple[str, ...]:
-    """Return the other keys and groups from which the default of a key may follow."""
+    """Return the top-level config keys on which the default value of `key` may depend.
+
+    These are `dataset`, `partition` and `K` for a key that determines the clients' data, and none
+    for any other key.
+    """
     return ("dataset", "partition", "K") if is_data_key(key) else ()
 
 

@@ -107,9 +107,10 @@ def note_selection_privacy_cost(runs: list[FinishedRun]) -> list[str]:
 
 
 def _add_privacy_cost_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
-    """Add the (epsilon, delta) spent so far to the summary of an unfinished private run.
+    """Return an unfinished DP run with the (epsilon, delta) spent so far added to its summary.
 
-    The neighboring relation is taken from a finished run with the same mechanism in `runs`.
+    The definition of neighboring datasets is copied from a finished run in `runs` with the same
+    privacy mechanism. A finished or non-private run is returned unchanged.
     """
     kind, delta = (get_resolved_value(run, f"privacy.{key}") for key in ("_target_", "delta"))
     if not is_unfinished(run) or not delta:
@@ -121,7 +122,11 @@ def _add_privacy_cost_so_far(run: FinishedRun, runs: list[FinishedRun]) -> Finis
 
 
 def _describe_selection_cost(runs: list[FinishedRun]) -> str:
-    """Return a note with the total (epsilon, delta) of selecting among these private runs."""
+    """Return a note that picking one of these DP runs by its results spends all their budgets.
+
+    The note states the summed epsilon and delta, and warns if runs share a seed and thus their
+    noise.
+    """
     epsilon = sum(run.summary["privacy"]["epsilon"] for run in runs)
     delta = sum(run.summary["privacy"]["delta"] for run in runs)
     note = (
@@ -137,9 +142,13 @@ def _describe_selection_cost(runs: list[FinishedRun]) -> str:
 
 
 def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
-    """Return the runs and a note; add `dataset.contents` if a data file changed between runs.
+    """Tag the runs with a data version if the data changed between runs of one dataset config.
 
-    That setting numbers the versions of the data in the order of the runs.
+    The version is the added setting `dataset.contents` (1, 2, ... in the order of the runs), which
+    keeps runs on different data from being averaged.
+
+    Returns:
+        The runs, and a list with a note on the change; the list is empty if nothing changed.
     """
     digests_by_config: dict[str, list[str]] = {}
     versions = list[int]()
@@ -188,11 +197,11 @@ def note_unequal_repeats(groups: list[Group]) -> list[str]:
 
 
 def group_runs(runs: list[FinishedRun]) -> list[Group]:
-    """Return the runs in groups of equal resolved configurations, in order of their first runs.
+    """Group the runs whose configurations differ only in seed and fold, in order of appearance.
 
-    A seed counts once in a group and fold, since repeating a run would reduce the deviation: its
-    repetitions form further groups, distinguished by a setting `repeat`. Runs that differ in
-    settings that they do not read, and in nothing else, count once.
+    A second run with the same seed and fold would understate the deviation, so it goes into a
+    separate group, marked by the setting `repeat`. Of runs that differ only in a setting that their
+    strategy ignores, only the first is kept.
     """
     runs = _unify_gpu_devices(_drop_duplicate_runs(runs))
     numbers = _assign_group_numbers(runs)
@@ -218,7 +227,10 @@ def list_varied_settings(groups: list[Group]) -> list[str]:
 
 
 def _drop_duplicate_runs(runs: list[FinishedRun]) -> list[FinishedRun]:
-    """Return the runs without duplicates that differ only in settings that they do not read."""
+    """Drop each run that repeats an earlier one except for a setting that its strategy ignores.
+
+    Such duplicates arise, for example, in a sweep over H with a strategy that does not use H.
+    """
     first_unread: dict[tuple[str, ...], dict[str, str]] = {}
     distinct = list[FinishedRun]()
     for run in runs:
@@ -238,9 +250,10 @@ def _drop_duplicate_runs(runs: list[FinishedRun]) -> list[FinishedRun]:
 
 
 def _unify_gpu_devices(runs: list[FinishedRun]) -> list[FinishedRun]:
-    """Give runs on several GPUs one `device`, unless some of them differ in nothing else.
+    """Return the runs with one common `device` setting if they all ran on GPUs.
 
-    The jobs of a sweep that was resumed on another GPU then stay in their groups.
+    The jobs of a sweep that was resumed on another GPU are then still averaged together. If two
+    runs differ only in their device, all runs are returned unchanged.
     """
     configs = [run.summary.get("config", {}) for run in runs]
     devices = {str(config.get("device", "cpu")) for config in configs}
@@ -278,7 +291,11 @@ def _assign_group_numbers(runs: list[FinishedRun]) -> pd.Series:
 
 
 def _list_group_settings(runs: list[FinishedRun], group_ids: pd.Series) -> list[dict[str, str]]:
-    """Return each group's overridden settings, plus any needed to tell the groups apart."""
+    """Return each group's overridden settings, plus any needed to tell the groups apart.
+
+    `group_ids` has the group index of each run. Groups with identical configurations are numbered
+    by an added setting `repeat`.
+    """
     keys = [
         key for key in list_override_keys(runs) if all(_is_grouping_key(key, run) for run in runs)
     ]
@@ -305,14 +322,20 @@ def _list_group_settings(runs: list[FinishedRun], group_ids: pd.Series) -> list[
 
 
 def _select_common_columns(values: pd.DataFrame, group_ids: pd.Series) -> pd.DataFrame:
-    """Return the columns in which the runs of every group agree, with a row for each group."""
+    """Reduce a row of settings per run to a row per group, dropping columns that vary in a group.
+
+    `group_ids` has the group index of each row of `values`.
+    """
     first = values[~group_ids.duplicated()].reset_index(drop=True)
     agree = (values == first.loc[group_ids].set_index(values.index)).all()
     return first.loc[:, [key for key in first if agree[key]]]
 
 
 def _add_distinguishing_columns(rows: pd.DataFrame, others: pd.DataFrame) -> pd.DataFrame:
-    """Add each column of `others` that increases the number of distinct rows."""
+    """Return `rows` extended by those columns of `others` that help to tell equal rows apart.
+
+    Both frames have one row of settings per group of runs.
+    """
     for key in others.columns[others.nunique() > 1]:
         joined = rows.assign(**{key: others[key]})
         if _count_distinct_rows(joined) > _count_distinct_rows(rows):
@@ -325,7 +348,7 @@ def _count_distinct_rows(rows: pd.DataFrame) -> int:
 
 
 def _number_rows(rows: pd.DataFrame) -> pd.Series:
-    """Number the distinct rows in order of their appearance."""
+    """Return an id for each row, from 0 in order of appearance; equal rows get the same id."""
     # A frame without columns has one distinct row.
     keys = [pd.Series(0, index=rows.index), *(rows[key] for key in rows)]
     return rows.groupby(keys, sort=False, dropna=False).ngroup()
@@ -342,7 +365,11 @@ def _select_grouping_settings(run: FinishedRun) -> dict[str, str]:
 
 
 def _is_grouping_key(key: str, run: FinishedRun) -> bool:
-    """Return whether a config key separates groups, unlike seed, fold or logging settings."""
+    """Return whether runs must agree on this config key to be averaged in one group.
+
+    This is False for the seed, the cross-validation fold, and settings that do not affect the
+    results of `run`, such as logging and checkpoints.
+    """
     # In a sweep of an earlier version, only the jobs that finish today store the second key.
     if is_unused_privacy_rounds(run, key) or key == f"partition.{LEGACY_CLIENT_TESTS_KEY}":
         return False

@@ -14,7 +14,7 @@ _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 def read_hydra_record(folder: Path, name: Literal["config", "hydra", "overrides"]) -> Any:
     """Read a run's `.hydra/NAME.yaml` without resolving it; None if it is missing or damaged.
 
-    A folder that was copied without its hidden files has none.
+    The file is missing, for example, if the run folder was copied without its hidden files.
     """
     try:
         record = yaml.load(read_text(folder / HYDRA_RECORDS / f"{name}.yaml"), _LOADER)

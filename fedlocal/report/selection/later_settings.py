@@ -14,7 +14,11 @@ from fedlocal.utils.formats import LATER_DEFAULTS, LEGACY_SETTING_NAMES
 
 
 def fill_missing_defaults(config: dict[str, Any], summary: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the stored configuration of a run with the defaults of the settings that it lacks."""
+    """Return a run's stored configuration plus the defaults of settings added in later versions.
+
+    Old and new runs can then be grouped together. The run's `summary` tells which config options
+    were chosen, and which of their keys the user deleted; those stay absent.
+    """
     added = {key: value for key, value in LATER_DEFAULTS.items() if key not in config}
     removed = {str(one).partition("=")[0] for one in summary.get("overrides", ())}
     for group, option in summary.get("choices", {}).items():

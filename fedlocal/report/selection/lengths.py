@@ -42,7 +42,9 @@ _DEFAULT_ROUNDS_KEYS = ("rate.rounds", "rate.rate.rounds", "outer_rate.rounds", 
 
 
 class OriginalSchedule(NamedTuple):
-    """The schedule settings that an extended run kept from its original length.
+    """The settings that still reflect a run's first length after it was resumed for more rounds.
+
+    For example, a cosine learning rate schedule keeps the number of rounds that it started with.
 
     Attributes:
         settings: The kept values, by config key.
@@ -56,11 +58,14 @@ class OriginalSchedule(NamedTuple):
 def separate_by_schedule_length(
     runs: list[FinishedRun], compared: Sequence[str]
 ) -> tuple[list[FinishedRun], list[str], list[str]]:
-    """Keep runs apart whose schedules were made for different lengths.
+    """Tag runs that were resumed for more rounds, so that they are not grouped with fresh runs.
+
+    Such a run keeps the schedules of its original length, such as a cosine learning rate decay. It
+    gets the setting `scheduled_for` with that length, unless all runs agree in it.
 
     Returns:
-        The runs, with the setting `scheduled_for` if it differs; the compared keys, where that
-        setting replaces a kept one; and notes.
+        The tagged runs; the `--compare` keys `compared`, with `scheduled_for` in place of any key
+        of such a schedule; and notes for the user.
     """
     schedules = [_find_original_schedule(run) for run in runs]
     kept_keys = {key for one in schedules for key in one.settings}
@@ -89,10 +94,11 @@ def separate_by_schedule_length(
 
 
 def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
-    """Remove `rounds` and `steps` from the settings if they changed no result.
+    """Remove the limits `rounds` and `steps` from the runs' settings if they changed no result.
 
-    That holds if all runs without early stopping have the same length, and the other runs stopped
-    within that length. A sweep that repeats the same run under several limits keeps the limits.
+    Runs that stopped early under different limits can then be compared. This requires that all runs
+    without an early stop have the same limit, that the others stopped within it, and that no
+    schedule depends on the limit. A sweep that repeats one run under several limits keeps them.
 
     Returns:
         The runs, and notes on whether runs with different limits are compared.
@@ -128,7 +134,11 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
 
 
 def _find_original_schedule(run: FinishedRun) -> OriginalSchedule:
-    """Return the settings derived from a run's original length, if its length has changed."""
+    """Return the settings that a run kept from its first length when it was resumed with another.
+
+    An example is the number of rounds of a cosine learning rate schedule. The result is empty if
+    the run's length never changed, or no setting depends on it.
+    """
     original_overrides = read_hydra_record(run.folder, "overrides")
     if original_overrides is not None:
         original_length = _get_length_overrides(
@@ -157,7 +167,12 @@ def _find_original_schedule(run: FinishedRun) -> OriginalSchedule:
 
 
 def _find_length_formulas(run: FinishedRun) -> dict[str, str]:
-    """Return {key: interpolation} for the training settings derived from `rounds` or `steps`."""
+    """Find the training settings that are defined in terms of a run's `rounds` or `steps`.
+
+    Returns:
+        The OmegaConf interpolation of each such key, such as `{"rate.rounds": "${rounds}"}`. If
+        Hydra's config file is missing, the default interpolations are assumed.
+    """
     formulas = _read_length_formulas(run.folder)
     if formulas is None:
         default_keys = (
@@ -172,12 +187,19 @@ def _find_length_formulas(run: FinishedRun) -> dict[str, str]:
 
 
 def is_unused_privacy_rounds(run: FinishedRun, key: str) -> bool:
-    """Return whether a key is `privacy.rounds` in a run without a target epsilon."""
+    """Return whether `key` is `privacy.rounds` and that setting has no effect on the run.
+
+    The setting matters only if the DP noise is calibrated to a target `privacy.epsilon`.
+    """
     return key == "privacy.rounds" and not get_resolved_value(run, "privacy.epsilon")
 
 
 def _read_length_formulas(folder: Path) -> dict[str, str] | None:
-    """Read the interpolations of `rounds` or `steps` in Hydra's record; None without a record."""
+    """Read the training settings that refer to `${rounds}` or `${steps}` in .hydra/config.yaml.
+
+    Returns:
+        {dotted key: unresolved text}; None if the file is missing or damaged.
+    """
     if (config := read_hydra_record(folder, "config")) is None:
         return None
     return {
@@ -193,7 +215,7 @@ def _get_length_overrides(run: FinishedRun) -> tuple[str | None, ...]:
 
 
 def _has_stopped_at_goal(run: FinishedRun) -> bool:
-    """Return whether a run reached its target and ended there, or ran out of patience."""
+    """Return whether early stopping ended a run: it met its target or ran out of patience."""
     if get_resolved_value(run, "goal.stop") == "true" and run.summary.get("rounds_to_target"):
         return not run.diverged
     cap = get_resolved_value(run, "rounds")
@@ -202,7 +224,7 @@ def _has_stopped_at_goal(run: FinishedRun) -> bool:
 
 
 def _has_ended_within_limit(run: FinishedRun, other: FinishedRun) -> bool:
-    """Return whether a run would have ended in the same round under the cap of another one."""
+    """Return whether `run` ended within the limit on rounds or steps that was set for `other`."""
     key, column = (
         ("rounds", "round") if "rounds" in parse_run_overrides(other) else ("steps", "local_steps")
     )
@@ -211,7 +233,10 @@ def _has_ended_within_limit(run: FinishedRun, other: FinishedRun) -> bool:
 
 
 def _remove_round_limit(run: FinishedRun) -> FinishedRun:
-    """Return a copy of a run without `rounds`, `steps` and the default evaluation interval."""
+    """Return a copy of a run whose settings lack the length limits `rounds` and `steps`.
+
+    `evaluate.every` is cleared too unless the user set it, as its default depends on the length.
+    """
     config: dict[str, Any] = run.summary.get("config", {})
     config = {key: value for key, value in config.items() if key not in LENGTH_KEYS}
     if EVALUATE_EVERY not in parse_run_overrides(run) and isinstance(config.get("evaluate"), dict):
@@ -226,6 +251,8 @@ def _remove_round_limit(run: FinishedRun) -> FinishedRun:
 
 
 def _count_distinct_configs(runs: list[FinishedRun]) -> int:
+    """Count the distinct configurations among the runs, ignoring checkpoint settings."""
+
     def serialize_settings(run: FinishedRun) -> str:
         values = flatten_to_text(run.summary.get("config", {})) | parse_run_overrides(run)
         return str(sorted(one for one in values.items() if not one[0].startswith("checkpoint.")))

@@ -34,8 +34,8 @@ def list_record_notes(groups: list[Group]) -> list[str]:
     recorded = [run for run in runs if run.folder in records]
     pooled = _find_pooled_mismatches(groups, records)
     notes = [
-        f"means pool {_format_run_labels(firsts)} with {_format_run_labels(others)}, which differ in"
-        f" {_format_entry_names(entries, [*firsts, *others], records)}"
+        f"means pool {_format_run_labels(firsts)} with {_format_run_labels(others)}, which differ"
+        f" in {_format_entry_names(entries, [*firsts, *others], records)}"
         for entries, (firsts, others) in pooled.items()
     ]
     notes += _note_differing_files(recorded, records, {name for one in pooled for name in one})
@@ -46,7 +46,15 @@ def list_record_notes(groups: list[Group]) -> list[str]:
 def _find_pooled_mismatches(
     groups: list[Group], records: _Records
 ) -> dict[tuple[str, ...], tuple[list[FinishedRun], list[FinishedRun]]]:
-    """Map differing record entries to (runs like their group's first run, runs that differ)."""
+    """Find runs that are averaged in one group although their code, model or settings differ.
+
+    `records` has the stored description of each run's code, model and settings, by run folder. Each
+    run is compared with the first run of its group that has such a record.
+
+    Returns:
+        A dict from the names of what differs, such as source files, to two lists: the runs that
+        match their group's first run, and the runs that differ from it in those items.
+    """
     pooled = dict[tuple[str, ...], tuple[list[FinishedRun], list[FinishedRun]]]()
     for group in groups:
         runs = [run for run in group.runs if run.folder in records]
@@ -107,9 +115,10 @@ def _note_edits_before_resume(runs: list[FinishedRun], records: _Records) -> Ite
 
 
 def _note_mixed_legacy_code(groups: list[Group], records: _Records) -> list[str]:
-    """Return a note on groups that mix code versions and include legacy runs without a record.
+    """Return a note on groups that average runs of different code and include a legacy run.
 
-    Such runs store only one digest of all their code.
+    A legacy run has no entry in `records`. It stores only one hash of all its code, so the note
+    cannot name the files that differ.
     """
     mixed = [
         group.label
@@ -121,7 +130,10 @@ def _note_mixed_legacy_code(groups: list[Group], records: _Records) -> list[str]
 
 
 def _format_entry_names(entries: Iterable[str], runs: list[FinishedRun], records: _Records) -> str:
-    """Join the names of differing record entries; only count them if a run is private."""
+    """Join the names of the source files, layers or settings in which `runs` differ, for a note.
+
+    If any of the runs uses differential privacy, the names are withheld and only counted.
+    """
     if any(records[run.folder].is_private for run in runs):
         return f"{format_count(len([*entries]), 'item')} of a private record"
     return join_differences([*entries])

@@ -6,7 +6,11 @@ from fedlocal.report.selection.groups import DATASET_KEYS
 
 
 def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
-    """Return notes if the scoring changed within a run, or differs between runs on equal data."""
+    """Return notes on runs whose metrics are not comparable because they were scored differently.
+
+    The `scoring` settings define the task, such as classification or regression, and any ignored
+    target value. They may have changed during a run, or differ between runs on one dataset.
+    """
     scored = [run for run in runs if isinstance(run.summary.get("scoring"), dict)]
     changes = [
         f"run {run.label} has another scoring from round {first} on, so its earlier scores are not"

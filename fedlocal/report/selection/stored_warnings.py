@@ -11,7 +11,10 @@ from fedlocal.utils.warnings_file import read_warnings
 
 
 def list_warnings(runs: Sequence[FinishedRun]) -> list[str]:
-    """Return a line for each distinct warning, with its runs. Private runs give only a count."""
+    """Return a line for each distinct warning that the runs stored, naming the runs that had it.
+
+    For a run with differential privacy, the texts are withheld and only their number is given.
+    """
     labels: dict[str, list[str]] = {}
     for run in runs:
         for text in dict.fromkeys(_describe_warnings(run)):

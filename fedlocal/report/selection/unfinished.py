@@ -28,7 +28,7 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
     An unfinished run has the setting `unfinished`, which keeps it apart from the finished ones.
 
     Raises:
-        ValueError: No run has a round, or a finished one is damaged.
+        ValueError: No run has completed a round, or the files of a finished run are damaged.
     """
     run_folders = find_folders(folders, SUMMARY, ORIGIN)
     unfinished = dict[Path, FinishedRun]()
@@ -62,7 +62,11 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
 
 
 def _read_unfinished_run(folder: Path) -> FinishedRun | None:
-    """Read an unfinished run; None if it has no round."""
+    """Read the results so far of an interrupted or active run; None if it completed no round.
+
+    Its summary is made of the latest value of each metric and the settings stored at its start. The
+    added setting `unfinished` marks the run.
+    """
     path = folder / METRICS_CSV
     text = read_text(path) if path.exists() else ""
     # A process that was killed, or is still writing, may leave a part of a row.
@@ -78,7 +82,10 @@ def _read_unfinished_run(folder: Path) -> FinishedRun | None:
 
 
 def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
-    """Rebuild the settings part of a run's summary from the files written at its start."""
+    """Return the seed, overrides, config etc. that an unfinished run's summary.json would hold.
+
+    They are read from the files that the run wrote at its start.
+    """
     origin = read_json(folder / ORIGIN)
     check_format(folder / ORIGIN, origin.get("format", 0))
     config = origin["config"]
@@ -97,7 +104,10 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
 def _read_group_choices(
     folder: Path, overrides: list[str], config: dict[str, Any]
 ) -> dict[str, str]:
-    """Return the option of each config group, from the overrides or else Hydra's record."""
+    """Return the option that a run chose for each Hydra config group, such as `strategy: fedavg`.
+
+    The run's `overrides` take precedence over the choices stored in its .hydra/hydra.yaml.
+    """
     prefix = "hydra.runtime.choices."
     recorded = {
         key.removeprefix(prefix): value

@@ -24,7 +24,15 @@ NOTES = (
 def write_client_table(
     groups: list[Group], names: DisplayNames, into: Path, notes: list[str]
 ) -> None:
-    """Write by_client.csv, .md and .tex from the per-client groups of `split_by_client`."""
+    """Write each method's test scores per client and overall to by_client.csv, .md and .tex.
+
+    Args:
+        groups: One group per table row: a configuration's runs, restricted to one client or
+            covering all clients.
+        names: Display names and units.
+        into: The output folder.
+        notes: Footnotes to add to the standard ones.
+    """
     rows = [group.settings for group in groups]
     comparison_keys = split_comparison_keys(rows)
     blocks = comparison_keys.group_by_condition(rows)
@@ -50,7 +58,10 @@ def write_client_table(
 
 
 def _format_score(scores: dict[str, float], metric: str, factor: int) -> str:
-    """Format a score for the table, and the AUC with its interval; "-" for nan."""
+    """Format `scores[metric]` for a table cell; an AUC also gets its confidence interval.
+
+    `factor` is 100 to show the score in percent, and 1 otherwise. A nan becomes "-".
+    """
     if isnan(scores[metric]):
         return "-"
     if factor != 1:

@@ -50,16 +50,20 @@ P_VALUE_NOTE = (
 
 
 class Comparison(NamedTuple):
-    """The best method of a condition against another method, or a method against the baseline.
+    """A statistical comparison of two methods, a and b, under the same experimental condition.
+
+    With `--against`, b is that baseline. Otherwise a is the best method of the condition.
 
     Attributes:
         metric: The metric that is compared.
-        a: Settings of the best method; with a baseline, of the other method.
-        b: Settings of the other method, or of the baseline.
+        a: Settings of the first method.
+        b: Settings of the second method.
         interval: Mean and confidence interval of a - b.
-        p_uncorrected: Uncorrected p-value of the sign-flip test; nan over folds, and for too few pairs.
-        p: The p-value, corrected for the comparisons of this condition.
-        required_pairs: Fewest pairs with which `p` can be below the level; 0 over folds.
+        p_uncorrected: P-value of the sign-flip test; nan under cross-validation, and for too few
+            pairs of runs.
+        p: The p-value, Holm-corrected over all comparisons of this condition.
+        required_pairs: Fewest paired seeds with which `p` can be below 0.05; 0 under
+            cross-validation.
     """
 
     metric: str
@@ -76,11 +80,14 @@ def compare_methods(
 ) -> list[Comparison]:
     """Compare the methods with a baseline or the best method, for each metric and condition.
 
+    A condition is a combination of the swept settings that are not part of a method, such as the
+    data partition.
+
     Args:
         finals: Results of all groups.
-        metrics: Columns that are compared.
+        metrics: Names of the metrics to compare.
         keys: Keys of the methods and of the conditions.
-        against: The baseline, as the column `b` names it; None compares with the best method.
+        against: Name of the baseline method, such as "fedavg"; None compares with the best method.
 
     Raises:
         ValueError: No two methods share a condition, or a condition has no single baseline.
@@ -105,7 +112,11 @@ def compare_methods(
 
 
 def _explain_no_pairs(rows: list[Settings], keys: ComparisonKeys) -> str:
-    """Return the message for a comparison in which no two methods share a condition."""
+    """Return the error message for a `--compare` that finds no two methods to compare.
+
+    Either only one method has finished runs, or the methods also differ in other settings. The
+    message names the remedy.
+    """
     method_keys = ", ".join(keys.method_keys)
     conditions = [key for key in keys.conditions if len({row[key] for row in rows}) > 1]
     if len({get_row_values(row, keys.method_keys) for row in rows}) < 2 or not conditions:
@@ -122,7 +133,17 @@ def _explain_no_pairs(rows: list[Settings], keys: ComparisonKeys) -> str:
 def _find_baseline_row(
     against: str, block: list[int], rows: list[Settings], keys: ComparisonKeys
 ) -> int:
-    """Return the baseline's row index in a condition, matched by full name or else first value."""
+    """Return the index in `rows` of the baseline method within one experimental condition.
+
+    Args:
+        against: The baseline's full name, such as "fedavg lr=0.1", or only "fedavg".
+        block: Indices of the rows that belong to the condition.
+        rows: Settings of all groups of runs.
+        keys: The config keys that identify methods and conditions.
+
+    Raises:
+        ValueError: No row or several rows match.
+    """
     names = {at: _format_method_name(rows[at], keys) for at in block}
     matches = [at for at in block if names[at] == against]
     matches = matches or [at for at in block if rows[at][keys.method_keys[0]] == against]
@@ -140,7 +161,15 @@ def _find_baseline_row(
 def _compare_pairs(
     metric: str, pairs: list[tuple[int, int]], rows: list[Settings], results: list[MetricSample]
 ) -> list[Comparison]:
-    """Return the comparisons of one condition, given the row indices of each pair (a, b)."""
+    """Compute the difference, confidence interval and p-value of a metric for pairs of methods.
+
+    Args:
+        metric: Name of the metric.
+        pairs: Indices (a, b) into `rows` and `results`. The p-values are Holm-corrected over these
+            pairs, which all belong to one experimental condition.
+        rows: Settings of each group of runs.
+        results: Values of the metric for each group.
+    """
 
     def get_comparable_result(at: int) -> MetricSample:
         # The costs of a diverged run are meaningless.
@@ -167,7 +196,10 @@ def build_comparison_table(
     keys: ComparisonKeys,
     names: DisplayNames = DEFAULT_NAMES,
 ) -> PaperTable:
-    """Return the table of comparisons; a difference is bold if its interval excludes 0."""
+    """Format the pairwise differences between methods as a table, with intervals and p-values.
+
+    A difference is bold if its 95 % confidence interval excludes 0.
+    """
     no_bold = [False] * len(comparisons)
     cells = dict[int, tuple[str, str, str]]()
     metrics = [*dict.fromkeys(one.metric for one in comparisons)]
@@ -209,7 +241,10 @@ def build_comparison_table(
 def write_comparison(
     comparisons: Sequence[Comparison], keys: ComparisonKeys, table: PaperTable, into: Path
 ) -> None:
-    """Write the numbers as .csv, and the table for print as .md and .tex."""
+    """Write the differences between methods to comparison.csv, .md and .tex in the folder `into`.
+
+    The CSV file has `comparisons` at full precision; the other two have the formatted `table`.
+    """
     rows = [_build_csv_row(one, keys) for one in comparisons]
     write_csv(pd.DataFrame(rows, dtype=object), into / "comparison.csv")
     for kind in ("md", "tex"):
@@ -217,12 +252,13 @@ def write_comparison(
 
 
 def _format_method_name(row: Settings, keys: ComparisonKeys) -> str:
-    """Name a compared method by the value of its first key, followed by its other settings."""
+    """Format the settings that identify a compared method as a name such as "fedavg lr=0.1"."""
     first, *others = keys.method_keys
     return " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
 
 
 def _build_csv_row(comparison: Comparison, keys: ComparisonKeys) -> dict[str, Any]:
+    """Return a row of comparison.csv: the condition's settings, both methods and the statistics."""
     a = _format_method_name(comparison.a, keys)
     b = _format_method_name(comparison.b, keys)
     numbers = comparison.interval._asdict() | {
@@ -241,13 +277,14 @@ def _build_csv_row(comparison: Comparison, keys: ComparisonKeys) -> dict[str, An
 
 
 def _format_p_value(value: float) -> str:
+    """Format a p-value with three decimals, or as "< 0.001"; "-" for nan."""
     if isnan(value):
         return "-"
     return f"{value:.3f}" if value >= 0.001 else "< 0.001"
 
 
 def _describe_limitations(comparisons: Sequence[Comparison]) -> list[str]:
-    """Return notes on too few seeds, and on undefined differences or intervals."""
+    """Return footnotes on why comparisons lack a difference or an interval, or need more seeds."""
     notes = list[str]()
     if required := [
         one.required_pairs for one in comparisons if one.interval.pairs < one.required_pairs

@@ -59,9 +59,10 @@ def build_paper_tables(
 
     Args:
         report: The report, with the compared settings and the display names.
-        columns: Metrics; by default the accuracies, or else a loss, and what the runs cost; the
-            first of these with `across`.
-        across: Settings with a column for each of their values, and `client`.
+        columns: Metrics to show. The default is the accuracies (or else a loss), the bytes and the
+            simulated time. If `across` is given, the default is only the main metric.
+        across: Config keys whose values become columns instead of rows. The key `client` gives one
+            column per client.
         against: The method that all others are compared with; None for the best one.
 
     Raises:
@@ -119,10 +120,11 @@ def build_paper_tables(
 
 
 def _build_client_groups(groups: list[Group], columns: Sequence[str]) -> list[Group]:
-    """Split the groups by client for `--across client`.
+    """Split each group's test results by client, for a table with a column per client.
 
     Raises:
-        ValueError: There are no per-client predictions, or they do not give one of `columns`.
+        ValueError: The runs stored no per-client predictions, or a metric in `columns` cannot be
+            computed from them.
     """
     parts = split_by_client(groups)
     scores = list_prediction_metrics(groups)

@@ -96,7 +96,7 @@ class Column(NamedTuple):
 
 
 def check_table_suffix(file: Path) -> None:
-    """Raise ValueError unless a table can be written to a file of this name."""
+    """Raise ValueError unless the name of a table's output file ends in .md or .tex."""
     if file.suffix not in (".md", ".tex"):
         raise ValueError(f"a table is a file ending in .md or .tex, got {file.name}")
 
@@ -106,12 +106,13 @@ def build_table_from_means(
     results: Mapping[str, Sequence[tuple[float, ...]]],
     unranked: Sequence[str] = (),
 ) -> PaperTable:
-    """Return a table of results from their means and deviations, in the order of the rows.
+    """Build a table of "mean ± deviation" cells from precomputed statistics, the best in bold.
 
     Args:
         settings: Values of the settings in each row.
-        results: For each metric and row the mean, the deviation, and perhaps the number of seeds.
-        unranked: Columns that are not measured, such as predictions, and so have no best row.
+        results: For each metric, a tuple per row: (mean, deviation) or (mean, deviation, seed
+            count).
+        unranked: Metrics in which no value is marked as the best, such as theoretical predictions.
     """
     rows = [dict(row) for row in settings]
     blocks = split_comparison_keys(rows).group_by_condition(rows)
@@ -206,7 +207,10 @@ def build_sweep_table(
 def build_setting_columns(
     rows: Sequence[Settings], keys: Sequence[str], names: DisplayNames
 ) -> list[Column]:
-    """Return a column for each of some settings, except those that a method's name implies."""
+    """Build a table column for each config key in `keys`, with the rows' values as display texts.
+
+    A key gets no column if the method names already express it, as "FedAdam" does the optimizer.
+    """
     rows = names.merge_method_keys([{key: row[key] for key in keys} for row in rows])
     keys = [key for key in keys if all(key in row for row in rows)]
     return [
@@ -216,7 +220,10 @@ def build_setting_columns(
 
 
 def assemble_table(columns: Sequence[Column], breaks: Sequence[int] = ()) -> PaperTable:
-    """Return the table of these columns; equal headings get spaces that tell them apart."""
+    """Combine formatted columns into a table; repeated headings get trailing spaces to be unique.
+
+    `breaks` has the indices of the rows that get extra space above them in LaTeX.
+    """
     headings = [one.heading for one in columns]
     headings = [one + " " * headings[:at].count(one) for at, one in enumerate(headings)]
     texts = pd.DataFrame(dict(zip(headings, (one.texts for one in columns), strict=True)))
@@ -227,9 +234,12 @@ def assemble_table(columns: Sequence[Column], breaks: Sequence[int] = ()) -> Pap
 def choose_unit(
     finals: FinalResults, metric: str, metrics: Sequence[str], names: DisplayNames
 ) -> tuple[str, float]:
-    """Return (heading, divisor for the values) of `metric` in a table that shows `metrics`.
+    """Choose the display unit of a metric's table column, such as MB, from the final results.
 
-    Uplink and downlink bytes share a unit.
+    `metrics` lists all columns of the table, so that uplink and downlink bytes can share a unit.
+
+    Returns:
+        The column heading with the unit, and the divisor that converts values to that unit.
     """
     same_unit = next(
         (pair & {*metrics} for pair in SHARED_UNIT_COLUMNS if metric in pair), {metric}
@@ -247,9 +257,12 @@ def choose_unit(
 def choose_heading_and_unit(
     metric: str, samples: Sequence[MetricSample], names: DisplayNames, target: str = ""
 ) -> tuple[str, float]:
-    """Return (heading with a unit that suits the values, divisor that converts to that unit).
+    """Choose a unit that suits the size of a column's values, such as MB or minutes.
 
-    If the column is the cost of reaching a target, `target` is that target as text.
+    If the column shows the cost of reaching a target accuracy, `target` is that accuracy as text.
+
+    Returns:
+        The heading, such as "MB to 90%", and the divisor that converts values to the unit.
     """
     heading = names.add_unit(metric, names.format_metric(metric))
     divisor = 1 / names.get_display_factor(metric)
@@ -267,7 +280,11 @@ def choose_heading_and_unit(
 
 
 def find_best_index(samples: Sequence[MetricSample], sign: int) -> int | None:
-    """Return the index of the best mean; None if no sample is eligible, or `sign` is 0."""
+    """Return the index of the sample with the best mean: largest if `sign` is 1, smallest if -1.
+
+    Samples that are not finite or not rankable, such as diverged runs, are skipped. The result is
+    None if no sample remains, or if `sign` is 0 (direction unknown).
+    """
     eligible = [at for at, one in enumerate(samples) if one.is_rankable and isfinite(one.mean)]
     return max(eligible, key=lambda at: sign * samples[at].mean) if eligible and sign else None
 
@@ -307,10 +324,15 @@ def _build_result_column(
 def _find_bold_rows(
     samples: Sequence[MetricSample], printed: Sequence[str], sign: int
 ) -> list[int]:
-    """Return the indices from the best mean down to the last that is not significantly worse.
+    """Return the indices of the results to print in bold among methods that are compared.
 
-    `printed` holds the formatted means, and `sign` is -1 if smaller values are better. The list is
-    empty if all means print the same and no run has failed.
+    These are the best mean, every mean that is not significantly worse, and every mean in between.
+    Nothing is bold if all means print the same and no run has failed.
+
+    Args:
+        samples: Statistics of each method.
+        printed: Each mean as the table prints it; equal texts count as ties.
+        sign: 1 if larger values are better, -1 if smaller ones are, 0 for no ranking.
     """
     if (best := find_best_index(samples, sign)) is None:
         return []

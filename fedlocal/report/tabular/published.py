@@ -29,8 +29,10 @@ class PublishedComparison(NamedTuple):
     Attributes:
         group: The runs.
         result: The published result.
-        values: The result's statistic for each run, in the result's unit; nan if it has none.
-        record: What the runs stored of their recipe; see `fedlocal.config.protocol`.
+        values: Each run's value of the published statistic, in the paper's unit; nan if undefined.
+        record: The entry `published` of a run's summary. It lists the settings that the user
+            changed from the paper's setup (`changed`), the known `deviations`, and any reasons why
+            the results are `incomparable`.
     """
 
     group: Group
@@ -56,10 +58,12 @@ class PublishedComparison(NamedTuple):
 
 
 def compare_with_published(groups: Sequence[Group]) -> list[PublishedComparison]:
-    """Return a comparison for each published result of each group.
+    """Pair each group of runs with the results of the paper that it reproduces.
+
+    The published values are read from the runs' summaries. Groups without any are skipped.
 
     Raises:
-        ValueError: The record in a run's summary is damaged.
+        ValueError: The published results in a run's summary are damaged.
     """
     comparisons = list[PublishedComparison]()
     for group in groups:
@@ -79,17 +83,19 @@ def compare_with_published(groups: Sequence[Group]) -> list[PublishedComparison]
 
 
 def find_published_metrics(groups: list[Group]) -> list[str]:
-    """Return the metrics of the groups' published results, if the runs have them."""
+    """Return the names of the metrics that both the reproduced papers and the runs report."""
     metrics = dict.fromkeys(one.result.metric for one in compare_with_published(groups))
     return [metric for metric in metrics if metric in collect_final_value_names(groups)]
 
 
 def compute_run_statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float:
-    """Compute a run's counterpart of a published result; nan if the run has none.
+    """Compute from a run's history the statistic that a paper reports, such as the best accuracy.
+
+    The result is nan if the run lacks the metric, ended too early or missed the paper's target.
 
     Args:
         run: The run.
-        result: The published result.
+        result: The published result, which specifies the metric, the statistic and the round.
         sign: 1 if larger values of the metric are better, otherwise -1.
     """
     rows = [row for row in run.history if row.get(result.metric) is not None]
@@ -113,7 +119,10 @@ def compute_run_statistic(run: FinishedRun, result: PublishedResult, sign: int =
 def build_published_table(
     comparisons: Sequence[PublishedComparison], names: DisplayNames
 ) -> PaperTable:
-    """Return the table for reading, with the sources and known deviations as notes."""
+    """Build a formatted table of the runs' results next to the published ones.
+
+    Its footnotes give the sources and the known deviations from the papers' setups.
+    """
     settings = _list_row_settings(comparisons)
     heads = names.format_keys([*settings[0]])
     precisions = _count_decimals([one.result for one in comparisons])
@@ -145,7 +154,10 @@ def build_published_table(
 def write_published(
     comparisons: Sequence[PublishedComparison], names: DisplayNames, into: Path
 ) -> None:
-    """Write published.md and published.tex, and published.csv with full precision."""
+    """Write the runs' results next to the papers' as published.md, .tex and .csv in `into`.
+
+    The CSV file has full precision.
+    """
     for kind in ("md", "tex"):
         build_published_table(comparisons, names).write(into / f"{PUBLISHED}.{kind}")
     rows = [
@@ -163,9 +175,10 @@ def write_published(
 
 
 def _find_legacy_deviations(run: FinishedRun) -> list[str]:
-    """Return why a run of a legacy recipe is not comparable with the published result.
+    """Return the reason why an old run is not comparable with its paper's result; [] if none.
 
-    The versions with these recipes did not record such reasons.
+    In older fedlocal versions, some recipes (experiment configs that reproduce a paper) deviated
+    from the paper, and their runs did not record that.
     """
     version = run.summary.get("versions", {}).get("fedlocal")
     is_legacy = version is not None and parse_release(version) < CHANGED_IN
@@ -175,7 +188,7 @@ def _find_legacy_deviations(run: FinishedRun) -> list[str]:
 
 
 def _list_row_settings(comparisons: Sequence[PublishedComparison]) -> list[dict[str, str]]:
-    """Return the method of each row, and the settings that differ between the rows."""
+    """Return the settings that label each comparison's row: `strategy` and those that vary."""
     keys = list_varied_keys([one.group.settings for one in comparisons])
     return [
         {"strategy": get_resolved_value(one.group.runs[0], "strategy")}
@@ -199,9 +212,10 @@ def _describe_statistic(result: PublishedResult, names: DisplayNames) -> str:
 
 
 def _count_decimals(results: Sequence[PublishedResult]) -> list[int]:
-    """Return for each result the most decimals that its source has for its statistic.
+    """Return the number of decimals with which to print each published result.
 
-    A single number may have fewer, since YAML drops trailing zeros. A percentage has at least one.
+    Results with the same source, metric and statistic all get the most decimals that any of them
+    has, which restores trailing zeros lost in YAML. A percentage gets at least one.
     """
     kinds = [(result.source, result.metric, result.statistic) for result in results]
     max_decimals = dict.fromkeys(kinds, 0)
@@ -212,6 +226,7 @@ def _count_decimals(results: Sequence[PublishedResult]) -> list[int]:
 
 
 def _format_mean(mean: float, std: float | None, digits: int) -> str:
+    """Format "mean ± std" with `digits` decimals; only the mean if `std` is None or nan."""
     return f"{mean:.{digits}f}" + ("" if std is None or isnan(std) else f" ± {std:.{digits}f}")
 
 

@@ -130,7 +130,10 @@ def format_seeds(group: Group) -> str:
 
 
 def apply_display_names(table: pd.DataFrame, names: DisplayNames) -> pd.DataFrame:
-    """Return a table of runs or groups with the display names of methods, and displayed units."""
+    """Return a table of results with strategies under their display names, such as "FedAvg".
+
+    Metrics that are shown in percent are multiplied by 100.
+    """
     keys = [key for key in (STRATEGY, TARGET, VARIANT_KEY, NAME) if key in table]
     settings = [{key: str(row[key]) for key in keys} for row in table.to_dict("records")]
     rows = names.merge_method_keys(settings)
@@ -148,12 +151,15 @@ def apply_display_names(table: pd.DataFrame, names: DisplayNames) -> pd.DataFram
 
 
 def mark_units(texts: pd.DataFrame, names: DisplayNames) -> pd.DataFrame:
-    """Return a table whose headings mark the metrics that are in percent."""
+    """Return the table with " (%)" appended to the headings of the metrics shown in percent."""
     return texts.rename(columns=lambda key: names.add_unit(key, key))
 
 
 def format_table(table: pd.DataFrame) -> pd.DataFrame:
-    """Return the nonempty columns as text, each mean with its deviation; see `printing.column`."""
+    """Convert a table of results to text, and drop its empty columns.
+
+    Each pair of columns `X` and `X_std` is merged into one column of "mean ± deviation".
+    """
     deviations = [key for key in table if key.removesuffix(STD_SUFFIX) in table.columns.drop(key)]
     text = table.drop(columns=deviations).map(format_cell)
     for key in deviations:
@@ -177,13 +183,13 @@ def format_cell(value: Any) -> str:
 
 
 def is_numeric(texts: pd.Series) -> bool:
-    """Return whether each cell begins with a number or marks a missing number."""
+    """Return whether each cell of a column starts with a number, or is "", "-" or "diverged"."""
     first = (text.lstrip("[< ").split(" ")[0].rstrip(",") for text in texts)
     return all(is_number(text) for text in first if text not in ("", "-", "diverged"))
 
 
 def write_csv(table: pd.DataFrame, path: Path) -> None:
-    """Write a table with full precision."""
+    """Write a table as CSV with full precision, escaping texts that look like formulas."""
     exact = table.map(
         lambda value: format_setting_value(value) if isinstance(value, int | float) else value
     )
@@ -242,13 +248,13 @@ def to_latex(
     breaks: Container[int] = (),
     for_print: bool = False,
 ) -> str:
-    r"""Return a table of texts as a tabular with booktabs rules, with numbers right-aligned.
+    """Return a table of texts as a tabular with booktabs rules, with numbers right-aligned.
 
     Args:
         table: The texts.
-        bold: Whether each of them is bold; None for no bold text.
-        breaks: Rows with a space above them.
-        for_print: Whether wide headings take several lines, and numbers have minus signs.
+        bold: Whether each cell is bold; None for no bold text.
+        breaks: Indices of the rows with extra space above them.
+        for_print: Whether to wrap wide headings, and to typeset minus signs in math mode.
     """
     alignments = "".join("r" if is_numeric(texts) else "l" for _, texts in table.items())
     cells = table.map(escape_latex)

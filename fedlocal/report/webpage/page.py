@@ -42,7 +42,10 @@ def check_plotly() -> None:
 
 
 def write_page(report: Report, path: Path) -> None:
-    """Write the page; it holds plotly.js (MIT license, about 5 MB) and fetches nothing."""
+    """Write the report as a single interactive HTML file that works offline.
+
+    The file embeds plotly.js (MIT license, about 5 MB).
+    """
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
     from plotly.offline import get_plotlyjs
 

@@ -77,7 +77,10 @@ def pack_numbers(values: ArrayLike) -> dict[str, str]:
 
 
 def build_partition_charts(runs: list[FinishedRun]) -> list[Chart]:
-    """Return charts of the clients' example counts and overlap for each distinct partition."""
+    """Build charts of how the runs' data are split: examples per client, and shared examples.
+
+    Each distinct partition is shown once, up to `MAX_PARTITIONS` of them.
+    """
     summaries = summarize_partitions(runs)
     omitted = len(summaries) - MAX_PARTITIONS
     note = f" {omitted} further partitions are left out of this page." if omitted > 0 else ""
@@ -96,11 +99,16 @@ def build_graph_charts(pictures: list[GraphLayout]) -> list[Chart]:
 def _build_charts_for_partition(
     partition: PartitionSummary, classes: Sequence[str], caption_suffix: str
 ) -> list[Chart]:
-    """Return a chart of one partition's example counts and, if clients overlap, of the overlap."""
+    """Build a chart of the examples per client and class in one data partition.
+
+    If clients share examples, a second chart shows the shared fraction for each pair of clients.
+    `classes` has the class names, if they are known.
+    """
     overlap_note = (
         "No two clients hold the same example."
         if partition.overlap is None
-        else f"{partition.duplicate_count} examples are duplicates, not counting the first copy of each."
+        else f"{partition.duplicate_count} examples are duplicates, not counting the first copy"
+        " of each."
     )
     note = f" {partition.note}." if partition.note else ""
     caption = f"{partition.client_count} clients. {overlap_note}{note}{caption_suffix}"
@@ -153,7 +161,10 @@ def _build_heat_map_trace(
 
 
 def _build_integer_axis(name: str, count: int) -> dict[str, Any]:
-    """Return an integer axis, with a tick at every integer if there are at most 20."""
+    """Return the plotly layout of an axis titled `name` over `count` indices, such as client ids.
+
+    Every index gets a tick if there are at most 20.
+    """
     steps = {"dtick": 1, "tick0": 0} if count <= 20 else {}
     hidden = {"zeroline": False, "showgrid": False, "automargin": True}
     return {"title": {"text": name}, "tickformat": "d", **hidden, **steps}
@@ -202,6 +213,7 @@ def _build_graph_chart(graph: GraphLayout) -> Chart:
 
 
 def _build_scatter_trace(points: np.ndarray, **attributes: Any) -> dict[str, Any]:
+    """Return a plotly scatter trace of `points`, [n, 2], with further trace attributes."""
     return {
         "type": "scatter",
         "x": pack_numbers(points[:, 0]),

@@ -80,14 +80,17 @@ def build_line_styles(
 
 
 def list_legend_entries(lines: list[CurveStyle]) -> list[CurveStyle]:
-    """Return the legend entries; each represents the matching line in every panel."""
+    """Return the distinct line styles regardless of panel, as all panels share one legend."""
     return [*dict.fromkeys(CurveStyle(*line[:-1]) for line in lines)]
 
 
 def build_curve_charts(
     groups: list[Group], design: FigureOptions = DEFAULT_FIGURE_OPTIONS
 ) -> list[Chart]:
-    """Return a chart for each metric and axis that some group has values of."""
+    """Build plotly charts of each metric against rounds, local steps, bytes and simulated time.
+
+    Each group of runs is one line. Charts without data are left out.
+    """
     lines = build_line_styles(groups, design)
     charts = (
         _build_chart(groups, lines, metric, label, axis, design.names)
@@ -100,7 +103,7 @@ def build_curve_charts(
 def choose_initial_charts(groups: list[Group], charts: list[Chart]) -> list[int]:
     """Return the indices of the charts that the page opens with: accuracy and loss.
 
-    Their x axis is local steps, because rounds with different H are different amounts of work.
+    Their x axis is local steps, because the number of steps in a round may differ between runs.
     """
     metric_names = collect_metric_names(groups)
     wanted = [
@@ -114,6 +117,7 @@ def choose_initial_charts(groups: list[Group], charts: list[Chart]) -> list[int]
 
 
 def _format_chart_name(metric: str, axis: Axis) -> str:
+    """Return a chart's menu entry, such as "test accuracy against rounds"."""
     return f"{metric} against {axis.label}"
 
 
@@ -189,12 +193,16 @@ def _lay_out_panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> 
 
 
 def _format_axis_suffix(panel: int) -> str:
-    """Return the number that plotly gives to the axes of a panel."""
+    """Return the suffix of plotly's axis names for a panel index: "" for 0, "2" for 1, etc."""
     return str(panel + 1) if panel else ""
 
 
 def _build_traces(curve: Series, line: CurveStyle, floor: float) -> list[dict[str, Any]]:
-    """Return the plotly traces of a curve: any deviation band, clipped at `floor`, and the mean."""
+    """Return a curve's plotly traces: its standard deviation band, if any, and its mean line.
+
+    The band's lower edge is clipped at `floor`, so that it fits a logarithmic axis. Long curves are
+    subsampled to `MAX_POINTS` points.
+    """
     indices = np.linspace(0, len(curve.x) - 1, min(len(curve.x), MAX_POINTS)).round().astype(int)
     x = np.array(curve.x)[indices]
     mean = np.array(curve.mean)[indices]

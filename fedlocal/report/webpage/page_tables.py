@@ -100,10 +100,11 @@ def render_text_table(texts: pd.DataFrame, name: str) -> str:
 
 
 def render_target_tables(report: Report) -> TargetCostTables | None:
-    """Render the costs of reaching the target and other accuracies; None without a target.
+    """Render HTML tables of the bytes, rounds, steps and time needed to reach target accuracies.
 
-    The other accuracies follow from `GROUP_FRACTIONS`. The settings that reach the target for
-    the fewest bytes come first.
+    The columns are the report's target and the best accuracies that 25, 50, 75 and 100 % of the
+    configurations reach. Rows are sorted by the bytes needed for the report's target. The result is
+    None if the report has no target.
     """
     if report.target is None:
         return None
@@ -153,7 +154,10 @@ def render_target_tables(report: Report) -> TargetCostTables | None:
 
 
 def render_heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
-    """Return {metric name: [(title, HTML heat map)]} for the chosen and all varying metrics."""
+    """Render the report's heat maps as colored HTML tables: {metric name: [(title, HTML)]}.
+
+    They cover `report.metric`, and each standard metric whose value differs between cells.
+    """
     if report.heat_map_keys is None:
         return {}
     metrics = dict.fromkeys(
@@ -197,16 +201,17 @@ def _style_table(texts: pd.DataFrame, headings: list[str], table_id: str) -> "St
 def _render_cost_table(
     key: str, labels: list[str], blocks: list[str], columns: dict[str, list[dict[str, Any]]]
 ) -> str:
-    """Render an HTML table of one cost, with a column for each target accuracy.
+    """Render an HTML table of one cost, such as bytes, of reaching each of several accuracies.
 
-    The lowest cost of a condition is bold, if all seeds reach the accuracy. A condition with a
-    single row has no bold cost.
+    Among the rows of one experimental condition, the lowest cost is bold if all seeds reach the
+    accuracy. A condition with a single row has no bold cost.
 
     Args:
         key: Name of the cost, such as "bytes".
         labels: Label of each row.
         blocks: Identifier of each row's condition.
-        columns: The rows of `tabulate_target_costs` for each formatted accuracy.
+        columns: For each formatted accuracy, a dict per row with the mean costs, their deviations,
+            and the number of runs that reach it.
     """
     texts = pd.DataFrame(
         {"setting": labels} | {level: _format_costs(rows, key) for level, rows in columns.items()}
@@ -226,9 +231,10 @@ def _render_cost_table(
 
 
 def _format_costs(rows: list[dict[str, Any]], key: str) -> list[str]:
-    """Return means and deviations, or how many seeds reach the accuracy if not all do.
+    """Format each configuration's cost of reaching a target accuracy as "mean ± deviation".
 
-    A text is empty where the accuracy was not measured.
+    `key` names the cost, such as "bytes" (shown in MB). If only some runs reach the target, the
+    text is a count such as "2 of 3". It is "-" if none do, and "" if the accuracy was not measured.
     """
     unit = MEGA if key == "bytes" else 1.0
     values = [[nan if row[k] is None else row[k] for k in (key, key + STD_SUFFIX)] for row in rows]

@@ -23,11 +23,13 @@ PARTITION_KEYS = ("K", "seed", "partition", "dataset")
 
 
 class PartitionSummary(NamedTuple):
-    """Class counts and overlap of a partition's clients; many clients are subsampled evenly.
+    """Statistics of a data partition for charts: each client's class counts and shared examples.
+
+    With more than `MAX_CLIENTS` clients, only an evenly spaced subset is included.
 
     Attributes:
         label: Settings that differ from those of the other partitions.
-        clients: Numbers of the S clients shown, [S].
+        clients: Ids of the S clients shown, [S].
         counts: Examples of each class at each client shown, [S, C].
         overlap: Share of one client's examples (row) that another (column) holds too, [S, S]; nan
             for a client without examples. None where no two of all clients share an example.
@@ -58,9 +60,10 @@ def read_class_names(folder: Path) -> Sequence[str]:
 
 
 def summarize_partitions(runs: list[FinishedRun]) -> dict[Path, PartitionSummary]:
-    """Summarize the distinct partitions, each under the folder of its first run.
+    """Summarize each distinct split of the data over clients that the runs used.
 
-    Runs without a partition file are skipped.
+    The keys are the folders of the first run with each partition. Runs without stored partition
+    statistics are skipped.
     """
     run_by_digest: dict[str, FinishedRun] = {}
     for run in runs:
@@ -78,11 +81,18 @@ def summarize_partitions(runs: list[FinishedRun]) -> dict[Path, PartitionSummary
 
 
 def _is_partition_key(key: str) -> bool:
+    """Return whether a config key can affect how the examples are split over the clients."""
     return key.split(".")[0].split("@")[0] in PARTITION_KEYS
 
 
 def _summarize_partition(run: FinishedRun, label: str) -> PartitionSummary | None:
-    """Summarize a run's partition file; None if the file has no statistics."""
+    """Read the clients' class counts and shared examples from a run's partition.npz.
+
+    `label` names the partition in charts. The result is None if the file has no such statistics.
+
+    Raises:
+        ValueError: The stored arrays have inconsistent shapes or are not integers.
+    """
     path = run.folder / PARTITION
     arrays = read_npz(path)
     if not {"sizes", "label_histogram"} <= arrays.keys():
@@ -114,7 +124,7 @@ def _list_valid_shapes(count: int) -> tuple[Any, ...]:
 
 
 def subsample_indices(count: int, limit: int) -> NDArray[np.int64]:
-    """Return at most `limit` of the numbers below `count`, in equal steps from 0.
+    """Return at most `limit` evenly spaced indices of `range(count)`, starting at 0.
 
     >>> subsample_indices(10, 4).tolist()
     [0, 3, 6, 9]

@@ -26,7 +26,7 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class Attack(ABC):  # noqa: B024 - they change data, updates or both
-    """Base class of attacks by Byzantine clients, which are the same throughout the run.
+    """Base class of attacks by a set of Byzantine clients that is fixed for the whole run.
 
     Attributes:
         clients: Ids of the Byzantine clients.
@@ -272,5 +272,10 @@ class NoAttack(Attack):
 def no_attack(
     clients: list[int] | None = None, share: float | None = None, **settings: object
 ) -> NoAttack:
-    """Create `attack=none`; other attacks' `settings` are ignored, so a sweep may include it."""
+    """Create the `attack=none` baseline of a sweep over attacks, in which all clients are honest.
+
+    The would-be attackers, given by their ids (`clients`) or as a fraction (`share`), are left out
+    of the metrics over clients, as under a real attack. Further `settings` belong to other attacks
+    and are ignored.
+    """
     return NoAttack(clients, share)
