@@ -63,7 +63,8 @@ class StepOptions:
 
     Attributes:
         augment: Data augmentation of the images.
-        precision: Mixed precision of the forward and backward pass; see `Objective`.
+        precision: Precision of the forward and backward pass: "full" (the run's dtype), "tf32" or
+            "bf16" (autocast).
         clip_norm: Maximum norm of the gradient; None disables clipping.
         accumulate: Number of micro-batches per batch for gradient accumulation.
     """

@@ -42,10 +42,9 @@ def check_precision(precision: str, dtype: torch.dtype) -> None:
 def use_product_precision(precision: Precision) -> AbstractContextManager[None]:
     """Return a context manager that sets the precision of float32 matrix products.
 
-    With `tf32` torch may round the factors to 10 bits; the other precisions keep the program's
-    setting. The setting belongs to the process and takes effect where products are computed, not
-    where they are traced, so it encloses the whole run of a cohort. GPUs follow it, most CPUs do
-    not.
+    "tf32" lets torch round the factors to 10 mantissa bits, which GPUs do and most CPUs do not. Any
+    other value changes nothing. The setting is process-wide and is not recorded in a trace, so the
+    context must enclose the execution of the local steps.
     """
     return _use_matmul_precision("high") if precision == "tf32" else nullcontext()
 
@@ -69,9 +68,10 @@ def use_full_precision() -> Iterator[None]:
 
 @contextmanager
 def _disable_legacy_tf32() -> Iterator[None]:
-    """Turn off `cudnn.allow_tf32`, which must agree with `fp32_precision`; restore it afterwards.
+    """Turn off torch's legacy flag `cudnn.allow_tf32` inside the context.
 
-    Otherwise torch refuses to read that flag, and a model that uses `cudnn.flags` fails.
+    The flag must agree with the newer setting `fp32_precision`. Otherwise torch refuses to read it,
+    and a model that uses `cudnn.flags` fails.
     """
     with ExitStack() as undo:
         # The program's own settings may disagree already.
@@ -89,7 +89,7 @@ def _disable_legacy_tf32() -> Iterator[None]:
 
 @contextmanager
 def _use_fp32_precision(value: str, *backends: Any) -> Iterator[None]:
-    """Temporarily set `fp32_precision` on each torch backend that has a different value."""
+    """Set `fp32_precision` of these torch backends to `value`, such as "ieee", in the context."""
     with ExitStack() as undo:
         for backend in backends:
             if backend.fp32_precision != value:
@@ -100,10 +100,11 @@ def _use_fp32_precision(value: str, *backends: Any) -> Iterator[None]:
 
 @contextmanager
 def _use_matmul_precision(name: str) -> Iterator[None]:
-    """Call `torch.set_float32_matmul_precision`; restore all that it changes afterwards.
+    """Set torch's float32 matmul precision to `name`, such as "high", inside the context.
 
-    It sets both the legacy flag and `fp32_precision`. Torch refuses to read the legacy flag while
-    the two contradict each other, as they do if a program has set only `fp32_precision`.
+    Torch keeps this setting both in a legacy flag and in each backend's `fp32_precision`. Both are
+    restored on exit, even if they contradicted each other, in which case torch refuses to read the
+    flag.
     """
     with ExitStack() as undo:
         with _use_fp32_precision("none", *_BACKENDS):

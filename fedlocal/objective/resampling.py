@@ -17,7 +17,15 @@ _FIXED_POINT_ONE = 2**30
 
 
 def crop_images(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fill) -> Tensor:
-    """Gather rows [B, H] and columns [B, W] of images [B, C, H, W] after padding each side."""
+    """Pad a batch of images, and crop each one to its own rows and columns.
+
+    Args:
+        x: The images, [B, C, H, W].
+        rows: Indices of the rows to keep from each padded image, [B, H].
+        columns: Indices of the columns to keep from each padded image, [B, W].
+        padding: Number of pixels added on each side.
+        fill: Value of the added pixels, or one value per channel; None reflects the image.
+    """
     if fill is None:
         height, width = x.shape[-2:]
         rows = _reflect_indices(rows - padding, height)
@@ -28,7 +36,11 @@ def crop_images(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fi
 
 
 def encode_rotations(degrees: FloatArray) -> IntArray:
-    """Return the fixed-point cosines and sines of angles [...] for `rotate_images`, [..., 2]."""
+    """Convert angles in degrees to integer (cosine, sine) pairs, along a new last axis.
+
+    The values are scaled by 2^30. Rotating in integer arithmetic selects the same pixels on every
+    device.
+    """
     angles = np.deg2rad(degrees)
     return np.rint(_FIXED_POINT_ONE * np.stack([np.cos(angles), np.sin(angles)], -1)).astype(
         np.int64
@@ -38,7 +50,11 @@ def encode_rotations(degrees: FloatArray) -> IntArray:
 def rotate_images(x: Tensor, rotations: Tensor, fill: Fill) -> Tensor:
     """Rotate images [B, C, H, W] counterclockwise, with nearest-neighbor sampling.
 
-    `rotations` [B, 2] holds the cosines and sines from `encode_rotations`.
+    Args:
+        x: The images.
+        rotations: Cosine and sine of each image's angle, as integers scaled by 2^30, [B, 2].
+        fill: Value of the pixels outside an image, or one value per channel; None reflects the
+            image.
     """
     height, width = x.shape[-2:]
     cos, sin = rotations[:, None, None].unbind(-1)
@@ -55,18 +71,22 @@ def rotate_images(x: Tensor, rotations: Tensor, fill: Fill) -> Tensor:
 
 
 def take_pixels(x: Tensor, rows: Tensor, columns: Tensor) -> Tensor:
-    """Gather pixels of images [B, C, ., .] by indices that broadcast to [B, H, W]."""
+    """Select pixels from each image of a batch `x` by their row and column indices.
+
+    `x` is [B, C, H_in, W_in], `rows` and `columns` broadcast to [B, H, W], and the result is [B, C,
+    H, W].
+    """
     places = rows * x.shape[-1] + columns
     return _gather(x.flatten(2), 2, places.flatten(1)[:, None]).unflatten(2, places.shape[1:])
 
 
 def take_rows(x: Tensor, rows: Tensor) -> Tensor:
-    """Gather the rows [B, H] of images [B, C, ., W]; return [B, C, H, W]."""
+    """Select rows from images [B, C, H_in, W] by indices [B, H]; return [B, C, H, W]."""
     return _gather(x, 2, rows[:, None, :, None])
 
 
 def take_columns(x: Tensor, columns: Tensor) -> Tensor:
-    """Gather the columns [B, W] of images [B, C, H, .]; return [B, C, H, W]."""
+    """Select columns from images [B, C, H, W_in] by indices [B, W]; return [B, C, H, W]."""
     return _gather(x, 3, columns[:, None, None, :])
 
 

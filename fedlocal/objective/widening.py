@@ -16,7 +16,10 @@ MIXED_RESULTS_MESSAGE = (
 
 
 def is_precomputed_loss(output: Any, targets: Any) -> bool:
-    """Return whether a result of `Task.run` stands for a loss that `forward` has computed."""
+    """Return whether a pair (output, targets) holds a loss that the user's `forward` computed.
+
+    By convention, such a pair has the scalar loss as `output` and an empty tensor as `targets`.
+    """
     return getattr(output, "shape", None) == () and getattr(targets, "shape", None) == (0,)
 
 
@@ -33,7 +36,14 @@ def widen_to_float32(value: Any) -> Any:
 
 
 def call_widened(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
-    """Call a loss or a metric on a model's output, in float32 if the output has fewer bits."""
+    """Call a loss or metric as `function(output, *others)` in at least float32 precision.
+
+    If the model's `output` has fewer than 32 bits, all such arguments are upcast first.
+
+    Raises:
+        HookError: The call fails, and `output` is already a loss that the user's `forward`
+            computed.
+    """
     try:
         return _call_in_float32(function, output, *others)
     except Exception as error:
@@ -52,7 +62,11 @@ def _call_in_float32(function: Callable[..., Any], output: Tensor, *others: Any)
 
 
 class _WideningMode(TorchFunctionMode):
-    """Function mode that upcasts 16-bit tensors, such as class weights, used with float32 ones."""
+    """Torch function mode that upcasts the 16-bit arguments of calls that also have float32 ones.
+
+    It lets a loss with 16-bit class weights take a float32 output. In-place operations and casts
+    are left alone.
+    """
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None

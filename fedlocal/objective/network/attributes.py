@@ -22,13 +22,21 @@ _BASE_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
 def is_library(module_name: str) -> bool:
-    """Return whether a Python module belongs to the standard library or to a library of models."""
+    """Return whether a Python module is known library code, as opposed to a user's code.
+
+    The known libraries are the standard library, fedlocal, torch, torchvision, transformers, peft
+    and timm.
+    """
     package = module_name.partition(".")[0]
     return package in _LIBRARIES or package in sys.stdlib_module_names
 
 
 def read_attributes(model: nn.Module) -> dict[str, Any]:
-    """Return a snapshot of a model's attributes by path: tensors, and summaries of the rest.
+    """Return a snapshot of the Python attributes of all modules of a model, keyed by path.
+
+    Comparing two snapshots reveals state that `forward` keeps in attributes. Tensors and scalars
+    are stored as they are, without a copy. A container is stored as its length, with a further
+    entry for each item.
 
     >>> model = nn.Sequential(nn.Identity())
     >>> model[0].seen = [7]
@@ -70,7 +78,11 @@ def omit_metric_state(
 
 @contextmanager
 def restore_attributes(model: nn.Module) -> Iterator[None]:
-    """On exit, undo changes to a model's attributes and containers, without tensor operations."""
+    """Undo, when the context exits, all assignments to a model's Python attributes.
+
+    Lists, dicts and sets in attributes get their previous items back. Tensor values are neither
+    read nor restored, so this also works during tracing.
+    """
     values = [*model.modules(), *(value for _, value in _walk_model(model))]
     holders: list[Any] = [vars(one) if _has_attributes(one) else one for one in values]
     holders += [held for module in model.modules() for held in get_tensor_dicts(module)]
@@ -84,12 +96,15 @@ def restore_attributes(model: nn.Module) -> Iterator[None]:
 
 
 def _list_items(container: Any) -> list[Any]:
-    """Return a container's items; for a dict, all keys followed by all values."""
+    """Return a flat snapshot of a container's items; for a dict, the keys and then the values."""
     return [*container, *container.values()] if isinstance(container, dict) else [*container]
 
 
 def _refill_container(container: Any, items: list[Any]) -> None:
-    """Replace a container's contents in place with items from `_list_items`."""
+    """Replace the contents of a dict, set, list or deque in place with saved items.
+
+    For a dict, `items` holds all keys followed by all values.
+    """
     container.clear()
     if isinstance(container, dict):
         container.update(dict(zip(items, items[len(items) // 2 :], strict=False)))
@@ -114,9 +129,13 @@ def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
 def _walk_value(
     path: str, value: Any, visited_ids: set[int], max_depth: int
 ) -> Iterator[tuple[str, Any]]:
-    """Yield (path, value) for a value and its contents, at most `max_depth` deep.
+    """Yield (path, value) for a value, and recursively for its items or attributes.
 
-    `visited_ids` collects the ids of the objects whose contents are not visited again.
+    Args:
+        path: The value's path in the model, such as `encoder.cache[0]`.
+        value: The value to traverse.
+        visited_ids: Ids of the objects that are not entered again; updated in place.
+        max_depth: Number of nesting levels to descend.
     """
     yield path, value
     if id(value) in visited_ids or max_depth == 0:
@@ -138,7 +157,11 @@ def _walk_value(
 
 
 def _has_attributes(value: Any) -> bool:
-    """Return whether a value is a module or an object of the user's with its own attributes."""
+    """Return whether the attributes of a value should be searched for model state.
+
+    This holds for an `nn.Module`, a `SimpleNamespace` and an instance of a user-defined class, but
+    not for a tensor, a container or a class.
+    """
     if isinstance(value, _CONTAINERS | Tensor | type):
         return False
     is_custom = not is_library(type(value).__module__) and hasattr(value, "__dict__")
@@ -146,7 +169,11 @@ def _has_attributes(value: Any) -> bool:
 
 
 def _summarize_value(value: Any) -> Any:
-    """Return a tensor or scalar unchanged, and a comparable summary of any other value."""
+    """Reduce an attribute's value to a summary by which a later change can be detected.
+
+    Tensors, numbers and strings are returned as they are. A NumPy array gives a hash, a container
+    its length, an `itertools.count` its repr, and anything else its type.
+    """
     if isinstance(value, Tensor | int | float | str | np.number):
         return value
     if isinstance(value, np.ndarray):

@@ -28,7 +28,11 @@ _PERTURBATION = 0.02
 
 
 class CopyingObjective(Objective):
-    """An objective that computes each output in eval mode on a new copy of `evaluated`."""
+    """An `Objective` that makes a fresh copy of the model for every evaluation call.
+
+    It is used for models that cache values in eval mode, so that a value derived from one set of
+    parameters cannot affect the evaluation of the next set.
+    """
 
     def output(
         self,
@@ -47,9 +51,13 @@ def isolate_evaluations(
 ) -> Objective:
     """Return an objective whose outputs in eval mode do not depend on earlier calls.
 
+    If a test call shows that the model keeps state between calls, the result copies the model for
+    each evaluation. Otherwise `objective` itself is returned.
+
     Args:
-        objective: The objective, whose model `evaluated` has not been called.
-        x: The initial shared parameters, [P].
+        objective: The model with its loss and data. Its eval-mode model must not have been called
+            yet.
+        x: The initial shared parameters as a flat vector, [P].
         local_parts: The initial personal parameters and buffers.
         inputs: Some examples in the format of `objective.x`, [B, ...].
     """
@@ -63,7 +71,10 @@ def isolate_evaluations(
 
 
 def has_only_builtin_layers(model: nn.Module) -> bool:
-    """Return whether all layers are torch's or fedlocal's, which keep no state in attributes."""
+    """Return whether all layers come from torch or fedlocal, and so cache nothing between calls.
+
+    A layer with a forward hook or a replaced `forward` does not count as built in.
+    """
     return all(
         type(layer).__module__.startswith(("torch.nn.modules.", "fedlocal.models."))
         and "forward" not in vars(layer)
@@ -73,7 +84,11 @@ def has_only_builtin_layers(model: nn.Module) -> bool:
 
 
 def copy_modules(model: nn.Module) -> nn.Module:
-    """Return a copy of a model that shares only its parameters; `forward` may write to buffers."""
+    """Return a deep copy of a model that shares the parameters of the original.
+
+    Buffers are copied, because `forward` may write to them. The copy is briefly switched to train
+    mode, which by convention clears caches of eval mode.
+    """
     memo = {id(parameter): parameter for parameter in model.parameters()}
     copied = deepcopy(model, memo | make_quantized_memo(model.parameters()))
     with use_train_mode(copied):
@@ -82,9 +97,10 @@ def copy_modules(model: nn.Module) -> nn.Module:
 
 @contextmanager
 def use_train_mode(model: nn.Module) -> Iterator[None]:
-    """Call `train()`, and restore the modes after the block, in which parameters may be replaced.
+    """Put a model into train mode inside the context; restore each layer's mode afterwards.
 
-    By convention `train()` clears the caches of eval mode, and `eval()` may fill them again.
+    Callers replace parameters inside this context: by convention `train()` clears the values that a
+    model has cached in eval mode, and `eval()` may compute them again.
     """
     modes = [(layer, layer.training) for layer in model.modules()]
     was_training = model.training
@@ -96,7 +112,11 @@ def use_train_mode(model: nn.Module) -> Iterator[None]:
 
 
 def alias_to_vector(model: nn.Module, spec: ParamSpec, x: Tensor) -> None:
-    """Make a model's parameters views of the vector [P] of their values, which saves a copy."""
+    """Turn a model's parameters into views of the flat vector `x`, to save memory.
+
+    `x` [P] must hold the parameters' values in the layout `spec`. Nothing changes if `x` is not on
+    the CPU, or if a layer overrides `train()`.
+    """
     # A GPU's kernels may need aligned weights, and a custom `train()` may write to parameters.
     if not x.is_cpu or _has_custom_train_method(model):
         return
@@ -115,7 +135,17 @@ def _has_custom_train_method(model: nn.Module) -> bool:
 def _evaluate_copy(
     objective: Objective, x: Tensor, local_parts: LocalParts, *arguments: Any
 ) -> Tensor:
-    """Compute the output on a copy of the model that enters eval mode after it gets the weights."""
+    """Compute the model's output in eval mode on a fresh copy of the model.
+
+    A model that overrides `train()` enters eval mode only after it has received the parameters, so
+    that whatever it caches is derived from them.
+
+    Args:
+        objective: Holds the model to copy.
+        x: The shared parameters as a flat vector, [P].
+        local_parts: The personal parameters and buffers.
+        *arguments: The inputs, optionally followed by a random key and a memory format.
+    """
     model = copy_modules(objective.evaluated)
     if _has_custom_train_method(model):
         # The model has the tensors only during its call, and its `eval()` may write to them.
@@ -128,7 +158,11 @@ def _evaluate_copy(
 
 @torch.no_grad()
 def check_mode_switch(model: nn.Module) -> None:
-    """Raise ValueError if `eval()` changes a frozen parameter, which all copies share."""
+    """Raise ValueError if switching a model to eval mode changes a frozen parameter.
+
+    This happens when a layer merges LoRA weights in `eval()`. All copies of the model share the
+    frozen parameters, so the change would corrupt their results.
+    """
     if not _has_custom_train_method(model) or not (frozen := find_frozen(model)):
         return
     trial = copy_sharing_frozen(model)
@@ -149,9 +183,12 @@ def check_mode_switch(model: nn.Module) -> None:
 
 @torch.no_grad()
 def _is_stateless(objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor) -> bool:
-    """Return whether an output is bitwise independent of a call with other parameters before it.
+    """Test whether a model's output in eval mode is unaffected by earlier calls.
 
-    If the check fails to run, the model is treated as stateful: copying it costs only time.
+    A copy of the model is called on `inputs`, first with the shared parameters `x` and the personal
+    parameters and buffers `local_parts`, then with perturbed values. The second output must equal
+    that of a fresh copy bit for bit. If a call raises, the result is False: treating a model as
+    stateful costs only time.
     """
     key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_eval else ()
     x, local_parts = tree_map(torch.clone, (x, local_parts))

@@ -22,18 +22,24 @@ ForwardFunction = Callable[[Any, Any], Any]
 
 @dataclass(frozen=True, eq=False)
 class Task:
-    """Calls a model on a batch of any structure, and holds what a dry run found out about it.
+    """Adapter that calls a model on a batch of any structure, such as a dict of tensors.
+
+    It also holds facts about the model's outputs and targets, which a dry run (a test call before
+    training) has determined.
 
     Attributes:
         forward: The user's `forward(model, batch)`; None takes a batch as (inputs..., targets).
-        output: The output on one example, [1, ...], or a scalar loss; None without a trial.
-        targets: The targets of all training examples if `has_labels`, otherwise of a few.
-        has_labels: Whether the loss gets the targets that the training set lists.
+        output: The output on one example, [1, ...], or a scalar loss; None without a dry run.
+        targets: The targets of all training examples if `has_labels`, otherwise those of a few
+            examples.
+        has_labels: Whether the targets passed to the loss are the training set's stored labels.
         is_rowwise: Whether an output in eval mode is independent of the rest of its batch.
-        check: Raises ValueError for the output and targets of a collated batch; None checks none.
+        check: Validates a batch's output and targets, and raises ValueError if they are invalid;
+            None skips the validation.
         logit_count: The largest number of logits of one example; 0 if it is unknown.
         is_random: Whether two calls in eval mode gave different outputs for one batch.
-        micro_batches: The setting `accumulate`, for the default `Method.train`.
+        micro_batches: Number of micro-batches for gradient accumulation in the default
+            `Method.train`.
     """
 
     forward: ForwardFunction | None = None
@@ -91,26 +97,37 @@ class Task:
         return self._restore_batch_axis(output, targets), targets
 
     def _restore_batch_axis(self, output: Tensor, targets: Tensor) -> Tensor:
-        """Undo `squeeze()` on the output for a single example, if the trial had one more axis."""
+        """Put back the batch axis that a model's `squeeze()` removed from a batch of size 1."""
         if self.output is None or targets.shape[:1] != (1,):
             return output
         return output[None] if output.dim() == self.output.dim() - 1 else output
 
 
 def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:
-    """Loss function for a `forward` that computes the loss itself: return its scalar output."""
+    """Return `output` unchanged, as the loss function of a model that computes its own loss.
+
+    `targets` is ignored. Raises HookError if `output` is not a scalar.
+    """
     if output.dim():
         raise HookError(MIXED_RESULTS_MESSAGE)
     return output
 
 
 def read_batch(inputs: Tensor, targets: Tensor) -> Any:
-    """Return the batch for a model call: the collated examples, or the pair (inputs, targets)."""
+    """Assemble the batch object on which a model is called.
+
+    If `inputs` is a `CollatedInputs`, which stands for examples of any structure, these examples
+    are collated and `targets` is ignored. Otherwise the batch is the pair (inputs, targets).
+    """
     return inputs.collate() if isinstance(inputs, CollatedInputs) else (inputs, targets)
 
 
 def call_model(task: Task | None, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-    """Call the model; return (output, targets). Without a task, a batch is (inputs, targets)."""
+    """Run a model's forward pass on a batch, and return (output, targets).
+
+    `task` is the adapter for batches of any structure. If it is None, the batch must be a pair
+    (inputs, targets).
+    """
     if task is None:
         return model(batch[0]), batch[1]
     with follow_torch_seed():
@@ -146,7 +163,11 @@ def _call_with_batch_inputs(model: nn.Module, batch: Any) -> tuple[Any, Any]:
 
 @contextmanager
 def _restore_modes(model: nn.Module) -> Iterator[None]:
-    """Restore the layers' modes after the block, and in an evaluation also the buffers."""
+    """Restore each layer's train or eval mode when the context exits.
+
+    This guards against a user's `forward` that switches modes. If the model starts in eval mode,
+    the values of its buffers are restored too.
+    """
     modes = [(layer, layer.training) for layer in model.modules()]
     buffers = {} if model.training else {name: one.clone() for name, one in model.named_buffers()}
     yield

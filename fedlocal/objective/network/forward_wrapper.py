@@ -12,11 +12,13 @@ from torch import nn
 class ForwardWrapper(ABC):
     """Base class of callables that replace one module's `forward` and call the original.
 
-    Hooks cannot do this job: after a KeyboardInterrupt, no hook would leave the context that an
-    earlier hook has entered.
+    Subclasses run the original `forward` inside a context, for example for upcasting. A pair of
+    forward hooks could not do this safely, since a KeyboardInterrupt would skip the hook that exits
+    the context.
 
     Attributes:
-        inner: The module's earlier attribute `forward`; None for the method of its class.
+        inner: The wrapped callable, which may be another wrapper; None if it is the `forward`
+            method of the module's class.
     """
 
     def __init__(self, module: nn.Module) -> None:

@@ -18,12 +18,16 @@ _INTEGER_DTYPE_BY_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torc
 
 
 def find_frozen(model: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the frozen parameters that copies of a model can share, by name."""
+    """Return a model's frozen parameters (`requires_grad=False`), by name.
+
+    Parameters whose memory cannot safely be shared between copies of the model, such as sparse
+    ones, are left out.
+    """
     return {n: p for n, p in model.named_parameters() if not p.requires_grad and _can_share(p)}
 
 
 def count_frozen_bytes(model: nn.Module) -> int:
-    """Return the total size in bytes of the frozen parameters that copies can share."""
+    """Return the size in bytes of the frozen parameters that copies of a model can share."""
     return sum(parameter.nbytes for parameter in find_frozen(model).values())
 
 
@@ -38,7 +42,10 @@ def make_sharing_memo(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
 
 
 def copy_sharing_frozen(model: nn.Module, written: Collection[str] = ()) -> nn.Module:
-    """Return a deep copy that shares the memory of the frozen parameters, except `written`."""
+    """Return a deep copy of a model that shares the memory of its frozen parameters.
+
+    `written` names frozen parameters that will be modified, and are therefore copied as well.
+    """
     shared = (one for name, one in find_frozen(model).items() if name not in written)
     return deepcopy(model, make_sharing_memo(shared))
 
@@ -58,7 +65,10 @@ def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
 
 
 def can_copy(parameters: Collection[Tensor]) -> bool:
-    """Return whether the available memory is at least twice the size of these parameters."""
+    """Return whether the parameters' device has enough free memory to copy them.
+
+    As a safety margin, twice their size must be available.
+    """
     nbytes = sum(one.nbytes for one in parameters)
     device = next((p.device for p in parameters), None)
     if device is None:
@@ -78,7 +88,10 @@ def _can_share(parameter: nn.Parameter) -> bool:
 
 
 def split_into_blocks(tensor: Tensor) -> tuple[Tensor, ...]:
-    """Split a tensor along its first axis into views of about `_BLOCK` elements."""
+    """Split a tensor along its first axis into views of about a million elements each.
+
+    Processing one block at a time bounds the size of temporary tensors.
+    """
     if tensor.numel() <= _BLOCK:
         return (tensor,)
     return tensor.split(max(1, _BLOCK * len(tensor) // tensor.numel()))
@@ -91,7 +104,7 @@ def split_sparse(tensor: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def compute_checksums(model: nn.Module) -> dict[str, int]:
-    """Return a sum over the bits of each frozen parameter, by name."""
+    """Return a checksum of each frozen parameter, by name, to detect later modifications."""
     return {name: sum_bits(parameter.detach()) for name, parameter in find_frozen(model).items()}
 
 
@@ -102,7 +115,10 @@ def find_changed_parameter(model: nn.Module, checksums: Mapping[str, int]) -> st
 
 
 def sum_bits(tensor: Tensor) -> int:
-    """Return a checksum of a tensor's bits; unlike a float sum, thread counts do not change it."""
+    """Return a checksum of a tensor: the sum of its elements reinterpreted as integers.
+
+    Unlike a floating-point sum, the result does not depend on the number of threads.
+    """
     values = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
     total = torch.zeros((), dtype=torch.int64, device=tensor.device)
     for block in split_into_blocks(values.view(_INTEGER_DTYPE_BY_SIZE[values.element_size()])):
@@ -111,7 +127,9 @@ def sum_bits(tensor: Tensor) -> int:
 
 
 class WriteBarrier(OperationMode):
-    """A mode that redirects each write to a frozen parameter to a temporary copy.
+    """Torch dispatch mode that protects a model's frozen parameters from in-place operations.
+
+    Inside the context, such an operation is applied to a temporary copy of the parameter.
 
     Attributes:
         changed: Names of the parameters that the writes would have changed.
@@ -151,5 +169,5 @@ class WriteBarrier(OperationMode):
 
 
 def _get_address_range(tensor: Tensor) -> range:
-    """Return the addresses of a tensor's elements."""
+    """Return the range of memory addresses that a contiguous tensor occupies."""
     return range(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes)

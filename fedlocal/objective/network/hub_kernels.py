@@ -10,7 +10,11 @@ from torch import nn
 
 
 def disable_hub_kernels(model: nn.Module) -> nn.Module:
-    """Turn off downloaded kernels in each Transformers model of the module, in place."""
+    """Stop Transformers models from using kernels downloaded from the Hugging Face Hub.
+
+    Such kernels are not made for `torch.vmap` or tracing. `model` and its submodules are changed in
+    place, and `model` is returned.
+    """
     modules: list[Any] = [*model.modules()]
     for module in modules:
         # A wrapper may forward reads of the attribute to the inner model, but not assignments.
@@ -20,4 +24,5 @@ def disable_hub_kernels(model: nn.Module) -> nn.Module:
 
 
 def _is_transformers_model(module: nn.Module) -> bool:
+    """Return whether a module is a Hugging Face Transformers model, without importing it."""
     return any(base.__module__ == "transformers.modeling_utils" for base in type(module).__mro__)

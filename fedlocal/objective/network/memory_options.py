@@ -33,13 +33,17 @@ def apply_memory_options(
     frozen_dtype: Any = None,
     gradient_checkpointing: bool = False,
 ) -> nn.Module:
-    """Return a model with these settings; it may share tensors with the given, unchanged model.
+    """Return a model that saves memory by 16-bit frozen parameters or gradient checkpointing.
+
+    The given model is not modified, but the result may share its tensors. If neither option is set,
+    the model itself is returned.
 
     Args:
         model: The model.
         frozen: Patterns of parameters to freeze, in addition to those without `requires_grad`.
         frozen_dtype: The dtype in which frozen parameters are stored, or its name.
-        gradient_checkpointing: Whether the layers of Transformers models are recomputed.
+        gradient_checkpointing: Whether layers of Transformers models recompute their activations in
+            the backward pass.
 
     Raises:
         ValueError: A setting or the model is invalid.
@@ -63,7 +67,10 @@ def apply_memory_options(
 
 
 def describe_memory_options(model: nn.Module) -> str:
-    """Return how a model saves memory, as a clause; "" if it does not."""
+    """Return a phrase for messages that names a model's memory-saving option; "" if none.
+
+    An example is "gradient_checkpointing is set to save memory".
+    """
     if any(map(is_quantized, model.parameters())):
         return "the model is quantized to save memory"
     if RecomputingForward.find_all(model):
@@ -82,7 +89,11 @@ def enable_checkpointing(model: nn.Module) -> None:
 
 
 def _cast_frozen_parameters(model: nn.Module, storage: torch.dtype) -> nn.Module:
-    """Return a model that stores its frozen parameters in `storage` and upcasts them on use."""
+    """Return a copy of a model whose frozen parameters are stored in the 16-bit dtype `storage`.
+
+    The copy upcasts them whenever it uses them. If there is no such parameter to cast, a warning is
+    logged and the model itself is returned.
+    """
     frozen = [
         p for p in find_frozen(model).values() if p.is_floating_point() and not is_quantized(p)
     ]
@@ -99,7 +110,11 @@ def _cast_frozen_parameters(model: nn.Module, storage: torch.dtype) -> nn.Module
 
 
 def _convert_parameter(parameter: nn.Parameter, storage: torch.dtype) -> nn.Parameter:
-    """Return a frozen parameter in a dtype; raise ValueError if it overflows float16."""
+    """Return a frozen parameter cast to the dtype `storage`.
+
+    Raises:
+        ValueError: `storage` is float16, and a value is too large for it.
+    """
     stored = parameter.detach().to(storage)
     blocks = zip(split_into_blocks(parameter), split_into_blocks(stored), strict=True)
     if storage is torch.float16 and any((a.isfinite() & b.isinf()).any() for a, b in blocks):

@@ -37,7 +37,11 @@ _MAX_COPIED_BYTES = 16 << 20
 
 
 def check_model(model: Any) -> None:
-    """Raise ValueError unless the model is a `torch.nn.Module` whose copy behaves the same."""
+    """Raise ValueError unless `model` is a `torch.nn.Module` that can be copied and trained.
+
+    DataParallel and TorchScript modules, uninitialized lazy parameters, tensors on the meta device
+    and parameters with gradient hooks are rejected.
+    """
     if isinstance(model, type):
         raise ValueError(
             f"model is the class {model.__name__}, which has not been instantiated; write"
@@ -74,7 +78,11 @@ def check_model(model: Any) -> None:
 
 
 def _check_wrapper(name: str, module: nn.Module) -> None:
-    """Reject DataParallel and TorchScript modules; warn of a hook added after `torch.compile`."""
+    """Raise ValueError if a module is wrapped in (Distributed)DataParallel or is TorchScript.
+
+    Also warn if the module got a forward hook after `torch.compile`, since copies lose that hook.
+    `name` describes the module in the messages.
+    """
     if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
         raise ValueError(
             f"{name} is wrapped in {type(module).__name__}, but a run places its clients on the"
@@ -107,8 +115,9 @@ def check_parameters(model: nn.Module) -> None:
     for name, p in model.named_parameters():
         if p.requires_grad and p.is_complex():
             raise ValueError(
-                f"the parameter {name} is {format_dtype(p.dtype)}, but trained parameters must be real;"
-                " keep real and imaginary part as [..., 2] and use torch.view_as_complex in forward"
+                f"the parameter {name} is {format_dtype(p.dtype)}, but trained parameters must be"
+                " real; keep real and imaginary part as [..., 2] and use"
+                " torch.view_as_complex in forward"
             )
         # A frozen parameter may hold -inf, as attention masks do, but not NaN.
         blocks = () if is_quantized(p) else split_into_blocks(p)
@@ -143,8 +152,8 @@ def check_parameter_dtype(dtype: torch.dtype) -> None:
     if dtype not in DTYPES:
         allowed = ", ".join(format_dtype(each) for each in DTYPES)
         raise ValueError(
-            f"the model's parameters are {format_dtype(dtype)}, but a run supports only {allowed}; set"
-            " dtype=torch.float32, and precision='bf16' to compute in bfloat16"
+            f"the model's parameters are {format_dtype(dtype)}, but a run supports only"
+            f" {allowed}; set dtype=torch.float32, and precision='bf16' to compute in bfloat16"
         )
 
 
@@ -154,13 +163,18 @@ def place_model(
     dtype: torch.dtype | None,
     shared: Iterable[nn.Parameter] = (),
 ) -> nn.Module:
-    """Return an uncompiled copy of the model on a device and in a dtype; see `cast_model`.
+    """Return a copy of a model on a device and in a dtype, with `torch.compile` removed.
 
-    The copy shares the memory of those parameters `shared` that have this device and dtype, and
-    that of the quantized parameters on this device.
+    Args:
+        model: The model, which is not modified.
+        device: The device of the copy.
+        dtype: The dtype of the copy's floating-point tensors; None keeps their dtypes. Quantized
+            parameters and those stored in `frozen_dtype` are never cast.
+        shared: Parameters whose memory the copy reuses, unless they must be moved or cast.
+            Quantized parameters are always treated this way.
 
     Raises:
-        ValueError: A tensor is in float64, and the device has none.
+        ValueError: A tensor is in float64, which the device does not support.
     """
     shared = {*shared, *filter(is_quantized, model.parameters())}
     copied = cast_model(
@@ -175,9 +189,11 @@ def place_model(
 
 
 def copy_with_separate_parameters(model: nn.Module) -> nn.Module:
-    """Copy a model; only large or quantized frozen parameters keep sharing their memory.
+    """Return a deep copy of a model whose trained parameters have their own memory.
 
-    A parameter that is stored in 16 bits but was unfrozen gets the dtype of the trained ones.
+    Frozen parameters are copied too, unless they are quantized or together exceed 16 MiB. A
+    parameter that was stored in 16 bits and later unfrozen is cast to the dtype of the trained
+    parameters.
     """
     is_large = count_frozen_bytes(model) > _MAX_COPIED_BYTES
     shared = [one for one in find_frozen(model).values() if is_large or is_quantized(one)]
@@ -187,10 +203,11 @@ def copy_with_separate_parameters(model: nn.Module) -> nn.Module:
 
 
 def cast_model(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
-    """Cast a model's floating-point tensors to a dtype, and complex tensors to its precision.
+    """Cast a model's floating-point tensors to `dtype` in place, and return the model.
 
-    Parameters that are quantized or stored in `frozen_dtype` keep their dtype. `model.to(dtype)`
-    would cast them, and drop the imaginary parts.
+    Unlike `model.to(dtype)`, this leaves quantized parameters and those stored in `frozen_dtype`
+    alone, and casts complex tensors to the complex dtype of the same precision. None changes
+    nothing.
     """
     if dtype is None:
         return model
@@ -218,20 +235,39 @@ def freeze_parameters(model: nn.Module, patterns: Sequence[str]) -> None:
 
 
 def select_parameters(model: nn.Module, setting_name: str, patterns: Sequence[str]) -> list[str]:
-    """Return the canonical names of matching parameters; `setting_name` names the setting in errors."""
+    """Return the names of the model's parameters that match any of the glob patterns.
+
+    A tied parameter may match under any of its names, and is returned under its first name.
+    `setting_name`, such as "frozen", is used only in error messages.
+    """
     names = map_canonical_names(model)
     return [names[name] for name in match_names(setting_name, patterns, names, model)]
 
 
 def map_canonical_names(model: nn.Module) -> dict[str, str]:
-    """Map each name of a parameter to its canonical (first) name; tied ones have several."""
+    """Map every parameter name to the name under which `named_parameters()` lists that tensor.
+
+    The two names differ only for tied parameters, which are registered under several names.
+    """
     first = {id(parameter): name for name, parameter in model.named_parameters()}
     every = model.named_parameters(remove_duplicate=False)
     return {name: first[id(parameter)] for name, parameter in every}
 
 
 def split_parameters(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSpec, ParamSpec]:
-    """Return the layouts of the shared and of the personal parameters."""
+    """Split a model's trained parameters into shared and personal ones.
+
+    Args:
+        model: The model.
+        personal: Name patterns of the parameters that each client keeps to itself.
+
+    Returns:
+        The flat-vector layouts of the shared parameters and of the personal parameters.
+
+    Raises:
+        ValueError: No trained parameter is left to share, or `personal` matches only frozen
+            parameters.
+    """
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if not trained:
         raise ValueError(_describe_untrainable_model(model))
@@ -267,6 +303,7 @@ def copy_sharing_tensors(model: nn.Module) -> nn.Module:
 
 
 def _describe_untrainable_model(model: nn.Module) -> str:
+    """Return the error message for a model that has no parameters, or only frozen ones."""
     frozen = next((name for name, _ in model.named_parameters()), None)
     if frozen is None:
         return "the model has no parameters; nothing would be trained"

@@ -38,7 +38,10 @@ def find_quantized_layers(model: nn.Module) -> dict[str, Any]:
 
 
 def find_8_bit_states(model: nn.Module) -> dict[str, Any]:
-    """Return the objects in which 8-bit layers keep their codes and scales, by path."""
+    """Return the `state` object of each 8-bit bitsandbytes layer, keyed by its attribute path.
+
+    This object holds the layer's int8 weights and their scales.
+    """
     return {
         f"{name}.state".lstrip("."): layer.state
         for name, layer in find_quantized_layers(model).items()
@@ -47,13 +50,17 @@ def find_8_bit_states(model: nn.Module) -> dict[str, Any]:
 
 
 def list_quantization_tensors(parameter: Tensor) -> list[Tensor]:
-    """Return a quantized parameter and the tensors in its attributes."""
+    """Return a bitsandbytes parameter followed by its auxiliary tensors, such as its scales."""
     values = [one for one in vars(parameter).values() if not isinstance(one, nn.Module)]
     return [parameter, *(one for one in iterate_values(values) if isinstance(one, Tensor))]
 
 
 def make_quantized_memo(tensors: Iterable[Any]) -> dict[Any, Any]:
-    """Return a `deepcopy` memo that shares the memory of the quantized ones among `tensors`."""
+    """Return a `deepcopy` memo with which copies of quantized parameters share their memory.
+
+    Each bitsandbytes parameter in `tensors` is mapped to a new object with the same underlying
+    weights and scales. Other tensors are ignored.
+    """
     parameters = [*filter(is_quantized, tensors)]
     memo = build_storage_sharing_memo(
         held for one in parameters for held in list_quantization_tensors(one)
@@ -83,7 +90,11 @@ def prepare_quantized(model: nn.Module) -> nn.Module:
 
 
 def _move_scales(layer: Any) -> None:
-    """Move an 8-bit layer's codes and scales into its `state`, on the device of its weight."""
+    """Move an 8-bit bitsandbytes layer's int8 weights and scales into `layer.state`.
+
+    The layer would otherwise do this in its first call. Both end up on the device of
+    `layer.weight`.
+    """
     if layer.weight.CB is not None:
         layer.init_8bit_state()
     if layer.state.SCB is not None:
@@ -93,10 +104,11 @@ def _move_scales(layer: Any) -> None:
 
 
 def register_quantized_load_hook(module: nn.Module) -> None:
-    """Let a module load a `state_dict` that repeats or omits its quantized entries.
+    """Register a hook with which `load_state_dict` skips a module's quantized weights.
 
-    Without this hook, a 4-bit layer refuses its own `state_dict`, and so does an 8-bit layer that
-    has been called.
+    The loaded `state_dict` may omit these entries or hold their current values; other values raise
+    HookError. Without the hook, a 4-bit bitsandbytes layer refuses its own `state_dict`, and so
+    does an 8-bit layer that has been called.
     """
     if not vars(module).get(_IS_GUARDED):
         vars(module)[_IS_GUARDED] = True
@@ -104,7 +116,7 @@ def register_quantized_load_hook(module: nn.Module) -> None:
 
 
 def get_state_without_quantized(model: nn.Module) -> dict[str, Any]:
-    """Return a model's `state_dict` without the codes and scales of its quantized layers."""
+    """Return a model's `state_dict` without the weights and scales of its quantized layers."""
     entries = model.state_dict()
     for name, layer in find_quantized_layers(model).items():
         for key, _ in _list_quantized_entries(layer):
@@ -113,7 +125,7 @@ def get_state_without_quantized(model: nn.Module) -> dict[str, Any]:
 
 
 def _list_quantized_entries(layer: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield the (key, tensor) entries of a layer's `state_dict` that hold codes and scales."""
+    """Yield (key, tensor) for the quantized weight and its scales in a layer's `state_dict`."""
     for key, tensor in layer.state_dict().items():
         if key.partition(".")[0] in ("weight", "weight_format", "SCB"):
             yield key, tensor
@@ -126,7 +138,10 @@ def _skip_quantized(module: nn.Module, state_dict: dict[str, Any], prefix: str, 
 
 
 def _skip_layer_entries(layer: nn.Module, state_dict: dict[str, Any], prefix: str) -> None:
-    """Replace one layer's quantized entries in a `state_dict` with the layer's current weight.
+    """Edit a `state_dict` in place so that loading it leaves one quantized layer's weight as is.
+
+    The layer's quantization entries, whose keys start with `prefix`, are removed, and its `weight`
+    entry is set to its current weight.
 
     Raises:
         HookError: An entry differs from the layer's current value.
@@ -141,7 +156,11 @@ def _skip_layer_entries(layer: nn.Module, state_dict: dict[str, Any], prefix: st
 
 
 def _is_unchanged(loaded: Tensor, current: Tensor) -> bool:
-    """Return whether a loaded tensor equals the current one, up to the rounding of averaging."""
+    """Return whether a tensor from a `state_dict` matches a quantized layer's current tensor.
+
+    Averaging identical `state_dict`s causes rounding errors, so a relative difference of 1e-4 is
+    tolerated, and a difference of 1 for integers.
+    """
     loaded = loaded.detach().to(current.device)
     if loaded.is_set_to(current) or loaded.equal(current):
         return True

@@ -12,10 +12,13 @@ from fedlocal.utils.hook_error import HookError
 
 
 class QuantizedBase:
-    """Detects and undoes changes of the quantized parameters that all models of a run share.
+    """Guard that keeps the quantized weights of a base model, as in QLoRA, constant.
+
+    All models of a run share the memory of these weights. `restore` undoes reassignments, and
+    `check` raises an error if the values have been overwritten.
 
     Attributes:
-        parameters: The parameters, by name.
+        parameters: The quantized parameters, by name.
     """
 
     def __init__(self, module: nn.Module) -> None:

@@ -18,7 +18,11 @@ from fedlocal.objective.randomness.keyed_random import prepare_replay
 
 
 class RecomputingForward(ForwardWrapper):
-    """The `forward` of a layer that keeps only its inputs, and runs again in the backward pass."""
+    """Wrapper of a layer's `forward` that applies gradient checkpointing.
+
+    Only the layer's inputs are stored. Its activations are recomputed in the backward pass, with
+    the same dropout masks.
+    """
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the layer; its activations are kept only if it writes to a key-value cache."""
@@ -41,7 +45,11 @@ class RecomputingForward(ForwardWrapper):
 
 
 def enable_recomputation(model: nn.Module) -> bool:
-    """Turn on gradient checkpointing in place; return whether the model has layers for it."""
+    """Turn on gradient checkpointing, in place, for all Transformers layers that support it.
+
+    Returns:
+        Whether the model has any such layer.
+    """
     layers = [*_find_checkpointable_layers(model)]
     for layer in layers:
         if RecomputingForward.find(layer) is None:

@@ -12,7 +12,11 @@ ORIGINAL_MODULE_ATTRIBUTE = "_orig_mod"
 
 
 class Uncompiled(nn.Module):
-    """Eager replacement for a compiled module, with the same tensor names and attributes."""
+    """Replacement for a `torch.compile` wrapper that runs the wrapped module eagerly.
+
+    It keeps the prefix `_orig_mod` in parameter names, and forwards attribute access to the wrapped
+    module.
+    """
 
     def __init__(self, inside: nn.Module) -> None:
         super().__init__()
@@ -45,5 +49,8 @@ def unwrap_compiled(model: nn.Module) -> nn.Module:
 
 
 def is_compiled(module: nn.Module) -> bool:
-    """Return whether `torch.compile` made the module; importing its class takes seconds."""
+    """Return whether a module is the wrapper that `torch.compile` returns.
+
+    The class is recognized by its name, because importing it takes seconds.
+    """
     return type(module).__name__ == "OptimizedModule" and hasattr(module, ORIGINAL_MODULE_ATTRIBUTE)

@@ -43,10 +43,13 @@ _thread = threading.local()
 
 
 def parse_frozen_dtype(value: Any) -> torch.dtype | None:
-    """Return the dtype of 16 bits that a setting names; None for None and for float32.
+    """Parse the setting `frozen_dtype`, the dtype in which frozen parameters are stored.
+
+    Returns:
+        bfloat16 or float16; None if `value` is None or float32, which need no conversion.
 
     Raises:
-        ValueError: The value names another dtype, or none.
+        ValueError: `value` is none of these dtypes or their names.
 
     >>> parse_frozen_dtype("bfloat16"), parse_frozen_dtype("float32")
     (torch.bfloat16, None)
@@ -60,11 +63,11 @@ def parse_frozen_dtype(value: Any) -> torch.dtype | None:
 
 
 class UpcastingForward(ForwardWrapper):
-    """Wrapper of `forward` that upcasts a module's parameters stored in `frozen_dtype`.
+    """Wrapper of a module's `forward` that upcasts frozen 16-bit parameters on each use.
 
     Attributes:
         storage: The dtype of the stored parameters.
-        dtype: The dtype to which they are converted.
+        dtype: The dtype to which they are upcast for computation.
     """
 
     def __init__(self, module: nn.Module, storage: torch.dtype) -> None:
@@ -79,9 +82,10 @@ class UpcastingForward(ForwardWrapper):
 
 
 def enable_upcasting(model: nn.Module, storage: torch.dtype) -> None:
-    """Let a model convert its frozen parameters of this dtype to that of its trained parameters.
+    """Make a model upcast its frozen parameters of the dtype `storage` whenever it uses them.
 
-    Every module that contains such a parameter is wrapped, since users call submodules too.
+    They are cast to the dtype of the trained parameters. The `forward` of every module that
+    contains such a parameter is wrapped in place, since users call submodules too.
     """
     trained = (one.dtype for one in model.parameters() if one.requires_grad)
     dtype = next(trained, torch.float32)
@@ -96,14 +100,14 @@ def enable_upcasting(model: nn.Module, storage: torch.dtype) -> None:
 
 
 def list_upcast_parameters(model: nn.Module) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
-    """Yield each parameter that the model converts, with the dtype to which it is converted."""
+    """Yield (parameter, computation dtype) for each 16-bit parameter that is upcast on use."""
     for wrapper in UpcastingForward.find_all(model):
         parameters = wrapper.module.parameters(recurse=False)
         yield from ((one, wrapper.dtype) for one in parameters if one.dtype == wrapper.storage)
 
 
 def list_computing_dtypes(model: nn.Module) -> list[torch.dtype]:
-    """Return the dtype in which the model computes with each parameter.
+    """Return the dtype that each parameter has in the forward pass, after any upcasting.
 
     >>> layer = nn.Linear(1, 1).bfloat16().requires_grad_(False)
     >>> enable_upcasting(layer, torch.bfloat16)
@@ -116,7 +120,10 @@ def list_computing_dtypes(model: nn.Module) -> list[torch.dtype]:
 
 @contextmanager
 def upcast_parameters(storage: torch.dtype, dtype: torch.dtype) -> Iterator[None]:
-    """Let parameters of the dtype `storage` act as parameters of `dtype` in this thread."""
+    """Inside the context, cast parameters of the dtype `storage` to `dtype` on each use.
+
+    The stored parameters do not change, and only the current thread is affected.
+    """
     before = getattr(_thread, "dtypes", None)
     if before == (storage, dtype):
         yield
@@ -200,7 +207,7 @@ class _UpcastingMode(TorchFunctionMode):
 
 
 def _find_written_argument(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    """Return the argument whose values a function changes; None if it changes none."""
+    """Return the argument that a torch call modifies in place; None if it modifies none."""
     if function is F.embedding and kwargs.get("max_norm") is not None:
         return args[1]
     name = getattr(function, "__name__", "")
@@ -217,17 +224,21 @@ def _is_view_access(function: Any, args: Any) -> bool:
 
 
 def _is_accessor(function: Any, kwargs: dict[str, Any]) -> bool:
-    """Return whether a function only accesses a tensor's attributes or some of its elements."""
+    """Return whether a torch function only accesses a tensor's metadata or selects elements.
+
+    Examples are `size`, indexing and embedding lookups. They do not need an upcast copy of the
+    whole parameter.
+    """
     if function is F.embedding:
         return kwargs.get("max_norm") is None
     return getattr(function, "__name__", "") in _ACCESSOR_NAMES
 
 
 class _BlockwiseLinear(torch.autograd.Function):
-    """The product of an input with a transposed constant matrix, given as blocks of its rows.
+    """Autograd function for `x @ W.T` with a frozen 16-bit weight `W`, split into row blocks.
 
-    Both passes convert one block at a time. Autograd would keep the converted matrices of all
-    layers for the backward pass.
+    The forward and the backward pass upcast one block at a time. This saves memory: plain autograd
+    would keep the upcast weights of all layers for the backward pass.
     """
 
     generate_vmap_rule = True

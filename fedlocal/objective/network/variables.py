@@ -13,7 +13,7 @@ _MAX_ITEMS = 64
 
 
 def select_third_party(callables: Iterable[Any]) -> list[Any]:
-    """Return the layers and losses that are from neither torch nor fedlocal."""
+    """Return the layers and loss functions defined outside of torch, torchvision and fedlocal."""
     packages = (
         (part, str(getattr(part, "__module__", "")).partition(".")[0]) for part in callables
     )
@@ -21,7 +21,11 @@ def select_third_party(callables: Iterable[Any]) -> list[Any]:
 
 
 def read_numeric_variables(callables: Iterable[Any]) -> dict[str, float]:
-    """Return the numbers in the global and closure variables of these layers and losses."""
+    """Return the numeric global and closure variables that layers or losses refer to, by name.
+
+    Comparing the results before and after a training step reveals hidden state, such as a global
+    call counter.
+    """
     numbers: dict[str, float] = {}
     for part in callables:
         function = part.func if isinstance(part, partial) else getattr(part, "forward", part)
@@ -35,7 +39,11 @@ def read_numeric_variables(callables: Iterable[Any]) -> dict[str, float]:
 
 
 def _list_numbers(name: str, value: Any) -> Iterator[tuple[str, float]]:
-    """Yield (path, number) for a variable or its first items, skipping NaN."""
+    """Yield (path, number) for each int or float in the variable `name`, skipping NaN.
+
+    The value may itself be a number. Of a list, dict or namespace, the first 64 items are read,
+    with paths such as `counts[0]`.
+    """
     value = vars(value) if isinstance(value, SimpleNamespace) else value
     named = [(name, value)]
     if isinstance(value, dict | list):

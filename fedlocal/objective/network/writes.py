@@ -30,18 +30,22 @@ _WATCHED_BYTES = 16 << 20
 
 @dataclass(frozen=True)
 class Writes:
-    """The buffers, parameters and attributes that a model writes to; see `find_writes`.
+    """Names of the buffers, parameters and attributes that a model modifies while it trains.
+
+    They are found by test calls of the model before the first round.
 
     Attributes:
         buffers: Buffers whose values can change.
         late_buffers: Subset of `buffers` that keep their values in the first call.
         backward_buffers: Subset of `buffers` that the backward pass writes to.
-        parameters: Parameters that are written to.
+        parameters: Parameters that the model itself writes to.
         untraceable: Subset of `parameters` that are frozen, or whose `.data` is assigned.
         attributes: Python attributes that carry state from one call to another.
         unused: Trained parameters for which a backward pass writes no gradient.
-        is_conditional: Whether the model may branch on state or values, and so write elsewhere.
-        exempt: Buffers and attributes that may change, or that a warning has named.
+        is_conditional: Whether the model may branch on state or values, so that later calls may
+            modify more than the test calls did.
+        exempt: Buffers and attributes whose changes cause no warning, because they are expected or
+            have already been reported.
     """
 
     buffers: tuple[str, ...] = ()
@@ -70,21 +74,28 @@ _NO_WRITES = Writes()
 
 
 def get_writes(model: nn.Module) -> Writes:
-    """Return the stored record of what a model modifies in training; empty if there is none."""
+    """Return the record of the buffers, parameters and attributes that a model modifies.
+
+    The record is empty if none has been attached to the model with `set_writes`.
+    """
     return vars(model).get(_WRITES_ATTRIBUTE, _NO_WRITES)
 
 
 def set_writes(model: nn.Module, writes: Writes) -> None:
-    """Store on a model the record of what it modifies in training."""
+    """Attach to a model the record of the buffers, parameters and attributes that it modifies."""
     vars(model)[_WRITES_ATTRIBUTE] = writes
 
 
 @contextmanager
 def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
-    """Warn if the block changes a buffer that the run treats as constant.
+    """Check that code in the context leaves a model's supposedly constant tensors unchanged.
+
+    A changed buffer causes one warning, unless the buffer is already known to change. `tensors`
+    gives access to the model's tensors when the context exits.
 
     Raises:
-        ValueError: The block changes a frozen parameter.
+        ValueError: A frozen parameter has changed. Above 16 MiB of frozen parameters, only those
+            that the model is known to write to are checked.
     """
     writes = get_writes(model)
     is_small = count_frozen_bytes(model) <= _WATCHED_BYTES
@@ -113,7 +124,11 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
 
 @contextmanager
 def watch_attributes(model: nn.Module) -> Iterator[None]:
-    """Warn if the block assigns to an attribute that the trial left unchanged."""
+    """Warn if code in the context unexpectedly changes a Python attribute of the model.
+
+    Such state is neither kept per client nor saved. The check applies only to models that may
+    branch on state or values, and that showed no such state in the test calls before training.
+    """
     writes = get_writes(model)
     if not writes.is_conditional or omit_metric_state(model, writes.attributes):
         yield
@@ -133,7 +148,7 @@ def watch_attributes(model: nn.Module) -> Iterator[None]:
 
 
 def strip_subscripts(path: str) -> str:
-    """Return the attribute that holds an item, such as `cache` for `cache[2]`."""
+    """Return an attribute path up to its first subscript, such as `cache` for `cache[2]`."""
     return path.partition("[")[0]
 
 
@@ -161,7 +176,7 @@ def copy_reassigned_parameters(views: Mapping[str, Tensor], current: Mapping[str
 
 
 def are_identical(a: Tensor, b: Tensor) -> bool:
-    """Return whether two tensors have the same values, NaN included."""
+    """Return whether two tensors have the same shape and values, treating NaNs as equal."""
     if a.layout != torch.strided:
         return all(map(are_identical, split_sparse(a), split_sparse(b)))
     return a.shape == b.shape and torch.allclose(

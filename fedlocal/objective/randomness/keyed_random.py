@@ -1,8 +1,8 @@
 """Derive the random numbers in a user's model, such as dropout masks, from a key.
 
-A mini-batch gradient has a key per client, round and step. Under `KeyedRandomMode(key)` dropout, `torch.rand`
-and the others are functions of (key, number of the call, element), so that a run has the same bits
-in every runtime, for any grouping of clients, and after a resume.
+A mini-batch gradient has a key per client, round and step. Under `KeyedRandomMode(key)` dropout,
+`torch.rand` and the others are functions of (key, number of the call, element), so that a run has
+the same bits in every runtime, for any grouping of clients, and after a resume.
 """
 
 import threading
@@ -22,7 +22,7 @@ from fedlocal.objective.randomness.seeded_random import mark_replayed_draws, ref
 
 
 class _ActiveModes(threading.local):
-    """The `KeyedRandomMode` modes that a thread has entered."""
+    """Thread-local stack of the active `KeyedRandomMode` contexts, with the innermost last."""
 
     def __init__(self) -> None:
         self.stack: list[KeyedRandomMode] = []
@@ -32,12 +32,15 @@ _active = _ActiveModes()
 
 
 class KeyedRandomMode(TorchFunctionMode):
-    """Torch function mode in which all random numbers are derived from a key.
+    """Torch function mode that makes dropout, `torch.rand` and the like depend only on a seed.
+
+    The common random functions are replaced by versions that use no global generator, so their
+    results are reproducible, also under `torch.vmap`.
 
     Args:
-        key: Key, int64 [].
-        trimmed: Trimmed and untrimmed sequence length; a trimmed sequence gets the random numbers
-            of the untrimmed sequence.
+        key: The seed, a scalar int64 tensor.
+        trimmed: The pair (trimmed length, full length) if trailing padding was cut from the
+            sequences. The remaining positions then get the same random numbers as without trimming.
     """
 
     def __init__(self, key: Tensor, trimmed: tuple[int, int] | None = None) -> None:
@@ -75,7 +78,12 @@ class KeyedRandomMode(TorchFunctionMode):
 
 
 def prepare_replay() -> Callable[[], AbstractContextManager[None]]:
-    """Return a factory of context managers that replay the keyed random numbers from here on."""
+    """Save the current random state, so that gradient checkpointing can repeat dropout masks.
+
+    Returns:
+        A function that creates a context manager. In each such context, the `KeyedRandomMode` that
+        is active now, if any, restarts from the saved state.
+    """
     start = _active.stack[-1].fork() if _active.stack else None
 
     @contextmanager

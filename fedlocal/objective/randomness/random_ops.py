@@ -17,12 +17,16 @@ from fedlocal.objective.randomness.random_stream import KeyedStream, Shape, choo
 def _dropout(
     stream: KeyedStream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False
 ):
-    """Implement `F.dropout` on a keyed random stream."""
+    """Implement `F.dropout` with reproducible random numbers from `stream`."""
     return _apply_dropout(stream, input, p, training, inplace, tuple(input.shape))
 
 
 def _make_feature_dropout(batched_dims: int) -> Callable[..., Tensor]:
-    """Return dropout of whole channels, for inputs [N, C, ...] of `batched_dims` dimensions."""
+    """Build a replacement for `F.dropout1d`, `2d` or `3d` that draws from a `KeyedStream`.
+
+    It drops whole channels. An input with at least `batched_dims` dimensions is read as [N, C,
+    ...], and one with fewer as [C, ...].
+    """
 
     def draw(
         stream: KeyedStream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False
@@ -34,7 +38,11 @@ def _make_feature_dropout(batched_dims: int) -> Callable[..., Tensor]:
 
 
 def _get_channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
-    """Return the shape of a per-channel mask; a batched input has `batched_dims` dimensions."""
+    """Return the shape of a dropout mask that drops whole channels of `input`.
+
+    It is [N, C, 1, ...] if the input has at least `batched_dims` dimensions, and otherwise [C, 1,
+    ...], for an input without a batch axis.
+    """
     lead = 1 if input.dim() < batched_dims else 2
     return tuple(input.shape[:lead]) + (1,) * (input.dim() - lead)
 
@@ -57,14 +65,14 @@ SELU_SATURATION = -1.7580993408473766
 def _alpha_dropout(
     stream: KeyedStream, input: Tensor, p: float = 0.5, training=False, inplace=False
 ):
-    """Implement `F.alpha_dropout` on a keyed random stream."""
+    """Implement `F.alpha_dropout` with reproducible random numbers from `stream`."""
     return _apply_alpha_dropout(stream, input, p, training, inplace, tuple(input.shape))
 
 
 def _feature_alpha_dropout(
     stream: KeyedStream, input: Tensor, p: float = 0.5, training=False, inplace=False
 ):
-    """Implement `F.feature_alpha_dropout` on a keyed random stream."""
+    """Implement `F.feature_alpha_dropout` with reproducible random numbers from `stream`."""
     shape = _get_channel_mask_shape(input, input.dim())
     return _apply_alpha_dropout(stream, input, p, training, inplace, shape)
 
@@ -72,7 +80,9 @@ def _feature_alpha_dropout(
 def _apply_alpha_dropout(
     stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
 ):
-    """Apply the dropout that keeps mean and variance of self-normalizing networks.
+    """Apply alpha dropout, which keeps the mean and variance of SELU activations.
+
+    The mask is drawn from `stream` with the given `shape`, and is broadcast over `x`.
 
     Reference: Klambauer et al. Self-Normalizing Neural Networks. 2017.
     https://arxiv.org/abs/1706.02515
@@ -97,9 +107,10 @@ def _compute_attention(
     scale: float | None = None,
     enable_gqa: bool = False,
 ) -> Tensor:
-    """Compute scaled dot-product attention; with dropout, compute the weights explicitly.
+    """Implement `F.scaled_dot_product_attention` with a dropout mask drawn from `stream`.
 
-    As in torch, a query for which all keys are masked gives zeros.
+    Without dropout, torch's own function is called. As in torch, a query for which all keys are
+    masked gives zeros.
 
     Reference: Vaswani et al. Attention Is All You Need. 2017. https://arxiv.org/abs/1706.03762
     """
@@ -125,13 +136,13 @@ def _compute_attention(
 
 
 def _rand(stream: KeyedStream, *size: Any, **options: Any) -> Tensor:
-    """Implement `torch.rand` on a keyed random stream."""
+    """Implement `torch.rand` with reproducible random numbers from `stream`."""
     shape, dtype = _parse_shape_and_dtype(size, options)
     return stream.uniform(shape, dtype)
 
 
 def _randn(stream: KeyedStream, *size: Any, **options: Any) -> Tensor:
-    """Implement `torch.randn` on a keyed random stream."""
+    """Implement `torch.randn` with reproducible random numbers from `stream`."""
     shape, dtype = _parse_shape_and_dtype(size, options)
     return stream.normal(shape, dtype)
 
@@ -139,14 +150,14 @@ def _randn(stream: KeyedStream, *size: Any, **options: Any) -> Tensor:
 def _rand_like(
     stream: KeyedStream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
 ) -> Tensor:
-    """Implement `torch.rand_like` on a keyed random stream."""
+    """Implement `torch.rand_like` with reproducible random numbers from `stream`."""
     return stream.uniform(tuple(input.shape), dtype or input.dtype)
 
 
 def _randn_like(
     stream: KeyedStream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
 ) -> Tensor:
-    """Implement `torch.randn_like` on a keyed random stream."""
+    """Implement `torch.randn_like` with reproducible random numbers from `stream`."""
     return stream.normal(tuple(input.shape), dtype or input.dtype)
 
 
@@ -165,7 +176,7 @@ def _is_int(value: Any) -> bool:
 def _randint(
     stream: KeyedStream, *args: Any, low: int = 0, dtype: torch.dtype | None = None, **kwargs: Any
 ):
-    """Implement `torch.randint` on a keyed random stream."""
+    """Implement `torch.randint` with reproducible random numbers from `stream`."""
     names = ("high", "size") if len(args) + len(kwargs.keys() & {"high", "size"}) < 3 else ()
     kwargs |= dict(zip(names or ("low", "high", "size"), args, strict=False))
     low = kwargs.get("low", low)
@@ -174,16 +185,21 @@ def _randint(
 
 
 def _bernoulli(stream: KeyedStream, input: Tensor, p: float | None = None) -> Tensor:
-    """Implement `torch.bernoulli` on a keyed random stream."""
+    """Implement `torch.bernoulli` with reproducible random numbers from `stream`."""
     probability = input if p is None else p
     return (stream.uniform(tuple(input.shape), torch.float32) < probability).to(input.dtype)
 
 
 def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """Build the keyed version of an in-place method such as `Tensor.uniform_`.
+    """Build a replacement for an in-place sampling method such as `Tensor.uniform_`.
 
-    `draw` returns the new values. It takes a function that draws uniforms in the tensor's shape,
-    the stream, the tensor, and the method's arguments.
+    Args:
+        draw: Returns the new values when called as `draw(draw_uniform, stream, tensor, *args,
+            **kwargs)`, where `draw_uniform()` samples from [0, 1) in the tensor's shape.
+
+    Returns:
+        A function `fill(stream, tensor, *args, **kwargs)` that overwrites the tensor, using random
+        numbers from the `KeyedStream`.
     """
 
     def fill(stream: KeyedStream, tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
@@ -197,14 +213,22 @@ def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
 
 
 def _draw_uniform_values(draw_uniform, stream, tensor, low=0.0, high=1.0, **kwargs):
-    """Return the values with which `Tensor.uniform_` fills a tensor."""
+    """Return uniform samples between `low` and `high`, to implement `Tensor.uniform_`.
+
+    `draw_uniform()` samples from [0, 1) in the tensor's shape. The bounds may also be given by
+    torch's keywords `from` and `to`. `stream` and `tensor` are unused.
+    """
     low = kwargs.get("from", low)
     high = kwargs.get("to", high)
     return low + (high - low) * draw_uniform()
 
 
 def _draw_exponential_values(draw_uniform, stream, tensor, lambd=1.0):
-    """Return the values with which `Tensor.exponential_` fills a tensor."""
+    """Return exponential samples with the rate `lambd`, to implement `Tensor.exponential_`.
+
+    They are drawn from `stream` in the shape of `tensor`, and are never 0. `draw_uniform` is
+    unused.
+    """
     dtype = choose_sampling_dtype(tensor.dtype)
     # Never 0, since gumbel_softmax takes the logarithm.
     drawn = stream.uniform(tuple(tensor.shape), dtype).clamp(min=torch.finfo(dtype).eps / 4)
@@ -212,7 +236,11 @@ def _draw_exponential_values(draw_uniform, stream, tensor, lambd=1.0):
 
 
 def _make_per_client_factory(function: Any) -> Callable[..., Tensor]:
-    """Wrap a function such as `torch.empty` so that each client under vmap gets its own tensor."""
+    """Wrap a function such as `torch.empty` so that each client under vmap gets its own tensor.
+
+    The wrapper takes a `KeyedStream` as an extra first argument. It returns zeros that are batched
+    over the clients, so that they can be filled in place with different random numbers.
+    """
     return lambda stream, *args, **kwargs: stream.make_per_client_zeros(function(*args, **kwargs))
 
 
@@ -247,10 +275,14 @@ KEYED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
 
 
 def is_keyed(function: Any) -> bool:
-    """Return whether a random function of torch has a keyed implementation."""
+    """Return whether a torch function has a replacement that draws from a `KeyedStream`.
+
+    Other random functions need torch's global generators, so clients cannot be vectorized.
+    """
     return function in KEYED_FUNCTIONS or function in COMPOSITE_FUNCTIONS
 
 
 def _check_probability(p: float) -> None:
+    """Raise ValueError unless a dropout probability is in [0, 1]."""
     if not 0 <= p <= 1:
         raise ValueError(f"a dropout probability must be in [0, 1], got {p}")

@@ -26,14 +26,15 @@ class Randomness(NamedTuple):
 def select_random_source(
     key: Tree, inputs: Tensor | None, unkeyed: str, trimming: Trimming | None
 ) -> AbstractContextManager[object]:
-    """Return a context manager that derives random numbers from a key.
+    """Return a context manager in which a model's random numbers depend only on `key`.
 
     Args:
-        key: int64, []; with (), the context manager does nothing.
-        inputs: The model's inputs, if they may be trimmed. Trimmed inputs get the random numbers
-            of the untrimmed batch.
-        unkeyed: Name of a random function in use that has no keyed implementation, or "". If it is
-            set, torch's generators are seeded from the key instead.
+        key: The seed, a scalar int64 tensor; with (), the context manager does nothing.
+        inputs: The model's inputs if trailing padding may have been trimmed from them, else None.
+            Trimmed inputs get the same random numbers as untrimmed ones.
+        unkeyed: Name of a random function in the model that needs torch's global generators, or "".
+            If it is set, these generators are seeded; otherwise torch's random functions are
+            replaced.
         trimming: Lengths to which padded sequences are trimmed; None for no trimming.
     """
     if is_absent(key):

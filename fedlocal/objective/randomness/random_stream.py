@@ -11,12 +11,12 @@ Shape = tuple[int, ...]
 
 
 class KeyedStream:
-    """Random number stream that is derived from a key; every call returns new numbers.
+    """Counter-based random generator: numbers depend only on a seed, the call and the element.
 
     The key is used only in integer tensor operations, because `torch.vmap` batches it over clients.
 
     Args:
-        key: int64, [].
+        key: The seed, a scalar int64 tensor.
     """
 
     def __init__(self, key: Tensor) -> None:
@@ -68,19 +68,23 @@ class KeyedStream:
 
 
 class TrimmedStream(KeyedStream):
-    """A stream that gives trimmed sequences the random numbers of the untrimmed sequences.
+    """Random generator whose numbers do not change when padding is trimmed from sequences.
 
-    An axis runs over positions if its size is a multiple of `length`; it may merge batch and
-    positions. A prime length divides a product, such as batch size times heads, only if it divides
-    a factor. A trial rules that out for the model's sizes, and the objective for the batch size.
+    Each remaining position gets the number that it would get at full length, so trimming does not
+    change dropout masks.
+
+    Any axis whose size is a multiple of `length` is taken for a sequence axis, possibly merged with
+    the batch axis. Callers ensure that `length` divides neither the batch size nor a size of the
+    model. Being prime, it then divides no product of them either.
 
     Args:
-        key: int64, [].
+        key: The seed, a scalar int64 tensor.
         length: Length of the trimmed sequences, a prime.
         context: Length of the untrimmed sequences.
 
     >>> key = torch.tensor(1)
-    >>> torch.equal(TrimmedStream(key, 3, 8).draw_bits((2, 3, 4)), KeyedStream(key).draw_bits((2, 8, 4))[:, :3])
+    >>> trimmed = TrimmedStream(key, 3, 8).draw_bits((2, 3, 4))
+    >>> torch.equal(trimmed, KeyedStream(key).draw_bits((2, 8, 4))[:, :3])
     True
     """
 
@@ -103,12 +107,15 @@ class TrimmedStream(KeyedStream):
 
 
 def choose_sampling_dtype(dtype: torch.dtype) -> torch.dtype:
-    """Return the dtype for sampling: half precision would cut off a distribution's tail."""
+    """Return the dtype in which to sample values of `dtype`: float64 for float64, else float32.
+
+    Sampling in half precision would cut off the tails of a distribution.
+    """
     return dtype if dtype == torch.float64 else torch.float32
 
 
 def wrap_to_int64(value: int) -> int:
-    """Return the int64 with the same last 64 bits.
+    """Wrap a Python integer into the signed 64-bit range, as an overflow would.
 
     >>> wrap_to_int64(2**64 + 5), wrap_to_int64(2**63)
     (5, -9223372036854775808)
@@ -117,12 +124,13 @@ def wrap_to_int64(value: int) -> int:
 
 
 def mix_bits(z: Tensor) -> Tensor:
-    """Apply the finalizer of splitmix64 to each int64."""
+    """Hash each int64 element with the bit-mixing function of the SplitMix64 generator."""
     z = (z ^ _shift_right_unsigned(z, 30)) * -4658895280553007687
     z = (z ^ _shift_right_unsigned(z, 27)) * -7723592293110705685
     return z ^ _shift_right_unsigned(z, 31)
 
 
 def _shift_right_unsigned(z: Tensor, by: int) -> Tensor:
+    """Shift int64 elements right by `by` bits, filling in zeros (a logical shift)."""
     # Right shifts of int64 repeat the sign bit, which the mask clears.
     return (z >> by) & ((1 << (64 - by)) - 1)

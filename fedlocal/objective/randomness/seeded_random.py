@@ -22,11 +22,13 @@ _IS_REPEATING = ContextVar("is_repeating", default=False)
 
 @contextmanager
 def seed_generators(key: Tensor, target: torch.device | None = None) -> Iterator[None]:
-    """Seed torch's generators of the CPU and of a device; restore them afterwards.
+    """Seed torch's global random generators inside the context; restore their state on exit.
 
     Args:
-        key: int64, []. Its value is read, which is impossible inside vmap or a trace.
-        target: The device; by default that of the key.
+        key: The seed, a scalar int64 tensor. Its value is read, which is impossible inside vmap or
+            a trace.
+        target: The device whose generator is seeded in addition to the CPU's; by default the device
+            of `key`.
     """
     devices = {torch.device("cpu"), target or key.device}
     with _LOCK:
@@ -42,7 +44,11 @@ def seed_generators(key: Tensor, target: torch.device | None = None) -> Iterator
 
 @contextmanager
 def mark_replayed_draws() -> Iterator[None]:
-    """Declare that the draws in this context repeat those of the forward pass, keyed or not."""
+    """Mark the random numbers drawn in this context as a repetition of the forward pass.
+
+    Gradient checkpointing recomputes layers in this context, so that `RandomOperationLog` does not
+    report their dropout as new randomness.
+    """
     token = _IS_REPEATING.set(True)
     try:
         yield
@@ -51,7 +57,7 @@ def mark_replayed_draws() -> Iterator[None]:
 
 
 def _get_rng_state(device: torch.device) -> Tensor:
-    """Return the state of torch's generator of a device."""
+    """Return the state of torch's global random generator for a device."""
     if device.type == "cpu":
         return torch.get_rng_state()
     module = torch.get_device_module(device)
@@ -59,6 +65,7 @@ def _get_rng_state(device: torch.device) -> Tensor:
 
 
 def _set_rng_state(device: torch.device, state: Tensor) -> None:
+    """Set the state of torch's global random generator for a device."""
     if device.type == "cpu":
         torch.set_rng_state(state)
         return
@@ -70,7 +77,9 @@ def _set_rng_state(device: torch.device, state: Tensor) -> None:
 
 
 class RandomFunctionLog(TorchFunctionMode):
-    """Records the functions of torch that draw from its generators inside the context.
+    """Context manager that records which torch functions use the global random generators.
+
+    A call that passes its own `torch.Generator` raises ValueError.
 
     Attributes:
         functions: The functions, in the order of the calls.
@@ -95,9 +104,10 @@ class RandomFunctionLog(TorchFunctionMode):
 
 
 class RandomOperationLog(OperationMode):
-    """Notes whether an operation draws from torch's generators inside the context.
+    """Context manager that detects whether any operation uses torch's global random generators.
 
-    It sees the backward pass too, where activation checkpointing draws and restores the generators.
+    It checks each operation, also in the backward pass. There, activation checkpointing draws
+    random numbers and then restores the generators, which would otherwise go unnoticed.
 
     Attributes:
         has_drawn: Whether any operation has drawn random numbers, outside of `mark_replayed_draws`.
@@ -120,7 +130,10 @@ class RandomOperationLog(OperationMode):
 def _call_and_detect_draws(
     device: torch.device, function: Any, args: Any, kwargs: dict[str, Any]
 ) -> tuple[Any, bool]:
-    """Call a function; return its result, and whether it advanced one of torch's generators."""
+    """Call a function; return (its result, whether it drew random numbers).
+
+    Draws are detected as a change in torch's global generator of the CPU or of `device`.
+    """
     devices = {torch.device("cpu"), device}
     before = [_get_rng_state(each) for each in devices]
     outcome = function(*args, **kwargs)
@@ -128,7 +141,10 @@ def _call_and_detect_draws(
 
 
 def refuse_generator(function: Any) -> None:
-    """Raise ValueError for a call that is given a generator, whose state the run does not have."""
+    """Raise the ValueError for a torch `function` that was given an explicit `torch.Generator`.
+
+    A run does not control the state of such a generator, so it could not reproduce the results.
+    """
     raise ValueError(
         f"{function.__name__} draws from a torch.Generator of its own, which a run cannot"
         " reproduce; leave the generator out: fedlocal gives each client and step its own"

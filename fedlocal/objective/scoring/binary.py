@@ -17,6 +17,10 @@ _SMALL_PROBABILITY = 2.0**-7
 def infer_binary(settings: Scoring, evidence: ScoringEvidence, negative_label: int) -> Decision:
     """Infer how to score a model that has one output for each binary label.
 
+    The result says whether the task is binary or multilabel, and whether the outputs are logits or
+    probabilities. Unless the user has set either, floating-point targets with a loss unlike a
+    classifier's are scored as a regression.
+
     Args:
         settings: The user's scoring settings, with `ignore_index` already inferred.
         evidence: Observations of the model, the loss and the targets.
@@ -37,9 +41,9 @@ def infer_binary(settings: Scoring, evidence: ScoringEvidence, negative_label: i
         if evidence.targets.is_floating_point():
             decision = Decision(replace(settings, task="regression"))
         return decision.add_conflict(
-            f"the targets are {negative_label} and 1, but the loss does not act like a classifier's, and"
-            f" the run is scored as {decision.scoring.task}; give scoring.task={task} for an"
-            " accuracy, or scoring.task=regression for an R2"
+            f"the targets are {negative_label} and 1, but the loss does not act like a"
+            f" classifier's, and the run is scored as {decision.scoring.task}; give"
+            f" scoring.task={task} for an accuracy, or scoring.task=regression for an R2"
         )
     if input_kind == "unknown":
         return decision.add_conflict(
@@ -55,9 +59,16 @@ def infer_binary(settings: Scoring, evidence: ScoringEvidence, negative_label: i
 
 
 def infer_loss_input(evidence: ScoringEvidence, negative_label: int) -> LossInputKind:
-    """Infer whether a binary loss expects logits, probabilities or plain numbers.
+    """Infer which kind of model output a loss for binary labels expects.
 
-    `negative_label` is the negative label, 0 or -1; the positive label is 1.
+    The loss is evaluated on synthetic outputs.
+
+    Args:
+        evidence: The loss, with a sample of the model's outputs and the targets.
+        negative_label: 0 or -1; the positive label is 1.
+
+    Returns:
+        "logits", "probabilities", "numbers" for a distance such as the squared error, or "unknown".
     """
     probe = evidence.probe
 
@@ -87,14 +98,22 @@ def infer_loss_input(evidence: ScoringEvidence, negative_label: int) -> LossInpu
 
 
 def is_neutral_score(probe: LossProbe, score: float, negative_label: int = 0) -> bool:
-    """Return whether an output has the same loss for the negative label `negative_label` and for 1."""
+    """Return whether the model output `score` has the same loss for both binary labels.
+
+    Such an output is the decision threshold, for example 0 for logits. `probe` evaluates the loss,
+    and the labels are `negative_label` and 1.
+    """
     scores = (score, score)
     negative = probe.compute_alternating(scores, (negative_label, negative_label))
     return are_losses_equal(negative, probe.compute_alternating(scores, (1, 1)))
 
 
 def _is_distance_loss(probe: LossProbe) -> bool:
-    """Return whether errors of equal size cost the same for the labels 0 and 1."""
+    """Return whether a loss acts like a distance between output and label, such as the MSE.
+
+    `probe` evaluates the loss, to test that errors of 0.25 and 0.5 cost the same for the label 0 as
+    for the label 1.
+    """
     negative = probe.compute_alternating((0.25, 0.25), (0, 0))
     positive = probe.compute_alternating((0.75, 0.75), (1, 1))
     return are_losses_equal(negative, positive) and is_neutral_score(probe, 0.5)

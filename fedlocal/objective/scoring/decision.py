@@ -13,7 +13,9 @@ from fedlocal.objective.scoring.settings import Scoring, describe_scoring
 
 @dataclass(frozen=True)
 class Decision:
-    """How a run scores its outputs: the user's `Scoring` settings, completed by inference.
+    """The resolved interpretation of a model's outputs and targets, which the metrics use.
+
+    It combines the user's `Scoring` settings with what was inferred from the model, loss and data.
 
     Attributes:
         scoring: Task, output kind and ignored target. Without a task there is no accuracy or R².
@@ -21,8 +23,9 @@ class Decision:
         lowest: The smallest label: -1 for binary labels -1 and 1, and otherwise 0.
         is_one_hot: Whether the targets have the class axis too.
         conflicts: A warning for each observation that contradicts the decision.
-        is_open: Whether no output was available, so `scoring` holds only the user's settings.
-        corrects_0_7: Whether versions up to 0.7 read such outputs and targets differently.
+        is_open: Whether inference is still pending because no model output was available. `scoring`
+            then holds only the user's settings.
+        corrects_0_7: Whether fedlocal 0.7 and earlier scored such outputs and targets differently.
     """
 
     scoring: Scoring = field(default_factory=Scoring)
@@ -64,10 +67,11 @@ OPEN_DECISION = Decision(is_open=True)
 
 
 class ScoredSet(Evaluated):
-    """A model's outputs and the targets, with the settings by which metrics score them.
+    """The input of a metric: a model's outputs, the targets, and how to interpret them.
 
     Attributes:
-        scoring: The settings. They are not a tuple field, since `Evaluated` cannot gain fields.
+        scoring: The task type, the kind of outputs and the ignored target value. It is a plain
+            attribute, because the fields of the named tuple `Evaluated` must not change.
     """
 
     scoring: Scoring
@@ -100,7 +104,10 @@ class ScoredSet(Evaluated):
 
 
 def apply_decision(decision: Decision, output: Tensor, targets: Tensor) -> ScoredSet:
-    """Bundle outputs and targets with their scoring and prediction rule, for the metrics."""
+    """Bundle a model's outputs and the targets into the object that metrics take.
+
+    `decision` supplies the task type and the rule that converts outputs into predicted classes.
+    """
     scored = ScoredSet(output, targets, decision.rule)
     scored.scoring = decision.scoring
     return scored

@@ -9,7 +9,11 @@ from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise, r
 
 
 def is_scored_differently_in_0_7(decision: Decision, evidence: ScoringEvidence) -> bool:
-    """Return whether fedlocal 0.7 and earlier scored these outputs and targets differently."""
+    """Return whether fedlocal 0.7 and earlier interpreted a run's outputs differently in metrics.
+
+    `decision` is the current interpretation (task type, class axis, threshold, ignored target), and
+    `evidence` holds the loss and a sample of outputs and targets.
+    """
     output = tuple(evidence.output.shape)
     targets = tuple(evidence.targets.shape)
     are_floats = evidence.targets.is_floating_point()

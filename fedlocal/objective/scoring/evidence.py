@@ -23,14 +23,16 @@ _EXTREMES = 3
 
 @dataclass(frozen=True, eq=False)
 class ScoringEvidence:
-    """Observations of a model, its loss and the targets, from which the scoring is inferred.
+    """A sample batch and the loss, from which the task type and the kind of outputs are inferred.
 
     Attributes:
         output: The model's output on the batch.
         targets: The targets of the batch.
         loss: The run's loss.
-        compute_perturbed: Returns the result of `compute_perturbed_outputs`; [] without the model.
-        read_targets: Returns targets from all sets; most runs never need them.
+        compute_perturbed: Returns the model's outputs on the batch under several random changes of
+            its parameters; [] if the model is not available.
+        read_targets: Reads targets from all of the run's datasets. It is called lazily, since most
+            runs never need them.
     """
 
     output: Tensor
@@ -113,9 +115,11 @@ def is_in_unit_range(values: Tensor) -> bool:
 
 @torch.no_grad()
 def compute_perturbed_outputs(model: nn.Module, compute: Callable[[], Tensor]) -> list[Tensor]:
-    """Return the outputs on one batch at several perturbed parameters, except those with NaN.
+    """Return a model's outputs on one batch under several random changes of its parameters.
 
-    By chance, the logits of an untrained model often lie in [0, 1], and two sigmoids sum to 1.
+    They show whether the outputs are probabilities by construction: by chance, the logits of an
+    untrained model often lie in [0, 1], and two sigmoids sum to 1. Calls that fail or give NaN are
+    left out.
 
     Args:
         model: A copy of the model; its trained parameters are changed.

@@ -28,10 +28,11 @@ from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise
 def interpret_outputs(
     decision: Decision, loss: Callable[..., Tensor], output: Tensor, targets: Tensor
 ) -> ScoredSet:
-    """Bundle outputs and targets for the metrics; infer the scoring if `decision` does not fit.
+    """Bundle a model's outputs and the targets with their interpretation, for the metrics.
 
-    A method's hooks may score a model that the run could not try, or one of another form. These
-    tensors are then used to infer the scoring.
+    `decision` is the interpretation (task type, logits or probabilities) that was inferred before
+    training. It may be pending or not fit these shapes, as when a user's `Method` evaluates another
+    model. A new one is then inferred from `loss` and these tensors.
     """
     if decision.is_open or not _is_shape_compatible(decision, output, targets):
         settings = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
@@ -43,14 +44,21 @@ def interpret_outputs(
 
 
 def _is_shape_compatible(decision: Decision, output: Tensor, targets: Tensor) -> bool:
-    """Return whether a scoring decision applies to outputs and targets of these shapes."""
+    """Return whether outputs and targets have the shapes that the inferred task type requires."""
     if decision.axis is not None:
         return decision.axis in find_class_axes(output.shape, targets.shape)
     return decision.scoring.task is None or is_elementwise(output.shape, targets.shape)
 
 
 def infer_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
-    """Complete the user's scoring settings, and record a warning for contradicting evidence.
+    """Infer the task type, the kind of outputs and the ignored target, for computing metrics.
+
+    Args:
+        settings: The user's settings; only the fields that are None are inferred.
+        evidence: The loss, with a sample of the model's outputs and the targets.
+
+    Returns:
+        The completed settings, with a warning for each observation that contradicts them.
 
     Raises:
         ValueError: The stated task does not fit the shapes of output and targets.
@@ -77,9 +85,11 @@ def infer_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
 
 
 def _decline_unmatched_shapes(settings: Scoring, evidence: ScoringEvidence) -> Decision:
-    """Return a decision without accuracy or R², for shapes that match no task.
+    """Return a scoring decision that turns accuracy and R² off, because the shapes fit no task.
 
-    It has a warning if the targets may be labels, or the user has set a scoring option.
+    It is used when outputs and targets are shaped neither like a classification nor like a
+    regression. It carries a warning if the targets are not floating-point, or if the user has set a
+    scoring option.
     """
     decision = Decision(Scoring(ignore_index=settings.ignore_index))
     if evidence.targets.is_floating_point() and settings == Scoring():
@@ -97,7 +107,12 @@ def _is_class_count_allowed(settings: Scoring, count: int) -> bool:
 
 
 def _infer_elementwise(settings: Scoring, evidence: ScoringEvidence, axes: list[int]) -> Decision:
-    """Infer the scoring for one output per target; `axes` may hold one-hot classes."""
+    """Infer the task type of a model that has exactly one output value for each target value.
+
+    This may be a regression, a binary or multilabel classification, or a multiclass classification
+    with one-hot targets. `axes` lists the output axes that could be the class axis in the last
+    case.
+    """
     if evidence.output.is_complex() or evidence.targets.is_complex():
         return Decision(Scoring("regression"))
     ignored = _find_ignored_targets(evidence)
@@ -135,7 +150,15 @@ def _infer_elementwise(settings: Scoring, evidence: ScoringEvidence, axes: list[
 def _infer_one_hot(
     settings: Scoring, evidence: ScoringEvidence, axes: list[int]
 ) -> Decision | None:
-    """Infer the scoring for mutually exclusive classes along one of the `axes`; else None."""
+    """Try to interpret targets of the outputs' shape as one-hot labels of a multiclass task.
+
+    `axes` lists the candidates for the class axis.
+
+    Returns:
+        The scoring decision, which has no task if the targets turn out to be soft or multi-hot
+        labels. None if another task should be tried, as when neither the model nor the loss applies
+        a softmax.
+    """
     axes = [axis for axis in axes if _is_class_count_allowed(settings, evidence.output.shape[axis])]
     normalized = [
         one for one in axes if evidence.is_normalized(one) or applies_softmax(evidence, one)
@@ -162,7 +185,11 @@ def _infer_one_hot(
 
 
 def _find_ignored_targets(evidence: ScoringEvidence) -> list[int]:
-    """Return the target values at which the outputs do not change the loss."""
+    """Return the target values that an elementwise loss ignores, such as a padding value.
+
+    A value is ignored if changing the outputs at its positions does not change the loss. If more
+    than two values seem to be ignored, the result is empty.
+    """
     probe = evidence.probe
     values = evidence.values
     candidates = evidence.ignore_index_candidates
@@ -192,7 +219,11 @@ def _find_ignored_targets(evidence: ScoringEvidence) -> list[int]:
 def _add_range_conflict(
     decision: Decision, settings: Scoring, evidence: ScoringEvidence
 ) -> Decision:
-    """Add a conflict if declared probabilities leave [0, 1]; least squares may overshoot."""
+    """Return `decision` with a warning if outputs declared as probabilities can leave [0, 1].
+
+    With one output per target, the warning is added only if the loss expects logits, since a
+    least-squares fit may rightly overshoot that range.
+    """
     if settings.outputs != "probabilities" or evidence.is_bounded:
         return decision
     has_one_output = is_elementwise(evidence.output.shape, evidence.targets.shape)

@@ -29,9 +29,11 @@ _LARGE_OUTPUT_SIZE = 1 << 18
 class LossProbe:
     """Evaluates a loss on synthetic outputs and targets that are shaped like a real batch.
 
+    The results reveal, for example, whether the loss expects logits and which targets it ignores.
+
     Attributes:
-        output_shape: Shape of the outputs of a probe, with an even number of examples.
-        target_shape: Shape of its targets.
+        output_shape: Shape of the synthetic outputs, with an even number of examples.
+        target_shape: Shape of the synthetic targets.
     """
 
     def __init__(self, loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> None:
@@ -140,5 +142,5 @@ def are_losses_equal(first: float, second: float) -> bool:
 
 
 def is_loss_lower(first: float, second: float) -> bool:
-    """Return whether a loss is below another by more than rounding."""
+    """Return whether the loss `first` is below `second` by more than a rounding error."""
     return first < second and not are_losses_equal(first, second)

@@ -20,7 +20,10 @@ from fedlocal.objective.metrics import (
 
 
 def can_compute_from_counts(metrics: Iterable[Any]) -> bool:
-    """Return whether `MetricCounts` computes all of these metrics; a subclass may need more."""
+    """Return whether all metrics can be computed from running counts, without storing outputs.
+
+    This holds for `TopK`, `MacroF1` and `BalancedAccuracy`, but not for their subclasses.
+    """
     return all(type(metric) in (TopK, MacroF1, BalancedAccuracy) for metric in metrics)
 
 

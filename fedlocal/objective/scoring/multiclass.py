@@ -21,7 +21,12 @@ _CERTAINTY = 0.875
 
 
 def infer_from_labels(settings: Scoring, evidence: ScoringEvidence, axes: list[int]) -> Decision:
-    """Infer the scoring for class-index targets; `axes` are the output's candidate class axes."""
+    """Infer how to score a classifier whose targets are class indices.
+
+    This determines the class axis among the candidates `axes`, whether the outputs are logits or
+    probabilities, and the ignored target. The result has no task if the targets turn out not to be
+    class indices.
+    """
     axes = rank_class_axes(evidence, axes)
     declared = get_ignore_index(evidence.loss)
     if has_known_weights(evidence.loss) or isinstance(evidence.loss, Classes):
@@ -49,24 +54,34 @@ def infer_from_labels(settings: Scoring, evidence: ScoringEvidence, axes: list[i
 
 
 def infer_from_one_hot(settings: Scoring, evidence: ScoringEvidence, axis: int) -> Decision:
-    """Infer the scoring for one-hot targets whose classes lie along `axis`."""
+    """Infer how to score a classifier whose targets are one-hot along `axis`.
+
+    Unless `settings` states it, this infers whether the outputs are logits or probabilities.
+    """
     return replace(_build_decision(settings, evidence, axis, None), is_one_hot=True)
 
 
 def rank_class_axes(evidence: ScoringEvidence, axes: list[int]) -> list[int]:
-    """Put the likely class axis first: the last for our cross-entropy, and axis 1 for torch's."""
+    """Sort the candidates for the output's class axis so that the most likely one is first.
+
+    The last axis is preferred for fedlocal's `cross_entropy` and for a loss with `class_dim=-1`.
+    Otherwise axis 1 is preferred, as in torch.
+    """
     loss = evidence.loss
     is_last = unwrap_partial(loss) is cross_entropy or getattr(loss, "class_dim", None) == -1
     return sorted(axes, reverse=is_last)
 
 
 def are_one_hot(evidence: ScoringEvidence, axis: int) -> bool:
-    """Return whether the targets sum to 1 along an axis."""
+    """Return whether the targets sum to 1 along an axis, as one-hot and soft labels do."""
     return all(sums_to_one(sample, axis) for sample in evidence.target_samples)
 
 
 def applies_softmax(evidence: ScoringEvidence, axis: int) -> bool:
-    """Return whether the loss normalizes the outputs along an axis."""
+    """Return whether the loss applies a softmax to the model's outputs along `axis`.
+
+    The test is that adding the same number to the scores of all classes leaves the loss unchanged.
+    """
     probe = evidence.probe
     if probe.output_shape != probe.target_shape:
         return probe.applies_softmax(probe.draw_labels(_list_classes(evidence, axis), axis), axis)
@@ -77,9 +92,15 @@ def applies_softmax(evidence: ScoringEvidence, axis: int) -> bool:
 def _build_decision(
     settings: Scoring, evidence: ScoringEvidence, axis: int, ignored: int | None
 ) -> Decision:
-    """Build the scoring for a known class axis, inferring logits or probabilities.
+    """Build a classifier's scoring decision, inferring whether it outputs logits or probabilities.
 
-    `ignored` is the inferred `ignore_index`, which the user's setting overrides.
+    The decision carries a warning if both the model and the loss are found to apply a softmax.
+
+    Args:
+        settings: The user's settings, which take precedence over inferred values.
+        evidence: The loss, with a sample of the model's outputs and the targets.
+        axis: The output's class axis.
+        ignored: The inferred `ignore_index`, or None.
     """
     if settings.ignore_index is not None:
         ignored = settings.ignore_index
@@ -99,7 +120,10 @@ def _build_decision(
 
 
 def _decline_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
-    """Return a decision without accuracy or R², which warns that the outputs match no task."""
+    """Return a scoring decision that turns accuracy and R² off, with a warning for the user.
+
+    It is used when the model has several outputs per target, but they are not class scores.
+    """
     return Decision(Scoring(ignore_index=settings.ignore_index)).add_conflict(
         "there is neither an accuracy nor an R2, because the outputs"
         f" {[*evidence.output.shape[1:]]} of an example are neither class scores nor one number for"
@@ -109,14 +133,21 @@ def _decline_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
 
 
 def _list_classes(evidence: ScoringEvidence, axis: int) -> Tensor:
-    """Return the classes that occur among the targets; class 0 if none does."""
+    """Return the distinct target values that are valid class indices; [0] if there are none.
+
+    The number of classes is the size of the model's output along `axis`.
+    """
     values = evidence.values
     classes = values[(values >= 0) & (values < evidence.output.shape[axis])]
     return classes if len(classes) else values.new_zeros(1)
 
 
 def _probe_correct_outputs(evidence: ScoringEvidence, axis: int) -> float:
-    """Return the loss of correct predictions; inf unless shifted ones have a higher loss."""
+    """Return the loss of synthetic correct predictions, assuming that `axis` is the class axis.
+
+    The result is inf if some wrong predictions, such as labels shifted by one, do not have a higher
+    loss. The loss then does not act like a classification loss along this axis.
+    """
     probe = evidence.probe
     labels = probe.draw_labels(_list_classes(evidence, axis), axis)
     count = probe.output_shape[axis]
@@ -135,7 +166,11 @@ def _probe_correct_outputs(evidence: ScoringEvidence, axis: int) -> float:
 
 
 def _find_ignored_targets(evidence: ScoringEvidence, axis: int) -> list[int]:
-    """Return the target values at which the outputs do not change the loss."""
+    """Return the target values that a classification loss ignores, such as a padding index.
+
+    A value is ignored if changing the outputs at its positions does not change the loss. `axis` is
+    the output's class axis. If all tested values seem to be ignored, the result is empty.
+    """
     probe = evidence.probe
     classes = _list_classes(evidence, axis)
     shape = remove_axis(probe.output_shape, axis)
@@ -161,10 +196,15 @@ def _find_ignored_targets(evidence: ScoringEvidence, axis: int) -> list[int]:
 def _choose_ignore_index(
     evidence: ScoringEvidence, axis: int, ignored: list[int], declared: int | None
 ) -> int | None:
-    """Choose `ignore_index`; prefer a valid class, since metrics skip other values anyway.
+    """Choose the one target value that metrics leave out; None if the loss ignores none.
 
-    `ignored` lists the targets that the loss was observed to ignore, and `declared` is the loss's
-    attribute `ignore_index`.
+    A valid class index is preferred, since metrics skip out-of-range targets anyway.
+
+    Args:
+        evidence: Holds a sample output, which gives the number of classes.
+        axis: The output's class axis.
+        ignored: The target values that the loss was observed to ignore.
+        declared: The loss's attribute `ignore_index`, or None.
     """
     values = ignored if declared is None else [declared, *ignored]
     classes = [value for value in values if 0 <= value < evidence.output.shape[axis]]
@@ -174,7 +214,10 @@ def _choose_ignore_index(
 def _add_ignore_index_conflict(
     decision: Decision, settings: Scoring, evidence: ScoringEvidence, ignored: list[int]
 ) -> Decision:
-    """Add a conflict if the loss and the metrics may leave out different targets."""
+    """Return `decision` with a warning if the loss and the metrics may ignore different targets.
+
+    `ignored` lists the target values that the loss was observed to ignore.
+    """
     assert decision.axis is not None
     classes = range(evidence.output.shape[decision.axis])
     known = {*ignored, decision.scoring.ignore_index}

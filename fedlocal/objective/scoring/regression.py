@@ -20,7 +20,12 @@ _SMALL = 1e-3
 
 
 def infer_regression(settings: Scoring, evidence: ScoringEvidence, values: Tensor) -> Decision:
-    """Infer the scoring for targets that are not labels; `values` are the distinct targets."""
+    """Return the decision to score a model as a regression, after checking that this is plausible.
+
+    The decision carries a warning if, for example, the loss favors outputs other than the targets.
+    It has no task if the targets turn out to be a classifier's soft labels. `values` holds the
+    distinct target values in ascending order.
+    """
     regression = Decision(replace(settings, task="regression"))
     probe = evidence.probe
     count = prod(probe.target_shape)
@@ -60,7 +65,11 @@ def infer_regression(settings: Scoring, evidence: ScoringEvidence, values: Tenso
 
 
 def decline_soft_labels(settings: Scoring) -> Decision:
-    """Return a decision without accuracy or R², with a warning, for logits with soft labels."""
+    """Return a scoring decision that turns accuracy and R² off, because the labels are soft.
+
+    It is used for a classification loss with fractional targets. Its warning tells the user to set
+    `scoring.task`.
+    """
     return Decision(settings).add_conflict(
         "there is neither an accuracy nor an R2, because the loss is a classifier's and the targets"
         " are fractions; scoring.task=multiclass, binary or multilabel rounds them to labels"

@@ -61,5 +61,6 @@ def describe_scoring(scoring: Scoring) -> str:
 
 
 def _check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
+    """Raise ValueError unless the setting `scoring.<name>` is None or one of the `choices`."""
     if value is not None and value not in choices:
         raise ValueError(f"scoring.{name} must be one of {', '.join(choices)}, got {value!r}")

@@ -6,7 +6,9 @@ Shape = tuple[int, ...]
 
 
 def is_elementwise(output: Shape, targets: Shape) -> bool:
-    """Return whether each target has one output; either side may be flattened or have axes of 1.
+    """Return whether two shapes give exactly one output value for each target value.
+
+    The shapes may differ by axes of size 1, and either may be flattened to [batch, values].
 
     >>> is_elementwise((8, 1, 4, 5), (8, 4, 5)), is_elementwise((8, 5, 4), (8, 4, 5))
     (True, False)

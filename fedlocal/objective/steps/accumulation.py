@@ -22,8 +22,9 @@ class MicroBatchSource(NamedTuple):
 
     Attributes:
         size: Number of examples.
-        read: Returns the inputs and the targets of some rows.
-        weight: Returns the total weight that the targets of some rows have in the loss, [].
+        read: Maps a slice of the batch to the (inputs, targets) of those examples.
+        weight: Maps a slice of the batch to the total weight of its targets in the loss, as a
+            scalar. Without class weights, this is the number of non-ignored targets.
     """
 
     size: int
@@ -32,26 +33,37 @@ class MicroBatchSource(NamedTuple):
 
 
 def needs_micro_batches(batch_size: int, micro_batch_size: int | None) -> bool:
-    """Return whether a batch of this size is split into parts of `micro_batch_size` examples."""
+    """Return whether a batch is so large that it is automatically split into micro-batches.
+
+    This holds above 16 times `micro_batch_size`, and never if `micro_batch_size` is None.
+    """
     return micro_batch_size is not None and batch_size > _MAX_UNSPLIT_FACTOR * micro_batch_size
 
 
 def count_micro_batches(batch_size: int, accumulate: int, micro_batch_size: int | None) -> int:
-    """Return the number of micro-batches of a batch, which is at least `accumulate`."""
+    """Return the number of micro-batches into which a batch is split for gradient accumulation.
+
+    This is normally the user's setting `accumulate`. A batch of more than 16 times
+    `micro_batch_size` examples gets enough parts that none exceeds `micro_batch_size`, unless that
+    is None.
+    """
     if micro_batch_size is None or not needs_micro_batches(batch_size, micro_batch_size):
         return accumulate
     return max(accumulate, -(-batch_size // micro_batch_size))
 
 
 def has_many_tokens(sequence_count: int, sequence_length: int) -> bool:
-    """Return whether `sequence_count` sequences of `sequence_length` tokens are too many to read at once."""
+    """Return whether a batch has several sequences and too many tokens (2^20) to read at once."""
     return sequence_count > max(1, _TOKENS_AT_ONCE // sequence_length)
 
 
 def iterate_token_blocks(
     batch: Batch, rows: slice, sequence_length: int
 ) -> Iterator[tuple[Tensor, Tree]]:
-    """Yield the indices and the mask of some rows of a batch, in blocks that are cheap to read."""
+    """Yield (example indices, padding mask) for the slice `rows` of a batch, block by block.
+
+    A block covers about 2^18 tokens, which bounds the memory needed to read its sequences.
+    """
     indices, mask = take((batch.indices, batch.mask), rows)
     size = max(1, _TOKENS_AT_ONCE // 4 // sequence_length)
     return (take((indices, mask), slice(at, at + size)) for at in range(0, len(indices), size))
@@ -63,10 +75,13 @@ def accumulate_gradients(
     batch: Batch,
     parts: int,
 ) -> StepGradient:
-    """Return the mean gradient and loss of micro-batches, weighted by their non-ignored targets.
+    """Compute a batch's gradient and loss as a weighted mean over its micro-batches.
+
+    Each micro-batch is weighted by the total weight of its non-ignored targets.
 
     Args:
-        gradient: Function of a micro-batch's inputs, targets and `Batch`; changes no buffer.
+        gradient: Computes the gradient of a micro-batch from its inputs, targets and `Batch`. It
+            must not change the model's buffers.
         examples: The examples of the batch.
         batch: The batch, with its padding mask and random key.
         parts: Number of micro-batches; capped at the number of examples.

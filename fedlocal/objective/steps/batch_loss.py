@@ -47,14 +47,21 @@ from fedlocal.vectors.trees import Tree, is_absent, is_present, leaves, tree_map
 
 @dataclass(frozen=True, eq=False, repr=False)
 class BatchLoss:
-    """A model in train mode and its loss, as a differentiable function of flat vectors.
-
-    `Objective` documents the attributes that are not listed here.
+    """Computes the training loss of one batch, and its gradient by the flat parameter vectors.
 
     Attributes:
-        penalizes_shared: Whether the l2 term covers the shared vector as well as the personal one.
+        model: The model in train mode.
+        loss: Maps (output, targets) to the scalar loss of a batch.
+        in_context: The loss of local steps if it also takes a `LossContext`; None uses `loss`.
+        layout: Positions of the model's parameters and buffers in the flat vectors.
+        l2: Coefficient of the penalty l2 / 2 |parameters|^2.
+        penalizes_shared: Whether the penalty covers the shared vector as well as the personal one.
+        precision: Mixed precision of the forward and backward pass.
         seeds_generators: Whether torch's generators are seeded for the forward and backward pass.
-        parts: Number of micro-batches into which the task's batches are split.
+        unkeyed: Name of a random function in use that needs torch's global generators, or "".
+        trimming: Lengths to which padded sequences are trimmed; None for no trimming.
+        task: Calls the model on a batch of any structure; None passes it one tensor.
+        parts: Number of micro-batches into which the batches of `task` are split.
     """
 
     model: nn.Module
@@ -77,7 +84,11 @@ class BatchLoss:
     def compute_gradient(
         self, x: Tensor, own: LocalParts, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> StepGradient:
-        """Compute the gradient in one forward and backward pass; see `Objective.gradient_on`."""
+        """Compute the loss and its gradient on the given inputs and targets.
+
+        `x` holds the shared parameters, and `own` the personal parameters and buffers. `batch`
+        supplies the padding mask, the random key and the client's context.
+        """
         point = (x, own.personal)
         rest = (own.buffers, inputs, targets, batch)
         before = self._tensors.take_snapshot()

@@ -29,11 +29,18 @@ from fedlocal.vectors.trees import Tree, is_absent
 class BatchReader:
     """Converts the indices of a batch to the model's inputs and the loss's targets.
 
-    `Objective` documents the attributes that are not listed here.
-
     Attributes:
+        x: The inputs of all examples, [n, ...].
+        y: The targets of all examples, [n, ...].
         loss: The loss, which determines the weight of each target. It is never called.
+        scale: Normalization of images that are stored as bytes; None if `x` needs none.
+        augment: Data augmentation of the images in local steps.
+        dense: How per-pixel targets are augmented with their images; None if they are not.
+        trimming: Lengths to which padded sequences are trimmed; None for no trimming.
         is_random: Whether the model or the loss draws random numbers in train mode.
+        accumulate: Number of micro-batches per batch for gradient accumulation.
+        micro_batch: Micro-batch size for very large batches; None turns their automatic splitting
+            off.
     """
 
     x: Tensor
@@ -134,7 +141,16 @@ class BatchReader:
 def augment_batch(
     augment: Augment, dense: DenseTargets | None, inputs: Tensor, targets: Tensor, draws: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Augment images by the draws [B, n], and move their targets too if these are `dense`."""
+    """Apply data augmentation to a batch of images, and return (inputs, targets).
+
+    Args:
+        augment: The augmentation.
+        dense: How per-pixel targets, such as segmentation masks, are transformed with their images;
+            None leaves the targets unchanged.
+        inputs: The images, [B, C, H, W].
+        targets: Their targets, [B, ...].
+        draws: The random augmentation parameters of each image, such as crop offsets, [B, n].
+    """
     if dense is None:
         return augment.apply(inputs, draws), targets
     planes = targets.reshape(len(targets), -1, *targets.shape[-2:])

@@ -22,7 +22,7 @@ def is_transformed(tensor: Tensor) -> bool:
 
 
 def is_traced(tensor: Tensor) -> bool:
-    """Return whether a tensor is a placeholder of a trace, and so has no values."""
+    """Return whether a tensor is a fake tensor without values, as used while tracing a graph."""
     inner = debug_unwrap(tensor)
     return type(inner) is not Tensor and is_fake_tensor(inner)
 
@@ -33,9 +33,10 @@ def differentiate_by_transform(
     """Compute a gradient with `torch.func`, which works inside vmap.
 
     Args:
-        loss_fn: Maps the parameters and further arguments to (objective, (loss, new buffers)).
-        point: The shared and the personal parameters.
-        loss_args: The further arguments.
+        loss_fn: Called as `loss_fn(point, *loss_args)`; returns (value to differentiate, (reported
+            loss, new buffers)).
+        point: The flat shared and personal parameters at which the gradient is taken.
+        loss_args: Further arguments of `loss_fn`, which are not differentiated.
     """
 
     def call_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
@@ -51,9 +52,16 @@ def differentiate_by_transform(
 def differentiate_by_autograd(
     loss_fn: Callable[..., Any], point: Point, loss_args: tuple[Tree, ...]
 ) -> StepGradient:
-    """Compute a gradient with autograd, outside vmap; see `differentiate_by_transform`.
+    """Compute a gradient with `torch.autograd`, which works only outside vmap.
 
-    Gradients of torch.func can be differentiated again, which makes their backward passes slower.
+    This is faster than `torch.func`, whose gradients can be differentiated again. Unused parameters
+    get a zero gradient.
+
+    Args:
+        loss_fn: Called as `loss_fn(point, *loss_args)`; returns (value to differentiate, (reported
+            loss, new buffers)).
+        point: The flat shared and personal parameters at which the gradient is taken.
+        loss_args: Further arguments of `loss_fn`, which are not differentiated.
     """
     with torch.enable_grad():
         x, x_personal = point
@@ -75,13 +83,21 @@ def differentiate_by_autograd(
 
 
 def add_l2_gradient(grad: StepGradient, l2: float, point: Point) -> StepGradient:
-    """Add the gradient of l2 / 2 |point|^2."""
+    """Return `grad` plus the gradient of the L2 penalty, which is `l2` times the parameters.
+
+    `point` is the pair of the shared and the personal parameter vectors.
+    """
     shared, personal = tree_map(lambda g, at: g + l2 * at, (grad.shared, grad.personal), point)
     return grad._replace(shared=shared, personal=personal)
 
 
 def clip_joint_norm(grad: StepGradient, norm: float) -> dict[str, Tree]:
-    """Clip the shared and the personal gradient so that their joint norm is at most `norm`."""
+    """Clip the shared and the personal gradient so that their joint norm is at most `norm`.
+
+    Returns:
+        The clipped gradients under the keys "shared" and, if there are personal parameters,
+        "personal".
+    """
     if is_absent(grad.personal):
         return {"shared": clip_to_norm(grad.shared, norm)}
     whole = clip_to_norm(torch.cat([grad.shared, grad.personal]), norm)

@@ -16,10 +16,12 @@ _GUARDS = ("clamp", "clamp_min", "clip", "max", "maximum", "where", "float", "to
 
 
 class MeanTerm(NamedTuple):
-    """A mean that is computed within a loss.
+    """One averaged term of a loss, with the number by which its sum was divided.
+
+    Gradient accumulation weights each micro-batch by this divisor.
 
     Attributes:
-        value: The result of the mean, [].
+        value: The mean, a scalar tensor.
         divisor: The total weight of the targets that it averages.
     """
 
@@ -28,7 +30,10 @@ class MeanTerm(NamedTuple):
 
 
 class MeanTracker(TorchFunctionMode):
-    """Tracks the means in a loss, and their divisors, through later scalar operations.
+    """Torch function mode that records which means make up a loss, and what each divides by.
+
+    Gradient accumulation needs these divisors, such as the number of non-padding tokens, to weight
+    micro-batches. A later division of a mean is included in its divisor.
 
     >>> import torch
     >>> logits = torch.zeros(3, 2, requires_grad=True)
@@ -111,7 +116,14 @@ class MeanTracker(TorchFunctionMode):
 
 
 def _sum_target_weights(arguments: dict[str, Any]) -> Any:
-    """Return the divisor of torch's cross-entropy with these arguments."""
+    """Return the number by which `F.cross_entropy` or `F.nll_loss` divides to take its mean.
+
+    This is the number of non-ignored targets, or the sum of their class weights. `arguments` holds
+    the arguments of the call by name.
+
+    Raises:
+        HookError: Label smoothing is used, and a target's class has the weight 0.
+    """
     targets = arguments["target"]
     if targets.is_floating_point():
         return targets.numel() // targets.shape[min(1, targets.dim() - 1)]

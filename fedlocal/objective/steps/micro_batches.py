@@ -29,7 +29,7 @@ _SCALAR_TYPES = str | bytes | int | float | None
 def backward_in_micro_batches(
     compute_loss: Callable[[Any], Tensor], batch: Any, parts: int, trained: Iterable[Tensor]
 ) -> Tensor:
-    """Accumulate a batch's gradients in `.grad` over micro-batches; return its loss, [].
+    """Accumulate a batch's gradients in `.grad` over micro-batches; return its scalar loss.
 
     Args:
         compute_loss: Returns the mean loss of a micro-batch.
@@ -38,7 +38,8 @@ def backward_in_micro_batches(
         trained: The trained tensors, which must have no gradients yet.
 
     Raises:
-        HookError: The batch cannot be split, or no weights give the loss of the whole batch.
+        HookError: The batch cannot be split, or its loss is not a weighted mean of the
+            micro-batches' losses.
     """
     size = _count_examples(batch)
     means = list[list[MeanTerm]]()
@@ -86,7 +87,11 @@ def _count_examples(batch: Any) -> int:
 
 
 def _map_columns(function: Callable[[Any], Any], batch: Any) -> Any:
-    """Apply a function to each array of a batch, and to each list of strings or numbers."""
+    """Return a nested batch with `function` applied to each entry that has one item per example.
+
+    These entries are arrays, tensors, and lists of strings or numbers. Scalars are kept, and a
+    value of an unknown type raises HookError.
+    """
 
     def map_entry(value: Any) -> Any:
         if isinstance(value, _SCALAR_TYPES) or (is_array(value) and not value.ndim):
@@ -109,9 +114,10 @@ def _is_scalar_list(value: Any) -> bool:
 
 
 def _check_divisors(means: Sequence[Sequence[MeanTerm]]) -> None:
-    """Raise HookError if the mean terms of the loss need different micro-batch weights.
+    """Raise HookError if no single weight per micro-batch suits all terms of the loss.
 
-    `means` holds the terms of each micro-batch.
+    For example, gradient accumulation would be wrong for a mean over tokens plus a mean over
+    examples of different lengths. `means[i]` lists the averaged terms in the loss of micro-batch i.
     """
     terms = [*zip(*means, strict=False)]
     is_regular = len({*map(len, means)}) == 1
@@ -119,22 +125,33 @@ def _check_divisors(means: Sequence[Sequence[MeanTerm]]) -> None:
         divisors = [[mean.divisor for mean in part] for part in means]
         raise HookError(
             "accumulate needs one weight for each micro-batch, but their losses combine means over"
-            f" {divisors} targets (a penalty on parameters must be the last term){ACCUMULATE_ADVICE}"
+            f" {divisors} targets (a penalty on parameters must be the last term)"
+            f"{ACCUMULATE_ADVICE}"
         )
 
 
 def _check_sums(sums: Sequence[Sequence[Tensor]]) -> None:
-    """Raise HookError if a loss adds a sum to its means, unless that is a constant penalty."""
+    """Raise HookError if a loss mixes means with a sum over the examples of the batch.
+
+    Gradient accumulation would scale that sum wrongly. `sums[i]` lists the summed terms in the loss
+    of micro-batch i. A term that is equal in all micro-batches, such as a weight penalty, is
+    allowed.
+    """
     for first, *others in zip(*sums, strict=False):
         if not all(first.isclose(other, equal_nan=True) for other in others):
             raise HookError(
                 "accumulate needs a loss that is a mean, but one term is a sum over the batch;"
-                f" divide that term by its number of targets{ACCUMULATE_ADVICE.replace(';', ', or')}"
+                " divide that term by its number of targets"
+                f"{ACCUMULATE_ADVICE.replace(';', ', or')}"
             )
 
 
 def _warn_of_empty_micro_batch(means: Sequence[MeanTerm], batch_size: int) -> None:
-    """Warn of a micro-batch that seems to have no target, although its loss has divided by 1."""
+    """Warn once if a micro-batch without targets seems to be counted as having one target.
+
+    This happens if a masked loss divides by `max(count, 1)`, and makes the accumulated gradient too
+    small. `means` holds the value and the divisor of the first loss term in each micro-batch.
+    """
     has_mask = sum(mean.divisor for mean in means) != batch_size
     if has_mask and any(mean.divisor == 1 and not mean.value for mean in means):
         log_once(
@@ -145,9 +162,11 @@ def _warn_of_empty_micro_batch(means: Sequence[MeanTerm], batch_size: int) -> No
 
 
 def _has_compatible_divisors(term: Sequence[MeanTerm], first_term: Sequence[MeanTerm]) -> bool:
-    """Return whether a loss term is constant, or its divisors are proportional to the first's.
+    """Return whether two averaged terms of a loss can use the same micro-batch weights.
 
-    Both arguments hold one term's mean in each micro-batch.
+    Each argument holds one term's value and divisor (such as its token count) in every micro-batch.
+    The terms are compatible if their divisors are proportional, or if `term` is the same in all
+    micro-batches.
     """
     total = sum(mean.divisor for mean in term)
     first_total = sum(mean.divisor for mean in first_term)

@@ -96,7 +96,11 @@ class PrivateGradients:
 def map_examples(
     function: Callable[..., tuple[Tensor, ...]], *examples: Tensor
 ) -> tuple[Tensor, ...]:
-    """Apply a function to each example, vectorized if possible; the results are [B, ...]."""
+    """Apply a function to each example of a batch, with vmap or, if that fails, in a loop.
+
+    Each tensor in `examples` is [B, ...] and supplies one argument. Each result is stacked to [B,
+    ...].
+    """
     try:
         return map_rows(function)(*examples)  # type: ignore[return-value]
     except RuntimeError:
@@ -106,16 +110,25 @@ def map_examples(
 
 
 def join_vectors(parts: Tree) -> Tensor:
-    """Concatenate the vectors of a tree; a single vector is not copied."""
+    """Concatenate all vectors in a nested tuple; a single vector is returned without a copy."""
     vectors = [*leaves(parts)]
     return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
 
 
 def is_in_batch(rows: Tensor, batch_sizes: Tensor) -> Tensor:
-    """Return a mask [B] of the sampled rows; `batch_sizes` is the (actual, expected) batch size."""
+    """Return a mask [B] that is True for the sampled examples of a padded DP-SGD batch.
+
+    Args:
+        rows: Any tensor with one row per example, [B, ...]; the padding rows come last.
+        batch_sizes: The actual and the expected size of the randomly sized batch, [2].
+    """
     return torch.arange(len(rows), device=rows.device) < batch_sizes[0]
 
 
 def get_expected_batch_size(batch_sizes: Tensor) -> Tensor:
-    """Return the expected size from an (actual, expected) batch size; 1 for a padding step."""
+    """Return the expected batch size, by which DP-SGD divides the noisy sum of gradients.
+
+    `batch_sizes` is the pair (actual size, expected size). The result is at least 1, so that a
+    dummy step without examples does not divide by zero.
+    """
     return batch_sizes[1].clamp(min=1)

@@ -19,7 +19,11 @@ from fedlocal.vectors.trees import is_absent
 
 
 class StepAllowance:
-    """Counter of the steps that a site has charged to its privacy budget and not yet taken."""
+    """Counter of the DP-SGD steps that a deployed client has paid for but not yet taken.
+
+    Steps are charged to the client's privacy budget in advance. Taking more steps than were granted
+    raises RuntimeError.
+    """
 
     def __init__(self) -> None:
         self._steps = 0
@@ -42,13 +46,17 @@ class StepAllowance:
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class SiteGradients(PrivateGradients):
-    """DP-SGD in which each step draws its own batch and noise. It must not be traced.
+    """DP-SGD for a site (a client of a real deployment), with secret batches and noise.
+
+    Each step samples its batch and its noise from a cryptographic generator instead of the run's
+    seed. It must run eagerly, since a trace would reuse these random numbers.
 
     Attributes:
-        rate: Probability that a row is in a batch.
+        rate: Probability with which each training example is included in a batch.
         reader: Reads the site's examples.
         rows: Indices of its training examples in the reader, [n].
-        allowance: Limits the steps of a site with a budget; None without a budget.
+        allowance: Limits the steps to those charged to the site's privacy budget; None without a
+            budget.
     """
 
     rate: float

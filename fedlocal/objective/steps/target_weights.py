@@ -24,7 +24,10 @@ def has_known_weights(loss: Any) -> bool:
 
 
 def is_mean_over_tokens(loss: Any, targets: Tensor) -> bool:
-    """Return whether each example has several class targets, and the loss is their plain mean."""
+    """Return whether a loss is an unweighted mean cross-entropy over several labels per example.
+
+    This is the usual case for a language model, whose `targets` are token ids [B, T].
+    """
     if targets.dim() < 2 or targets.is_floating_point():
         return False
     if type(loss) not in _CROSS_ENTROPY_CLASSES:
@@ -33,7 +36,10 @@ def is_mean_over_tokens(loss: Any, targets: Tensor) -> bool:
 
 
 def find_padding_target(loss: Any, targets: Tensor) -> int | None:
-    """Return the target whose positions a loss is known not to read; None if there is none.
+    """Return the target value that marks padding tokens: the `ignore_index` of the loss.
+
+    The result is None unless the loss is a standard unweighted cross-entropy over token targets
+    that is known to skip this value.
 
     >>> targets = torch.zeros(2, 8, dtype=torch.int64)
     >>> find_padding_target(nn.CrossEntropyLoss(), targets)
@@ -51,11 +57,12 @@ def find_padding_target(loss: Any, targets: Tensor) -> int | None:
 
 
 def compute_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
-    """Return the weight of each target, [n, ...]: 0 if it is ignored, else its class weight or 1.
+    """Return each target's weight in the loss: 0 if it is ignored, else its class weight or 1.
 
     A loss without an `ignore_index` is assumed to ignore -100, as torch's losses do.
 
-    >>> compute_target_weights(nn.CrossEntropyLoss(torch.tensor([1.0, 3.0])), torch.tensor([1, -100, 0]))
+    >>> loss = nn.CrossEntropyLoss(torch.tensor([1.0, 3.0]))
+    >>> compute_target_weights(loss, torch.tensor([1, -100, 0]))
     tensor([3., 0., 1.])
     """
     if targets.is_floating_point() or targets.dtype == torch.bool:
@@ -69,7 +76,7 @@ def compute_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tens
 
 
 def _get_class_weights(loss: Callable[..., Tensor]) -> Tensor | None:
-    """Return the class weights [C] that normalize a torch loss's batch mean, or None."""
+    """Return the class weights [C] of a torch cross-entropy or NLL loss; None if it has none."""
     if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss):
         return loss.weight
     is_torchs = getattr(loss, "func", None) in (F.cross_entropy, F.nll_loss)

@@ -22,12 +22,16 @@ _BLOCK = 1024
 
 @dataclass(frozen=True)
 class Trimming:
-    """Bucket lengths to which sequences may be trimmed without changing the loss.
+    """The lengths (buckets) to which batches of padded token sequences may be shortened.
+
+    Cutting off the padding after a batch's last target saves computation and does not change the
+    loss.
 
     Attributes:
-        lengths: The buckets in ascending order. All are primes, which `TrimmedStream` relies on.
+        lengths: The allowed lengths in ascending order. All are primes, so that the generator of
+            dropout masks can recognize the sequence axis by its size.
         context: Length of an untrimmed sequence, which is larger than all buckets.
-        ignored: Target that the loss leaves out.
+        ignored: The target value that marks padding, which the loss ignores.
 
     >>> trimming, targets = Trimming((2, 5), 6, -100), torch.full((3, 6), -100)
     >>> targets[0, 1] = targets[1, 2] = 7
@@ -90,10 +94,11 @@ class Trimming:
 
 
 def encode_length(batch: Batch, length: int) -> Batch:
-    """Encode the trimmed length in the shape of `draws`: the kept positions, [..., B, length].
+    """Return a copy of a batch that tells the gradient function to trim sequences to `length`.
 
-    `draws` is unused because trimmed runs have no augmentation. Traces are looked up by shape, so
-    each length gets its own trace.
+    Tensor values cannot be read under vmap or while tracing, so the length is passed as a shape:
+    `batch.draws` is set to the kept positions, [..., B, length]. That field normally holds
+    augmentation parameters, which trimmed runs do not have. Each length gets its own trace.
     """
     positions = torch.arange(length, device=batch.indices.device)
     return batch._replace(draws=positions.expand(*batch.indices.shape, length))
@@ -102,16 +107,17 @@ def encode_length(batch: Batch, length: int) -> Batch:
 # torch.vmap names a function by its repr, which would format the targets at every call.
 @dataclass(frozen=True, eq=False, repr=False)
 class TrimmedGradient:
-    """Gradient function that trims to a fixed length unless the batch carries its own.
+    """Wrapper of a gradient function that cuts trailing padding from token sequences.
 
-    The fixed length is that of the longest example. It makes the plan of a runtime independent of
-    the batches that the runtime measures, which differ after a resume.
+    A batch that does not specify its length is trimmed to `longest`. This fixed default makes a
+    runtime's execution plan independent of the batches that it happens to measure, which differ
+    after a resume.
 
     Attributes:
         function: `Objective.step` or `Objective.gradient`.
-        trimming: Trimming of the objective.
-        targets: All targets of the objective, [n, context].
-        longest: Length that keeps all of them.
+        trimming: The allowed lengths, and the target value that marks padding.
+        targets: The targets of all training examples, [n, sequence length].
+        longest: The shortest allowed length that fits every training example.
     """
 
     function: Callable[[Tensor, LocalParts, Batch], StepGradient]
@@ -132,7 +138,12 @@ class TrimmedGradient:
 def bind_fixed_length(
     gradients: Gradients, trimming: Trimming | None, targets: Tensor
 ) -> Gradients:
-    """Return gradient functions that also trim under vmap and in traces; see `TrimmedGradient`."""
+    """Wrap gradient functions so that they trim padded sequences to a precomputed length.
+
+    Under vmap and while tracing, the length cannot be read from a batch's targets. The wrappers
+    default to the shortest allowed length that fits `targets`, the targets of the whole dataset. If
+    `trimming` is None, `gradients` is returned unchanged.
+    """
     if trimming is None:
         return gradients
     longest = trimming.find_dataset_length(targets)
@@ -144,7 +155,10 @@ def bind_fixed_length(
 
 
 def unbind_fixed_length(gradients: Gradients) -> Gradients:
-    """Return gradient functions that read the length of each batch from its targets."""
+    """Remove the wrappers that make gradient functions trim sequences to a fixed length.
+
+    In eager mode, the unwrapped functions trim each batch as far as its own padding allows.
+    """
     step, plain = (
         function.function if isinstance(function, TrimmedGradient) else function
         for function in (gradients.step, gradients.plain)

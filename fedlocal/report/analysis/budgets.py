@@ -8,20 +8,28 @@ TOLERANCE = 0.1
 
 
 def read_budget(run: FinishedRun) -> CostBudget | None:
-    """Return the budget of a finished run, if it had one."""
+    """Return the limit on time, bytes or steps at which a run was to stop; None if it had none."""
     stored = run.summary.get(COST_BUDGET)
     # A method may log a number under this name.
     return CostBudget(**stored) if isinstance(stored, dict) else None
 
 
 def has_missed_budget(run: FinishedRun) -> bool:
-    """Return whether a run ended far before or after its budget."""
+    """Return whether a run's final cost is more than 10 % above or below its cost budget.
+
+    The budget limits time, bytes or steps. The result is False without a budget, and for a diverged
+    run.
+    """
     spent_fraction = _compute_spent_fraction(run)
     return spent_fraction is not None and round(abs(spent_fraction - 1), 9) > TOLERANCE
 
 
 def list_budget_notes(runs: list[FinishedRun]) -> list[str]:
-    """Return a note for each cost budget, with the percentage of it that its runs spent."""
+    """Return report notes on how much of their time, byte or step budgets the runs spent.
+
+    There is one note for each distinct budget. It also names the runs that ended too far from the
+    budget to be ranked.
+    """
     notes = list[str]()
     for budget in filter(None, dict.fromkeys(map(read_budget, runs))):
         budget_runs = [run for run in runs if read_budget(run) == budget]
@@ -46,13 +54,19 @@ def list_budget_notes(runs: list[FinishedRun]) -> list[str]:
 
 
 def has_budget(group: Group, column: str | None = None) -> bool:
-    """Return whether a group has a cost budget; with `column`, a budget on that cost."""
+    """Return whether the runs of a group had a budget of time, bytes or steps.
+
+    If `column` is given, such as "sim_seconds", the budget must limit that metrics column.
+    """
     budget = read_budget(group.runs[0])
     return budget is not None and column in (None, budget.column)
 
 
 def _compute_spent_fraction(run: FinishedRun) -> float | None:
-    """Return the final cost divided by the budget; None if either is missing or on divergence."""
+    """Return the fraction of its time, byte or step budget that a run spent.
+
+    The result is None if the run had no budget, diverged, or has no value for that cost.
+    """
     budget = read_budget(run)
     if budget is None or run.diverged:
         return None

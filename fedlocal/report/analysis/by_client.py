@@ -32,7 +32,10 @@ Z_95 = NormalDist().inv_cdf(0.975)
 
 
 def read_run_predictions(run: FinishedRun) -> Predictions | None:
-    """Return the stored predictions of a run; None if it has none."""
+    """Load the per-example test predictions from a run's folder.
+
+    The result is None if the file is missing, or if the run diverged or is unfinished.
+    """
     path = run.folder / PREDICTIONS
     # An unfinished run may still hold the predictions of the shorter run that it extends.
     if not path.exists() or run.diverged or is_unfinished(run):
@@ -47,7 +50,11 @@ def _load_cached_predictions(path: Path, mtime_ns: int) -> Predictions:
 
 
 def list_prediction_metrics(groups: Sequence[Group]) -> tuple[str, ...]:
-    """Return the names of the scores that can be computed from some run's predictions."""
+    """Return the names of the metrics that can be computed from the runs' saved predictions.
+
+    Any saved predictions give the accuracy. Those of a binary task also give the AUC and other
+    binary metrics.
+    """
     stored = [one for group in groups if (one := _find_first_predictions(group)) is not None]
     if any(len(one.logit) for one in stored):
         return SCORES
@@ -60,12 +67,15 @@ def compute_prediction_metric(run: FinishedRun, metric: str) -> float:
 
 
 def split_by_client(groups: Sequence[Group], include_local_models: bool = True) -> list[Group]:
-    """Split each group into one per client and one for all clients, adding the setting `client`.
+    """Split groups of runs by the client on whose test examples they are scored.
+
+    Each group gives one group per client, unless there are too many clients to list, and one for
+    all clients together. The new setting `client` tells them apart.
 
     Args:
         groups: The groups of runs; groups without predictions are left out.
-        include_local_models: Whether each client's local-only model counts as a method,
-            tested on all clients.
+        include_local_models: Whether to add groups for the models that single clients trained
+            alone, each scored on every client's test examples.
     """
     parts = [part for group in groups for part in _split_group(group, include_local_models)]
     if not has_held_out_clients([run for group in groups for run in group.runs]):
@@ -78,7 +88,11 @@ def split_by_client(groups: Sequence[Group], include_local_models: bool = True) 
 
 
 def _split_group(group: Group, include_local_models: bool) -> Iterator[Group]:
-    """Yield a group for each pair of model and tested client; see `split_by_client`."""
+    """Yield a copy of a group of runs for each client on whose test examples it is scored.
+
+    One more copy covers all clients together. With `include_local_models`, this is repeated for
+    each model that a client trained alone. A group without saved predictions yields nothing.
+    """
     if (predictions := _find_first_predictions(group)) is None:
         return
     names = predictions.names.tolist()
@@ -99,7 +113,9 @@ def _split_group(group: Group, include_local_models: bool) -> Iterator[Group]:
 
 
 def _restrict_run_to_client(run: FinishedRun, owner: str, client: str | None) -> FinishedRun:
-    """Return a run with only the results of one model on one client.
+    """Return a copy of a run that selects one model's predictions on one client's test examples.
+
+    The copy has no history, evaluation metrics or costs, since those describe the whole run.
 
     Args:
         run: A run with stored predictions.
@@ -135,13 +151,19 @@ def _pool_predictions(runs: Sequence[FinishedRun]) -> LabeledPredictions:
 
 
 def pool_folds_by_seed(group: Group) -> list[LabeledPredictions]:
-    """Return the predictions of each seed, pooled over the folds."""
+    """Return a group's test predictions for each seed, joined over the cross-validation folds."""
     seeds = dict.fromkeys(run.seed for run in group.runs)
     return [_pool_predictions([run for run in group.runs if run.seed == seed]) for seed in seeds]
 
 
 def compute_group_scores(group: Group) -> dict[str, Any]:
-    """Return the scores of a group, each a mean over its seeds, with the interval of the AUC."""
+    """Compute classification metrics from a group's saved predictions, averaged over its seeds.
+
+    Returns:
+        A table row with the number of `examples`, the accuracy, the binary metrics such as `auc`,
+        and the AUC's 95 % confidence interval as `auc_low` and `auc_high`. Undefined values are
+        nan.
+    """
     per_seed = pool_folds_by_seed(group)
     row: dict[str, Any] = {"examples": round(np.mean([len(one.target) for one in per_seed]))}
     for name in ("accuracy", *BINARY_SCORES):
@@ -154,7 +176,11 @@ def compute_group_scores(group: Group) -> dict[str, Any]:
 
 
 def compute_classifier_curve(group: Group, kind: str) -> Series:
-    """Return the mean over the seeds of the "roc" or "calibration" curves; empty without any."""
+    """Compute the ROC or calibration curve of a group of runs, averaged over its seeds.
+
+    `kind` is "roc" or "calibration". The curve is empty unless every seed has saved predictions of
+    a binary task in which both classes occur.
+    """
     per_seed = pool_folds_by_seed(group)
     if not all(one.has_both_classes for one in per_seed):
         return Series([], [], [])

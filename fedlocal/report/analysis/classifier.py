@@ -101,7 +101,10 @@ class LabeledPredictions(NamedTuple):
 
 
 def _compute_fraction_below(sorted_reference: FloatArray, values: FloatArray) -> FloatArray:
-    """Return the fraction of `sorted_reference` below each value; ties count half."""
+    """Return, for each of `values`, the fraction of smaller elements in `sorted_reference`.
+
+    Equal elements count half, as in the AUC.
+    """
     ends = sorted_reference.searchsorted(values, "left") + sorted_reference.searchsorted(
         values, "right"
     )

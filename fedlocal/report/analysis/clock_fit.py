@@ -53,10 +53,14 @@ class RunTiming(NamedTuple):
 
 
 def measure_run(run: FinishedRun) -> RunTiming:
-    """Measure the mean wall time of a run's training-only rounds, without outliers.
+    """Extract a finished run's mean wall time per round and its workload, to fit a timing model.
+
+    Rounds with evaluation, warm-up or checks are left out, as are the last round and rounds that
+    took more than three times the median.
 
     Raises:
-        ValueError: The run is not suitable for fitting a clock.
+        ValueError: The run is unsuitable, for example because it used one process, diverged, or has
+            too few usable rounds.
     """
     runtime, processes = _find_runtime(run.summary)
     workload = read_workload(run.summary)
@@ -79,7 +83,7 @@ def measure_run(run: FinishedRun) -> RunTiming:
 
 
 def predict_round_seconds(clock: FittedClock, run: RunTiming) -> float:
-    """Return the clock's prediction of a run's mean seconds per round.
+    """Return the mean seconds per round that a fitted timing model predicts for a run.
 
     Raises:
         ValueError: The clock was fitted to another runtime or number of processes.
@@ -93,10 +97,14 @@ def predict_round_seconds(clock: FittedClock, run: RunTiming) -> float:
 
 
 def fit_clock(runs: list[RunTiming]) -> FittedClock:
-    """Fit a clock by minimizing the squared relative error of the runs' mean round times.
+    """Fit a timing model (clock) to the measured mean round times of some runs.
+
+    The model has a cost per round, per byte, per local step and per compressed message. The fit
+    minimizes the squared relative error.
 
     Raises:
-        ValueError: The runs have different setups, or cannot determine a term.
+        ValueError: The runs differ in processes, model or batch size, or vary too little to
+            determine every cost.
     """
     _check_same_setup(runs)
     compressors = sorted({kind for run in runs for load in run.loads for kind in load.encodings})
@@ -120,7 +128,14 @@ def fit_clock(runs: list[RunTiming]) -> FittedClock:
 
 
 def _find_runtime(summary: dict[str, Any]) -> tuple[str, int]:
-    """Return (runtime name, number of sites or ranks); raise ValueError for a single process."""
+    """Read from a run's summary how it was spread over processes.
+
+    Returns:
+        ("deployed", number of sites) or ("distributed", number of ranks).
+
+    Raises:
+        ValueError: A single process trained all clients.
+    """
     if sites := summary.get("sites"):
         return "deployed", len(sites)
     ranks = re.match(r"(\d+) processes, each", str(summary.get("executor")))
@@ -133,7 +148,11 @@ def _find_runtime(summary: dict[str, Any]) -> tuple[str, int]:
 
 
 def _is_training_only_round(row: dict[str, Any]) -> bool:
-    """Return whether a metrics row is of a round without evaluation, warm-up or checks."""
+    """Return whether the wall time of a round, given by its metrics row, covers only training.
+
+    This excludes rounds with an evaluation, and those in which the traced training step is
+    scheduled to be built or verified.
+    """
     is_evaluated = any(
         row[key] is not None for key in row if key == "train_loss" or is_evaluation_metric(key)
     )
@@ -141,7 +160,7 @@ def _is_training_only_round(row: dict[str, Any]) -> bool:
 
 
 def _describe_processes(setup: RunTiming | FittedClock) -> str:
-    """Return the number of sites or ranks as text for messages."""
+    """Return the number and kind of processes of a run or timing model, such as "4 ranks"."""
     return f"{setup.processes} {PROCESS_NAMES[setup.runtime]}"
 
 
@@ -166,10 +185,11 @@ def _average_steps(run: RunTiming) -> float:
 
 
 def _build_design_row(run: RunTiming, compressors: list[str]) -> list[float]:
-    """Return a run's row of the design matrix: mean encodings, exchanges, bytes and steps.
+    """Return a run's features for the least-squares fit of the time per round.
 
-    There is one count of encodings for each compressor in `compressors`. The order is that of the
-    coefficients of `_create_clock`.
+    The features are means per round, in this order: the number of messages compressed by each of
+    the `compressors`, the number of communication exchanges, the bytes, and the local steps of the
+    busiest process.
     """
     return [
         *(fmean(load.encodings[kind] for load in run.loads) for kind in compressors),
@@ -180,10 +200,10 @@ def _build_design_row(run: RunTiming, compressors: list[str]) -> list[float]:
 
 
 def _create_clock(run: RunTiming, compressors: list[str], coefficients: FloatArray) -> FittedClock:
-    """Create a clock for the setup of `run` from fitted coefficients.
+    """Build a timing model from fitted coefficients, for the processes and workload of `run`.
 
-    `coefficients` holds the seconds per encoding for each compressor in `compressors`,
-    followed by the seconds per round, per byte and per step.
+    `coefficients` holds the seconds that each of the `compressors` needs for one message, followed
+    by the seconds per round, per byte and per local step.
     """
     *per_encoding, per_round, per_byte, per_step = coefficients.tolist()
     return FittedClock(
@@ -203,7 +223,7 @@ def _create_clock(run: RunTiming, compressors: list[str], coefficients: FloatArr
 def _suggest_missing_runs(
     design: FloatArray, compressors: list[str], runs: list[RunTiming]
 ) -> Iterator[str]:
-    """Yield a suggestion of a further run for each coefficient that the runs cannot determine.
+    """Yield advice on which run to add for each timing coefficient that cannot be fitted yet.
 
     A coefficient is undetermined if its column of `design`, [runs, terms], is nearly a
     linear combination of the earlier columns.

@@ -20,7 +20,12 @@ HIDDEN_METRICS = "left out"
 
 
 def choose_accuracy_metric(groups: list[Group]) -> str:
-    """Return "test_accuracy" or "client_accuracy_mean", whichever compares more of the runs."""
+    """Return the name of the accuracy metric by which these groups of runs are compared.
+
+    It is normally "test_accuracy". It is "client_accuracy_mean" if some runs are personalized, and
+    at least as many runs have logged that metric as are not personalized. Runs that all test on a
+    held-out client always use "test_accuracy".
+    """
     runs = [run for group in groups for run in group.runs]
     if has_held_out_clients(runs):
         return "test_accuracy"
@@ -31,14 +36,18 @@ def choose_accuracy_metric(groups: list[Group]) -> str:
 
 
 def has_held_out_clients(runs: Sequence[FinishedRun]) -> bool:
-    """Return whether the test set of every run is a held-out client."""
+    """Return whether every run was tested on the data of a client left out of training."""
     return all(isinstance(run.summary.get("held_out"), str) for run in runs)
 
 
 def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
-    """Return the runs without metrics that mislead in a comparison, and notes that say so.
+    """Hide the test and validation metrics of personalized runs that are compared with others.
 
-    Where all runs have personal parameters, these metrics stay.
+    These metrics are means over the clients' models, so they are not comparable with those of a
+    global model. They are kept if all runs are personalized.
+
+    Returns:
+        All runs, with the hidden metrics set to None, and explanatory notes for the report.
     """
     runs = [_infer_personalization(run, runs) if is_unfinished(run) else run for run in runs]
     # A run with personalized models may also have a global model, which is comparable.
@@ -57,7 +66,10 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     ]
     lacking = [run.label for run in runs if not _has_client_accuracy(run)]
     if lacking and not has_held_out_clients(runs):
-        some_lack = f"{len(lacking)} of {len(runs)} runs lack {CLIENT_ACCURACY}, the first is run {lacking[0]}"
+        some_lack = (
+            f"{len(lacking)} of {len(runs)} runs lack {CLIENT_ACCURACY}, the first is run"
+            f" {lacking[0]}"
+        )
         problem = f"no run has {CLIENT_ACCURACY}" if len(lacking) == len(runs) else some_lack
         notes.append(f"{problem}; evaluate.clients=true measures it")
     if left_out:
@@ -67,7 +79,11 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
 
 
 def _infer_personalization(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
-    """Return an unfinished run with the personalization entries of a finished, similar run."""
+    """Return a copy of an unfinished run whose summary says whether it is personalized.
+
+    The summary entries that say so are copied from the first finished run in `runs` with the same
+    strategy and personalization settings, if there is one.
+    """
 
     def identify_method(other: FinishedRun) -> list[str]:
         keys = "strategy._target_", "companion._target_", "model.personal", "model.buffers"
@@ -84,6 +100,7 @@ def _infer_personalization(run: FinishedRun, runs: list[FinishedRun]) -> Finishe
 
 
 def _has_personal_parameters(run: FinishedRun) -> bool:
+    """Return whether a run is personalized: its clients keep their own parameters or buffers."""
     model = run.summary.get("config", {}).get("model")
     model_config = model if isinstance(model, dict) else {}
     # A result that was saved from Python has no such settings.
@@ -102,6 +119,7 @@ def _has_personal_parameters(run: FinishedRun) -> bool:
 
 
 def _has_client_accuracy(run: FinishedRun) -> bool:
+    """Return whether a run has logged the mean per-client accuracy in any round."""
     return any(row.get(CLIENT_ACCURACY) is not None for row in run.history)
 
 

@@ -80,21 +80,23 @@ class ComparisonKeys(NamedTuple):
 
 
 def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()) -> ComparisonKeys:
-    """Split the varying keys into those of the compared methods and those of the conditions.
+    """Split a sweep's varying config keys into method keys and experimental conditions.
 
-    A compared method is identified by the compared keys, the keys inside them, and what follows
-    from them, except for a schedule. A learning rate also counts, unless it forms a grid with the
-    methods.
+    Method keys say what is compared. They are the keys in `compared`, their subkeys, and keys whose
+    values they determine, except for schedules and for standard conditions such as the dataset. A
+    learning rate is also a method key, unless it was swept as a grid across the methods.
 
     Args:
-        rows: Settings of each group.
-        compared: By default the runs' names, the strategy, another key of the method, or H.
+        rows: The settings of each group of runs.
+        compared: The keys given by `--compare`. The default is the first of these that varies: the
+            run name, the strategy, any key that is not a standard condition, and `H` (local steps
+            per round).
 
     Raises:
         ValueError: A compared key does not vary.
 
     >>> split_comparison_keys([{"strategy": s, "H": h} for s in "ab" for h in "15"])
-    ComparisonKeys(contenders=['strategy'], conditions=['H'])
+    ComparisonKeys(method_keys=['strategy'], conditions=['H'])
     """
     varied_unnamed = list_varied_keys([{k: v for k, v in row.items() if k != NAME} for row in rows])
     varied_named = list_varied_keys([*rows])
@@ -147,6 +149,8 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
 def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
     """Return the keys that are set per method instead of swept, such as a tuned learning rate.
 
+    `rows` holds the settings of each group of runs in a sweep.
+
     >>> find_per_method_keys([{"strategy": s, "lr": s + h, "H": h} for s in "12" for h in "15"])
     ['lr']
     """
@@ -170,9 +174,11 @@ def is_determined_by_keys(rows: Sequence[Settings], key: str, others: Sequence[s
 
 
 def is_schedule_key(rows: Sequence[Settings], key: str) -> bool:
-    """Return whether a key sets a schedule of the learning rate, outer learning rate or period.
+    """Return whether a config key describes a schedule, such as a learning rate decay.
 
-    For the last two, the rows must have different values; merely lacking a schedule does not count.
+    Keys under `rate` (the learning rate) always count. Keys under `outer_rate` (the server's
+    learning rate) and `period` (local steps per round) count only if the settings in `rows` give
+    them at least two different non-empty values. A base learning rate `lr` never counts.
     """
     if _get_root_key(key) in OPTIONAL_SCHEDULES:
         return not _is_learning_rate(key) and len({row[key] for row in rows} - {""}) > 1
@@ -180,7 +186,11 @@ def is_schedule_key(rows: Sequence[Settings], key: str) -> bool:
 
 
 def note_unequal_schedules(rows: Sequence[Settings], comparison_keys: ComparisonKeys) -> list[str]:
-    """Return a note if methods are not compared because their schedules differ."""
+    """Return a report note if different schedules keep methods from being compared; else [].
+
+    An example is a learning rate decay that only one method uses. `rows` holds the settings of each
+    group of runs.
+    """
     for key in (key for key in comparison_keys.conditions if is_schedule_key(rows, key)):
         others = [one for one in comparison_keys.conditions if not is_schedule_key(rows, one)]
         if not is_grid_with_methods(
@@ -195,7 +205,11 @@ def note_unequal_schedules(rows: Sequence[Settings], comparison_keys: Comparison
 
 
 def _is_per_strategy(rows: Sequence[Settings], key: str) -> bool:
-    """Return whether a key or its group is set per strategy; never true for fixed conditions."""
+    """Return whether the sweep's `per_strategy` setting lists a config key or one of its parents.
+
+    Such a key has its own value for each strategy. The result is False for keys that are always
+    experimental conditions, such as the dataset. `rows` holds the settings of the runs.
+    """
     per_strategy = rows[0].get(PER_STRATEGY, "").split(",")
     return not is_fixed_condition(key) and any(
         f"{key}.".startswith(f"{one}.") for one in per_strategy
@@ -203,15 +217,22 @@ def _is_per_strategy(rows: Sequence[Settings], key: str) -> bool:
 
 
 def _is_learning_rate(key: str) -> bool:
+    """Return whether a dotted config key names a learning rate, such as `strategy.lr`."""
     return key.rpartition(".")[2] == "lr"
 
 
 def is_grid_with_methods(
     rows: Sequence[Settings], comparison_keys: ComparisonKeys, keys: Sequence[str]
 ) -> bool:
-    """Return whether the values of `keys` form a grid with the methods, perhaps with gaps.
+    """Return whether config keys were swept across the methods, instead of chosen per method.
 
-    That holds if, in each condition, one method ran with every value that any method ran with.
+    The grid may have gaps: it suffices that, in each experimental condition, one method ran with
+    every value that any method ran with.
+
+    Args:
+        rows: The settings of each group of runs.
+        comparison_keys: The keys that identify a method, and those that define a condition.
+        keys: The config keys in question, such as `["lr"]`.
     """
     # Unfinished runs count as part of the grid.
     conditions = [key for key in comparison_keys.conditions if key != UNFINISHED]
@@ -234,19 +255,25 @@ def get_row_values(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:
 
 
 def is_data_key(key: str) -> bool:
-    """Return whether a key determines which client holds which examples."""
+    """Return whether a config key determines which client holds which examples."""
     return _get_root_key(key) in DATA_KEYS
 
 
 def is_fixed_condition(key: str) -> bool:
-    """Return whether a key belongs to one of the `FIXED_CONDITIONS` conditions, or limits participation."""
+    """Return whether a config key is an experimental condition even if it is set per method.
+
+    These keys concern the data, attacks, client participation, faults and privacy. Only `--compare`
+    makes one of them part of the compared method.
+    """
     return _get_root_key(key) in FIXED_CONDITIONS or key in ("sampling.bound", "sampling.clients")
 
 
 def repeat_shared_groups(groups: list[Group]) -> list[Group]:
-    """Return the groups, repeating a group for each value of a key that does not affect it.
+    """Return the groups of runs, with each repeated for every swept value that cannot affect it.
 
-    These are the runs of a method that does not read H, and baselines in a sweep over attacks etc.
+    For example, a method that ignores `H` (local steps per round) is listed under each `H` of the
+    sweep, and a centralized baseline under each attack. Every condition in a table then includes
+    it.
     """
     unread_keys = [_find_ignored_keys(group) for group in groups]
     by_settings: dict[tuple[str, ...], Group] = {}
@@ -269,7 +296,11 @@ def repeat_shared_groups(groups: list[Group]) -> list[Group]:
 
 
 def describe_shared_groups(groups: list[Group], names: DisplayNames) -> list[str]:
-    """Return notes on the runs that `repeat_shared_groups` shows in several rows of a table."""
+    """Return notes that tell the reader where a table shows the same runs in several rows.
+
+    This happens when a method is listed under each value of a swept setting that does not affect
+    it. `names` gives the display names of methods and settings.
+    """
     first_settings: dict[int, Settings] = {}
     notes = dict[str, None]()
     for group in groups:
@@ -298,6 +329,7 @@ def _find_ignored_keys(group: Group) -> list[str]:
 
 
 def _intersect_keys(keys: Iterable[str], others: Iterable[str]) -> list[str]:
+    """Return the `keys` that are also in `others`, in their original order."""
     return [key for key in keys if key in others]
 
 

@@ -12,7 +12,11 @@ _DENSE_BROADCAST_STRATEGIES = ("cser", "demo", "power_sgd", "sparse_loco")
 
 
 def note_dense_broadcast(runs: Sequence[FinishedRun], names: DisplayNames) -> list[str]:
-    """Return a note if a run's method broadcasts a model where its paper has no server."""
+    """Return a report note on methods whose communication cost differs from their papers; else [].
+
+    In the papers of methods such as PowerSGD, workers exchange only compressed messages. Here a
+    server broadcasts the model, by default uncompressed. `names` gives the methods' display names.
+    """
     methods = dict.fromkeys(
         names.format_value(STRATEGY, get_resolved_value(run, STRATEGY))
         for run in runs
@@ -28,7 +32,10 @@ def note_dense_broadcast(runs: Sequence[FinishedRun], names: DisplayNames) -> li
 
 
 def _is_dense_broadcast_variant(run: FinishedRun) -> bool:
-    """Return whether a run uses a server-based variant of an algorithm published without one."""
+    """Return whether a run's strategy broadcasts the full model, unlike its published version.
+
+    This holds for CSER, DeMo, PowerSGD and SparseLoCo, whose papers have no server.
+    """
     # A result from Python has no target, only the name that was passed to `save`.
     path = get_resolved_value(run, TARGET) or f"strategies.{get_resolved_value(run, STRATEGY)}"
     return path.startswith("strategies.") and path.rpartition(".")[2] in _DENSE_BROADCAST_STRATEGIES

@@ -25,7 +25,7 @@ from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_direction
 from fedlocal.utils.checks import did_you_mean
 
-# Columns with the cost of the target, and their keys in `target.COSTS`.
+# Columns with the cost of the target, and their keys in `target.COST_READERS`.
 TARGET_COST_COLUMNS = {
     "rounds": "rounds",
     "steps": "local_steps",
@@ -39,11 +39,12 @@ CLIENT_ACCURACY_METRICS = tuple(
 
 
 class FinalResults(NamedTuple):
-    """The final metrics and the costs to a target of all groups, as columns of a table.
+    """Source of a result table's columns: final metrics, and the costs of reaching a target.
 
     Attributes:
         groups: Groups of runs that differ only in seed and fold.
-        target: Target whose costs are the columns of `TARGET_COST_COLUMNS`; None without any.
+        target: The accuracy, or value of another metric, for which the needed rounds, steps, bytes
+            and seconds are reported; None omits these columns.
     """
 
     groups: list[Group]
@@ -109,9 +110,10 @@ class FinalResults(NamedTuple):
 def get_metric_direction(metric: str, groups: Sequence[Group] = ()) -> int:
     """Return 1 if larger values are better, -1 if smaller ones are, and 0 if that is unknown.
 
-    The direction that the runs have stored takes precedence over the metric's name. A standard
-    deviation over clients has no direction: it is smallest if all clients are equally bad. Nor have
-    the bytes that a run really exchanged, which depend on its runtime and its restarts.
+    A direction stored in the runs of `groups` takes precedence; otherwise it is inferred from the
+    metric's name. None is inferred for a standard deviation over clients, which is smallest if all
+    clients are equally bad, or for the measured network traffic, which depends on the runtime and
+    on restarts.
     """
     stored = (run.summary.get(DIRECTIONS_KEY, {}) for group in groups for run in group.runs)
     declared = {each.get(metric.removeprefix("best_")) for each in stored} - {None}
@@ -126,7 +128,9 @@ def get_metric_direction(metric: str, groups: Sequence[Group] = ()) -> int:
 def declare_directions(
     runs: list[FinishedRun], maximize: Sequence[str], minimize: Sequence[str]
 ) -> list[FinishedRun]:
-    """Return the runs with the metrics of `--maximize` and `--minimize` marked as such.
+    """Return copies of the runs whose summaries record which metrics to maximize or minimize.
+
+    `maximize` and `minimize` hold the metric names from the command-line options of these names.
 
     Raises:
         ValueError: No run has such a metric, or both options name it.
@@ -159,7 +163,11 @@ def explain_unknown_direction(metric: str) -> str:
 def _summarize_final_metric(
     group: Group, metric: str, read_value: Callable[[FinishedRun, str], float]
 ) -> MetricSample:
-    """Summarize a final metric over a group's runs; `read_value` returns the value of one run."""
+    """Return the mean and standard deviation of a metric's final value over a group's runs.
+
+    `read_value(run, metric)` gives the value of one run. The result is excluded from rankings if
+    the metric is the cost that the runs' budget limits, or if a run ended far from its budget.
+    """
     sample = _summarize_values(group, [read_value(run, metric) for run in group.runs])
     # The column of a budget shows only how far the last round has passed it.
     if has_budget(group, metric) or any(map(has_missed_budget, group.runs)):
@@ -168,7 +176,10 @@ def _summarize_final_metric(
 
 
 def _summarize_values(group: Group, values: Sequence[float]) -> MetricSample:
-    """Summarize one value per run as the group's `MetricSample`."""
+    """Return the mean and standard deviation of `values`, which has one entry per run of `group`.
+
+    The result is excluded from rankings if a run diverged or the group is unfinished.
+    """
     diverged = any(run.diverged for run in group.runs)
     with np.errstate(invalid="ignore"):
         average = compute_rounded_mean(values)
@@ -185,7 +196,10 @@ def _summarize_values(group: Group, values: Sequence[float]) -> MetricSample:
 
 
 def _compute_test_train_ratio(runs: Sequence[FinishedRun]) -> float:
-    """Return the ratio of test to training examples over cross-validation folds; else 0."""
+    """Return the ratio of test to training examples, summed over cross-validation runs.
+
+    The result is 0 if the runs cover fewer than two folds, or are unfinished.
+    """
     if len({run.repeat.fold for run in runs}) < 2 or is_unfinished(runs[0]):
         return 0.0
     test = sum(run.summary["cross_validation"]["test"] for run in runs)

@@ -7,14 +7,18 @@ from fedlocal.utils.run_layout import ORIGIN
 
 
 def describe_time_kind(runs: list[FinishedRun]) -> str:
-    """Return "simulated", "measured" or "measured or simulated" for the runs' `sim_seconds`."""
+    """Return a label that says how the times in the runs' column `sim_seconds` were obtained.
+
+    It is "simulated", "measured" for real arrival times of asynchronous updates, or "measured or
+    simulated" if the runs differ.
+    """
     timed = [run for run in runs if run.summary.get("sim_seconds") is not None]
     kinds = {"measured" if has_measured_seconds(run) else "simulated" for run in timed}
     return " or ".join(sorted(kinds)) or "simulated"
 
 
 def note_measured_seconds(runs: list[FinishedRun]) -> list[str]:
-    """Return a note if the seconds of some runs were measured instead of simulated."""
+    """Return a report note if some runs' times were measured instead of simulated; else []."""
     measured = [run for run in runs if has_measured_seconds(run)]
     if not measured:
         return []
@@ -28,7 +32,7 @@ def note_measured_seconds(runs: list[FinishedRun]) -> list[str]:
 
 
 def has_measured_seconds(run: FinishedRun) -> bool:
-    """Return whether a run's seconds are the real arrival times of asynchronous updates."""
+    """Return whether a run's `sim_seconds` are real arrival times of asynchronous updates."""
     if get_resolved_value(run, "runtime.arrivals") == "real":
         return True
     if get_resolved_value(run, "clock") == "arrivals":

@@ -57,10 +57,11 @@ _UNIFORM_WEIGHT_STRATEGIES = "feddyn fedsmoo fedspeed fedvarp mifa scaffold vrl_
 
 
 def read_protocol(run: FinishedRun) -> dict[str, str]:
-    """Describe each aspect of a run's training protocol, such as its optimizer, as text.
+    """Return a run's training setup as {aspect: description}, for comparison with other runs.
 
-    The keys are those of `ASPECTS`, and those of the chosen config options, such as
-    `model.hidden of mlp`. A text is "" if the aspect does not apply or was not recorded.
+    Aspects are, for example, "client optimizer", "weight decay", and settings of a config option
+    such as "model.hidden of mlp". A description is "" if the aspect does not apply; if it was not
+    recorded, it is "" or "unknown".
     """
     inferred = _infer_protocol(run)
     protocol = inferred | run.summary.get("protocol", {})
@@ -114,12 +115,20 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
 
 
 def get_aspect_keys(aspect: str) -> tuple[str, ...]:
-    """Return the config keys whose table columns reveal an aspect of the training protocol."""
+    """Return the config keys that control an aspect of the training setup.
+
+    For example, "clipping" gives `("clip_norm",)`. A table with a column for one of these keys
+    already shows how runs differ in that aspect.
+    """
     return ASPECTS.get(aspect, (aspect.split()[0],))
 
 
 def _describe_parameter_groups(protocol: dict[str, Any]) -> str:
-    """Describe the optimizer settings that apply to only some of the model's parameters."""
+    """Describe the optimizer settings that apply to only some of the model's parameters.
+
+    `protocol` is the training setup from a run's summary. The text lists up to three parameter
+    groups. It is "all alike" if there are none, and "unknown" or "" if they were not recorded.
+    """
     groups = protocol.get("parameter_groups", ...)
     if not isinstance(groups, list):
         # Earlier versions did not record groups, and an unknown optimizer is named anyway.
@@ -129,20 +138,27 @@ def _describe_parameter_groups(protocol: dict[str, Any]) -> str:
 
 
 def _read_examples_per_step(run: FinishedRun) -> str:
-    """Return the largest mini-batch of any client; "" if the run's ledger does not have it."""
+    """Return the largest mini-batch size of any client in a run, as text; "" if not recorded."""
     examples = _read_ledger_column(run, "examples")
     return str(examples.max()) if examples.size else ""
 
 
 def _read_total_steps(run: FinishedRun) -> str:
-    """Return the sum of all clients' steps; "" for a single client, as in centralized training."""
+    """Return the number of local steps of a run, summed over clients and rounds, as text.
+
+    The text is "" if the steps were not recorded, or if there is only one client, as in centralized
+    training.
+    """
     if not _read_ledger_column(run, "clients").any():
         return ""
     return str(_read_ledger_column(run, "steps").sum())
 
 
 def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
-    """Return a column of the run's ledger, which is empty if it cannot be read."""
+    """Read one array from a run's ledger, the file of each client's bytes and steps per round.
+
+    The result is empty if the file or the array cannot be read.
+    """
     path = run.folder / LEDGER
     try:
         # `load_ledger` would read all columns.
@@ -157,7 +173,10 @@ def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
 
 
 def _describe_learning_rate(run: FinishedRun) -> dict[str, str]:
-    """Return the learning rate and its schedule, from the settings or else from the column `lr`."""
+    """Describe a run's learning rate as texts under the keys "learning rate" and "schedule".
+
+    They come from the run's config, or from its logged `lr` values if it stored no config choices.
+    """
     if "choices" not in run.summary:
         rates = [f"{row['lr']:.4g}" for row in run.history if row.get("lr") is not None]
         schedule = f"{rates[0]} to {rates[-1]}" if len({*rates}) > 1 else "constant" * bool(rates)
@@ -174,7 +193,11 @@ def _describe_learning_rate(run: FinishedRun) -> dict[str, str]:
 
 
 def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
-    """Infer the summary entry `protocol` from the config; {} unless the strategy is built in."""
+    """Infer a run's training setup (optimizer, weight decay, clipping, etc.) from its config.
+
+    The result has the format of the summary entry `protocol`, which some runs lack. It is {} unless
+    the strategy is built in.
+    """
     strategy = _get_config_group(run, "strategy")
     inner = _get_config_group(run, "inner")
     package, _, name = str(strategy.get("_target_")).partition(".")

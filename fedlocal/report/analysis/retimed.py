@@ -28,10 +28,10 @@ FITTED_CLOCK_TARGET = f"{clocks.__name__}.read_clock"
 
 
 class RetimedRuns(NamedTuple):
-    """Runs whose simulated seconds were recomputed with other clock settings.
+    """Runs whose simulated time was recomputed for other compute times or bandwidths.
 
     Attributes:
-        runs: All runs.
+        runs: All runs; those that could not be retimed have None as their `sim_seconds`.
         skip_reasons: For each run that could not be retimed, by label, the reason.
     """
 
@@ -40,18 +40,19 @@ class RetimedRuns(NamedTuple):
 
 
 def retime_runs(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns:
-    """Recompute the simulated seconds of finished runs with these clock settings changed.
+    """Recompute the simulated time of finished runs under a changed timing model (clock).
 
-    All other settings stay as each run had them. A run whose rounds depend on the clock keeps its
-    rounds and bytes and loses its seconds, which are not comparable with those of another clock.
+    Nothing is trained again, and all other settings stay as each run had them. A run that cannot be
+    retimed, for example because the clock influenced its training, keeps its other metrics and gets
+    None as its `sim_seconds`.
 
     Args:
         runs: Finished runs; their folders are only read.
-        changes: New values of `RegionClock`'s times and bandwidths. With `path`, the arguments of
-            `read_clock`, whose clock replaces that of each run.
+        changes: New clock settings by name, such as `bandwidth_bytes`. The key `path` names the
+            file of a clock fitted to measurements, which replaces the clock of each run.
 
     Raises:
-        ValueError: The clock is invalid, or no run can be timed again; names the reasons.
+        ValueError: The clock settings are invalid, or no run can be retimed.
     """
     if "path" in changes:
         _check_fitted_changes(changes)
@@ -79,7 +80,7 @@ def format_skip_reasons(reasons: dict[str, str]) -> str:
 
 
 def list_extrapolation_warnings(runs: list[FinishedRun]) -> list[str]:
-    """Return a warning wherever a fitted clock was applied to a workload it was not fitted to."""
+    """Return warnings about runs whose fitted timing model was measured on a different workload."""
     fitted = (
         run for run in runs if run.summary["config"]["clock"].get("_target_") == FITTED_CLOCK_TARGET
     )
@@ -91,7 +92,11 @@ def list_extrapolation_warnings(runs: list[FinishedRun]) -> list[str]:
 
 
 def read_ledger(run: FinishedRun) -> Ledger:
-    """Read a run's ledger; raise ValueError if it is damaged or has changed."""
+    """Load a run's ledger, the record of each client's bytes and local steps in every round.
+
+    Raises:
+        ValueError: The file is damaged, or no longer matches its stored checksum.
+    """
     path = run.folder / LEDGER
     check_npz(path)
     check_unchanged(path)
@@ -99,7 +104,10 @@ def read_ledger(run: FinishedRun) -> Ledger:
 
 
 def _check_fitted_changes(changes: dict[str, Any]) -> None:
-    """Raise ValueError if `changes` overrides any setting of a fitted clock but its bandwidth."""
+    """Raise ValueError if `changes` has keys other than `path` and `bandwidth_bytes`.
+
+    Only these settings can be overridden for a timing model that was fitted to measurements.
+    """
     if others := sorted(changes.keys() - {"path", "bandwidth_bytes"}):
         raise ValueError(
             f"only the bandwidth of a fitted clock can be replaced, not {', '.join(others)}"
@@ -107,7 +115,10 @@ def _check_fitted_changes(changes: dict[str, Any]) -> None:
 
 
 def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
-    """Return the reason why a run cannot be timed again; "" if it can."""
+    """Return why a run's simulated time cannot be recomputed; "" if it can.
+
+    `changes` holds the new settings of the timing model (clock).
+    """
     reason = run.summary.get("clock_decided")
     if is_unfinished(run):
         return "the run is unfinished"
@@ -133,7 +144,10 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
 
 
 def _find_fitted_clock_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
-    """Return why a fitted clock cannot time a run, or ""; the original clock is not needed."""
+    """Return why a fitted timing model cannot recompute a run's simulated time; "" if it can.
+
+    `changes["path"]` names the model's file. The run's original timing model is not needed.
+    """
     try:
         _replay_ledger(run, _build_clock(run, changes))
     except ValueError as error:
@@ -142,7 +156,7 @@ def _find_fitted_clock_obstacle(run: FinishedRun, changes: dict[str, Any]) -> st
 
 
 def _retime_run(run: FinishedRun, changes: dict[str, Any]) -> FinishedRun:
-    """Return a copy of a run with its seconds recomputed under the changed clock settings."""
+    """Return a copy of a run with `sim_seconds` recomputed under the timing settings `changes`."""
     times = _replay_ledger(run, _build_clock(run, changes)).tolist()
     rows = [row | {"sim_seconds": s} for row, s in zip(run.history, times, strict=True)]
     config = run.summary["config"]
@@ -163,7 +177,10 @@ def _clear_seconds(run: FinishedRun) -> FinishedRun:
 
 
 def _merge_overrides(run: FinishedRun, changes: dict[str, Any]) -> list[str]:
-    """Return the run's overrides with the clock changes merged in, so that tables show them."""
+    """Return a run's command-line overrides, with `changes` added as `clock.<key>=<value>`.
+
+    Overrides that the changes supersede are removed, so that tables show the new timing settings.
+    """
     unchanged = [
         override
         for override in run.summary.get("overrides", [])
@@ -181,19 +198,31 @@ def _merge_overrides(run: FinishedRun, changes: dict[str, Any]) -> list[str]:
 
 
 def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
-    """Return the cumulative seconds after each recorded round of a run, as timed by `clock`."""
+    """Return a run's cumulative simulated seconds after each round under the timing model `clock`.
+
+    They are computed from the run's ledger, which records each client's bytes and local steps.
+    """
     return replay(read_ledger(run), clock, run.summary["seed"])
 
 
 def _build_clock_config(run: FinishedRun, changes: dict[str, Any]) -> dict[str, Any]:
-    """Return the run's clock config with `changes` applied; a `path` selects a fitted clock."""
+    """Return the config of a run's timing model (clock), updated with `changes`.
+
+    If `changes` has the key `path`, the run's clock config is discarded, and the result loads the
+    fitted clock from that file.
+    """
     return (
         {"_target_": FITTED_CLOCK_TARGET} if "path" in changes else run.summary["config"]["clock"]
     ) | changes
 
 
 def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
-    """Build the run's clock with `changes` applied; raise ValueError unless it is built in."""
+    """Instantiate a run's timing model (clock) from its stored config, updated with `changes`.
+
+    Raises:
+        ValueError: The config names code other than fedlocal's clocks. A run folder may be
+            untrusted, so that code is never run.
+    """
     clock = update_target_paths(_build_clock_config(run, changes))
     if clock.get("_target_") == FITTED_CLOCK_TARGET:
         _check_fitted_changes(changes)
@@ -212,7 +241,10 @@ def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
 
 
 def _find_targets(value: Any) -> Iterator[Any]:
-    """Yield every `_target_` of a configuration, and interpolations that could produce one."""
+    """Yield every Hydra `_target_` value and every `${...}` interpolation in a nested config.
+
+    These are the entries through which instantiating the config could run code.
+    """
     if isinstance(value, str) and "${" in value:
         yield value
     if isinstance(value, dict):

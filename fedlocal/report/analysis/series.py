@@ -23,9 +23,10 @@ class Axis(NamedTuple):
     """An x axis against which a metric is drawn.
 
     Attributes:
-        key: Name in files.
+        key: Identifier of the axis in output files, such as "rounds".
         label: Name in figures, with the unit.
-        position: Function from a row to its coordinate on the axis; None if it has none.
+        position: Maps a round's row of metrics to its x coordinate, or to None if the row lacks
+            that value.
     """
 
     key: str
@@ -34,7 +35,11 @@ class Axis(NamedTuple):
 
 
 def _sum_region_megabytes(row: Row) -> float | None:
-    """Return the megabytes between regions and the global server; None without regions."""
+    """Return the megabytes sent so far between regional servers and the global server.
+
+    `row` holds the metrics of one round, and both directions are counted. The result is None if the
+    run has no regional servers.
+    """
     up, down = (row.get(key) for key in REGION_COSTS)
     return None if up is None or down is None else (up + down) / 1e6
 
@@ -96,15 +101,15 @@ EARLY_END_NOTE = "a run that ended early keeps its last value"
 
 
 class Series(NamedTuple):
-    """Curve with an entry for each round in which all seeds have a value.
+    """A curve to plot: a metric's mean and standard deviation over runs with different seeds.
 
-    A seed that has ended early keeps its last value, as its model does. So the curve ends at the
-    means of the tables.
+    A learning curve has a point for each round in which all runs have a value. A run that has ended
+    early keeps its last value, so the curve ends at the mean that the result tables show.
 
     Attributes:
-        x: Mean positions: seeds may need different bytes or seconds for a round. After some seeds
-            have ended, x advances by the mean increment of the remaining seeds, except in runs
-            with a budget.
+        x: The x coordinates, averaged over the runs, which may need different bytes or seconds for
+            a round. After some runs have ended, x advances by the mean increment of the others,
+            unless the runs have a cost budget.
         mean: Means over the seeds.
         deviation: Sample standard deviations; empty for a single seed.
     """
@@ -115,7 +120,10 @@ class Series(NamedTuple):
 
 
 def compute_series(group: Group, metric: str, axis: Axis) -> Series:
-    """Compute a group's curve; it is empty where no round has a value from all seeds."""
+    """Compute a metric's learning curve: its mean and standard deviation over a group's runs.
+
+    `axis` gives the x coordinates. The curve is empty if no round has a value from all runs.
+    """
     points = [_read_curve_points(run, metric, axis) for run in group.runs]
     if not all(points):
         return Series([], [], [])
@@ -149,11 +157,13 @@ def scale_series(curve: Series, factor: float) -> Series:
 
 
 def _average_positions(x: FloatArray, is_active: NDArray[np.bool_]) -> list[float]:
-    """Return the mean position in each round.
+    """Return a curve's x coordinate in each round, averaged over several runs.
+
+    Once some runs have ended, the coordinate advances by the mean increment of the remaining runs.
 
     Args:
-        x: Position of each seed, [n, rounds].
-        is_active: Whether the seed has not ended before the round, [n, rounds].
+        x: The x coordinates of each run, such as cumulative bytes, [runs, rounds].
+        is_active: Whether the run has not ended before the round, [runs, rounds].
     """
     positions = x.mean(axis=0).tolist()
     for index in np.flatnonzero(~is_active.all(axis=0)):
@@ -164,7 +174,7 @@ def _average_positions(x: FloatArray, is_active: NDArray[np.bool_]) -> list[floa
 
 
 def has_early_ending_seed(groups: Sequence[Group]) -> bool:
-    """Return whether a seed ended before another one of its group, and did not diverge."""
+    """Return whether, in any group, the runs that did not diverge differ in number of rounds."""
     lengths = ({len(run.history) for run in group.runs if not run.diverged} for group in groups)
     return any(len(group_lengths) > 1 for group_lengths in lengths)
 
@@ -179,7 +189,10 @@ def get_last_value(run: FinishedRun, metric: str) -> float:
 
 
 def summarize_last_values(group: Group, metric: str) -> tuple[float, float]:
-    """Return the mean and standard deviation of `get_last_value`; the latter is 0 for one run."""
+    """Return (mean, sample standard deviation) of a metric's final value over a group's runs.
+
+    The standard deviation is 0 for a single run.
+    """
     last_values = [get_last_value(run, metric) for run in group.runs]
     with np.errstate(invalid="ignore"):
         return compute_rounded_mean(last_values), float(
@@ -201,7 +214,11 @@ def describe_repeats(groups: Sequence[Group]) -> str:
 
 
 def describe_bands(groups: Sequence[Group]) -> str:
-    """Return a caption that explains the lines and bands; "" for single finished runs."""
+    """Return a figure caption that explains the mean lines and the standard deviation bands.
+
+    It starts with "unfinished" if all groups are unfinished. Otherwise it is "" if each group has
+    only one run.
+    """
     repeats = describe_repeats(groups)
     early_end_note = f"; {EARLY_END_NOTE}" * has_early_ending_seed(groups)
     bands = (
@@ -249,13 +266,16 @@ def collect_final_value_names(groups: list[Group]) -> dict[str, str]:
 
 
 def collect_cost_names(groups: list[Group]) -> dict[str, str]:
-    """Return {column: display name} for the costs, including regional ones if any run has them."""
+    """Return {column: display name} for the cost columns: rounds, steps, bytes and seconds.
+
+    The bytes of regional servers are included if any run has them.
+    """
     summary_keys = {key for group in groups for run in group.runs for key in run.summary}
     return COSTS | {key: name for key, name in REGION_COSTS.items() if key in summary_keys}
 
 
 def _read_curve_points(run: FinishedRun, metric: str, axis: Axis) -> dict[int, tuple[float, float]]:
-    """Return (x, y) by round, where both are defined."""
+    """Return {round: (x coordinate, metric value)} for the rounds in which a run has both."""
     points = {row["round"]: (axis.position(row), row.get(metric)) for row in run.history}
     return {
         r: (float(x), float(y)) for r, (x, y) in points.items() if x is not None and y is not None

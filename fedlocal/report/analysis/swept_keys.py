@@ -42,7 +42,10 @@ _NON_TRAINING_KEYS = (
 
 
 def note_missing_keys(runs: list[FinishedRun]) -> list[str]:
-    """Return a note on overrides that some runs ignored, as their config option lacks the key."""
+    """Return a report note on config overrides that did not apply to all runs; else [].
+
+    For example, `strategy.momentum` does not apply to the runs of a strategy without that setting.
+    """
     per_strategy = get_resolved_value(runs[0], PER_STRATEGY).split(",")
     override_keys = list_override_keys(runs)
     parts = [
@@ -55,7 +58,11 @@ def note_missing_keys(runs: list[FinishedRun]) -> list[str]:
 
 
 def _list_dropped_keys(runs: list[FinishedRun]) -> Iterator[str]:
-    """Yield the keys that an experiment sets, and that the options of some runs lack."""
+    """Yield the config keys that an experiment file sets, but that were dropped for some runs.
+
+    A key is dropped if the run's chosen option, such as its strategy, has no such setting. The keys
+    are read from the runs' Hydra records, and may repeat.
+    """
     folders = {
         str(run.summary["choices"]): run.folder
         for run in runs
@@ -69,9 +76,11 @@ def _list_dropped_keys(runs: list[FinishedRun]) -> Iterator[str]:
 def _list_options_without_key(
     runs: list[FinishedRun], key: str, override_keys: Sequence[str]
 ) -> list[str]:
-    """Return the config options that lack `key`, each as "group=option".
+    """Return the config choices, such as "strategy=fedavg", whose runs lack the setting `key`.
 
-    They belong to the first overridden config group that decides whether a run has the key.
+    `override_keys` lists all keys that the runs override. The choices come from the first config
+    group among them that separates the runs with the setting from those without it. The result is
+    empty if there is no such group.
     """
     lacking = [run for run in runs if not _has_key(run, key)]
     having = [run for run in runs if _has_key(run, key)]
@@ -103,7 +112,7 @@ def _has_key(run: FinishedRun, key: str) -> bool:
 
 
 def note_identical_weights(runs: list[FinishedRun]) -> list[str]:
-    """Return one note on the swept keys whose values gave identical final weights."""
+    """Return a report note on swept settings that did not affect the final weights; else []."""
     runs = [run for run in runs if run.summary.get("params_sha256")]
     runs = [run for run in runs if not run.diverged and not is_unfinished(run)]
     if len({*map(_fingerprint_models, runs)}) == len(runs):
@@ -133,7 +142,11 @@ def _fingerprint_models(run: FinishedRun) -> str:
 def _describe_equivalent_values(
     runs: list[FinishedRun], key: str, varied: Sequence[str]
 ) -> Iterator[str]:
-    """Yield each set of a key's values that gave identical weights in otherwise equal runs."""
+    """Yield a text "key=<values>" for each set of values that gave identical final model weights.
+
+    `key` is the swept config key to examine, and `varied` lists all keys that vary between the
+    runs. Only runs that agree in their other settings are compared.
+    """
     rows = [{one: get_resolved_value(run, one) for one in varied} for run in runs]
     others = [one for one in varied if one != "name" and not is_determined_by_key(rows, one, key)]
     rows_by_weights: dict[tuple[str, ...], list[Settings]] = {}
@@ -151,9 +164,12 @@ def _describe_equivalent_values(
 
 
 def _describe_tied_settings(tied: list[Settings], rows: list[Settings], keys: Sequence[str]) -> str:
-    """Describe the settings that only the runs with identical weights (`tied`) have.
+    """Return a suffix for a note, such as " with H=1", that says which runs had identical weights.
 
-    The text is "" if all `rows` are tied.
+    Args:
+        tied: The settings of the runs whose final model weights were identical.
+        rows: The settings of all compared runs. The suffix is "" if all of them are in `tied`.
+        keys: The config keys that the suffix may mention.
     """
     if len(tied) == len(rows):
         return ""

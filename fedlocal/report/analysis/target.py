@@ -25,7 +25,7 @@ COST_READERS = {axis.key: axis.position for axis in AXES} | {
 
 
 class MetricTarget(float):
-    """A target value for a metric other than accuracy.
+    """A value that runs should reach in a metric other than accuracy, such as a target loss.
 
     Attributes:
         metric: Name of the metric's column.
@@ -45,14 +45,20 @@ class MetricTarget(float):
 
 
 def get_target_metric(target: float, groups: list[Group]) -> str:
-    """Return the column that a target refers to."""
+    """Return the name of the metric in which runs should reach the value `target`.
+
+    A `MetricTarget` names its metric. A plain float refers to the accuracy metric by which the
+    groups are compared.
+    """
     return target.metric if isinstance(target, MetricTarget) else choose_accuracy_metric(groups)
 
 
 def choose_target_accuracy(groups: list[Group], share: float = 0.5) -> float | None:
-    """Return the best accuracy that at least this share of the groups reach with all their seeds.
+    """Choose a default target accuracy for time-to-accuracy comparisons.
 
-    It is rounded down to a whole percent, unless that is 0; None without an accuracy.
+    It is the highest accuracy that at least the fraction `share` of the groups reach in all their
+    runs, rounded down to a whole percent unless that gives 0. Groups that diverged or have no
+    accuracy do not count; the result is None if no group is left.
     """
     accuracy = choose_accuracy_metric(groups)
     best_by_group = (_find_best_accuracy(group, accuracy) for group in groups)
@@ -64,7 +70,12 @@ def choose_target_accuracy(groups: list[Group], share: float = 0.5) -> float | N
 
 
 def find_shared_target(groups: list[Group]) -> float | None:
-    """Return the `goal.target` that the runs were configured with; None unless all share it."""
+    """Return the metric value `goal.target` that all runs were configured to reach.
+
+    The result is a plain float for the accuracy, and a `MetricTarget` for another metric. It is
+    None if the runs have no common goal, if the goal is a cost or privacy budget, or if the metric
+    or its direction is unknown.
+    """
     runs = [run for group in groups for run in group.runs]
     keys = ("metric", "target", "mode")
     goals = {tuple(get_resolved_value(run, f"goal.{key}") for key in keys) for run in runs}
@@ -85,7 +96,11 @@ def find_shared_target(groups: list[Group]) -> float | None:
 
 
 def has_missed_goal(run: FinishedRun) -> bool:
-    """Return whether a run was to stop at its goal's target or budget, and ended elsewhere."""
+    """Return whether a run ended without meeting its configured stopping criterion.
+
+    Either it ended more than 10 % away from its cost budget, or it was to stop at a target value of
+    a metric and diverged or never reached that value.
+    """
     if has_missed_budget(run):
         return True
     target = find_shared_target([Group(run.label, {}, (run,))])
@@ -106,10 +121,12 @@ def check_target(target: float) -> float:
 
 
 def tabulate_target_costs(groups: list[Group], target: float) -> pd.DataFrame:
-    """Return a row per group: n, the number of seeds that reach the target, and their mean costs.
+    """Return the time-to-accuracy table: what each group of runs needed to reach `target`.
 
-    Costs are those up to the end of the first evaluated round with the target; None unless all
-    seeds reach it. The number of seeds that do is None where the metric was not measured.
+    A row has the group's settings, its number of runs `n`, and how many `reached` the target (None
+    if the metric was not measured). It also has the mean and standard deviation of the rounds,
+    steps, bytes and seconds up to the first evaluation that meets the target. These are None unless
+    all runs reach it.
     """
     metric = get_target_metric(target, groups)
     return pd.DataFrame(
@@ -118,7 +135,11 @@ def tabulate_target_costs(groups: list[Group], target: float) -> pd.DataFrame:
 
 
 def _build_target_row(group: Group, metric: str, target: float) -> Row:
-    """Return one group's row of the time-to-accuracy table; see `tabulate_target_costs`."""
+    """Return a table row with the costs that a group's runs needed to reach `target` in `metric`.
+
+    The row has the group's settings, its number of runs, and how many reached the target. The means
+    and standard deviations of rounds, steps, bytes and seconds are None unless all runs reached it.
+    """
     rows = [
         row
         for run in group.runs
@@ -141,7 +162,10 @@ def _build_target_row(group: Group, metric: str, target: float) -> Row:
 
 
 def find_first_row_at_target(run: FinishedRun, metric: str, target: float) -> Row | None:
-    """Return the first row of a run that reaches the target; None if it diverged later."""
+    """Return the metrics row of the first round in which `metric` is at least as good as `target`.
+
+    The result is None if the run never reached the target, or diverged at any time.
+    """
     if run.diverged:
         return None
     evaluated = (row for row in run.history if row.get(metric) is not None)
@@ -150,7 +174,10 @@ def find_first_row_at_target(run: FinishedRun, metric: str, target: float) -> Ro
 
 
 def _find_best_accuracy(group: Group, metric: str) -> float | None:
-    """Return the accuracy that every seed reaches in some round; None if one diverged."""
+    """Return the highest accuracy that all runs of a group reach: the minimum of their peaks.
+
+    `metric` names the accuracy column. The result is None if a run diverged or has no accuracy.
+    """
     if any(run.diverged for run in group.runs):
         return None
     values = [[row.get(metric) for row in run.history] for run in group.runs]

@@ -27,7 +27,7 @@ class TuningResult(NamedTuple):
         groups: The selected groups, without the tuned keys in their settings.
         best_values: The values of these keys for each group; several where folds chose differently.
         metric: Metric by which the values were selected.
-        notes: Remarks on the choice.
+        notes: Caveats for the report, such as a best value at the edge of the searched range.
     """
 
     groups: list[Group]
@@ -45,12 +45,16 @@ class TuningResult(NamedTuple):
 def select_best_values(
     groups: list[Group], keys: Sequence[str], by: str | None = None
 ) -> TuningResult:
-    """Select the best values of the hyperparameters `keys` by the mean of `by` over seeds.
+    """Select the hyperparameter values with the best final metric, averaged over seeds.
 
     The selection is separate for each combination of the other settings. It is also separate for
-    each fold, whose test examples are validation examples of other folds. A value with a diverged
-    run is chosen only if every value has one, and so is a value with a run far from its budget.
-    Unfinished runs are left out.
+    each cross-validation fold, whose test examples are validation examples of other folds. Values
+    with a diverged run rank last, after those with a run that ended far from its cost budget.
+
+    Args:
+        groups: One group of runs for each configuration; unfinished runs are left out.
+        keys: The config keys of the hyperparameters to tune.
+        by: The metric to optimize; by default the validation accuracy, or else the validation loss.
 
     Raises:
         ValueError: A key does not vary, a run lacks the metric, or none is finished.
@@ -142,7 +146,11 @@ def _choose_selection_metric(groups: list[Group], by: str | None) -> str:
 
 
 def _select_best_group(groups: list[Group], fold: int, metric: str) -> Group:
-    """Return the best group in one fold, judged on the seeds that all groups share, if any."""
+    """Return the group of runs with the best mean final `metric` in one cross-validation fold.
+
+    The mean covers the seeds that all groups share, or all seeds if they share none. Groups with a
+    diverged run rank last, after those with a run that ended far from its cost budget.
+    """
     candidates = [(group, runs) for group in groups if (runs := _select_fold(group, fold))]
     common_seeds = set.intersection(*({run.seed for run in runs} for _, runs in candidates))
 
@@ -162,17 +170,28 @@ def _select_best_group(groups: list[Group], fold: int, metric: str) -> Group:
 
 
 def _get_selection_value(run: FinishedRun, metric: str) -> float:
-    """Return a run's final selection metric, even if the report hides that metric."""
+    """Return a run's final value of the metric by which hyperparameters are tuned.
+
+    This also finds the validation metrics of personalized runs, which reports hide from
+    comparisons.
+    """
     hidden = run.summary.get(HIDDEN_METRICS, {}).get(metric)
     return get_last_value(run, metric) if hidden is None else hidden
 
 
 def _select_fold(group: Group, fold: int) -> list[FinishedRun]:
+    """Return the runs of a group that belong to one cross-validation fold."""
     return [run for run in group.runs if run.repeat.fold == fold]
 
 
 def _find_edge_value(groups: list[Group], key: str, chosen: list[str]) -> str:
-    """Return the chosen value of `key` if it is at an end of the searched range; else ""."""
+    """Return a hyperparameter's best value if it is the smallest or largest one tried; else "".
+
+    Args:
+        groups: One group of runs for each configuration that was tried.
+        key: The hyperparameter's config key. Its values must be numbers, or the result is "".
+        chosen: The distinct best values over the cross-validation folds; several give "".
+    """
     tried = {group.settings[key] for group in groups}
     if len(tried) < 2 or len(chosen) > 1 or not all(map(is_number, tried)):
         return ""
